@@ -138,16 +138,15 @@ pub enum Lookup {
     Id(VolumeId),
     /// Like [`Lookup::Id`], but a volume in the trash counts as not found.
     LiveId(VolumeId),
-    /// Look up a snapshot by its volume's id and the layer number that identifies it within that volume, regardless of
-    /// its current name.
+    /// Look up a snapshot by its volume's id and its number within that volume, regardless of its current name.
     Snapshot(VolumeId, Layer),
 }
 
-/// The identity of a host block device that acts as a volume's guest (rules D7 and D8).
+/// The identity under which a host block device uses a volume, in the role otherwise played by a VM (rules D7 and D8).
 #[derive(Clone, Debug)]
 pub struct BlockDevice {
-    /// The guest name, chosen at random when the device is created. Never reused after the device has given up the
-    /// disk.
+    /// The id under which the metadata servers know this block device, chosen at random when it is created. Never
+    /// reused after the device has given up the disk.
     pub name: GuestName,
     /// Id shared by all instances of one running VM across its live migrations; a new start of the VM gets a new id. A
     /// device may read the disk while another device with the same id still owns it.

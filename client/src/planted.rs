@@ -11,8 +11,8 @@ pub const VARIABLE: &str = "CAIRN_PLANTED";
 
 static CHOSEN: OnceLock<Planted> = OnceLock::new();
 
-/// Activates the planted bug that the environment names, for the rest of the process. Does nothing in a build without
-/// planted bugs.
+/// Activates the deliberate bug that the environment variable selects, for the rest of the process. Such bugs exist
+/// only in test builds, to check that the tests detect them; in other builds this does nothing.
 ///
 /// # Errors
 /// A message if the variable names no valid choice, or more than one. The process must not serve I/O then.

@@ -119,7 +119,9 @@ pub fn spread(number: i32) -> Result<Spread, Refusal> {
         Ok(admin::FailureDomain::Device) => Ok(Spread::Device),
         Ok(admin::FailureDomain::Rack) => Ok(Spread::Rack),
         Ok(admin::FailureDomain::Room) => Ok(Spread::Room),
-        Err(_) => Err(invalid(format!("failure domain type {number} is not supported by this version of Cairn"))),
+        Err(_) => Err(invalid(format!(
+            "failure domain type {number} is not supported by this version of Cairn"
+        ))),
     }
 }
 
@@ -149,7 +151,8 @@ pub fn device_report(report: &internal::DeviceHeartbeat) -> Result<DeviceReport,
     })
 }
 
-/// Validates and converts the report that a volume's holder sends about its replica groups.
+/// Validates and converts the status report that a client sends about the replica groups of a volume that it has
+/// attached.
 pub fn attachment_report(report: &internal::AttachmentReport) -> Result<(VolumeId, AttachmentReport), Refusal> {
     if report.groups.len() > usize::from(GROUPS_PER_VOLUME_MAX) {
         return Err(invalid(format!(
@@ -619,8 +622,8 @@ pub fn found_volume(volume: &internal::FoundVolume) -> Result<VolumeReport, Refu
         .map_err(|error| invalid(format!("invalid report for volume {}: {error}", volume.volume_id)))
 }
 
-/// Truncates `text` to `bytes_max` bytes and joins it into one line. Movers forward arbitrary error text from a backup
-/// store's server.
+/// Truncates `text` to `bytes_max` bytes and joins it into one line. Needed because backup workers forward arbitrary
+/// error text from a backup store's server.
 pub fn single_line(text: &str, bytes_max: usize) -> String {
     let lines = FreeText(text).truncate(bytes_max).0.lines().map(str::trim);
     FreeText(&Vec::from_iter(lines).join(" ")).to_line()
@@ -639,6 +642,8 @@ pub fn check_count(count: usize, limit: usize) -> Result<(), Refusal> {
     if count <= limit {
         Ok(())
     } else {
-        Err(invalid(format!("at most {limit} snapshots can be specified per request")))
+        Err(invalid(format!(
+            "at most {limit} snapshots can be specified per request"
+        )))
     }
 }

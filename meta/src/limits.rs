@@ -116,7 +116,7 @@ pub const SELF_CHECK_RECORDS_MAX: usize = 1024;
 
 /// Size in bytes at which a page of a volume list ends.
 pub const PAGE_BYTES_MAX: usize = 2 << 20;
-/// Maximum number of replicas, and of per-snapshot size entries (views), in one page of a device's space usage report.
+/// Maximum number of replicas, and of per-snapshot size entries, in one page of a device's space usage report.
 pub const USAGE_PAGE_MAX: usize = 4096;
 /// Maximum number of labels on a volume.
 pub const LABELS_MAX: usize = 32;
@@ -136,8 +136,8 @@ pub const SCHEDULE_EVERY_MS: std::ops::RangeInclusive<u64> = 60_000..=366 * 86_4
 pub const SCHEDULE_KEEP_MAX: u32 = 200;
 /// Maximum number of scheduled snapshots in progress at once.
 pub const SCHEDULED_AT_ONCE_MAX: usize = 32;
-/// Timeout for taking a scheduled snapshot. Leaves time to replace a dead holder of the volume, whose detection alone
-/// takes [`HOLDER_SILENCE_MS`].
+/// Timeout for taking a scheduled snapshot. Leaves time to take the volume over from a dead client, whose detection
+/// alone takes [`HOLDER_SILENCE_MS`].
 pub const SCHEDULE_TIMEOUT_MS: u64 = 120_000;
 /// Delay before a failed scheduled snapshot is retried.
 pub const SCHEDULE_PAUSE_MS: u64 = 60_000;
@@ -298,8 +298,8 @@ pub const TROUBLED_MAX: usize = 1024;
 pub const SURVEY_VOLUMES_MAX: usize = 256;
 /// Delay between two steps of the incremental scan that computes cluster health when very many volumes are unhealthy.
 pub const SURVEY_INTERVAL_MS: u64 = 50;
-/// Factor that gives the cluster-wide limit on repair worker tasks: a task is assigned only while the cluster has fewer
-/// than this many times the per-node limit for the task's priority.
+/// Ratio of the cluster-wide limit on concurrent volume repair tasks to the per-node limit for tasks of the same
+/// priority.
 pub const TASKS_PER_PLACE_MAX: usize = 128;
 /// Maximum rate, in replicas per second, at which the leader asks devices to list their replicas and those replicas'
 /// space usage.
@@ -326,11 +326,14 @@ pub const CONNECT_BACK_MS: u64 = 1000;
 pub const EXPORT_SILENCE_MS: u64 = NODE_SILENCE_MS;
 /// Maximum number of export processes in a cluster.
 pub const EXPORTS_MAX: usize = 20_000;
-/// Maximum number of exports per principal, so that a compromised host cannot use up [`EXPORTS_MAX`].
+/// Maximum number of export processes, which serve volumes to VMs, for one principal, so that a compromised host cannot
+/// use up [`EXPORTS_MAX`].
 pub const EXPORTS_PER_PRINCIPAL_MAX: usize = 256;
-/// Maximum number of ids in an export's report: one for each of its threads, plus its own.
+/// Maximum number of ids that an export, a process that serves volumes to VMs, may list in its liveness report: one for
+/// each of its threads, plus one for the process itself.
 pub const EXPORT_IDS_MAX: usize = 16;
-/// Maximum number of exports in one page of a list response. Each includes up to [`UNHEALTHY_MAX`] guests.
+/// Maximum number of exports (processes that serve volumes to VMs) in one page of a list response. Each entry lists up
+/// to [`UNHEALTHY_MAX`] VMs.
 pub const EXPORT_PAGE_MAX: usize = 32;
 /// Maximum number of concurrent requests for the diagnostics of a process (for support bundles).
 pub const COLLECTIONS_MAX: usize = 64;
@@ -369,7 +372,8 @@ pub const GONE_KEPT_MS: u64 = 30 * 86_400_000;
 /// Time for which the restart reservation taken by `cairn upgrade wait` lasts. A reservation is a host's permission to
 /// restart its servers during a rolling upgrade.
 pub const RESTART_RESERVED_MS: u64 = 15 * 60_000;
-/// Time for which a restarted node must be up before another may restart. Lets holders reconnect and report.
+/// Time for which a restarted node must be up before another may restart. Lets clients reconnect to it and report the
+/// state of their replicas.
 pub const RESTART_SETTLE_MS: u64 = 3000;
 /// Maximum number of log entries by which a metadata server may lag while another one restarts.
 pub const CAUGHT_UP_ENTRIES: u64 = 256;
@@ -385,8 +389,8 @@ pub const MAINTENANCE_MS_MAX: u64 = 7 * 86_400_000;
 pub const LOCATE_MS: u64 = 900_000;
 /// Maximum number of disks whose hardware details one command records.
 pub const HARDWARE_NOTES_MAX: usize = 128;
-/// Time that a new leader waits for the first reports from holders. A holder reports every 2 s while a replica lacks
-/// blocks.
+/// Time that a new leader waits for the first status reports from clients that have volumes attached. A client reports
+/// every 2 s while a replica lacks blocks.
 pub const FIRST_REPORTS_MS: u64 = 3000;
 /// Interval between the leader's healing rounds.
 pub const HEAL_INTERVAL_MS: u64 = 1000;
@@ -427,8 +431,9 @@ pub const SLOW_CHANGES_MIN: (u64, u64) = (5, 10_000);
 pub const SLOW_CHANGES_KEPT_MS: u64 = 120_000;
 /// Interval at which the volume health metrics are recomputed.
 pub const CONDITION_INTERVAL_MS: u64 = 5000;
-/// Time without progress after which a repair worker's task is abandoned, so that the node can repair another volume.
-/// The second value applies while the worker compares replicas, which can run for a while without visible progress.
+/// Time without progress after which a storage node's task to repair a volume is abandoned, so that the node can repair
+/// another volume. The second value applies while the node compares replicas, which can run for a while without visible
+/// progress.
 pub const REPAIR_STUCK_MS: (u64, u64) = (60_000, 600_000);
 /// Initial and maximum backoff before a stalled repair of a volume is retried. The delay doubles after each failed
 /// attempt.
@@ -439,7 +444,7 @@ pub const REPAIR_PAUSE_MS: (u64, u64) = (300_000, 6 * 3_600_000);
 pub const SILENCE_NOTED_MS: (u64, u64) = (10_000, 10_000);
 /// Maximum number of attached volumes on whose status a client reports in one request.
 pub const ATTACHMENT_REPORTS_MAX: usize = 64;
-/// Maximum number of members of one group in a holder's report.
+/// Maximum number of replicas of one group in a client's status report on a volume.
 pub const REPORTED_MEMBERS_MAX: usize = 16;
 /// Time for which a guest still counts as blocked on I/O after its client last reported that it was blocked.
 pub const WAIT_SILENCE_MS: u64 = 5000;
@@ -506,20 +511,20 @@ pub const CROWDED_BACKLOG: u64 = 8;
 /// volume's latency.
 pub const NEIGHBOURS_PERCENT: u32 = 60;
 
-/// Default of the setting `dead-after`: the time without any sign of life after which a volume's holder counts as dead,
-/// so that a repair worker may take over. A live client never reaches it: it reports every 10 s, and its connections
-/// continuously show its generation to the nodes.
+/// Default of the setting `dead-after`: the time without any sign of life after which the client that has attached a
+/// volume counts as dead, so that a storage node may take the volume over and repair it. A live client never reaches
+/// the timeout: it reports every 10 s, and the storage nodes continuously report its open connections.
 pub const HOLDER_SILENCE_MS: u64 = 60_000;
 /// Allowed range of the setting `dead-after`.
 pub const DEAD_AFTER_MS_RANGE: std::ops::RangeInclusive<u64> = NODE_SILENCE_MS..=7 * 86_400_000;
-/// Time without a report after which a repair worker counts as dead, so that another may take over. A live one reports
-/// at least every 10 s.
+/// Time without a report after which a storage node that has attached a volume to repair it counts as dead, so that
+/// another node may take over. A live one reports at least every 10 s.
 pub const REPAIR_WORKER_SILENCE_MS: u64 = 30_000;
 /// Time without a report after which a CLI command that holds a volume, such as an import, counts as dead. It reports
 /// every 10 s. A false positive only makes the command fail.
 pub const COMMAND_SILENCE_MS: u64 = 15_000;
-/// Delay before a repair worker is assigned to a volume that was released while its replicas may differ. A client may
-/// reattach the volume right away, which also reconciles the replicas and makes the worker unnecessary.
+/// Delay before a storage node is assigned to reconcile a volume that was detached while its replicas may differ. A
+/// client may reattach the volume right away, which also reconciles the replicas and makes the assignment unnecessary.
 pub const UNEQUAL_REPLICAS_PAUSE_MS: u64 = 5000;
 /// Minimum time span over which the copy rate of a repair is measured.
 pub const RATE_SAMPLE_MS: u64 = 1500;
@@ -533,21 +538,22 @@ pub const LATE_COPIES_MAX: usize = 4096;
 /// Amount by which a recovery of lost metadata raises group epochs and volume revisions, so that it does not reuse
 /// numbers that were issued but that it has not seen.
 pub const RECOVERY_STEP: u32 = 1000;
-/// Minimum amount by which a recovery of lost metadata raises a volume's generation, so that no generation is granted
-/// twice. The actual increase is less than twice this amount.
+/// Minimum amount by which a recovery of lost metadata raises a volume's generation, the fencing number issued to each
+/// client that attaches it, so that no number is issued twice. The actual increase is less than twice this amount.
 pub const GENERATION_STEP: u32 = 1 << 16;
-/// Maximum amount by which a generation that a device reports after a metadata recovery may exceed the volume's latest
-/// known generation and still be trusted. Keeps a compromised node from exhausting the generations, while allowing for
-/// four earlier recoveries that this one has not seen.
+/// Maximum amount by which a volume's fencing number (generation), as reported by a device after a metadata recovery,
+/// may exceed the latest known one and still be trusted. Keeps a compromised node from exhausting the number space,
+/// while allowing for the increases made by four earlier recoveries that this one has not seen.
 pub const LATE_GENERATIONS_MAX: u32 = 8 * GENERATION_STEP;
 /// Maximum amount by which the epoch of a group configuration reported after a recovery may exceed the known epoch and
 /// still be trusted.
 pub const LATE_EPOCHS_MAX: u64 = 1 << 20;
-/// Time after startup during which a metadata server grants an attachment only once the volume's devices have reported
-/// their replicas. Their reports would reveal that the server was started from an old copy of its state, and might
-/// reissue a generation.
+/// Time after startup during which a metadata server lets a client attach a volume only once the volume's devices have
+/// reported their replicas. Those reports would reveal that the server was started from an old copy of its state, and
+/// so might give the client a fencing number that was already issued.
 pub const START_DOUBT_MS: u64 = 60_000;
-/// Highest epoch accepted in a report, so that later epochs cannot overflow.
+/// Highest configuration epoch of a replica group that is accepted in a report, so that incrementing the epoch later
+/// cannot overflow.
 pub const EPOCH_MAX: u64 = 1 << 62;
 /// Maximum number of threads that concurrently compute the progress report of a metadata recovery.
 pub const OVERVIEWS_MAX: usize = 8;
@@ -631,8 +637,8 @@ pub const USAGE_WAIT_MS: u64 = 600_000;
 /// Maximum duration of a snapshot lock, which prevents the snapshot's deletion. Bounded because a lock cannot be
 /// undone, even after a typo.
 pub const LOCK_MS_MAX: u64 = 3660 * 86_400_000;
-/// Maximum number of entries for snapshot locks in the volume descriptor that devices store for metadata recovery. More
-/// locks are merged into ranges of snapshots.
+/// Maximum number of entries for snapshot locks (protection against deletion) in the volume record that devices store
+/// for metadata recovery. If there are more locks, they are merged into ranges of snapshots.
 pub const LOCK_SPANS_MAX: usize = 8;
 /// Interval at which the leader commits the elapsed time to the Raft log while any snapshot is locked against deletion.
 /// A lock expires only when both this logged clock and the wall clock have passed its end.
@@ -697,21 +703,21 @@ pub const JOB_REQUESTS_MAX: (usize, usize) = (1024, 128);
 pub const JOB_REQUEST_WAIT_MS: u64 = 3000;
 /// Time for which the leader keeps working on a snapshot or rollback request after the caller last polled it.
 pub const JOB_REQUEST_TTL_MS: u64 = 10_000;
-/// Maximum time for which holders pause writes in each successive attempt at a consistent multi-volume snapshot. Later
+/// Maximum time for which clients pause writes in each successive attempt at a consistent multi-volume snapshot. Later
 /// attempts allow for slow hosts.
 pub const HOLD_BACK_MS: [u64; 4] = [20, 60, 200, 600];
-/// Delay before the leader resends a step of taking a snapshot to a volume's holder that has not responded.
+/// Delay before the leader resends an instruction for taking a snapshot if the client that has attached the volume has
+/// not responded.
 pub const TASK_REPEAT_MS: u64 = 200;
-/// Number of times that the leader notifies a volume's holder of a change, such as a new or deleted snapshot. The
-/// notification is repeated because it is not acknowledged.
+/// Number of times that the leader notifies the client that has attached a volume of a change, such as a new or deleted
+/// snapshot. The notification is repeated because it is not acknowledged.
 pub const REFRESHES: u8 = 3;
-/// Maximum number of snapshot tasks (the leader's instructions to a volume's holder) queued for one client process, and
-/// of responses to such tasks in one RPC.
+/// Maximum number of the leader's snapshot instructions that are queued for one client process, and of responses to
+/// such instructions in one RPC.
 pub const TASKS_QUEUED_MAX: usize = 1024;
-/// Maximum number of snapshot tasks (the leader's instructions to a volume's holder) in one message of the `Watch`
-/// stream to a client.
+/// Maximum number of the leader's snapshot instructions in one message of the `Watch` stream to a client.
 pub const NOTICE_TASKS_MAX: usize = 64;
-/// Grace period for which a rollback or a snapshot deletion waits for a guest or reader that is just detaching.
+/// Grace period for which a rollback or a snapshot deletion waits for a VM or a snapshot reader that is just detaching.
 pub const RELEASE_GRACE_MS: u64 = 2000;
 /// Time for which the leader keeps asking devices whether they have frozen a snapshot (stored it completely and made it
 /// immutable) after a caller last waited for the answer.
@@ -732,18 +738,18 @@ pub const CONFIRMING_GROUPS_PER_NODE: usize = 32;
 /// Time for which the leader waits for one volume's devices to confirm that they have completely stored its snapshots,
 /// before it moves on to the next volume.
 pub const CONFIRMING_MS: u64 = 5000;
-/// Time for which a volume has top priority for a repair worker after a request, such as a snapshot, last needed the
-/// volume to be attached.
+/// Time for which a volume keeps top priority for being attached by a storage node, after a request such as a snapshot
+/// last needed an attached client to execute it.
 pub const HOLDER_WANTED_MS: u64 = 10_000;
 /// Time without a report after which the snapshots that a client process had open count as closed.
 pub const READER_SILENCE_MS: u64 = 15_000;
-/// Time for which an export's report about the VMs on its host stays valid.
+/// Time for which a report about the VMs on a host, sent by the export process that serves their volumes, stays valid.
 pub const GUEST_REPORT_SILENCE_MS: u64 = 15_000;
-/// Two per-principal limits on the exports' reports about their VMs: the number of exports whose last report time the
-/// leader tracks, and the number whose lists of plugged-in volumes and dead VMs it keeps.
+/// Two per-principal limits on the leader's tracking of exports, the processes that serve volumes to VMs: the number of
+/// exports whose last report time it keeps, and the number whose lists of plugged-in volumes and dead VMs it keeps.
 pub const GUEST_REPORTS_MAX: (usize, usize) = (8192, 128);
-/// Maximum number of volume names that the leader sends to an export in one response. The export uses the names to keep
-/// a socket ready for each volume that a VM might hot-plug.
+/// Maximum number of volume names that the leader sends in one response to an export, a process that serves volumes to
+/// VMs. The export uses the names to keep a socket ready for each volume that a VM might hot-plug.
 pub const OFFERED_VOLUMES_MAX: usize = 2000;
 /// Timeout for a host to freeze its guest's file systems for a snapshot, and again for thawing them.
 pub const FREEZE_RESPONSE_MS: u64 = 15_000;

@@ -7,11 +7,12 @@ use crate::ids::{ChunkIndex, Generation, Layer, Version};
 use crate::limits::BLOCKS_PER_CHUNK;
 use crate::units::BlockRange;
 
-/// Kind of content that a block has in one layer (the writes made between two snapshots).
+/// Kind of content that a block has in one snapshot, or in the volume's current state, counting only the writes since
+/// the preceding snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Content {
-    /// Never written in this layer (the writes made between two snapshots), or discarded; a clone reads such a block
-    /// from its parent. If the block's version is nonzero, it is the version of the discard.
+    /// The block was discarded, or has not been written since the preceding snapshot; a clone reads such a block from
+    /// its parent. If the block's version is nonzero, it identifies the discard request.
     Absent,
     /// Written as zeroes; takes no space.
     Zero,
@@ -28,11 +29,12 @@ impl Content {
     }
 }
 
-/// Content kind and version of one block on a replica.
+/// State of one block on a replica: its kind of content, and the version that identifies the write which produced it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlockState {
     pub content: Content,
-    /// Version of the write that produced the content.
+    /// Version of the write that produced the content: the writer's fencing token and the write's sequence number. A
+    /// higher version is newer.
     pub version: Version,
 }
 
@@ -78,21 +80,25 @@ impl BlockState {
     }
 }
 
-/// Condition under which a write or copy replaces a block (rules 13 and 21 of the replication protocol).
+/// Condition under which a write, or a copy from another replica, overwrites a stored block (rules 13 and 21 of the
+/// replication protocol).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ApplyMode {
-    /// Apply only if the incoming version is newer than the version that the block has in the target snapshot or head.
+    /// Overwrite the block only if the incoming data comes from a later write than the data that the block has in the
+    /// target snapshot, or in the volume's current state.
     IfNewer,
-    /// Mode of the copies that resynchronize a joining replica. Replaces any version from a generation older than the
-    /// given one, even a higher version, to undo writes that were never acknowledged. Otherwise applies only if newer.
+    /// Mode for resynchronizing a rejoining replica. Overwrites any block written with a fencing token older than the
+    /// given one, even with older data, to undo writes that were never acknowledged. Overwrites other blocks only with
+    /// newer data.
     Resync(Generation),
-    /// For a frozen (immutable) snapshot, rule T3: only repairs a damaged block, or fills a never-written block from a
-    /// clone's origin.
+    /// Mode for a snapshot that is already immutable on the replica (rule T3): only repairs a damaged block, or fills a
+    /// never-written block of a clone from its parent snapshot.
     Repair,
 }
 
 impl ApplyMode {
-    /// Whether a write of version `incoming` replaces a block of version `held`.
+    /// Returns whether, in this mode, a write with version `incoming` overwrites a stored block with version `held`.
+    /// Versions order the writes to a block; a higher one is newer.
     pub fn applies(self, held: Version, incoming: Version) -> bool {
         match self {
             ApplyMode::IfNewer => incoming > held,
@@ -104,9 +110,10 @@ impl ApplyMode {
         }
     }
 
-    /// Returns true if the copied block `incoming` replaces the local block `held`. A damaged local block is repaired
-    /// by a copy of the same version. A lost block (`incoming` is damaged) is copied too, so that older content is not
-    /// served in its place; but it never replaces a newer version, which may be the last good one.
+    /// Returns true if `incoming`, a block copied from another replica, overwrites the local block `held`. A damaged
+    /// local block is repaired by a copy of the same write. If `incoming` is itself marked as damaged, that mark is
+    /// copied too, so that older content is not served in its place; but it never replaces a newer write, which may be
+    /// the last good one.
     pub fn copies(self, held: &BlockState, incoming: &BlockState) -> bool {
         if incoming.content == Content::Damaged {
             return incoming.version > held.version && self.applies(held.version, incoming.version);
@@ -116,7 +123,7 @@ impl ApplyMode {
     }
 }
 
-/// Position in a listing of a group's blocks, ordered by chunk, then layer, then block.
+/// Pagination position in a listing of a replica's blocks, ordered by chunk, then snapshot number, then block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Cursor {
     pub chunk: ChunkIndex,
@@ -133,7 +140,8 @@ impl Cursor {
         block: BLOCKS_PER_CHUNK - 1,
     };
 
-    /// Returns the position in a block listing that follows the last block of `range` in `layer`.
+    /// Returns the pagination position from which a listing of a replica's blocks continues after `range` in the
+    /// snapshot numbered `layer`.
     pub fn after(layer: Layer, range: &BlockRange) -> Cursor {
         let chunk = range.chunk();
         if range.end() < BLOCKS_PER_CHUNK {
@@ -173,13 +181,14 @@ impl Cursor {
     }
 }
 
-/// An extent: consecutive blocks with the same version and content kind, within one layer (the writes made between two
-/// snapshots).
+/// An extent in a listing of a replica's blocks: consecutive blocks that belong to the same snapshot, come from the
+/// same write, and have the same kind of content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Run {
     pub layer: Layer,
     pub range: BlockRange,
-    /// Version and content kind shared by all blocks of the extent. The checksum in `Data` is meaningless here.
+    /// State shared by all blocks of the extent: the version of the write that produced them, and their kind of
+    /// content. The checksum in `Data` is meaningless here.
     pub state: BlockState,
 }
 

@@ -28,21 +28,23 @@ pub const CAPABILITY_BYTES: usize = 128;
 /// Operations that a capability permits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Rights {
-    /// Access for a probe, which reads a volume without taking it from its holder. Allows only the requests `Seal` (for
-    /// the holder's generation), `Read` and `Confirm`.
+    /// Read-only access that does not fence the client which has the volume attached for writing. Allows only the
+    /// requests `Read`, `Confirm`, and `Seal` with that client's fencing token.
     Read,
-    /// Full access for the volume's holder: read, write and coordinate replication.
+    /// Full access, for the client that has the volume attached: read, write and coordinate replication.
     Write,
-    /// Access to read and list the blocks of the snapshot with this layer number. The grant's generation is
-    /// [`Generation::NONE`].
+    /// Access to read and list the blocks of the snapshot with this number. The grant carries no fencing token: its
+    /// generation is [`Generation::NONE`].
     Snapshot(Layer),
 }
 
-/// The contents of a capability, without the signature.
+/// The contents of a capability, without the signature. A capability is a token by which the metadata service
+/// authorizes a client to access one volume on the storage devices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Grant {
     pub volume: VolumeId,
-    /// Generation of the attachment for which the capability was issued.
+    /// Fencing token of the volume's writer for which the capability was issued. Each attach of the volume gets a
+    /// higher one.
     pub generation: Generation,
     /// Operations permitted to the owner of `key`.
     pub rights: Rights,
@@ -51,7 +53,7 @@ pub struct Grant {
     pub while_public: bool,
     /// Size of the volume in chunks. A device rejects writes beyond it.
     pub chunks: u32,
-    /// The volume's guaranteed IOPS (floor) and scheduling weight on each device.
+    /// The volume's guaranteed minimum IOPS on each device, and its relative share of a busy device.
     pub share: Share,
     /// Fingerprint of the only key that may use the capability.
     pub key: Fingerprint,
@@ -109,7 +111,8 @@ impl Grant {
     }
 }
 
-/// A [`Grant`] with a signature. It is no secret: only the owner of the key that it names can use it.
+/// An access token for a volume: a [`Grant`] signed by the cluster's root key. It is no secret, because only the owner
+/// of the key that it names can use it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Capability {
     grant: Grant,

@@ -10,7 +10,8 @@ use crate::ids::{ClusterId, DeviceId, DeviceUuid, Incarnation};
 use crate::keys::{Fingerprint, Roots, SecretKey, Signature};
 use crate::limits::{ADDRESS_BYTES_MAX, DEVICE_KEYS_MAX};
 
-/// A device's address and key fingerprints, signed by meta.
+/// A device's address and key fingerprints, signed by the metadata service, with which a peer can connect to the device
+/// and authenticate it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeviceCard {
     device: DeviceId,

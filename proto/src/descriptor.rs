@@ -10,8 +10,8 @@ use crate::limits::DESCRIPTOR_BYTES_MAX;
 
 const BODY_BYTES_MAX: usize = DESCRIPTOR_BYTES_MAX - 24 - 64;
 
-/// Signed record of a volume's name, size, key and settings. Only meta interprets the body. The signature prevents
-/// clients from forging it.
+/// Signed record of a volume's name, size, key and settings, which devices store so that lost metadata can be
+/// recovered. Only the metadata service interprets the body. The signature prevents clients from forging it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Descriptor {
     volume: VolumeId,
@@ -60,7 +60,7 @@ impl Descriptor {
         self.revision
     }
 
-    /// Returns meta's encoded record of the volume, which is opaque to clients and devices.
+    /// Returns the volume's record as encoded by the metadata service. It is opaque to clients and devices.
     pub fn body(&self) -> &[u8] {
         &self.body
     }

@@ -58,8 +58,9 @@ pub enum Class {
 pub struct Flags {
     /// If set, every process that handles the frame logs its steps under the frame's trace id.
     pub trace: bool,
-    /// In a response: the device grants the volume's holder a read lease of `READ_GRANT_MS`, during which the holder
-    /// may read without checking that it still holds the volume (rule 8).
+    /// In a response: the device grants the client that has the volume attached a read lease of `READ_GRANT_MS`
+    /// milliseconds. During the lease, the client may read without checking that no other client has taken over the
+    /// volume (rule 8).
     pub grant: bool,
 }
 

@@ -5,100 +5,102 @@ use ring::digest::{Context, SHA256};
 
 use crate::ids::{ClaimNumber, ClientId, ExportId, Family, Generation, GuestName, GuestTurn, RingPosition};
 
-/// An export's request to meta for access to a volume on behalf of one guest. Idempotent.
+/// Request to the metadata service to let one VM or tool use a volume, sent by the process that exports the volume to
+/// it. Idempotent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Claim {
-    /// Id of the export process that sends the claim; new after each restart.
+    /// Id of the requesting process, which exports the volume to VMs. The id is new after each restart.
     pub run: ClientId,
-    /// Sequence number of this claim (a request for access to a volume) among those that the export process has sent
-    /// for the volume.
+    /// Sequence number of this access request among those that the sending process has made for the volume.
     pub number: ClaimNumber,
-    /// The guest for which the export requests access to the volume.
+    /// The VM or tool for which access to the volume is requested.
     pub guest: Guest,
     /// The access that the guest requests.
     pub kind: ClaimKind,
-    /// The volume's turn (a counter that meta increments whenever it grants the volume to a guest), as last seen by the
-    /// export. If the value is stale, meta accepts the request only if it gives up the disk, so a delayed request can't
+    /// The sender's last known value of a counter that the metadata service increments whenever it grants the volume to
+    /// a VM. If the value is stale, the request is accepted only if it gives up the disk, so a delayed request can't
     /// take the disk.
     pub turn: GuestTurn,
-    /// Whether the export believes that it is the volume's holder. If the belief is wrong, meta accepts this request
-    /// only if it gives up the disk.
+    /// Whether the sending process believes that it has the volume attached for writing. If the belief is wrong, the
+    /// metadata service accepts this request only if it gives up the disk.
     pub holds: bool,
-    /// Sequence number of the access request (claim) since which this export process has seen every read of the guest.
-    /// Meta needs it for a guest that reads alongside another: only that process knows whether those reads are still
-    /// current (rule D5).
+    /// Sequence number of the earliest access request since which the sending process has served all of this VM's
+    /// reads. The metadata service needs it for a VM that reads a disk while another VM owns it, because only the
+    /// process that served those reads knows whether they are still current (rule D5).
     pub known_since: ClaimNumber,
-    /// Hash of the positions at which the guest's vhost-user request queues (rings) started, if not zero. For
-    /// `Disconnect` and `Handover`: the positions at which they stopped. Meta grants the disk to a migration target
-    /// only if it starts where the source stopped (rule D6).
+    /// Hash of the positions at which the VM's vhost-user request queues started, or `None` if all are zero. For
+    /// `Disconnect` and `Handover`: the positions at which they stopped. A live-migration target gets the disk only if
+    /// it starts where the source stopped (rule D6).
     pub rings: Option<RingPosition>,
-    /// If set, the guest will retry this request. Meta then does not yet reject a live-migration target whose source
-    /// has not reported that it stopped.
+    /// Whether the requester can wait and retry. If so, the metadata service does not yet reject a live-migration
+    /// target whose source VM has not reported that it stopped.
     pub may_wait: bool,
 }
 
-/// A guest (one start of a VM or tool), as described by its export.
+/// Identity of a user of a volume: one start of a VM or tool, as described by the process that serves the volume to it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Guest {
     pub name: GuestName,
-    /// The export that serves the guest; all zeroes if the guest uses the client library directly.
+    /// Id of the export, the process that serves the volume to this VM or tool; all zeroes if it uses the client
+    /// library directly.
     pub export: ExportId,
-    /// The guest's process id on the export's host, if the guest is identified by its process.
+    /// Process id of the VM or tool on the host that serves the volume to it. Set only if it is identified by its
+    /// process.
     pub process: Option<u32>,
     /// For a block device whose VM may be live-migrated: an id of that VM that stays the same across migrations, so
-    /// that meta can recognize the migration target (rule D8).
+    /// that the metadata service can recognize the migration target (rule D8).
     pub family: Option<Family>,
     /// Human-readable description of the guest; at most
     /// [`GUEST_MESSAGE_BYTES_MAX`](crate::limits::GUEST_MESSAGE_BYTES_MAX) bytes.
     pub description: String,
 }
 
-/// The kind of access to a volume that an export requests from meta for a guest. The numeric values are sent on the
-/// wire and stored, so they must not change.
+/// The kind of access to a volume that is requested from the metadata service for a VM or tool. The numeric values are
+/// sent on the wire and stored, so they must not change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClaimKind {
     /// Take the disk, even from another guest.
     Take = 1,
-    /// Request read access alongside another guest of the same export that owns the disk. If there is no such guest,
-    /// take ownership of the disk.
+    /// Request read access while another VM, served by the same exporting process, keeps ownership of the disk. If
+    /// there is no such VM, take ownership of the disk.
     Read = 2,
-    /// Request read access alongside the guest that owns the disk and is served by this export process.
+    /// Request read access while another VM, also served by the requesting process, keeps ownership of the disk.
     ReadAlongside = 3,
     /// Take the disk only if it is not in use.
     TakeIfUnused = 4,
     /// Requests no access and changes nothing. A response proves that the metadata servers can commit to their Raft
     /// log.
     Query = 5,
-    /// The guest has disconnected cleanly from this export process.
+    /// Notice that the VM or tool has disconnected cleanly from the process that serves the volume to it.
     Disconnect = 6,
     /// The guest's process has exited.
     Exited = 7,
-    /// The guest has stopped as the source of a live migration. Meta still records it as the disk's owner, because the
-    /// migration may fail (rule D6).
+    /// Notice that the VM has stopped as the source of a live migration. The metadata service still records it as the
+    /// disk's owner, because the migration may fail (rule D6).
     Handover = 8,
-    /// Request for a newly created block device. Never takes the disk from a live guest (rule D7). If that guest is the
-    /// same VM, being migrated, the device becomes its follower: it may read, and takes the disk with its first write
-    /// (rule D8).
+    /// Request for access by a newly created block device. Never takes the disk from a running VM (rule D7). If the
+    /// device belongs to that VM's live-migration target, it may read, and takes the disk with its first write (rule
+    /// D8).
     Plug = 9,
-    /// Repeated request for a block device that meta has already given access. The device keeps that access; a
-    /// migration target that so far only reads takes the disk once no guest owns it.
+    /// Repeated request for a block device that the metadata service has already given access to the disk. The device
+    /// keeps that access; a live-migration target that so far only reads takes the disk once no VM owns it.
     Resume = 10,
     /// First write of a migration target that has so far only read alongside the source guest. Takes the disk, unless
     /// another guest has owned it since the source (rule D8).
     Follow = 11,
 }
 
-/// Meta's decision on a guest's request for access to a disk.
+/// The metadata service's decision on a request to let a VM or tool use a disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
     /// The guest now owns the disk.
     Granted,
-    /// The guest may read alongside another guest.
+    /// The requesting VM may read the disk, while another VM keeps ownership of it.
     ReadAlongside,
-    /// The block device is a migration target. It may read the volume without displacing the current holder, and may
-    /// take the disk later (rule D8).
+    /// The requester is a live-migration target. It may read the volume without fencing the source VM, and may take the
+    /// disk later (rule D8).
     Following,
-    /// Another guest keeps the disk (D7). The message identifies that guest.
+    /// The request is denied because another VM or tool keeps the disk (rule D7). The message identifies that user.
     Busy(String),
     /// The guest has lost the disk. The message says who took it, and when.
     Lost(String),
@@ -106,15 +108,17 @@ pub enum Verdict {
     NotGranted,
 }
 
-/// Meta's response to an export's request to let a guest use a volume, with the volume's resulting state.
+/// The metadata service's response to a request to let a VM or tool use a volume, with the volume's resulting state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Ruling {
     pub verdict: Verdict,
-    /// Current value of the counter that meta increments whenever it grants the volume to a guest.
+    /// Current value of the counter that the metadata service increments whenever it grants the volume to a VM or tool.
+    /// Later requests include it, so that stale ones can be detected.
     pub turn: GuestTurn,
-    /// Generation under which the requesting export process holds the volume; `None` if it does not hold it.
+    /// Fencing token with which the requesting process has the volume attached for writing; `None` if it does not have
+    /// it attached.
     pub held: Option<Generation>,
-    /// Whether the volume is shared, which allows all guests of one export to write to it concurrently.
+    /// Whether the volume is shared, which allows all VMs served by one exporting process to write to it concurrently.
     pub is_shared: bool,
     /// True if no guest currently owns the disk.
     pub is_vacant: bool,
@@ -142,15 +146,15 @@ impl ClaimKind {
     }
 
     /// Returns true if this kind of request gives up the disk. Such a request asks for no access, and takes effect even
-    /// if the export's view of the volume's ownership is stale.
+    /// if the sender's information about who owns the disk is stale.
     pub fn is_leaving(self) -> bool {
         matches!(self, ClaimKind::Disconnect | ClaimKind::Exited | ClaimKind::Handover)
     }
 }
 
 impl GuestName {
-    /// Placeholder name for an anonymous guest. Meta identifies displaced guests by name, so it can't record that an
-    /// anonymous guest has lost a disk.
+    /// Placeholder name for a VM or tool that can't be identified. The metadata service remembers by name who has lost
+    /// a disk to another user, so it can't record that for an anonymous one.
     pub const NONE: GuestName = GuestName([0; 16]);
 
     /// Derives the name of a guest from the explicit ID that it supplies.
@@ -174,8 +178,9 @@ impl Family {
 }
 
 impl ExportId {
-    /// Derives the id of the export that listens on the Unix socket `path`; stable until the host reboots. Containers
-    /// on one kernel may use the same path, so the device and inode of the socket's `directory` are hashed too.
+    /// Derives the id of the process that exports volumes on the Unix socket `path`; stable until the host reboots.
+    /// Containers on one kernel may use the same path, so the device and inode of the socket's `directory` are hashed
+    /// too.
     pub fn of_socket(boot_id: &str, path: &[u8], directory: [u64; 2]) -> ExportId {
         let [device, inode] = directory.map(u64::to_le_bytes);
         ExportId(hash(&[b"export", boot_id.as_bytes(), path, &device, &inode]))

@@ -67,20 +67,21 @@ uuid! {
     DeviceUuid
 }
 uuid! {
-    /// Id of a client process, new at each start. Distinguishes two volume holders with the same name.
+    /// Id of a client process, new at each start. Distinguishes two clients that attach a volume under the same name.
     ClientId
 }
 uuid! {
-    /// Id of a guest: one start of a VM or a tool. It stays the same when the export restarts.
+    /// Id of a user of a volume: one start of a VM or a tool. It stays the same when the process that serves the volume
+    /// to the VM restarts.
     GuestName
 }
 uuid! {
-    /// Id of a running VM that stays the same across its live migrations, so that meta can recognize a migration target
-    /// (rule D8).
+    /// Id of a running VM that stays the same across its live migrations, so that the metadata service can recognize a
+    /// migration target (rule D8).
     Family
 }
 uuid! {
-    /// Id of an export on one host, unchanged across restarts of its process.
+    /// Id of an export: a service on one host that serves volumes to VMs. Unchanged across restarts of its process.
     ExportId
 }
 uuid! {
@@ -90,18 +91,18 @@ uuid! {
 }
 
 number! {
-    /// Per-volume counter that meta increments whenever it grants the volume to a guest, used to detect stale requests.
-    /// A metadata recovery also increases it.
+    /// Per-volume counter that the metadata service increments whenever it grants the volume to a VM or tool, used to
+    /// detect stale requests. A metadata recovery also increases it.
     GuestTurn(u64)
 }
 number! {
-    /// Sequence number of the claims (requests to let a guest use a volume) that one export process sends to meta for
-    /// one volume.
+    /// Sequence number of a request to let a VM use a volume. Counts the requests that one exporting process sends to
+    /// the metadata service for one volume.
     ClaimNumber(u64)
 }
 
 number! {
-    /// Id of a volume, allocated from a counter in meta and never reused. Zero is invalid.
+    /// Id of a volume, allocated from a counter in the metadata service and never reused. Zero is invalid.
     VolumeId(u64)
 }
 number! {
@@ -114,8 +115,8 @@ number! {
     Incarnation(u64)
 }
 number! {
-    /// Identifies one lifetime of the cluster's metadata. Assigned at cluster creation, and increased by each metadata
-    /// recovery.
+    /// Number that distinguishes the cluster's metadata before and after a disaster recovery. Assigned at cluster
+    /// creation, and increased each time lost metadata is recovered.
     ClusterIncarnation(u64)
 }
 number! {
@@ -124,7 +125,7 @@ number! {
     Revision(u32)
 }
 number! {
-    /// Version number of a group's configuration; changed only by a Raft commit.
+    /// Version number of a replica group's membership configuration; changed only by a Raft commit.
     Epoch(u64)
 }
 number! {
@@ -133,13 +134,13 @@ number! {
     Layer(u32)
 }
 number! {
-    /// Revision number of a volume's view table (the list of its snapshots and writable head), increased by each change
-    /// that meta makes.
+    /// Revision number of a volume's table of snapshots, increased by each change that the metadata service makes to
+    /// the table.
     TableRevision(u32)
 }
 number! {
-    /// Sequence number of the view tables (lists of a volume's snapshots and writable head) that one holder sends to
-    /// the devices. A device that has no table uses 0.
+    /// Sequence number of a volume's table of snapshots, as sent to the devices by the client that has the volume
+    /// attached. The client increases it for each different table. A device that has no table uses 0.
     TableNumber(u32)
 }
 number! {
@@ -147,7 +148,7 @@ number! {
     ChunkIndex(u32)
 }
 number! {
-    /// Id of a storage node's host, assigned by meta at registration.
+    /// Id of a storage node's host, assigned by the metadata service at registration.
     NodeId(u64)
 }
 number! {
@@ -160,20 +161,22 @@ number! {
 }
 
 impl Layer {
-    /// Special layer number in a read request that selects the volume's current writable state (the head) instead of a
-    /// snapshot. Neither a snapshot nor the head actually has this number.
+    /// Special snapshot number in a read request that selects the volume's current writable state instead of a
+    /// snapshot. No stored data actually has this number.
     pub const HEAD: Layer = Layer(u32::MAX);
 }
 
-/// Fencing token of an attachment: the number of a grant of the right to write a volume. Granted through Raft, and only
-/// increases. At most 2²⁴ − 1.
+/// Fencing token that a client gets when it attaches a volume for writing. Each attach is granted a higher one through
+/// Raft, so that devices can reject earlier writers. At most 2²⁴ − 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Generation(u32);
 
 impl Generation {
-    /// Generation of a volume that was never attached, or on a device that no holder of the volume has contacted yet.
+    /// Value that stands for no fencing token: the volume was never attached, or no writer of the volume has contacted
+    /// this device yet.
     pub const NONE: Generation = Generation(0);
-    /// The highest possible generation, limited by having to fit beside [`Seq`] in a [`Version`].
+    /// The highest possible fencing token. It is limited because the token is packed with a write sequence number
+    /// ([`Seq`]) into the [`Version`] stored with each block.
     pub const MAX: Generation = Generation((1 << (VERSION_BITS - SEQ_BITS)) - 1);
 
     /// Returns `None` if `number` exceeds `Generation::MAX`.
@@ -185,7 +188,7 @@ impl Generation {
         self.0
     }
 
-    /// Returns the next generation, or `None` if the volume has exhausted them.
+    /// Returns the fencing token for the volume's next attach, or `None` if the volume has used them all.
     pub fn next(self) -> Option<Generation> {
         Self::new(self.0 + 1)
     }
@@ -203,13 +206,13 @@ impl fmt::Display for Generation {
     }
 }
 
-/// Sequence number of a write to a group within one generation. At most 2³⁶ − 1; the holder switches to a new
-/// generation long before reaching that.
+/// Sequence number of a write to a replica group, counted separately for each fencing token (generation). At most 2³⁶ −
+/// 1; the writer obtains a new token long before reaching that.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Seq(u64);
 
 impl Seq {
-    /// The highest possible write number.
+    /// The highest possible write sequence number.
     pub const MAX: Seq = Seq((1 << SEQ_BITS) - 1);
 
     /// Returns `None` if `number` exceeds `Seq::MAX`.
@@ -222,28 +225,29 @@ impl Seq {
     }
 }
 
-/// Version of a block: generation `g` and write number `s`, packed so that integer order equals version order. Stored
-/// with every block. On wire and disk it is a little-endian `u64` with `s` in the lowest 36 bits and `g` in the
-/// next 24.
+/// Stamp that identifies and orders writes, stored with every block: the writer's fencing token `g` and the write's
+/// sequence number `s`, packed so that a later write has a higher value. On wire and disk it is a little-endian `u64`
+/// with `s` in the lowest 36 bits and `g` in the next 24.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Version(u64);
 
 impl Version {
     /// Version of a block that was never written; older than every write.
     pub const ZERO: Version = Version(0);
-    /// Version given to a block that was copied into a clone from its origin snapshot, to make the clone independent
-    /// (flattening). It is older than every write.
+    /// Version given to a block that is copied into a clone from its parent snapshot, to make the clone independent. It
+    /// is older than every write, so such a copy never overwrites the clone's own data.
     pub const OF_ORIGIN: Version = Version(1);
-    /// Greater than every other version. Used as the upper version bound (cut) of a volume's writable head, which
-    /// unlike a snapshot has no last write.
+    /// Greater than the version of every write. Used as the upper bound on the writes that belong to a volume's current
+    /// writable state, which unlike a snapshot has no last write.
     pub const MAX: Version = Version(u64::MAX);
 
-    /// Returns the highest possible version of `generation`, an upper bound on all writes of that generation.
+    /// Returns an upper bound on the versions of all writes made with the fencing token `generation`.
     pub fn end_of(generation: Generation) -> Version {
         Version::new(generation, Seq::MAX)
     }
 
-    /// Packs a generation and a write number into a version.
+    /// Builds the version that identifies and orders a write, from the writer's fencing token `generation` and the
+    /// write's sequence number `seq`.
     pub fn new(generation: Generation, seq: Seq) -> Version {
         Version((u64::from(generation.0) << SEQ_BITS) | seq.0)
     }
@@ -259,18 +263,19 @@ impl Version {
         self.0
     }
 
-    /// Returns true if this can be a block's version, that is, it uses only the bits of generation and write number.
+    /// Returns true if this value can be stored as a block's version, that is, it uses only the bits that hold the
+    /// writer's fencing token and the write sequence number.
     pub fn is_storable(self) -> bool {
         self.0 >> VERSION_BITS == 0
     }
 
-    /// Returns the generation of the write. Saturates at `Generation::MAX` for values, such as `Version::MAX`, that
-    /// serve only as upper bounds.
+    /// Returns the fencing token of the client that made this write. Saturates at `Generation::MAX` for values, such as
+    /// `Version::MAX`, that serve only as upper bounds.
     pub fn generation(self) -> Generation {
         Generation((self.0 >> SEQ_BITS) as u32).min(Generation::MAX)
     }
 
-    /// Returns the write number within the generation.
+    /// Returns the write's sequence number among the writes made with the same fencing token.
     pub fn seq(self) -> Seq {
         Seq(self.0 & Seq::MAX.0)
     }
@@ -288,7 +293,8 @@ impl fmt::Display for Version {
     }
 }
 
-/// Identity of a device as a group member: its UUID and incarnation. A reformatted device is a different member.
+/// Identity of a device as a member of replica groups: its UUID, and a number that changes each time it is formatted. A
+/// reformatted device is thus a different member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct DeviceId {
     pub uuid: DeviceUuid,

@@ -9,28 +9,30 @@ use crate::ids::{ClusterId, ClusterIncarnation};
 use crate::keys::{Roots, SecretKey, Signature};
 use crate::limits::{ADDRESS_BYTES_MAX, META_ADDRESSES_MAX};
 
-/// Maximum encoded size of an `IncarnationCard`, the signed record of the cluster's incarnation and its metadata server
-/// addresses.
+/// Maximum encoded size in bytes of an `IncarnationCard`, the signed record that announces a disaster recovery of the
+/// metadata and the metadata server addresses.
 pub const INCARNATION_CARD_BYTES_MAX: usize = 12 + META_ADDRESSES_MAX * (4 + ADDRESS_BYTES_MAX) + 64;
 
-/// Number of random low bits in a cluster incarnation. The remaining bits hold the Unix time.
+/// Number of random low bits in a `ClusterIncarnation`, the id that the cluster's metadata gets at creation and at each
+/// disaster recovery. The remaining bits hold the Unix time.
 const RANDOM_BITS: u32 = 20;
 
 impl ClusterIncarnation {
-    /// Builds the incarnation that starts at Unix time `unix_s`, in seconds. The value is below 2⁵³, so JSON represents
-    /// it exactly.
+    /// Builds the id for cluster metadata that is created or recovered at Unix time `unix_s`, in seconds. The value is
+    /// below 2⁵³, so JSON represents it exactly.
     pub fn at(unix_s: u64, random: u32) -> ClusterIncarnation {
         ClusterIncarnation(unix_s << RANDOM_BITS | u64::from(random) & ((1 << RANDOM_BITS) - 1))
     }
 
-    /// Returns the Unix time, in seconds, at which the incarnation started.
+    /// Returns the Unix time, in seconds, of the cluster creation or metadata recovery that this id stands for.
     pub fn unix_s(self) -> u64 {
         self.0 >> RANDOM_BITS
     }
 }
 
-/// A cluster incarnation and its metadata servers' addresses, signed by the root key. Without the signature, a
-/// compromised node could stop all metadata servers by announcing a higher incarnation.
+/// Signed announcement of the metadata servers' addresses and the cluster's incarnation, a number that increases with
+/// each disaster recovery of the metadata. Servers stop when they see a higher number, so without the root key's
+/// signature a compromised node could stop them all.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IncarnationCard {
     incarnation: ClusterIncarnation,
@@ -39,8 +41,9 @@ pub struct IncarnationCard {
 }
 
 impl IncarnationCard {
-    /// Creates a record of `incarnation` and its metadata server `addresses`, signed with the cluster's root key.
-    /// Addresses that are too long or exceed the maximum count are omitted.
+    /// Creates a record, signed with the cluster's root key, that announces the metadata server `addresses` as of the
+    /// cluster creation or metadata recovery identified by `incarnation`. Addresses that are too long or exceed the
+    /// maximum count are omitted.
     pub fn sign(
         root: &SecretKey,
         cluster: ClusterId,
@@ -66,13 +69,14 @@ impl IncarnationCard {
         &self.addresses
     }
 
-    /// Returns true if this record of the cluster's incarnation was signed by a root key of `cluster`.
+    /// Returns true if this announcement of the latest metadata recovery and its server addresses was signed by a root
+    /// key of `cluster`.
     pub fn is_valid(&self, roots: &Roots, cluster: ClusterId) -> bool {
         roots.have_signed(&self.signed_bytes(cluster), &self.signature)
     }
 
-    /// Returns true if this signed record of the cluster's incarnation should replace `known`: it is validly signed and
-    /// has a higher incarnation, or it is the same incarnation re-signed by a new root key.
+    /// Returns true if this announcement of a metadata recovery should replace `known`: it is validly signed, and
+    /// either describes a later recovery, or is the same one re-signed by a new root key.
     pub fn replaces(&self, known: Option<&IncarnationCard>, roots: &Roots, cluster: ClusterId) -> bool {
         let is_new = |card: &IncarnationCard| card.is_valid(&roots.newest().into(), cluster);
         match known.filter(|known| known.incarnation >= self.incarnation) {

@@ -21,8 +21,8 @@ const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0
 pub struct ClusterKey(pub [u8; 32]);
 
 impl ClusterKey {
-    /// Derives the root key, which signs certificates, capabilities and device cards (records of a device's address and
-    /// keys). Its seed is HKDF-SHA-256 (RFC 5869) of the cluster key, without salt, with info `cairn-root-1`.
+    /// Derives the root key, which signs certificates, access tokens and the records of devices' addresses and keys.
+    /// Its seed is HKDF-SHA-256 (RFC 5869) of the cluster key, without salt, with info `cairn-root-1`.
     pub fn root(&self) -> SecretKey {
         let mut seed = Zeroizing::new([0; 32]);
         hkdf::Salt::new(hkdf::HKDF_SHA256, &[])

@@ -1,8 +1,9 @@
 //! All limits of the protocol, with compile-time checks of the relations between them.
 
-/// Size of a block: the unit of allocation, checksums and versions.
+/// Size of a block in bytes: the unit in which data is allocated, checksummed and versioned.
 pub const BLOCK_BYTES: usize = 4096;
-/// Size of a chunk: the unit of the store's bookkeeping.
+/// Size of a chunk in bytes: the unit in which a volume is divided among replica groups, and in which a device's store
+/// does its bookkeeping.
 pub const CHUNK_BYTES: u64 = 64 << 20;
 /// Number of blocks in a chunk.
 pub const BLOCKS_PER_CHUNK: u32 = (CHUNK_BYTES / BLOCK_BYTES as u64) as u32;
@@ -13,17 +14,18 @@ pub const SECTOR_BYTES: usize = 512;
 pub const GROUPS_PER_VOLUME_MAX: u8 = 192;
 /// Maximum number of groups in a newly created volume. The remaining group indexes are reserved for growth.
 pub const STRIPES_MAX: u8 = 128;
-/// Group count up to which all groups of a growing volume have the same size, which is chosen to suit the devices.
-/// Groups added beyond this count are larger.
+/// Number of replica groups up to which a growing volume adds groups of the same size as its first ones, which is
+/// chosen to suit the devices. Groups added beyond this count are larger.
 pub const EVEN_GROUPS: u8 = 32;
-/// Minimum group size for a new volume to get more than [`EVEN_GROUPS`] groups. A volume with smaller groups gets no
-/// more than that number, which limits the per-group overhead of a large thin-provisioned volume on small devices.
+/// Minimum size in bytes of each replica group for a new volume to be split into more than [`EVEN_GROUPS`] groups. This
+/// limits the number of groups, and so their overhead, for a large thin-provisioned volume on small devices.
 pub const LARGE_GROUP_BYTES: u64 = 64 << 30;
 /// Maximum volume size: 256 TiB, so that a chunk index fits in 22 bits.
 pub const VOLUME_BYTES_MAX: u64 = 256 << 40;
 /// Maximum length of a volume name.
 pub const VOLUME_NAME_BYTES_MAX: usize = 128;
-/// Maximum number of displaced guests that meta remembers per volume, in order to reject them if they return.
+/// Maximum number of VMs and tools that the metadata service remembers as having lost a volume to another user, in
+/// order to reject them if they return.
 pub const LOST_GUESTS_MAX: usize = 64;
 /// Maximum length of a guest's human-readable description.
 pub const GUEST_MESSAGE_BYTES_MAX: usize = 128;
@@ -37,7 +39,8 @@ pub const REPLICAS_MAX: usize = 5;
 pub const MEMBERS_MAX: usize = 8;
 /// Maximum number of stale (ejected) members listed in a group configuration.
 pub const STALE_MAX: usize = 16;
-/// Maximum encoded size of a volume's signed descriptor.
+/// Maximum encoded size in bytes of a volume's descriptor, the signed record of its name, size, key and settings that
+/// devices store.
 pub const DESCRIPTOR_BYTES_MAX: usize = 3 << 10;
 /// Maximum number of metadata server addresses in an `IncarnationCard`, the signed record that names the servers after
 /// a metadata recovery.
@@ -52,18 +55,17 @@ pub const SNAPSHOTS_PER_VOLUME_MAX: usize = 256;
 /// Maximum number of views (readable states) of one volume: the snapshots, an equal number of deleted snapshots that
 /// are kept hidden for their descendants, one uncommitted snapshot, and the writable head.
 pub const VIEWS_MAX: usize = 2 * SNAPSHOTS_PER_VOLUME_MAX + 2;
-/// Maximum number of spans in a volume's table of snapshots. A span assigns a range of the volume's write history to
-/// one snapshot, to the writable head, or to neither.
+/// Maximum number of ranges into which a volume's table of snapshots divides the volume's write history. Each range
+/// belongs to one snapshot, to the current writable state, or to neither.
 pub const SPANS_MAX: usize = 1024;
-/// Number of dead spans at which a volume rejects further rollbacks. A dead span is an entry in the volume's table of
-/// snapshots for writes that were rolled back and that no snapshot retains. The limit keeps table entries free for new
-/// snapshots.
+/// Maximum number of ranges of rolled-back writes, retained by no snapshot, that a volume's table of snapshots may
+/// record. At this number the volume rejects further rollbacks, to keep space in the table for new snapshots.
 pub const DEAD_SPANS_MAX: usize = (SPANS_MAX - VIEWS_MAX) / 2;
 
-/// Number of bits in a version that hold the write number.
+/// Number of bits that hold the write sequence number in the version stamp stored with each block.
 pub const SEQ_BITS: u32 = 36;
-/// Number of bits in a version, for generation and write number. The store's index entries use the other four for the
-/// block address.
+/// Number of bits in a block's version stamp, which holds the writer's fencing token and the write sequence number. The
+/// store's index entries use the other four bits of the `u64` for the block address.
 pub const VERSION_BITS: u32 = 60;
 
 /// Usage, in percent of reported capacity, at which a device rejects new guest data.
@@ -98,10 +100,11 @@ pub const CHANNEL_WINDOW_BYTES: usize = 2 << 20;
 /// Flow-control cost of a frame in addition to its length, covering the memory of its decoded form.
 pub const FRAME_OVERHEAD_BYTES: usize = 512;
 
-/// Duration of a read grant: the lease that a replica's device gives the holder, during which the holder may read
-/// without checking that it still holds the volume (`T` in rule 8).
+/// Duration in milliseconds of the read lease that a device gives the client which has a volume attached. During the
+/// lease, the client may read without checking that no other client has taken over the volume (`T` in rule 8).
 pub const READ_GRANT_MS: u64 = 1000;
-/// Time for which the holder relies on a device's read lease: 80 % of `READ_GRANT_MS`, leaving a safety margin.
+/// Time in milliseconds for which a client relies on a device's read lease: 80 % of the lease duration `READ_GRANT_MS`,
+/// leaving a safety margin.
 pub const READ_GRANT_TRUSTED_MS: u64 = 800;
 /// Interval between pings on an idle connection.
 pub const PING_INTERVAL_MS: u64 = 250;

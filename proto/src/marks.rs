@@ -13,13 +13,14 @@ use crate::units::BlockRange;
 /// A SHA-256 digest.
 pub type Digest = [u8; 32];
 
-/// The range of block versions that a replica's digest covers.
+/// The range of a volume's write history that a replica's digest covers, given as bounds on the blocks' write versions.
+/// Digests are compared to verify that a replica holds a snapshot completely.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct DigestRange {
-    /// Lower bound of the block versions that the digest covers, exclusive.
+    /// Exclusive lower bound of the digest: only blocks from writes later than this version are covered.
     pub above: Version,
-    /// Upper bound of the block versions that the digest covers, inclusive: the last write version that a committed
-    /// snapshot includes.
+    /// Inclusive upper bound of the digest: the version of the last write that a committed snapshot includes. Blocks
+    /// from later writes are not covered.
     pub cut: Version,
 }
 
@@ -28,10 +29,11 @@ pub struct DigestRange {
 pub struct Mark {
     /// Group whose replica is queried.
     pub group: GroupId,
-    /// Range of block versions over which the device should compute a digest of its replica, if any.
+    /// Range of the write history over which the device should compute a digest of its replica, for comparison with
+    /// other replicas. `None` if no digest is wanted.
     pub range: Option<DigestRange>,
-    /// In a response: the last write version included in the newest snapshot that is frozen (complete and immutable) on
-    /// the replica.
+    /// In a response: identifies the newest snapshot that is complete and immutable on the replica, by the version of
+    /// the last write that the snapshot includes.
     pub frozen: Version,
     /// Digest of a replica's block versions within `range`. In a response: the queried replica's digest, once computed.
     /// In a query: the digest of another replica known to hold the snapshot completely; if the two are equal, the
@@ -39,8 +41,9 @@ pub struct Mark {
     pub digest: Option<Digest>,
 }
 
-/// Computes the digest of a replica's list of block versions. The result depends neither on how the list is split into
-/// extents, nor on which blocks are damaged.
+/// Computes a digest of which write each block of a replica comes from, so that replicas can be compared without
+/// reading their data. The result depends neither on how the blocks are split into extents, nor on which blocks are
+/// damaged.
 #[derive(Clone)]
 pub struct ListDigest {
     range: DigestRange,
@@ -50,7 +53,8 @@ pub struct ListDigest {
 }
 
 impl ListDigest {
-    /// Starts an empty digest that covers the block versions in `walk`.
+    /// Starts an empty digest for comparing replicas. It will cover only the blocks whose write version is in the range
+    /// `walk`.
     pub fn new(walk: DigestRange) -> ListDigest {
         ListDigest {
             range: walk,
@@ -59,8 +63,8 @@ impl ListDigest {
         }
     }
 
-    /// Adds the next extent to the digest, unless its version is outside the digest's range. Holes copied from a
-    /// clone's origin are skipped, because they read like never-written blocks.
+    /// Adds the extent `run` to the replica's digest, unless it comes from a write outside the range that the digest
+    /// covers. Holes copied from a clone's parent snapshot are skipped, because they read like never-written blocks.
     pub fn add(&mut self, mut run: Run) {
         let version = run.state.version;
         let is_hole = run.state.content.is_hole();

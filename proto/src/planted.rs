@@ -49,8 +49,8 @@ planted! {
     SkipDataChecksum = ("skip-data-checksum", "store"),
     /// Planted bug: blocks are reused while the write that supersedes them is still in flight.
     ReuseTooEarly = ("reuse-too-early", "store"),
-    /// Planted bug: a discarded block does not keep the discard's version as a tombstone, so a delayed older write can
-    /// bring the data back.
+    /// Planted bug: a discard leaves no tombstone that records when it happened, so a delayed older write can bring the
+    /// data back.
     ForgetTombstones = ("forget-tombstones", "store"),
     /// Planted bug: compaction moves a block even though it was overwritten after being read.
     MoveUnchecked = ("move-unchecked", "store"),
@@ -62,24 +62,27 @@ planted! {
     /// Planted bug: the store commits a batch with one synchronous write and no flush, although the batch depends on
     /// earlier writes that are still unflushed.
     FlushNothingElse = ("flush-nothing-else", "store"),
-    /// Planted bug: the store drops entries from its list of recent block changes, but still claims that the list
-    /// covers those versions.
+    /// Planted bug: the store drops entries from its list of recent block changes, but still claims that the list is
+    /// complete for the period of those writes.
     RecentKeepsFloor = ("recent-keeps-floor", "store"),
-    /// Planted bug: when a copy replaces a block that had a higher version, the store's list of recent block changes
-    /// may still report the replaced version.
+    /// Planted bug: when a copy from another replica overwrites a block with older data, the store's list of recent
+    /// block changes may still report the newer write that was undone.
     RecentTrustsReplicas = ("recent-trusts-copies", "store"),
-    /// Planted bug: a device applies writes and copies from older generations.
+    /// Planted bug: a device applies writes and copies that carry an outdated fencing token.
     GenerationIgnored = ("generation-ignored", "host"),
-    /// Planted bug: a device acknowledges a new holder's `Seal` request before it has stored the generation durably.
+    /// Planted bug: a device confirms that it has fenced a volume's earlier writers before it has durably stored the
+    /// new writer's fencing token.
     SealNotDurable = ("seal-not-durable", "host"),
-    /// Planted bug: a device acknowledges a new holder's `Seal` request before an older holder's read lease has
-    /// expired.
+    /// Planted bug: a device confirms to a volume's new writer that the previous one is fenced, before the previous
+    /// one's read lease has expired.
     GrantIgnored = ("grant-ignored", "host"),
-    /// Planted bug: a device acknowledges a new holder's `Seal` request while writes of an older holder are in flight.
+    /// Planted bug: a device confirms to a volume's new writer that the previous one is fenced, while writes of the
+    /// previous one are still in flight.
     WritesOvertakeSeal = ("writes-overtake-seal", "host"),
     /// Planted bug: a device does not verify the checksums of incoming blocks.
     ChecksumUnverified = ("checksum-unverified", "host"),
-    /// Planted bug: blocks fetched from another node are written even if the holder was fenced in the meantime.
+    /// Planted bug: blocks fetched from another node are written even if the client that ordered the copy was fenced in
+    /// the meantime.
     FetchIgnoresGeneration = ("fetch-ignores-generation", "host"),
     /// Planted bug: blocks fetched from another node are reported as durable before they are written.
     FetchAckedEarly = ("fetch-acked-early", "host"),
@@ -100,18 +103,19 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: a device accepts a new group configuration or volume descriptor from metadata servers that a
     /// recovery has since replaced.
     OldConfigTaken = ("old-configuration-taken", "host"),
-    /// Planted bug: a device accepts a new holder whose capability comes from metadata servers that a recovery has
-    /// since replaced.
+    /// Planted bug: a device accepts a volume's new writer whose access token comes from metadata servers that a
+    /// disaster recovery has since replaced.
     OldCapabilityTaken = ("old-capability-taken", "host"),
     /// Planted bug: a node abandons its devices when metadata servers of another cluster respond.
     NodesObeyEmptyServer = ("nodes-obey-empty-server", "node"),
-    /// Planted bug: members receive the group configuration only on connect, yet count towards quorums after it has
-    /// changed.
+    /// Planted bug: devices receive their replica group's configuration only on connect, yet count towards quorums
+    /// after it has changed.
     AnswerWithoutConfig = ("answer-without-config", "coordinator"),
-    /// Planted bug: members receive a changed volume descriptor only on connect.
+    /// Planted bug: when a volume's name, size, key or settings change, its devices receive the updated record only on
+    /// their next connect.
     WriteBeforeDescribe = ("write-before-describe", "coordinator"),
-    /// Planted bug: a group added by a resize numbers its writes from 1, so that they appear to belong to a snapshot
-    /// taken earlier.
+    /// Planted bug: a replica group added by a resize numbers its writes from 1. A snapshot includes all writes up to
+    /// some number, so these writes appear to belong to a snapshot taken earlier.
     NewGroupBelowCut = ("new-group-below-cut", "coordinator"),
     /// Planted bug: a group added by a resize is written before an older group has stored the volume's new size, so a
     /// metadata recovery could miss the added group.
@@ -120,22 +124,24 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     AckAtOneCopy = ("ack-at-one-copy", "coordinator"),
     /// Planted bug: reads go to members that are known to lack blocks of the range.
     ReadFromLagging = ("read-from-lagging", "coordinator"),
-    /// Planted bug: a new holder serves a group's I/O without first comparing its replicas.
+    /// Planted bug: a client that has just attached a volume serves a replica group's I/O without first comparing the
+    /// replicas.
     SkipReconcile = ("skip-reconcile", "coordinator"),
-    /// Planted bug: the coordinator continues after seeing a newer generation.
+    /// Planted bug: a client keeps using a volume after it has seen a newer fencing token, which means that another
+    /// client has taken over.
     IgnoreFenced = ("ignore-fenced", "coordinator"),
-    /// Planted bug: members are ejected without meta committing the change.
+    /// Planted bug: replicas are ejected from their group without the metadata service committing the change.
     EjectWithoutCommit = ("eject-without-commit", "coordinator"),
-    /// Planted bug: copies to joining members apply only where they are newer, so an unacknowledged write of an earlier
-    /// holder survives on such a member.
+    /// Planted bug: the resync of a rejoining replica overwrites blocks only with newer data, so an unacknowledged
+    /// write of an earlier client survives on that replica.
     ResyncByHighest = ("resync-by-highest-version", "coordinator"),
-    /// Planted bug: joining members count towards the write quorum.
+    /// Planted bug: replicas that are still being backfilled count towards the write quorum.
     JoinerCounted = ("joiner-counted-in-quorum", "coordinator"),
     /// Planted bug: an ejection is proposed before the repair copies among the remaining members are durable.
     ProposeBeforeRepair = ("propose-before-repair", "coordinator"),
-    /// Planted bug: reads complete without members confirming that the holder is still current.
+    /// Planted bug: reads complete without the replicas confirming that no other client has taken over the volume.
     StaleReadAfterTakeOver = ("stale-read-after-take-over", "coordinator"),
-    /// Planted bug: the coordinator does not verify the checksums in read responses.
+    /// Planted bug: the client does not verify the checksums in read responses.
     AnswerUnverified = ("answer-unverified", "coordinator"),
     /// Planted bug: a block that one member can't read is declared lost, even if other members have it.
     LostTooEarly = ("lost-too-early", "coordinator"),
@@ -148,11 +154,11 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: the stable watermark (the version up to which all in-sync members have every write) covers writes
     /// that they may not have yet.
     StableTooEarly = ("stable-too-early", "coordinator"),
-    /// Planted bug: missing members that the holder wrote off in favor of a replacement device stay unused after they
-    /// return, because the holder does not switch to a new generation.
+    /// Planted bug: replicas that a client has written off in favor of a replacement device stay unused after they
+    /// return, because the client does not re-attach the volume with a new fencing token.
     ReturnedIgnored = ("returned-ignored", "coordinator"),
-    /// Planted bug: a replica comparison restarts without the member from which a still undelivered copy was read, so
-    /// that copy can later bring a newer version than the comparison found.
+    /// Planted bug: a comparison of replicas restarts without one of them while a copy read from that replica is still
+    /// in flight. The copy can later deliver newer data than the comparison found.
     LateRepairIgnored = ("late-repair-ignored", "coordinator"),
     /// Planted bug: guest I/O waits until the replica comparison has finished.
     NoEarlyIo = ("no-early-io", "coordinator"),
@@ -166,20 +172,22 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: the stable watermark, which tells a member that it has every write up to some version, is also sent
     /// to members that are still being filled.
     JoinerToldStable = ("joiner-told-stable", "coordinator"),
-    /// Planted bug: a returning member is resynced only above its watermark (the version up to which it had every
-    /// write), even though blocks with lower versions have changed since.
+    /// Planted bug: a returning replica is resynced only for writes after the last point at which it was known to be
+    /// complete, even though blocks from earlier writes have changed since.
     OldWatermarkTrusted = ("old-watermark-trusted", "coordinator"),
-    /// Planted bug: a returning member lists all its blocks for the resync, instead of only those above its watermark
-    /// (the version up to which it had every write).
+    /// Planted bug: a returning replica lists all its blocks for the resync, instead of only those written after the
+    /// last point at which it was known to be complete.
     WholeRejoin = ("whole-rejoin", "coordinator"),
-    /// Planted bug: members are judged by response time instead of progress, including time in which the holder itself
-    /// was paused.
+    /// Planted bug: the client judges the health of replicas by response time instead of progress, and includes time in
+    /// which its own process was paused.
     Impatient = ("impatient", "coordinator"),
-    /// Planted bug: a client that releases a volume always reports that all its replicas are equal.
+    /// Planted bug: a client that detaches from a volume always reports that all replicas have identical contents,
+    /// without checking.
     SettledUnseen = ("settled-unseen", "client"),
-    /// Planted bug: a holder does not enforce its volume's rate limits (rule Q1).
+    /// Planted bug: the client that has a volume attached does not enforce the volume's rate limits (rule Q1).
     LimitIgnored = ("limit-ignored", "client"),
-    /// Planted bug: a guest gets a new name whenever its export restarts.
+    /// Planted bug: a VM gets a new identity whenever the process that serves its disk restarts, and so is not
+    /// recognized when it reconnects.
     NameOfRun = ("name-of-run", "client"),
     /// Planted bug: every closed connection is treated as the guest's clean, final disconnect.
     ReleaseIsGoodbye = ("release-is-goodbye", "client"),
@@ -194,12 +202,14 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     FollowerTakesEarly = ("follower-takes-early", "client"),
     /// Planted bug: a write does not invalidate blocks in the read-ahead cache.
     AheadAfterWrite = ("ahead-after-write", "client"),
-    /// Planted bug: read-ahead blocks are returned without any member confirming that the holder is still current.
+    /// Planted bug: read-ahead blocks are returned without any replica confirming that no other client has taken over
+    /// the volume.
     AheadUnconfirmed = ("ahead-unconfirmed", "client"),
-    /// Planted bug: no repair worker is assigned to a volume that was released while its replicas were out of sync, or
-    /// whose holder died.
+    /// Planted bug: no storage node is assigned to repair a volume whose client has died, or has detached while the
+    /// replicas were out of sync.
     LeftUnsettled = ("left-unsettled", "meta"),
-    /// Planted bug: a guest is considered dead as soon as its export releases the volume (rule D7).
+    /// Planted bug: a VM is considered dead as soon as the process that serves its disk detaches from the volume (rule
+    /// D7).
     ReleaseIsDeath = ("release-is-death", "meta"),
     /// Planted bug: replicas that are placed too close together (in one failure domain) are not moved apart.
     LeftClose = ("left-close", "meta"),
@@ -215,11 +225,11 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     LeftUnbalanced = ("left-unbalanced", "meta"),
     /// Planted bug: a lost replica that is needed for the write quorum is never replaced.
     LeftLost = ("left-lost", "meta"),
-    /// Planted bug: no replacement device is assigned for a replica that rejects the holder's comparison requests and
-    /// can't be ejected, because too few members would remain.
+    /// Planted bug: no replacement device is assigned for a replica that rejects the client's requests to compare it
+    /// with the others, and that can't be ejected because too few replicas would remain.
     LeftRefusing = ("left-refusing", "meta"),
-    /// Planted bug: the leader treats the changes in a heartbeat as a node's complete attachment list, ignoring the
-    /// digest.
+    /// Planted bug: the leader treats the changes reported in a heartbeat as the node's complete list of attached
+    /// volumes, without checking the list's digest.
     DigestUnchecked = ("digest-unchecked", "meta"),
     /// Planted bug: a command of the next feature level is proposed before the cluster has reached that level (rule
     /// U1).
@@ -236,10 +246,11 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     DegradedNotReported = ("degraded-not-reported", "meta"),
     /// Planted bug: after a metadata recovery, new volume ids continue directly from the highest known one.
     IdsNotRaised = ("ids-not-raised", "meta"),
-    /// Planted bug: after a metadata recovery, generations continue directly from the highest known one.
+    /// Planted bug: after a metadata recovery, fencing tokens continue directly from the highest known one, so one may
+    /// be granted twice.
     GenerationsNotRaised = ("generations-not-raised", "meta"),
-    /// Planted bug: a block repaired in a snapshot is not updated in the later snapshots and the head that inherit it
-    /// (rule V1).
+    /// Planted bug: a block repaired in a snapshot is not updated in the later snapshots and the volume's current
+    /// state, which inherit it (rule V1).
     RepairSkipsDescendants = ("repair-skips-descendants", "store"),
     /// Planted bug: an overwritten block is freed although a snapshot still references it (rule V2).
     SharedBlockFreed = ("shared-block-freed", "store"),
@@ -257,13 +268,13 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: a device accepts list and copy requests that were made for a different table of snapshots, such as
     /// the one before a snapshot was deleted (rule V16).
     CopyAcrossMerge = ("copy-across-merge", "host"),
-    /// Planted bug: a device serves a snapshot read using the cut (the last write version that the snapshot includes)
-    /// from its own table of snapshots, instead of the one that the reader got from meta.
+    /// Planted bug: a device decides which writes a snapshot includes from its own table of snapshots, instead of from
+    /// the boundary that the reader got from the metadata service.
     ReadWithoutCut = ("read-without-cut", "host"),
     /// Planted bug: writes made after a snapshot reach a device before it has learned of the snapshot, and are
     /// accepted, which overwrites the snapshot's data (rule V8).
     LateTable = ("late-table", "coordinator"),
-    /// Planted bug: a holder reports a snapshot as ready to commit while writes that belong to it are in flight (rule
+    /// Planted bug: a client reports a snapshot as ready to commit while writes that belong to it are in flight (rule
     /// V9).
     EarlyProposal = ("early-proposal", "coordinator"),
     /// Planted bug: a read goes to a member that missed a write to the block before the latest snapshot, and so returns
@@ -272,9 +283,10 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: in a multi-volume snapshot, one volume acknowledges later writes before all volumes have fixed
     /// their snapshot point, so the snapshots can be mutually inconsistent.
     AckBeforeAllClosed = ("ack-before-all-closed", "coordinator"),
-    /// Planted bug: a discard on a clone marks the block absent, so the origin's data reappears.
+    /// Planted bug: a discard on a clone marks the block as never written, so the parent snapshot's data reappears.
     CloneDiscardsAsAbsence = ("clone-discards-as-absence", "client"),
-    /// Planted bug: a clone is detached from its origin before every member has all the origin's blocks.
+    /// Planted bug: a clone is made independent of its parent snapshot before every replica has copied all of the
+    /// parent's blocks.
     OriginEndedEarly = ("origin-ended-early", "client"),
     /// Planted bug: a backup job uploads the catalog that lists the new backup before the manifest that describes its
     /// data, so a crash leaves a listed backup without data (rule BK1).
@@ -306,8 +318,8 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     SweepHigherRuns = ("sweep-higher-runs", "backup"),
     /// Planted bug: the backup sweep (garbage collection) continues despite an unreadable manifest (rule BK9).
     SweepFailsOpen = ("sweep-fails-open", "backup"),
-    /// Planted bug: a backup job continues although the store's history of jobs ends before the last one that meta has
-    /// recorded, which shows that the store has lost objects (rule BK9).
+    /// Planted bug: a backup job continues although the backup store's history of jobs ends before the last one that
+    /// the metadata service has recorded, which shows that the store has lost objects (rule BK9).
     LogBehindAccepted = ("log-behind-accepted", "backup"),
     /// Planted bug: garbage collection of backups keeps only objects referenced by the newest catalog (list of
     /// backups), instead of by every catalog within the grace period (rule BK10).
@@ -315,19 +327,23 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: a former owner of a backup series (the chain of backups of one volume) can still add backups to it
     /// after a takeover (rule BK14).
     OwnerNotChecked = ("owner-not-checked", "backup"),
-    /// Planted bug: meta gives two snapshot attempts the same layer number, the number that tags the writes made after
-    /// a snapshot (rule V11).
+    /// Planted bug: the metadata service gives two snapshot attempts the same snapshot number, which also tags the
+    /// writes made after the snapshot (rule V11).
     ReusedNumber = ("reused-number", "meta"),
-    /// Planted bug: in a multi-volume snapshot, meta lets holders resume acknowledging writes before all volumes have
-    /// fixed their snapshot point.
+    /// Planted bug: in a multi-volume snapshot, the metadata service lets clients resume acknowledging writes before
+    /// all volumes have fixed their snapshot point.
     GoOnEarly = ("go-on-early", "meta"),
-    /// Planted bug: no repair worker is assigned to a volume whose devices lack its current table of snapshots.
+    /// Planted bug: when a detached volume's devices lack its current table of snapshots, no storage node is assigned
+    /// to deliver the table.
     LeftUntold = ("left-untold", "meta"),
-    /// Planted bug: meta confirms a snapshot on the report of a single member (rule T2).
+    /// Planted bug: the metadata service confirms that a snapshot is complete on the report of a single replica (rule
+    /// T2).
     ConfirmedByOne = ("confirmed-by-one", "meta"),
-    /// Planted bug: meta admits a joining member on the holder's report alone (rule T3).
+    /// Planted bug: the metadata service marks a backfilled replica as in sync on the client's report alone, without
+    /// the device's own confirmation (rule T3).
     AdmittedUnconfirmed = ("admitted-unconfirmed", "meta"),
-    /// Planted bug: any client may attach as a repair worker, even without a repair task (rule T4).
+    /// Planted bug: any client may attach a volume in the role of a repairing storage node, even if the leader has
+    /// assigned it no repair task (rule T4).
     RepairWithoutTask = ("repair-without-task", "meta"),
 }
 

@@ -21,7 +21,7 @@ pub struct Rate {
     pub burst_seconds: u32,
 }
 
-/// A volume's rate limits, enforced by its holder.
+/// A volume's rate limits, enforced by the client that has the volume attached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Rates {
     /// Limit on operations per second.
@@ -42,7 +42,7 @@ pub struct Share {
 /// All quality-of-service settings of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Qos {
-    /// Rate limits, enforced by the holder.
+    /// Rate limits, enforced by the client that has the volume attached.
     pub rates: Rates,
     /// Guaranteed IOPS and relative share of a busy device (weight), enforced by the devices.
     pub share: Share,

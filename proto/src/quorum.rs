@@ -1,9 +1,9 @@
 //! Quorum sizes: the number of a group's replicas that each step of the protocol needs.
 
-/// A volume's quorum settings, from which the quorum sizes for an in-sync set of a given size are derived.
+/// A volume's quorum settings, from which the quorum sizes for a given number of in-sync replicas are derived.
 ///
-/// Within one in-sync set, any [`seal`](Self::seal) quorum intersects any [`write`](Self::write) quorum and any
-/// [`confirm`](Self::confirm) quorum.
+/// Within one in-sync set, any quorum for fencing an old writer ([`seal`](Self::seal)) intersects any
+/// [`write`](Self::write) quorum, and any quorum that validates a read, as given by [`confirm`](Self::confirm).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Quorums {
     /// `W`: number of replicas that must have a write before it is acknowledged.
@@ -13,14 +13,15 @@ pub struct Quorums {
 }
 
 impl Quorums {
-    /// Returns how many of a group's `in_sync` members must have recorded a new holder's generation before it may use
-    /// the group. The remaining members are then too few to acknowledge a write of an older holder (`S(I)`, rule 6).
+    /// Returns how many of a group's `in_sync` replicas must have recorded a new writer's fencing token before it may
+    /// use the group. The remaining replicas are then too few to acknowledge a write of an earlier writer (`S(I)`, rule
+    /// 6).
     pub fn seal(self, in_sync: usize) -> usize {
         (in_sync + 1).saturating_sub(self.w()).max(1)
     }
 
-    /// Returns how many of a group's `in_sync` members must confirm that no newer holder exists before a read is
-    /// returned (`C(I)`, rule 17).
+    /// Returns how many of a group's `in_sync` replicas must confirm that no other client has taken over the volume
+    /// before a read is returned (`C(I)`, rule 17).
     pub fn confirm(self, in_sync: usize) -> usize {
         self.w().min(in_sync)
     }
@@ -35,7 +36,7 @@ impl Quorums {
     }
 
     /// Returns how many members of a proposed in-sync set of size `in_sync` must be known to hold every acknowledged
-    /// write durably, before the change may be sent to meta (rule 19).
+    /// write durably, before the membership change may be sent to the metadata service (rule 19).
     pub fn propose(self, in_sync: usize) -> usize {
         self.w().min(in_sync)
     }

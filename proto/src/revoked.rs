@@ -8,9 +8,9 @@ use bytes::Bytes;
 use crate::ids::{ClusterId, ClusterIncarnation, Revision};
 use crate::keys::{Fingerprint, REVOKED_KEYS_MAX, Roots, SecretKey, Signature};
 
-/// Maximum number of revoked keys on one page.
+/// Maximum number of keys on one page, the separately signed unit of the key revocation list.
 pub const PAGE_KEYS_MAX: usize = 120;
-/// Maximum size of one page, including its signature.
+/// Maximum size in bytes of one page of the key revocation list, including its signature.
 pub const PAGE_BYTES_MAX: usize = 32 * PAGE_KEYS_MAX + 64;
 /// Maximum number of pages in the complete revocation list.
 pub const PAGES_MAX: u8 = REVOKED_KEYS_MAX.div_ceil(PAGE_KEYS_MAX) as u8;

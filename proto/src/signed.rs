@@ -13,11 +13,11 @@ use crate::replication::GroupConfig;
 use crate::tasks::VolumeViews;
 use crate::views::ViewTable;
 
-/// Volume properties that a device needs in order to join a group, with the root's signature over them and the group's
-/// configuration.
+/// Proof to a device that a replication group's configuration is authentic: the cluster root key's signature, and the
+/// volume properties that it covers along with the configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigProof {
-    /// Mapping from chunks to groups.
+    /// Mapping from the volume's 64 MiB chunks to the replication groups that store them.
     pub layout: Layout,
     /// True if the volume has had snapshots. A device may then join the group only after it has received the volume's
     /// table of snapshots.
@@ -103,23 +103,25 @@ pub enum OriginUse {
     /// meta that says otherwise.
     #[default]
     Reads = 0,
-    /// The clone is being flattened: its holder copies the origin snapshot's blocks into the clone, to make it
+    /// The clone is being flattened: the attached client copies the origin snapshot's blocks into the clone, to make it
     /// independent.
     Flattens = 1,
     /// The volume has no origin.
     None = 2,
 }
 
-/// Limits on how one holder may extend a volume's committed table of snapshots, with the root key's signature over the
-/// limits and the table. Lets devices reject tables forged by a compromised holder.
+/// Proof that a volume's table of snapshots is authentic: the cluster root key's signature over the table and over
+/// limits on how the attached client may extend it. Lets devices reject tables forged by a compromised client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TableProof {
-    /// Highest layer number that meta has allocated, and so the highest that the holder may give to the writes
-    /// following a new snapshot.
+    /// Highest snapshot number that the metadata service has allocated. The client may not use a higher one when it
+    /// adds a snapshot to the table.
     pub last_number: Layer,
-    /// Generations below this one were granted before the last metadata recovery.
+    /// Lower bound on the generations (fencing tokens of clients that attach the volume) issued since the last recovery
+    /// of the cluster metadata. Lower ones predate that recovery.
     pub generation_floor: u32,
-    /// The volume's clone state, which determines whether the holder may write blocks copied from an origin.
+    /// The volume's clone state, which determines whether the attached client may write blocks copied from an origin
+    /// snapshot.
     pub origin: OriginUse,
     /// The root's signature; all zeroes until set by [`VolumeViews::sign`].
     pub signature: Signature,
@@ -140,8 +142,8 @@ impl TableProof {
     /// Encoded size in bytes.
     pub const BYTES: usize = 4 + 4 + 1 + 64;
 
-    /// Returns true if a root key of this cluster signed the snapshot table `table` for `holder`. The holder may have
-    /// added one uncommitted snapshot to the table since it was signed.
+    /// Returns true if a root key of this cluster signed the snapshot table `table` for the client session `holder`.
+    /// That client may have added one uncommitted snapshot to the table since it was signed.
     pub fn allows(&self, roots: &Roots, cluster: ClusterId, holder: Holder, table: &ViewTable) -> bool {
         let committed = table.abort_attempt();
         let is_own = table.uncommitted().is_none_or(|closed| {
@@ -188,8 +190,8 @@ impl TableProof {
 }
 
 impl VolumeViews {
-    /// Signs the volume's table of snapshots with the cluster's root key. The signature is bound to one attachment, so
-    /// a later holder can't replay it.
+    /// Signs the volume's table of snapshots with the cluster's root key. The signature is valid only for the client
+    /// session `holder`, so a client that attaches the volume later can't replay it.
     #[must_use]
     pub fn sign(mut self, root: &SecretKey, cluster: ClusterId, holder: Holder) -> VolumeViews {
         self.proof.signature = root.sign(&self.proof.signed_bytes(cluster, holder, &self.table));

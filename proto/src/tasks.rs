@@ -10,29 +10,29 @@ use crate::ids::{Generation, GroupIndex, Layer, Revision, Version, VolumeId};
 use crate::signed::TableProof;
 use crate::views::ViewTable;
 
-/// The state of a volume's views (its snapshots and its writable head), as committed by meta.
+/// A volume's table of snapshots and related state, as committed by the metadata service.
 ///
-/// A snapshot attempt is identified by the layer number `n` that it gives to the new head. It is committed if the
-/// table's head is `n`. It can never be committed once `last_number` is above `n`. Nothing else ends an attempt after
-/// [`Reply::Ready`] (rule V17).
+/// Each attempt to take a snapshot gets a new number `n`, which tags the writes made after the snapshot. The snapshot
+/// is committed if the table's head, the volume's writable state, has number `n`. It can never be committed once
+/// `last_number` is above `n`. Nothing else ends an attempt after the client has sent [`Reply::Ready`] (rule V17).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct VolumeViews {
     pub table: ViewTable,
-    /// The last layer number that meta has allocated. Each snapshot attempt or rollback takes a new one, to tag the
-    /// writes that follow it.
+    /// The last snapshot number that the metadata service has allocated for this volume. Each snapshot attempt or
+    /// rollback takes a new one, to tag the writes that follow it.
     pub last_number: Layer,
     /// Offset beyond which neither the volume nor any of its snapshots has data. After a rollback it may exceed the
     /// size of the volume.
     pub extent_bytes: u64,
-    /// True if the devices lack snapshot state, such as the current table of snapshots, that only a holder can send
-    /// them. Snapshot readers may be waiting for it.
+    /// True if the volume's devices lack snapshot state, such as the current table of snapshots, that only a client
+    /// with the volume attached can send them. Snapshot readers may be waiting for it.
     pub needs_distribution: bool,
-    /// The last generation in which blocks changed without getting a newer version: by copying a clone's origin into
-    /// it, by reclaiming the version ranges of rolled-back history, or by a metadata recovery. A device that was
-    /// offline then can't be resynced by comparing only newer versions (rule 72).
+    /// Generation (fencing token) of the last client session in which blocks changed without getting a higher write
+    /// sequence number, through clone flattening, cleanup of rolled-back writes, or metadata recovery. A device that
+    /// was offline during that session would miss these changes in an incremental resync (rule 72).
     pub rewritten: Generation,
-    /// The root key's signature of `table`, with the limits that it covers. The holder sends it to devices along with
-    /// the table.
+    /// The cluster root key's signature of `table`, with the limits that it covers. The attached client sends it to
+    /// devices so that they can verify the table.
     pub proof: Box<TableProof>,
 }
 
@@ -41,36 +41,38 @@ pub struct VolumeViews {
 pub struct CloneOrigin {
     /// Volume that the snapshot belongs to.
     pub volume: VolumeId,
-    /// Layer number that identifies the snapshot within its volume.
+    /// Number that identifies the origin snapshot within its volume.
     pub layer: Layer,
-    /// The snapshot's cut: the highest version that it contains.
+    /// Sequence number of the last write that the snapshot includes.
     pub cut: Version,
     /// Size of the snapshot.
     pub size_bytes: u64,
 }
 
-/// A snapshot-related instruction from meta's leader to the holder of a volume.
+/// A snapshot-related instruction from the metadata leader to the client that has attached a volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Task {
     pub volume: VolumeId,
-    /// Generation of the addressed holder. A holder with a different generation ignores the task.
+    /// Fencing token of the client session that this task is addressed to. A client with a different token ignores the
+    /// task.
     pub generation: Generation,
-    /// Current revision of the volume's descriptor (the record of its size and settings). A holder with an older one
-    /// queries meta for the volume's groups, without delaying the task.
+    /// Current revision of the volume's size and settings. A client that has an older revision reloads the volume's
+    /// replication groups from the metadata service, without delaying the task.
     pub revision: Revision,
-    /// The volume's snapshots as committed by meta, which the holder adopts before executing `step`.
+    /// The volume's snapshot state as committed by the metadata service, which the client adopts before executing
+    /// `step`.
     pub views: VolumeViews,
-    /// Action for the holder to take after adopting the snapshot state in `views`.
+    /// Action for the attached client to take after adopting the snapshot state in `views`.
     pub step: Step,
 }
 
-/// Action that a snapshot task from meta requests from a holder. The snapshot attempt concerned is identified by
-/// [`VolumeViews::last_number`].
+/// Step of the snapshot protocol that the metadata leader requests from the client that has attached the volume. The
+/// snapshot attempt concerned is identified by [`VolumeViews::last_number`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
     /// Only adopt the snapshot state that the task carries. No reply is expected.
     Refresh,
-    /// Reply with [`Reply::Prepared`] if the holder could take a snapshot now.
+    /// Check whether a snapshot could be taken now, and if so reply with [`Reply::Prepared`].
     Prepare,
     /// Fix the snapshot point: earlier writes belong to the snapshot, and later ones to a new writable head. Done at
     /// most once per snapshot attempt.
@@ -87,40 +89,42 @@ pub enum Step {
     Settle,
 }
 
-/// A holder's reply to a `Task` from meta's leader.
+/// A client's reply to a snapshot instruction (`Task`) from the metadata leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TaskResponse {
     pub volume: VolumeId,
-    /// Generation of the replying holder.
+    /// Fencing token of the replying client, which identifies its session with the volume.
     pub generation: Generation,
     /// The [`VolumeViews::last_number`] of the task, which identifies the snapshot attempt.
     pub number: Layer,
-    /// The holder's progress with the snapshot attempt.
+    /// The client's progress in taking the snapshot.
     pub reply: Reply,
 }
 
-/// A holder's progress with a snapshot attempt, as reported to the leader.
+/// A client's progress in taking a snapshot of its attached volume, as reported to the metadata leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reply {
-    /// The holder could take the snapshot now.
+    /// The client is ready to take the snapshot, but has not done so yet.
     Prepared,
-    /// The holder has fixed the snapshot point, and is holding back write acknowledgements until the other volumes of a
+    /// The client has fixed the snapshot point, and is holding back write acknowledgements until the other volumes of a
     /// multi-volume snapshot have done so too.
     Closed,
-    /// Every write that belongs to the snapshot has finished, so meta may commit it (rule V9). In a multi-volume
-    /// snapshot, this also confirms that the holder held back its write acknowledgements until [`Step::Resume`].
+    /// Every write that belongs to the snapshot has finished, so the metadata service may commit it (rule V9). In a
+    /// multi-volume snapshot, this also confirms that the client held back its write acknowledgements until
+    /// [`Step::Resume`].
     Ready {
-        /// The snapshot's cut: the highest version that it contains.
+        /// Sequence number of the last write that the snapshot includes.
         cut: Version,
         /// Size of the volume at the instant of the snapshot.
         size_bytes: u64,
     },
-    /// In a multi-volume snapshot, the time limit for holding back write acknowledgements expired before the leader
-    /// allowed the holder to resume. The holder has released them and aborted the snapshot attempt.
+    /// In a multi-volume snapshot, the time limit for holding back write acknowledgements expired before the metadata
+    /// leader allowed the client to resume. The client has released them and aborted the snapshot attempt.
     HoldExpired,
-    /// The holder has aborted the snapshot attempt.
+    /// The client has aborted its attempt to take the snapshot.
     Aborted {
-        /// The group that was not ready for the snapshot in time. If `None`, the leader starts another attempt.
+        /// The replication group that was not ready for the snapshot in time. If `None`, the metadata leader retries
+        /// the snapshot.
         group: Option<GroupIndex>,
     },
 }

@@ -7,18 +7,19 @@ use crate::message::Holder;
 use crate::replication::GroupConfig;
 use crate::views::StampedTable;
 
-/// Report for a metadata recovery: the state of one volume as stored on a device or known to its holder.
+/// The state of one volume as stored on a device or known to the attached client, reported so that lost cluster
+/// metadata can be rebuilt.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VolumeReport {
     pub volume: VolumeId,
-    /// The highest generation that the device has recorded for the volume, or the generation that the holder was
-    /// granted.
+    /// In a device's report, the highest fencing token that the device has recorded for the volume. In a client's
+    /// report, the token that the client was granted when it attached the volume.
     pub sealed: Generation,
     /// The newest known descriptor of the volume (the signed record of its name, size, key and settings).
     pub descriptor: Option<Descriptor>,
     /// The newest committed configuration of each group. A device lists only the groups of which it has a replica.
     pub groups: Vec<(GroupIndex, GroupConfig)>,
-    /// The last table of the volume's snapshots that the device accepted, or that the holder sent.
+    /// The last table of the volume's snapshots that the reporting device accepted, or that the reporting client sent.
     pub table: Option<StampedTable>,
 }
 

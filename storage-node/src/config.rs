@@ -90,8 +90,8 @@ pub struct NodeLimits {
     pub retry_interval: Duration,
     /// Limits of each device's `DeviceHost`, the state machine that checks and schedules client requests.
     pub host: HostLimits,
-    /// Limits of each device's store. The memory limits are derived from [`NodeConfig::memory`]. `preallocates` and
-    /// `zero_ahead` are set for files and cleared for block devices.
+    /// Limits of each device's block store. Its memory limits are derived from [`NodeConfig::memory`]. Its options
+    /// `preallocates` and `zero_ahead` are overridden: on for regular files, off for block devices.
     pub store: StoreLimits,
     /// Limits of each device's I/O driver.
     pub driver: DriverLimits,

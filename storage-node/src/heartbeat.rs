@@ -34,7 +34,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
 /// Deadline for sending the shutdown notice to the metadata service.
 const SHUTDOWN_NOTICE_DEADLINE: Duration = Duration::from_secs(1);
-/// Maximum number of groups per page of an inventory report.
+/// Maximum number of replicas listed in one page of a device's inventory report to the metadata service.
 const INVENTORY_PAGE: usize = 4096;
 /// Maximum number of volumes that the metadata service can assign to one node for repair.
 const REPAIR_TASKS_MAX: usize = 4;
@@ -131,7 +131,8 @@ impl Reporter {
         }
     }
 
-    /// Makes the next report register the node again, because a device's port may have changed.
+    /// Makes the node register with the metadata service again before its next heartbeat, because a device's port may
+    /// have changed.
     pub(crate) fn reset_registration(&mut self) {
         self.registered = None;
     }
@@ -487,8 +488,8 @@ fn report_of(device: &Device, disks: &DiskHardware) -> Option<internal::DeviceHe
     Some(report)
 }
 
-/// Returns the volume attachments (volume and generation) whose writing client is currently connected to any of
-/// `devices`.
+/// Returns the volumes whose writing client is currently connected to any of `devices`, each with that client's fencing
+/// token.
 fn live_attachments(devices: &[Device]) -> BTreeSet<Holder> {
     let statuses = devices.iter().filter_map(|device| device.last_status.as_ref());
     statuses.flat_map(|status| status.held.iter().copied()).collect()

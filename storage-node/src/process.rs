@@ -38,8 +38,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 pub struct RepairTasks {
     /// Id that the metadata service assigned to the node, or 0 before registration.
     pub node_id: u64,
-    /// Up to 4 volumes for this node to repair, each with the volume's latest attachment generation at the time the
-    /// task was assigned.
+    /// Up to 4 volumes for this node to repair, each with the fencing token of the last client that had attached it
+    /// when the task was assigned.
     pub volumes: Vec<(VolumeId, Generation)>,
 }
 

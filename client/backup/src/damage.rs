@@ -106,7 +106,8 @@ pub struct VerifyReport {
 }
 
 impl VerifyReport {
-    /// Fails with [`ErrorKind::Damaged`] if any object is damaged or any backup has lost blocks.
+    /// Converts the verification report to a result: fails with [`ErrorKind::Damaged`] if any object is damaged, or if
+    /// any backup lacks blocks that were unreadable when it was made.
     pub fn check(&self) -> Result<()> {
         let what = match &self.damage[..] {
             [] if self.lost_bytes == 0 => return Ok(()),

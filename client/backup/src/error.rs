@@ -98,7 +98,8 @@ impl Error {
     }
 
     pub(crate) fn newer_format(object: &str, format: u64) -> Error {
-        let what = format!("{object} has format version {format}, but this Cairn release only reads versions up to {FORMAT}");
+        let what =
+            format!("{object} has format version {format}, but this Cairn release only reads versions up to {FORMAT}");
         Error::new(ErrorKind::NewerFormat, what)
             .hint(format!("Upgrade to a version with feature level {format} or higher."))
     }

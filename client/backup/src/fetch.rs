@@ -111,8 +111,7 @@ impl SeriesFolder<'_> {
         }))
     }
 
-    /// Reads the manifest (top-level index) of the backup written by `run`. Also returns the size of the manifest
-    /// object in bytes.
+    /// Reads the top-level index object of the backup that `run` identifies. Also returns that object's size in bytes.
     pub(crate) async fn manifest(self, run: RunId) -> Result<FormatResult<(Manifest, u32)>> {
         let object = self
             .get_range(run.object(Item::Manifest), 0..PART_BYTES_MAX as u32)
@@ -139,8 +138,9 @@ impl SeriesFolder<'_> {
 pub(crate) struct Indexes(BTreeMap<ObjectId, FormatResult<PackIndex>>);
 
 impl Indexes {
-    /// Fetches the indexes of `packs` (data objects) into the cache. Evicts the indexes of other packs whose blocks all
-    /// lie before `chunk`, or of all other packs if the cache is over its limit.
+    /// Fetches the block indexes of the data objects `packs` into the cache. Evicts the indexes of other objects whose
+    /// blocks all lie before `chunk`, the job's position in the volume, or of all other objects if the cache is over
+    /// its limit.
     pub(crate) async fn load(&mut self, folder: SeriesFolder<'_>, chunk: u32, mut packs: Vec<Pack>) -> Result<()> {
         let has_room = self.0.len() <= INDEXES_KEPT_MAX;
         self.0.retain(|id, index| {

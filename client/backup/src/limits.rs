@@ -22,8 +22,8 @@ pub const SECTION_CHUNKS: u32 = 1024;
 pub const SECTION_BYTES: u64 = SECTION_CHUNKS as u64 * CHUNK_BYTES;
 /// Number of 64 GiB sections in a volume of the maximum size.
 pub const SECTIONS_MAX: usize = (VOLUME_BYTES_MAX / SECTION_BYTES) as usize;
-/// Number of packs (data objects) that one chunk's blocks may be spread over before a backup consolidates them, by
-/// uploading the chunk's blocks in half of those packs again.
+/// Fragmentation limit: the number of data objects that one chunk's blocks may be spread over. A backup that hits the
+/// limit consolidates the chunk, by uploading its blocks from half of those objects again.
 pub const CHUNK_PACKS_RENEWED_AT: usize = 256;
 /// Maximum number of packs (data objects) that the block map of one 64 GiB section of a volume may reference.
 pub const SECTION_PACKS_MAX: usize = 300_000;
@@ -66,8 +66,8 @@ pub const EXTENTS_BYTES_MAX: u64 = 4 << 30;
 /// Length in blocks of a changed range at which a backup suspects that the guest has discarded it. The backup then
 /// queries which blocks are allocated, to avoid reading zeroes.
 pub const LONG_CHANGE_BLOCKS: usize = 256;
-/// Maximum number of indexes of packs (data objects) that a job keeps cached for later chunks, although the chunk it is
-/// processing does not need them.
+/// Maximum number of data object indexes that a job keeps cached for later use, besides those needed at its current
+/// position in the volume.
 pub const INDEXES_KEPT_MAX: usize = 300;
 
 /// Default interval at which a long backup saves its progress, so that it can be resumed (BK7).
@@ -75,8 +75,8 @@ pub const COMMIT_INTERVAL: Duration = Duration::from_secs(300);
 /// Default grace period: garbage collection keeps every object that a listed backup has referenced within this time
 /// (BK10).
 pub const GRACE: Duration = Duration::from_secs(3 * 86_400);
-/// Age at which a started but uncommitted change to a volume's backups counts as abandoned. Such a change blocks
-/// garbage collection, which then supersedes it with an empty change.
+/// Age at which a started but uncommitted change to a volume's backups counts as abandoned. Garbage collection cannot
+/// delete objects while a change might still commit, so it fences off an abandoned one by committing an empty change.
 pub const RUN_ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
 
 const _: () = assert!(SECTION_CHUNKS as usize * (CHUNK_PACKS_RENEWED_AT + 8) <= SECTION_PACKS_MAX);

@@ -15,8 +15,8 @@ use crate::{Error, ErrorKind, Result, RunId, Series, Store};
 #[derive(Default)]
 pub(crate) struct ReachableSet {
     lengths: BTreeMap<RunId, BTreeMap<Item, u32>>,
-    /// Objects found to be damaged. If a manifest or a block map is among them, the objects that it references are
-    /// unknown, so the set of needed objects may be incomplete.
+    /// Objects found to be damaged. If an index object is among them, the objects that it references are unknown, so
+    /// the set of needed objects may be incomplete.
     pub(crate) damaged: BTreeMap<ObjectId, FormatError>,
 }
 
@@ -154,7 +154,10 @@ impl Store {
         trouble.map_or(Ok(locked), |trouble| {
             Err(Error::new(
                 ErrorKind::Damaged,
-                format!("can't apply the object lock to all backups of {}: {trouble}", catalog.owner.name),
+                format!(
+                    "can't apply the object lock to all backups of {}: {trouble}",
+                    catalog.owner.name
+                ),
             )
             .hint("Run `cairn backup verify` to list the damaged backups."))
         })

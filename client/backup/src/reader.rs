@@ -82,11 +82,11 @@ impl Reader {
         &self.gaps.zeroed
     }
 
-    /// Writes all of the backup's data to `sink`. Each pack (data object) is fetched once, in full.
+    /// Writes all of the backup's data to `sink`. Each data object is fetched once, in full.
     ///
     /// # Errors
-    /// [`ErrorKind::Damaged`], naming the object and the affected ranges. If the backup has lost blocks (unreadable
-    /// when it was made), the restore fails before anything is written.
+    /// [`ErrorKind::Damaged`], naming the object and the affected ranges. If the backup lacks blocks that were
+    /// unreadable when it was made, the restore fails before anything is written.
     pub async fn restore(&mut self, sink: &dyn Sink, progress: &Progress) -> Result<RestoreOutcome> {
         progress.enter(Phase::Restoring, 0, self.manifest.data_bytes());
         let mut sections = Vec::from_iter(self.manifest.sections.clone());
@@ -315,7 +315,8 @@ impl Reader {
     }
 }
 
-/// Handles data that a backup cannot provide: either fails, or records the ranges as zeroed.
+/// Handles lost or damaged data while a backup is read: either fails the read, or substitutes zeroes and records the
+/// affected ranges.
 struct GapHandler {
     series: SeriesId,
     backup: String,
@@ -342,7 +343,10 @@ impl GapHandler {
 
     fn lost(&mut self, ranges: Ranges) -> Result<()> {
         self.skip(
-            format!("backup {} is missing {ranges}: that data was unreadable in the cluster at backup time", self.backup),
+            format!(
+                "backup {} is missing {ranges}: that data was unreadable in the cluster at backup time",
+                self.backup
+            ),
             ranges,
         )
     }
@@ -357,8 +361,8 @@ impl GapHandler {
     }
 }
 
-/// Iterator over the intact frames (compressed groups of blocks) of a pack object. Frames whose block numbers do not
-/// ascend are skipped, so no block is counted twice.
+/// Iterator over the undamaged compressed groups of blocks in a backup's data object. Skips groups whose block numbers
+/// do not ascend, so that no block is counted twice.
 struct Frames {
     pack: FormatResult<SealedBytes>,
     offsets: std::vec::IntoIter<u32>,
@@ -399,9 +403,9 @@ impl Iterator for Frames {
     }
 }
 
-/// Locates `blocks` in the data object `pack`, for a ranged read. Returns the byte range, and the offsets, of the
-/// frames (compressed groups of blocks) from the first to the last of `blocks`. Returns `None` if the pack's index is
-/// damaged or does not cover them.
+/// Computes the ranged read that fetches `blocks` from the data object `pack`. Returns the byte range to read, and the
+/// offset of each compressed group of blocks in that range. Returns `None` if the object's index is damaged or does not
+/// cover `blocks`.
 fn frames_with(indexes: &Indexes, pack: &Pack, blocks: &[u64]) -> Option<(Range<u32>, Vec<u32>)> {
     let frames = &indexes.of(pack).ok()?.frames;
     let behind = |block: &u64| frames.partition_point(|(first, _)| first <= block);
@@ -415,9 +419,8 @@ fn frames_with(indexes: &Indexes, pack: &Pack, blocks: &[u64]) -> Option<(Range<
     (!bytes.is_empty()).then(|| (bytes, frames[start..end].iter().map(|(_, offset)| *offset).collect()))
 }
 
-/// Returns the blocks of `frame` that the backup still uses, as pairs of volume offset and data, with adjacent blocks
-/// merged. A block is in use if `page`, the chunk's table of block locations, assigns it to `place`, the pack that
-/// `frame` came from.
+/// Filters `frame`, a group of blocks read from the data object `place`, down to the blocks that this backup still uses
+/// according to the location table `page`. Returns pairs of volume offset and data, with adjacent blocks merged.
 fn live_data(frame: Frame, page: &Page, place: BlockLocation, size: u64) -> Vec<(u64, Bytes)> {
     let data = Bytes::from(frame.data);
     let mut live = Vec::from_iter(frame.blocks.into_iter().enumerate());

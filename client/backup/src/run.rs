@@ -16,8 +16,8 @@ use crate::limits::{FORMAT, LOG_ENTRIES_MAX, RUN_NUMBER_MAX};
 use crate::store::{random, unsuitable_store};
 use crate::{Catalog, Error, ErrorKind, Result, RunId};
 
-/// One object in the change log of a volume's backups. Each change, called a run, writes two: a `begin` marker when it
-/// starts, and a catalog (the new list of backups) when it commits.
+/// One object in the change log of a volume's backups. Each change, such as a backup or a deletion, writes two: a
+/// `begin` marker when it starts, and the new list of backups when it commits.
 #[derive(Clone, Copy)]
 pub(crate) struct Entry {
     pub(crate) run: RunId,
@@ -28,7 +28,7 @@ pub(crate) struct Entry {
 /// A listing of the change log of one volume's backups in the store.
 #[derive(Default)]
 pub(crate) struct Log {
-    /// Log entries in ascending order of their `RunId`.
+    /// Log entries in ascending order of the id of the change that wrote them, oldest first.
     pub(crate) entries: VecDeque<Entry>,
     /// Id of the newest committed change, that is, the highest one that has written a catalog (list of backups).
     pub(crate) latest_catalog: Option<RunId>,
@@ -45,8 +45,8 @@ impl Log {
 pub(crate) type ParentCheck<'a> = &'a (dyn Fn(Option<&Catalog>) -> Result<()> + Sync);
 
 impl SeriesFolder<'_> {
-    /// Lists the change log of the volume's backups, starting at the catalog written by the change `from`, or at the
-    /// beginning for `None`.
+    /// Lists the change log of the volume's backups, starting at the commit of the change `from`, or at the beginning
+    /// for `None`.
     pub(crate) async fn log(self, from: Option<RunId>) -> Result<Log> {
         let prefix = format!("{}/log/", self.series);
         let mut log = Log::default();
@@ -89,10 +89,14 @@ impl SeriesFolder<'_> {
             && log.latest_catalog < confirmed
             && !self.store.has_bug(Planted::LogBehindAccepted)
         {
-            let what = format!("the backup store has lost data: committed update {} of backup series {} is missing", run.number, self.series);
-            return Err(Error::with_code(ErrorKind::StoreBehind, what)
-                .hint("Find out what deleted objects from the store. Use `--as-of` to restore from an earlier state, \
-                     and run a backup with `--full` to resume backups."));
+            let what = format!(
+                "the backup store has lost data: committed update {} of backup series {} is missing",
+                run.number, self.series
+            );
+            return Err(Error::with_code(ErrorKind::StoreBehind, what).hint(
+                "Find out what deleted objects from the store. Use `--as-of` to restore from an earlier state, \
+                     and run a backup with `--full` to resume backups.",
+            ));
         }
         let Some(run) = log.latest_catalog else { return Ok(None) };
         let name = run.catalog_name(self.series);
@@ -101,18 +105,20 @@ impl SeriesFolder<'_> {
             Err(FormatError::Format(format)) if format > FORMAT => Err(Error::newer_format(&name, format.into())),
             // Since the listing, a higher run has finished and a sweep has deleted this catalog.
             Err(FormatError::Missing) => Err(self.superseded()),
-            Err(error) => Err(
-                Error::new(ErrorKind::Damaged, format!("the backup catalog {name} is damaged: {error}")).hint(
-                    "Restore with `--as-of`. To continue from the previous catalog, delete the damaged one and back \
+            Err(error) => Err(Error::new(
+                ErrorKind::Damaged,
+                format!("the backup catalog {name} is damaged: {error}"),
+            )
+            .hint(
+                "Restore with `--as-of`. To continue from the previous catalog, delete the damaged one and back \
                      up with `--full`.",
-                ),
-            ),
+            )),
         }
     }
 
-    /// Starts a run (one change to the volume's backups), with an id above all ids in the log and above `confirmed`,
-    /// the last change known to be committed. Returns a copy of the latest catalog (list of backups) for the caller to
-    /// edit and commit (BK4).
+    /// Begins a change to the volume's backups, such as a backup or a deletion. Returns a copy of the latest list of
+    /// backups for the caller to edit and commit (BK4). The change gets an id above all ids in the store's change log,
+    /// and above `confirmed`, the last change known to be committed.
     pub(crate) async fn begin(
         self,
         confirmed: Option<RunId>,
@@ -166,8 +172,12 @@ impl SeriesFolder<'_> {
 
     fn run_above(self, highest: RunId) -> Result<RunId> {
         if highest.number >= RUN_NUMBER_MAX {
-            let what = format!("can't update the backup store: the sequence number of log entry {}/log/{highest} is too high", self.series);
-            return Err(Error::new(ErrorKind::Damaged, what).hint("This entry was not written by Cairn. Delete it from the store."));
+            let what = format!(
+                "can't update the backup store: the sequence number of log entry {}/log/{highest} is too high",
+                self.series
+            );
+            return Err(Error::new(ErrorKind::Damaged, what)
+                .hint("This entry was not written by Cairn. Delete it from the store."));
         }
         let is_reused = self.store.has_bug(Planted::RunNameReused);
         Ok(RunId {

@@ -38,7 +38,8 @@ impl From<SeriesId> for Series {
 pub struct Retention {
     /// Number of newest backups to keep, including the new one.
     pub keep: u32,
-    /// Id of a consistency group whose backup is kept regardless of age; see [`last_complete_group`].
+    /// Id of a set of simultaneous snapshots of several volumes. The backup that belongs to this set is kept regardless
+    /// of age, so that the volumes can be restored together; see [`last_complete_group`].
     pub protect_group: Option<Uuid>,
 }
 
@@ -106,10 +107,11 @@ impl Store {
         .await
     }
 
-    /// Transfers the backup history `series` to the volume `owner`, such as a restored copy, which alone may add
-    /// backups from then on. `base` pairs an existing backup with the id of a bookmark (change-tracking point) of
-    /// `owner` that has exactly the same content, so that the next backup can be incremental. Without it, the next
-    /// backup compares the entire volume.
+    /// Makes the volume `owner`, such as a restored copy, the only one that may add backups to the backup history
+    /// `series`.
+    ///
+    /// `base` lets the next backup be incremental: it pairs an existing backup with the id of a change-tracking
+    /// bookmark at which `owner` had exactly the same content. Without it, the next backup compares the entire volume.
     pub async fn take_over(&self, series: Series, owner: &Owner, base: Option<(&Backup, Uuid)>) -> Result<Catalog> {
         check_texts(owner.tenant.iter().chain([&owner.name]))?;
         let adopted = base.map(|(backup, bookmark)| Adoption {
@@ -171,8 +173,8 @@ impl Catalog {
         })
     }
 
-    /// Returns the ids that locate the manifest (top-level index) of each backup in the catalog, including the
-    /// unfinished backup.
+    /// Returns, for each listed backup including the unfinished one, the id that locates its top-level index object in
+    /// the store.
     pub(crate) fn manifests(&self) -> Vec<RunId> {
         let complete = self.backups.iter().map(|backup| backup.run);
         complete
@@ -186,10 +188,11 @@ impl Catalog {
         let volume = &self.owner.name;
         let name = &backup.label.name;
         if name == LATEST || self.find(name).is_ok() {
-            return Err(
-                Error::new(ErrorKind::Exists, format!("a backup named {volume}@{name} already exists"))
-                    .hint("Choose another name."),
-            );
+            return Err(Error::new(
+                ErrorKind::Exists,
+                format!("a backup named {volume}@{name} already exists"),
+            )
+            .hint("Choose another name."));
         }
         let dropped = retention.map_or_else(Vec::new, |retention| self.expired(&backup, retention));
         if self.backups.len() - dropped.len() >= BACKUPS_MAX {
@@ -223,8 +226,8 @@ impl Catalog {
         own.iter().map(|backup| backup.label.name.clone()).collect()
     }
 
-    /// Removes the catalog's records of damaged objects (`damaged`) and of a change of owner (`adopted`) if they
-    /// concern only backups that no longer exist.
+    /// Removes the records of damaged objects and of a change of owner from this list of backups, if they concern only
+    /// backups that no longer exist.
     pub(crate) fn prune_stale_records(&mut self) {
         let runs = self.manifests();
         self.adopted = self.adopted.filter(|adopted| runs.contains(&adopted.run));
@@ -257,7 +260,10 @@ pub fn find_series<'a>(all: &'a [Catalog], name: &str) -> Result<&'a Catalog> {
                 .map(|(one, time)| format!("{} (last backup {})", one.series, utc(*time)));
             Err(Error::new(
                 ErrorKind::Usage,
-                format!("the name {name} is ambiguous, it matches several backup series: {}", join_truncated(each)),
+                format!(
+                    "the name {name} is ambiguous, it matches several backup series: {}",
+                    join_truncated(each)
+                ),
             )
             .hint("Specify the backup series by its id."))
         }

@@ -94,8 +94,9 @@ pub(crate) struct Piece {
     pub(crate) is_allocated: bool,
 }
 
-/// Splits a chunk into uniform ranges, at every extent boundary of `page` (the blocks' locations in a backup),
-/// `changed` and `allocated`. A list that is `None` is taken to cover all blocks.
+/// Splits a chunk into block ranges that a backup can treat uniformly, by cutting at every extent boundary of three
+/// lists: the blocks' locations in a backup (`page`), the `changed` blocks and the `allocated` blocks. A list that is
+/// `None` is taken to cover all blocks.
 pub(crate) fn pieces(page: &Page, changed: Option<&[Range<u32>]>, allocated: Option<&[Range<u32>]>) -> Vec<Piece> {
     let look_up = |list: Option<&[Range<u32>]>, block: u32| match list
         .and_then(|list| list.get(list.partition_point(|range| range.end <= block)))
@@ -179,7 +180,10 @@ async fn read_blocks(source: &dyn Source, range: Range<u64>) -> Result<Vec<Optio
             None if count == 1 => blocks.push(None),
             None => open.extend([start + count / 2 * BLOCK..end, start..start + count / 2 * BLOCK]),
             Some(data) if data.len() as u64 != end - start => {
-                let what = format!("reading the range {start}..{end} of the snapshot returned an unexpected length of {} bytes", data.len());
+                let what = format!(
+                    "reading the range {start}..{end} of the snapshot returned an unexpected length of {} bytes",
+                    data.len()
+                );
                 return Err(Error::new(ErrorKind::Failed, what));
             }
             Some(mut data) => {

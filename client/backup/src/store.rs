@@ -131,9 +131,8 @@ impl Store {
         self.id
     }
 
-    /// Makes jobs write the backup format that belongs to the cluster feature level (compatibility version) `level`,
-    /// unless a volume's backups already use a newer format. Without this call, each volume's backups keep their
-    /// current format.
+    /// Makes jobs write the backup format that matches `level`, the cluster's compatibility version, unless a volume's
+    /// backups already use a newer format. Without this call, each volume's backups keep their current format.
     pub fn at_level(self, level: Level) -> Store {
         Store {
             level: Level(level.0.min(FORMAT)).max(Level::FIRST),
@@ -184,8 +183,11 @@ impl Store {
     async fn put_key(&self, keys: &dyn Keys, kek: &str) -> Result<()> {
         let name = self.random_name(&format!("{KEYS}{kek}-"));
         if kek_of(&name) != Some(kek) {
-            return Err(Error::new(ErrorKind::Usage, format!("`{kek}` is not a valid name for a key-encryption key (KEK)"))
-                .hint("Use letters, digits, dots, hyphens and underscores."));
+            return Err(Error::new(
+                ErrorKind::Usage,
+                format!("`{kek}` is not a valid name for a key-encryption key (KEK)"),
+            )
+            .hint("Use letters, digits, dots, hyphens and underscores."));
         }
         let (secret, ticket) = keys.for_wrapping(kek).await?;
         check_texts([&ticket])?;
@@ -193,9 +195,12 @@ impl Store {
         self.objects.put(&name, wrapped.encode().into()).await?;
         // Read it back, because a wrapped key that cannot be opened would make every backup unreadable.
         let opened = open_key(&*self.objects, self.id, keys, &name, kek).await?;
-        opened
-            .map(drop)
-            .map_err(|why| Error::new(ErrorKind::WrongKek, format!("can't use the key-encryption key `{kek}`: {why}")))
+        opened.map(drop).map_err(|why| {
+            Error::new(
+                ErrorKind::WrongKek,
+                format!("can't use the key-encryption key `{kek}`: {why}"),
+            )
+        })
     }
 
     async fn try_requests(&self) -> Result<()> {
@@ -316,7 +321,10 @@ async fn check_empty(objects: &dyn ObjectStore) -> Result<()> {
     }
     Err(Error::new(
         ErrorKind::Exists,
-        format!("the location for the new backup store is not empty, it contains: {}", join_truncated(found)),
+        format!(
+            "the location for the new backup store is not empty, it contains: {}",
+            join_truncated(found)
+        ),
     )
     .hint("Choose an empty prefix or directory."))
 }
@@ -325,7 +333,9 @@ async fn read_marker(objects: &dyn ObjectStore, expected: Option<Uuid>) -> Resul
     let marker = objects.get(MARKER, 0..SMALL_OBJECT_BYTES_MAX).await?;
     let what = match (marker.as_deref().map(decode_marker).transpose()?, expected) {
         (None, _) => format!("no backup store found at this location: the object {MARKER} is missing"),
-        (Some(id), Some(expected)) if id != expected => format!("the backup store has id {id}, but {expected} was expected"),
+        (Some(id), Some(expected)) if id != expected => {
+            format!("the backup store has id {id}, but {expected} was expected")
+        }
         (Some(id), _) => return Ok(id),
     };
     Err(Error::with_code(ErrorKind::StoreMissing, what)
@@ -344,14 +354,18 @@ async fn find_key(objects: &dyn ObjectStore, id: Uuid, keys: &dyn Keys) -> Resul
         tried.truncate(SHOWN_MAX + 1);
     }
     if tried.is_empty() {
-        return Err(
-            Error::new(ErrorKind::Damaged, format!("the backup store's encryption keys are missing: no objects found under {KEYS}"))
-                .hint("If the bucket has versioning enabled, restore with `--as-of`."),
-        );
+        return Err(Error::new(
+            ErrorKind::Damaged,
+            format!("the backup store's encryption keys are missing: no objects found under {KEYS}"),
+        )
+        .hint("If the bucket has versioning enabled, restore with `--as-of`."));
     }
     Err(Error::new(
         ErrorKind::WrongKek,
-        format!("no available key-encryption key (KEK) unlocks the backup store. The store's KEKs are: {}", join_truncated(tried)),
+        format!(
+            "no available key-encryption key (KEK) unlocks the backup store. The store's KEKs are: {}",
+            join_truncated(tried)
+        ),
     )
     .hint("Use the key-encryption key that was given to `cairn store init` or to the last `cairn store rekey`."))
 }

@@ -21,9 +21,9 @@ pub struct SweepReport {
     pub skipped: Option<String>,
     /// Number of objects that garbage collection deleted, including entries of the backups' change log.
     pub deleted_objects: u64,
-    /// Total size in bytes of the deleted backup objects: block data (packs), block maps and manifests.
+    /// Total size in bytes of the deleted data and index objects.
     pub deleted_bytes: u64,
-    /// Total size in bytes of the remaining backup objects: block data (packs), block maps and manifests.
+    /// Total size in bytes of the data and index objects that remain in the store.
     pub kept_bytes: u64,
     /// Objects needed by listed backups that are missing or damaged. Pass them to [`Store::record_damage`].
     pub damage: Vec<Damage>,
@@ -101,17 +101,17 @@ struct Sweep<'a> {
 }
 
 impl Sweep<'_> {
-    /// Returns an error message if a backup's manifest or block map was unreadable. The set of needed objects is then
-    /// incomplete, so nothing may be deleted (BK9).
+    /// Returns an error message if one of a backup's index objects was unreadable. Garbage collection then does not
+    /// know all the objects that are needed, so it may delete nothing (BK9).
     fn unreadable(&self) -> Option<String> {
         let (id, error) = self.reachable.damaged.first_key_value()?;
         let reason = format!("can't read {}: {error}", id.name(self.folder.series));
         (!self.folder.store.has_bug(Planted::SweepFailsOpen)).then_some(reason)
     }
 
-    /// Marks as needed every object referenced by a catalog (version of the backup list) that was current during the
-    /// grace period. `floor` identifies the oldest such catalog. Returns an error message if a catalog, manifest or
-    /// block map is unreadable.
+    /// Protects recently deleted backups from garbage collection: marks every object referenced by any version of the
+    /// backup list that was current during the grace period. `floor` is the id of the oldest such version. Returns an
+    /// error message if a backup list or index object is unreadable.
     async fn keep_older(&mut self, log: &Log, floor: RunId) -> Result<Option<String>> {
         for entry in &log.entries {
             if entry.is_catalog && entry.run >= floor && Some(entry.run) != log.latest_catalog {
@@ -129,9 +129,9 @@ impl Sweep<'_> {
         Ok(self.unreadable())
     }
 
-    /// Deletes the log entries and unneeded data objects written before `floor`, the oldest catalog (version of the
-    /// backup list) that must be kept. `None` deletes nothing. Afterwards `reachable` holds only the needed objects
-    /// that are missing from the store.
+    /// Sweep phase of garbage collection: deletes the change log entries and unneeded objects written before `floor`,
+    /// the oldest version of the backup list that must be kept. `None` deletes nothing. Afterwards `reachable` holds
+    /// only the needed objects that are missing from the store.
     async fn delete_below(&mut self, log: &Log, floor: Option<RunId>) -> Result<()> {
         let SeriesFolder { store, series } = self.folder;
         // Delete log entries first, so that `--as-of` never finds a catalog whose data is gone.

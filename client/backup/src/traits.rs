@@ -61,7 +61,10 @@ pub trait ObjectStore: Send + Sync {
     /// Extends the retention lock on an object's oldest version. Fails with [`ErrorKind::NotFound`] if the object is
     /// missing.
     async fn retain(&self, _name: &str, _until_unix_ms: u64) -> Result<()> {
-        Err(Error::new(ErrorKind::Refused, "this backup store does not support object lock").hint("Remove `lock` from the store's section in the configuration."))
+        Err(
+            Error::new(ErrorKind::Refused, "this backup store does not support object lock")
+                .hint("Remove `lock` from the store's section in the configuration."),
+        )
     }
 }
 

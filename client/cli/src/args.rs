@@ -189,7 +189,7 @@ pub(crate) struct Man {
     pub(crate) dir: PathBuf,
 }
 
-/// `HOST:PORT`, as other processes are named.
+/// Validates a command-line address of the form `HOST:PORT`, and returns it without surrounding white space.
 pub(crate) fn host_port(text: &str) -> Result<String, String> {
     let parts = text.trim().rsplit_once(':');
     match parts {

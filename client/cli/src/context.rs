@@ -101,8 +101,11 @@ pub(crate) fn credential(global: &Global, config: &Config) -> Result<LoadedCrede
         crate::members::load_cached(dir, &mut credential);
     }
     if credential.meta.is_empty() {
-        return Err(Failure::usage(format!("no metadata server address is configured in {}", path.display()))
-            .hint("Set `meta = [\"HOST:PORT\"]` in that file, or pass --meta HOST:PORT,..."));
+        return Err(Failure::usage(format!(
+            "no metadata server address is configured in {}",
+            path.display()
+        ))
+        .hint("Set `meta = [\"HOST:PORT\"]` in that file, or pass --meta HOST:PORT,..."));
     }
     Ok(LoadedCredential {
         path,
@@ -118,14 +121,17 @@ fn first_readable<'a>(paths: impl Iterator<Item = &'a Path>) -> Result<(PathBuf,
             loaded => return Ok((path.to_path_buf(), loaded?)),
         }
     }
-    Err(Failure::new(FailureKind::Denied, TrustError::NoCertificate.to_string())
-        .hint("Start a local cluster with `cairn dev` and select it with --config DIR/cairn.toml, or create a cluster \
-             with `cairn meta init`."))
+    Err(
+        Failure::new(FailureKind::Denied, TrustError::NoCertificate.to_string()).hint(
+            "Start a local cluster with `cairn dev` and select it with --config DIR/cairn.toml, or create a cluster \
+             with `cairn meta init`.",
+        ),
+    )
 }
 
 /// Creates a metadata client for an administration command. If `credential` contains the cluster's root signing key, as
-/// a metadata server's does, the client uses that key to issue itself a certificate with the operator role and
-/// authenticates with that.
+/// a metadata server's credential does, the client authenticates with an operator certificate that it signs itself with
+/// that key.
 pub(crate) fn client_of(credential: &Credential) -> MetaClient {
     MetaClient::of(credential.self_issued(Role::Operator).as_ref().unwrap_or(credential))
 }

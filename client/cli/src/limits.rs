@@ -29,8 +29,8 @@ pub(crate) const JOB_WATCH_DEADLINE: Duration = Duration::from_secs(300);
 /// Time that a backup job may wait without running before the command that watches it prints the reason. Also the
 /// maximum wait, after a restore job, for the process that ran the job to detach the restored volume.
 pub(crate) const JOB_QUIET_BOUND: Duration = Duration::from_secs(10);
-/// Timeout for an export's heartbeat report to the metadata leader. Short, so that the export finds a new leader before
-/// that leader marks it as down.
+/// Timeout for the heartbeat that an export process, which serves volumes to VMs, sends to the metadata leader. Short,
+/// so that after a leader change the process finds the new leader before being marked as down.
 pub(crate) const EXPORT_REPORT_DEADLINE: Duration = Duration::from_secs(2);
 /// Time that `cairn serve export --replace` waits for the old export process to hand all volumes over to the new one.
 /// The systemd units' `TimeoutStartSec` is longer, so that this timeout expires first.
@@ -99,8 +99,8 @@ pub(crate) const HOST_NAME_BYTES_MAX: usize = 57;
 pub(crate) const CLOCK_OFF_MS_MAX: u64 = 1000;
 /// Minimum free disk space that a host needs for metadata, metadata backups and logs.
 pub(crate) const STATE_FREE_MIN: ByteSize = ByteSize(2 << 30);
-/// Minimum RAM for a storage node's block index that `cairn setup` requires per TiB of device capacity. This is a tenth
-/// of the full index size for one TiB of data written in large requests.
+/// Minimum RAM per TiB of device capacity that `cairn setup` requires for a storage node's in-memory block index. This
+/// is a tenth of what the complete index takes for one TiB of data written in large requests.
 pub(crate) const INDEX_MIN_PER_TIB: ByteSize = ByteSize(150 << 20);
 /// RAM that a storage node needs in addition to the memory for its block indexes, as (fixed amount, amount per device).
 pub(crate) const NODE_MEMORY_BESIDE: (ByteSize, ByteSize) = (ByteSize(64 << 20), ByteSize(192 << 20));
@@ -150,7 +150,7 @@ const _: () = assert!(SHUTDOWN_BOUND.as_millis() < STOP_BOUND.as_millis());
 // would have to wait for the read grants to expire.
 const _: () = assert!(DRAIN_DEADLINE.as_millis() + RELEASE_DEADLINE.as_millis() < SHUTDOWN_BOUND.as_millis());
 /// Maximum number of volumes that `cairn dev` test-reads concurrently at startup. Concurrency matters after a crash,
-/// when the first read of each volume waits a second for the previous client's read leases to expire.
+/// when the first read of each volume waits a second for the crashed client's read leases to expire.
 pub(crate) const PROBES_MAX: usize = 256;
 /// Interval at which `cairn dev --foreground-logs` polls the log files for new lines.
 pub(crate) const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(100);

@@ -137,8 +137,10 @@ pub(crate) fn confirm(prompt: &str, yes: bool) -> Result<(), Failure> {
         return Ok(());
     }
     if !io::stdin().is_terminal() {
-        return Err(Failure::new(FailureKind::Refused, format!("confirmation required: {prompt}"))
-            .hint("There is no terminal for the confirmation prompt. Pass --yes to confirm."));
+        return Err(
+            Failure::new(FailureKind::Refused, format!("confirmation required: {prompt}"))
+                .hint("There is no terminal for the confirmation prompt. Pass --yes to confirm."),
+        );
     }
     eprint!("{} [y/N] ", FreeText(prompt).escaped());
     let mut reply = String::new();

@@ -66,9 +66,9 @@ impl ResponseCache {
 }
 
 impl CacheEntry {
-    /// Decides whether the caller must send this cache entry's query. Returns true, and marks the query as in flight,
-    /// if none is in flight and the cached response is due for a refresh or predates the invalidation counter value
-    /// `changes`.
+    /// Decides whether the caller must refresh this cache entry. Returns true, and marks a query as in flight, if none
+    /// is in flight and the cached response has expired or been invalidated. `changes` is the current value of the
+    /// cache's invalidation counter.
     fn begin(&mut self, changes: u64) -> bool {
         let now = Some(Instant::now());
         let is_due = self.in_flight_since.is_none() && (self.changes < changes || self.next_refresh_at <= now);

@@ -17,8 +17,8 @@ pub(crate) struct Row {
     pub(crate) size_bytes: u64,
     pub(crate) used_bytes: Option<u64>,
     pub(crate) limits: Option<Box<Limits>>,
-    /// If the volume is a clone, identifies the snapshot that it was cloned from: the source volume's id and the
-    /// snapshot's layer number, which identifies a snapshot within its volume.
+    /// If the volume is a clone, the snapshot that it was cloned from: the source volume's id and the snapshot's number
+    /// within that volume.
     pub(crate) origin: Option<(u64, u32)>,
     pub(crate) is_attached: bool,
     pub(crate) is_encrypted: bool,

@@ -14,7 +14,8 @@ const FORMAT: u8 = 1;
 const LABEL: &[u8] = b"cairn-volume-key-1";
 /// Size in bytes of the encrypted volume key plus its authentication tag.
 const SEALED_BYTES: usize = VolumeKey::BYTES + 16;
-/// Maximum size in bytes of a ticket, the text from which an external key command derives the key-encryption key.
+/// Maximum size in bytes of a ticket: opaque text stored with a wrapped volume key, which an external key management
+/// command needs in order to recover the key-encryption key.
 pub const TICKET_BYTES_MAX: usize = WRAPPED_KEY_BYTES_MAX - 1 - NONCE_LEN - SEALED_BYTES;
 
 /// A key-encryption key: 32 random bytes.

@@ -102,7 +102,9 @@ impl Capability {
         };
         let why = match mode {
             Mode::Unknown => "use a single-node access mode, such as SINGLE_NODE_WRITER",
-            Mode::MultiNodeSingleWriter => "readers on other nodes would see stale cached data. Give them a clone of the volume instead",
+            Mode::MultiNodeSingleWriter => {
+                "readers on other nodes would see stale cached data. Give them a clone of the volume instead"
+            }
             Mode::MultiNodeMultiWriter if mount.is_some() => {
                 "ext4 and XFS can be mounted on only one node. Use a single-node access mode, or a raw block volume \
                  for KubeVirt"

@@ -35,8 +35,8 @@ impl identity_server::Identity for Identity {
         Ok(Response::new(GetPluginCapabilitiesResponse { capabilities }))
     }
 
-    /// Always reports ready, without checking the cluster or the export. A failed probe restarts the plugin, which
-    /// would fix neither.
+    /// Implements CSI `Probe`. Always reports ready, without checking the cluster or the host's block device daemon: a
+    /// failed probe restarts the plugin, which would fix neither.
     async fn probe(&self, _: Request<ProbeRequest>) -> RpcResult<ProbeResponse> {
         Ok(Response::new(ProbeResponse { ready: Some(true) }))
     }

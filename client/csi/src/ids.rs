@@ -42,8 +42,8 @@ impl fmt::Display for VolumeHandle {
     }
 }
 
-/// CSI id of a snapshot, formatted as `CLUSTER:NUMBER@LAYER`: the volume's CSI id plus the layer number, which
-/// identifies the snapshot within its volume and is never reused.
+/// CSI id of a snapshot, formatted as `CLUSTER:NUMBER@LAYER`: the volume's CSI id, then `@` and the snapshot's number.
+/// That number is unique within the volume and is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct SnapshotHandle {
     pub(crate) volume: VolumeHandle,

@@ -63,8 +63,9 @@ pub(crate) const ATTEMPTS_MAX: usize = 3;
 pub(crate) const RELEASE_WAIT: Duration = Duration::from_secs(3);
 /// Interval at which `DeleteVolume` retries while the volume is still attached.
 pub(crate) const RELEASE_POLL: Duration = Duration::from_millis(200);
-/// Maximum time that the plugin waits for a snapshot to be taken. Taking one needs the client that has the volume
-/// attached, and the cluster replaces a dead client only after a minute, so this timeout is longer than that.
+/// Maximum time that the plugin waits for a snapshot to be taken. The client that has the volume attached must take
+/// part in a snapshot, and if it has died the cluster replaces it only after a minute, so this timeout is longer than
+/// that.
 pub(crate) const SNAPSHOT_WAIT: Duration = Duration::from_secs(120);
 /// Lifetime of the temporary snapshot taken to clone a volume, in milliseconds. The expiry cleans it up if the plugin
 /// dies before creating the clone.

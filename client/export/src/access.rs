@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use cairn_proto::ids::VolumeId;
 use cairn_trust::{Identity, Peer, Role, TrustError};
 
-/// Access policy of an export. By default it admits the export's own user, root, and guests with a certificate.
+/// Policy that decides which clients may connect to this NBD and vhost-user server, and which volumes they may open. By
+/// default it admits the server's own user, root, and clients with a certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Access {
     /// File permissions that control which users can connect to the Unix sockets.

@@ -31,7 +31,7 @@ pub const CONTROL_SOCKET: &str = "control.sock";
 /// Error from creating or removing a vhost-user socket or a block device.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
-    /// No export responded on the control socket.
+    /// No server process responded on the control socket.
     #[error("the export process is not responding: {0}")]
     NoExport(io::Error),
     /// The vhost-user socket or block device does not exist.
@@ -43,7 +43,7 @@ pub enum AttachError {
     /// The volume or snapshot does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// Another guest is using the volume.
+    /// Another VM or client has exclusive access to the volume.
     #[error("{0}")]
     Held(String),
     /// The cluster did not respond in time. A retry may succeed.
@@ -60,9 +60,9 @@ impl From<io::Error> for AttachError {
     }
 }
 
-/// Requests that the export in `dir` serve a disk over vhost-user, persistently across its restarts. `name` is `VOLUME`
-/// or `VOLUME@SNAPSHOT`, optionally followed by `:ID`, a user-chosen id for the guest. Returns the path of the socket.
-/// Idempotent.
+/// Requests that the server whose sockets are in `dir` serve a disk over vhost-user, persistently across its restarts.
+/// `name` is `VOLUME` or `VOLUME@SNAPSHOT`, optionally followed by `:ID`, a user-chosen id for the VM. Returns the path
+/// of the socket. Idempotent.
 ///
 /// # Errors
 /// No export responds, or the export cannot create the socket. The existence of the disk is not checked.
@@ -121,10 +121,11 @@ pub(crate) struct Request {
 
 pub(crate) enum SocketOp {
     Attach,
-    /// Creates the socket even for a disk that this export does not serve, so that QEMU is rejected instead of waiting
-    /// forever.
+    /// Creates the vhost-user socket even if this server is not configured to serve the disk, so that QEMU gets an
+    /// error instead of waiting forever for the socket to appear.
     Offer,
-    /// Serves a connection whose other end libvirt passes to the given QEMU process.
+    /// Serves a new vhost-user connection that reconnects a running VM's disk. libvirt passes the other end of the
+    /// socket to the given QEMU process.
     Adopt(Stream, DomainProcess),
     Detach,
 }

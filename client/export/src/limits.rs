@@ -42,8 +42,8 @@ pub const TAKEOVER_EXIT_PAUSE: Duration = Duration::from_millis(200);
 
 /// Maximum number of block devices per export.
 pub const BLOCK_DEVICES_MAX: usize = 1024;
-/// Maximum size in bytes of a block device's label, and of its family name (the id that a VM keeps across live
-/// migrations).
+/// Maximum size in bytes of two strings in a block device's attach request: its label, and the id that identifies its
+/// VM across live migrations.
 pub const BLOCK_LABEL_BYTES_MAX: usize = 512;
 /// Timeout for each response from the cluster or the kernel while a block device request is handled.
 pub const BLOCK_STEP_DEADLINE: Duration = Duration::from_secs(20);
@@ -86,13 +86,13 @@ pub const GUEST_RECORDS_BYTES: usize = 64 << 10;
 /// Maximum number of TLS handshake steps for NBD clients per event loop iteration. Each step delays all I/O by one or
 /// two signature operations.
 pub const TLS_STEPS_MAX: u32 = 4;
-/// Maximum length in bytes of a read at offset 0 that counts as a probe on a writable export. A probe is a read that
-/// does not take the volume from its current holder.
+/// Maximum length in bytes of a read at offset 0 of a writable volume that is treated as a hypervisor probing the disk
+/// format. Such a read is served without acquiring exclusive access, so it does not fence the volume's current writer.
 pub const PROBE_BYTES_MAX: u32 = 64 << 10;
-/// Maximum number of initial reads on an NBD connection that may be probes, that is, reads served without taking the
-/// volume from its current holder. A hypervisor issues such reads to detect the disk's format and geometry before its
-/// guest runs. The limit is low because a probe may return data that is not yet durable, which a running guest must not
-/// rely on.
+/// Maximum number of initial reads on an NBD connection that may be served without acquiring exclusive access to the
+/// volume, and so without fencing its current writer. A hypervisor issues such reads to detect the disk's format and
+/// geometry before its VM runs. The limit is low because these reads may return data that is not yet durable, which a
+/// running VM must not rely on.
 pub const PROBES_MAX: u32 = 2;
 /// Idle timeout for an NBD client during its handshake.
 pub const HANDSHAKE_IDLE: Duration = Duration::from_secs(60);
@@ -108,8 +108,8 @@ pub const BITMAPS_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Maximum number of vhost-user sockets per export. Each socket serves one connection at a time.
 pub const VHOST_SOCKETS_MAX: usize = 4096;
-/// With libvirt integration, the time for which a vhost-user socket must have been unneeded before it may be evicted
-/// for another.
+/// With libvirt integration, the time for which a vhost-user socket must have been unused before it may be removed to
+/// free a slot for a new one.
 pub const SOCKET_KEPT: Duration = Duration::from_secs(60);
 /// Number of vhost-user socket files that are checked for removal or changed permissions on each periodic timer tick.
 pub const SOCKETS_CHECKED_PER_TICK: usize = 16;
@@ -145,9 +145,9 @@ pub const START_REFUSED_AFTER: Duration = Duration::from_secs(30);
 pub const SIGNALS_UNCOLLECTED_MAX: usize = 256;
 /// Maximum number of requests taken from one disk's virtqueues before other connections are served.
 pub const RING_REQUESTS_PER_TURN: usize = 32;
-/// Maximum time that the source of a live migration waits for the metadata servers to record its final virtqueue
-/// positions, which the target needs in order to get the disk. After that the source continues, and only the target
-/// waits for the record.
+/// Maximum time that the source of a live migration waits for the metadata servers to record the VM's final virtqueue
+/// positions. The target host is granted the disk only once they are recorded. After this timeout the source stops
+/// waiting, and only the target still waits.
 pub const HANDOVER_DEADLINE: Duration = Duration::from_secs(5);
 /// Time for which guest memory stays mapped after the hypervisor has removed it.
 pub const REMOVED_MEMORY_KEPT: Duration = Duration::from_secs(10);

@@ -51,7 +51,8 @@ pub struct ExportConfig {
     pub snapshot_cache: Option<ByteSize>,
     /// Source of the key-encryption keys needed to open encrypted volumes.
     pub keys: Keks,
-    /// Human-readable description of this server, shown to operators as the holder of its volumes. At most 230 bytes.
+    /// Human-readable description of this server, by which operators can see which client has a volume attached. At
+    /// most 230 bytes.
     pub description: String,
     /// Maximum time that an I/O thread busy-polls before it sleeps. Zero disables busy polling.
     pub busy_poll: Duration,
@@ -95,8 +96,8 @@ pub struct ExportServer {
 }
 
 impl ExportServer {
-    /// Binds the sockets, connects to the cluster and starts serving. A volume is attached at its first I/O, and
-    /// released when its last connection closes.
+    /// Binds the sockets, connects to the cluster and starts serving. The server acquires the right to write a volume
+    /// at its first I/O, and releases it when the volume's last connection closes.
     ///
     /// Must be called within a tokio runtime, which is then used for requests to the metadata servers, and after the
     /// process's metrics recorder is installed.
@@ -221,8 +222,8 @@ impl ExportServer {
         self.running.ended().await
     }
 
-    /// Shuts down gracefully: stops accepting requests, waits up to 5 s for in-flight requests, and up to 2 s to
-    /// release the attachments.
+    /// Shuts down gracefully: stops accepting requests, waits up to 5 s for in-flight requests, and up to 2 s for the
+    /// metadata servers to record that this server no longer uses its volumes.
     ///
     /// # Errors
     /// An I/O thread had already died.
@@ -258,8 +259,8 @@ pub(crate) struct BoundExport {
 }
 
 impl BoundExport {
-    /// Binds all sockets and creates the frontends, the event handlers that accept connections on them. Listeners in
-    /// `passed`, inherited from the previous export process, are reused.
+    /// Binds all sockets and creates the event handlers that accept connections on them. Reuses the listeners in
+    /// `passed`, inherited from the previous server process in a live restart.
     pub(crate) fn bind(export: Arc<ExportState>, mut passed: Vec<PassedListener>) -> Result<BoundExport, ExportError> {
         let config = &export.config;
         if config.listen.is_empty() {

@@ -23,12 +23,12 @@ pub(crate) struct ExportState {
     admission: Mutex<Admission>,
     pub(crate) roster: Arc<Roster>,
     pub(crate) freeze_failures: Counter,
-    /// Message address of the frontend (event handler on an I/O thread) that owns the vhost-user sockets.
+    /// Address for sending messages to the event handler that owns the vhost-user sockets.
     pub(crate) vhost_sockets: OnceLock<Address>,
-    /// Message address of the frontend (event handler on an I/O thread) that starts block device connections.
+    /// Address for sending new block device connections to the event handler that starts them on an I/O thread.
     pub(crate) block_spawner: OnceLock<Address>,
-    /// Message address of the frontend (event handler on an I/O thread) that starts the connections inherited from the
-    /// previous export process during a live restart.
+    /// Address for sending the connections inherited in a live restart to the event handler that starts them on an I/O
+    /// thread.
     pub(crate) takeover_spawner: OnceLock<Address>,
     pub(crate) connections: ConnectionRegistry,
     /// Whether this process accepts connections and control requests and maintains the export's files. While a new
@@ -88,9 +88,9 @@ impl ExportState {
         self.accepts.send_replace(true);
     }
 
-    /// Stores `channel`, the socket between the old and the new export process in a live restart, so that it stays open
-    /// as long as this process serves any connection. The other process takes its closing to mean that this one serves
-    /// nothing any more (T4).
+    /// Keeps `channel`, the socket between the old and the new server process in a live restart, open for as long as
+    /// this process serves any connection. The other process interprets the socket closing as proof that this one has
+    /// stopped serving (T4).
     pub(crate) fn keep_open(&self, channel: Channel) -> Arc<Channel> {
         let mut kept = self.channel.lock().unwrap_or_else(PoisonError::into_inner);
         kept.insert(Arc::new(channel)).clone()
@@ -144,9 +144,9 @@ impl Drop for GaugeGuard {
     }
 }
 
-/// Splits an export name `VOLUME:ID` into the volume name and the ID by which the client identifies its guest. An empty
-/// ID is not split off, so the volume lookup fails and the client is rejected: a script with an unset variable must not
-/// start its VM without an ID.
+/// Splits an NBD export name `VOLUME:ID` into the volume name and the id by which the client identifies its VM. An
+/// empty ID is not split off, so the volume lookup fails and the client is rejected: a script with an unset variable
+/// must not start its VM without an ID.
 pub(crate) fn split_name(export: &str) -> (String, Option<String>) {
     match export.split_once(':') {
         Some((volume, id)) if !id.is_empty() => (volume.to_string(), Some(id.to_string())),
@@ -154,8 +154,10 @@ pub(crate) fn split_name(export: &str) -> (String, Option<String>) {
     }
 }
 
-/// Returns the mode in which `guest` claims ownership of its volume: `Direct` if the guest is anonymous, `Remote` if it
-/// is named and `is_remote` (connected over TCP), and otherwise `Local`.
+/// Selects the policy by which the VM or tool `guest` acquires exclusive access to its volume:
+/// - `Direct` if it is anonymous: its first operation acquires access.
+/// - `Remote` if it is named and connected over TCP (`is_remote`): each connection acquires access separately.
+/// - `Local` otherwise: it may read while another client has exclusive access.
 pub(crate) fn claim_mode(guest: &Guest, is_remote: bool) -> ClaimMode {
     match guest.name {
         GuestName::NONE => ClaimMode::Direct,

@@ -44,9 +44,9 @@ pub async fn flatten(ops: &Ops, name: &str, wait: bool) -> Result<admin::Volume,
     }
 }
 
-/// Requests that `clone` be flattened (made independent of its origin snapshot) and, if `wait` is set, polls until that
-/// is done. If `session` is given, this process attaches the clone whenever no guest has it attached, so that this
-/// process copies the data.
+/// Requests that `clone` be made independent of its origin snapshot and, if `wait` is set, polls until that is done. If
+/// `session` is given, this process opens the clone for writing and copies the data itself whenever no VM has the clone
+/// open.
 pub(crate) async fn follow(
     ops: &Ops,
     clone: &admin::Volume,

@@ -39,7 +39,8 @@ pub struct CopyJob {
 pub struct CopyResult {
     /// The new volume.
     pub volume: admin::Volume,
-    /// The bytes of data that this process has written; `None` if the cluster has moved the data.
+    /// Number of data bytes that this process copied; `None` if the copy was made inside the cluster, without passing
+    /// through this process.
     pub copied_bytes: Option<u64>,
     /// Whether the new volume is smaller than the source, so that the end of the source was not copied.
     pub is_smaller: bool,

@@ -111,8 +111,11 @@ impl Failure {
         let kind = kind_of(error.code);
         let tried = endpoints.join(", ");
         match error.code {
-            Code::Unreachable => Failure::new(kind, format!("can't {doing}: no metadata server is reachable ({tried})"))
-                .hint(format!("{}\n  {OTHER_CLUSTER}", error.message)),
+            Code::Unreachable => Failure::new(
+                kind,
+                format!("can't {doing}: no metadata server is reachable ({tried})"),
+            )
+            .hint(format!("{}\n  {OTHER_CLUSTER}", error.message)),
             Code::Timeout | Code::NotReady | Code::NotLeader | Code::Busy => {
                 let unknown = if error.outcome_unknown {
                     "; the operation may still have taken effect: check before you retry"
@@ -150,8 +153,7 @@ impl Failure {
 /// Hint text that explains that the metadata servers need a quorum.
 const MAJORITY: &str = "a majority of them must be running and able to reach each other. Run `cairn status` to see \
      which are down. Volumes that are already in use continue to serve I/O.";
-const OTHER_CLUSTER: &str =
-    "Check that the cluster is running. Start a local one with `cairn dev`, or select another one with --credential \
+const OTHER_CLUSTER: &str = "Check that the cluster is running. Start a local one with `cairn dev`, or select another one with --credential \
      or --config.";
 
 fn kind_of(code: Code) -> FailureKind {

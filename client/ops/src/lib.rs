@@ -35,7 +35,7 @@ pub struct Ops {
     pub credential: Credential,
     /// Key-encryption keys, used to open encrypted volumes.
     pub keys: Keks,
-    /// This host's name, shown to operators who inspect a volume's attachment.
+    /// This host's name, shown to operators who check which client has a volume open for writing.
     pub host: String,
     /// Receives the progress and status messages of jobs.
     pub observer: Arc<dyn Observer>,

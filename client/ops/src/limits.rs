@@ -33,8 +33,8 @@ pub(crate) const IMAGE_TEXT_BYTES_MAX: u64 = 1 << 20;
 pub(crate) const OVA_FILES_MAX: usize = 1000;
 /// Maximum length of a chain of qcow2 backing files.
 pub(crate) const CHAIN_FILES_MAX: usize = 10_000;
-/// Maximum time for which a command waits for the cluster to detect that another command has died and to clean up after
-/// it.
+/// Maximum time for which a `cairn` command waits for a volume left locked or half-imported by another command that has
+/// died, until the cluster detects the death and cleans up.
 pub(crate) const DEAD_COMMAND_BOUND: Duration = Duration::from_secs(60);
 /// The cluster sizes that QEMU allows, as powers of two.
 pub(crate) const QCOW2_CLUSTER_BITS: std::ops::RangeInclusive<u32> = 9..=21;
@@ -45,8 +45,8 @@ pub(crate) const QCOW2_BACKING_BYTES_MAX: usize = 1023;
 /// Largest disk size in bytes for which incremental qcow2 images use 4 KiB clusters. With such small clusters, the
 /// tables of a disk near 8 TiB become too large for QEMU.
 pub(crate) const SMALL_CLUSTERS_BYTES_MAX: u64 = 4 << 40;
-/// Time for which a command waits for a volume's last guest to be unregistered. The export does that once it detects
-/// that the disconnected guest's process has exited.
+/// Time for which a command that needs an unused volume waits for the metadata servers to stop listing a VM as its
+/// user. A disconnected VM stays listed until the export process detects that the VM's process has exited.
 pub(crate) const GUEST_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a job waits for a volume that is in use, in case its user is just exiting.
 pub(crate) const IN_USE_TIMEOUT: Duration = Duration::from_secs(2);

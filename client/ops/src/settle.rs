@@ -11,8 +11,8 @@ use crate::limits::{DEAD_COMMAND_BOUND, POLL_INTERVAL};
 use crate::volumes::look_up;
 use crate::{Failure, Ops};
 
-/// The states of a volume (attached by a client, or in an unfinished import) that block the caller's operation.
-/// `look_up_settled` waits for such a state to end if a dead command may have left it behind.
+/// The states of a volume that block the caller's operation: being attached by a client, having an unfinished import,
+/// or both. `look_up_settled` waits for such a state to end if a crashed `cairn` command may have left it behind.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
     /// No state of the volume blocks the caller's operation, because the operation displaces any client that has the
@@ -33,10 +33,12 @@ impl Obstacle {
     }
 }
 
-/// Looks up a volume, after detaching it from a holder process that has died on this host.
+/// Looks up a volume, after cleaning up what a crashed client has left behind. If the process that has the volume
+/// attached ran on this host and has died, detaches the volume from it.
 ///
-/// Only the cluster can detect the death of a command on another host, and only the cluster rolls back an import. If
-/// `obstacle` includes such a state, waits for at most `DEAD_COMMAND_BOUND`. The volume may still be in use afterwards.
+/// Only the cluster can detect the death of a command on another host, or roll back an unfinished import. If `obstacle`
+/// includes such a state, waits for the cluster for at most `DEAD_COMMAND_BOUND`. The volume may still be in use
+/// afterwards.
 pub async fn look_up_settled(ops: &Ops, verb: &str, name: &str, obstacle: Obstacle) -> Result<admin::Volume, Failure> {
     let began = Instant::now();
     let mut said = String::new();
@@ -67,7 +69,9 @@ pub async fn look_up_settled(ops: &Ops, verb: &str, name: &str, obstacle: Obstac
                     holder.address
                 )
             }
-            None if minds_import => format!("waiting for the cluster to roll back an unfinished import into volume `{name}`"),
+            None if minds_import => {
+                format!("waiting for the cluster to roll back an unfinished import into volume `{name}`")
+            }
             _ => return Ok(volume),
         };
         if message != said {

@@ -31,7 +31,9 @@ impl SnapshotName {
                 volume: volume.into(),
                 name: name.into(),
             }),
-            _ => Err(Failure::usage(format!("{other} is not a snapshot of volume `{volume}`"))),
+            _ => Err(Failure::usage(format!(
+                "{other} is not a snapshot of volume `{volume}`"
+            ))),
         }
     }
 }
@@ -72,8 +74,10 @@ pub fn pick<'a>(all: &'a [admin::Snapshot], name: &SnapshotName) -> Result<&'a a
     all.iter()
         .find(|known| known.name == name.name && !known.hidden)
         .ok_or_else(|| {
-            Failure::new(FailureKind::NotFound, format!("snapshot {name} not found"))
-                .hint(format!("Run `cairn snapshot list {}` to see the existing snapshots.", name.volume))
+            Failure::new(FailureKind::NotFound, format!("snapshot {name} not found")).hint(format!(
+                "Run `cairn snapshot list {}` to see the existing snapshots.",
+                name.volume
+            ))
         })
 }
 
@@ -107,8 +111,10 @@ pub async fn with_wait_notice<T>(ops: &Ops, call: impl Future<Output = T>) -> T 
     if let Ok(response) = tokio::time::timeout(TIMEOUT_INTERVAL, &mut call).await {
         return response;
     }
-    ops.notify("waiting for the volume's client and replicas to respond: this takes about a minute if the client's \
-         host is down");
+    ops.notify(
+        "waiting for the volume's client and replicas to respond: this takes about a minute if the client's \
+         host is down",
+    );
     call.await
 }
 

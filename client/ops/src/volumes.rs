@@ -128,7 +128,8 @@ pub async fn look_up_same(meta: &MetaClient, wanted: &admin::CreateVolumeRequest
         has.name,
         differing.join("; ")
     );
-    Err(Failure::new(FailureKind::Exists, message).hint("Choose another name, or specify the same settings as the existing volume."))
+    Err(Failure::new(FailureKind::Exists, message)
+        .hint("Choose another name, or specify the same settings as the existing volume."))
 }
 
 /// Updates a volume, retrying briefly while it is in use.

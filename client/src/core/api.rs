@@ -33,7 +33,8 @@ pub use crate::volume::crypt::Encryption;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ConnId(pub u64);
 
-/// Identifies an open volume. Assigned by the driver, and reusable after [`Action::Closed`].
+/// Client-local id of an open volume. Assigned by the I/O driver that runs the client core, and reusable after
+/// [`Action::Closed`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct VolumeHandle(pub u32);
 
@@ -75,16 +76,17 @@ pub enum Event {
         /// The decoded message with its frame header.
         envelope: Envelope,
     },
-    /// Opens a volume for I/O. The volume is attached lazily, at its first operation.
+    /// Opens a volume for I/O. Exclusive write access is requested from the metadata servers only at the first
+    /// operation.
     OpenVolume {
         /// The handle that the driver assigns to the volume.
         volume: VolumeHandle,
         /// The volume's properties, as fetched from the metadata servers.
         description: VolumeDescription,
     },
-    /// Opens a volume and attaches it at once as a repair worker: a client that holds the volume only to repair it, and
-    /// never displaces a guest. The core makes all groups healthy and then releases the volume. [`Action::Closed`]
-    /// follows the release, a refused attachment, or a takeover by another client.
+    /// Opens a volume only to repair its replicas. The core requests exclusive write access at once, without ever
+    /// taking it from a VM, makes all replication groups healthy, and then releases the volume. [`Action::Closed`]
+    /// follows the release, a refusal of access, or a takeover by another client.
     RepairVolume {
         /// The handle that the driver assigns to the volume.
         volume: VolumeHandle,
@@ -97,10 +99,10 @@ pub enum Event {
     /// The metadata servers' response to an [`Action::Digest`]: their own checksum of the last status reports of this
     /// client's healthy volumes. If it differs from the client's checksum, their records are out of date.
     Digest(u64),
-    /// A task, such as taking a snapshot, from the metadata leader for the holder of a volume. Tasks may be lost,
-    /// delayed or duplicated.
+    /// A task, such as taking a snapshot, that the metadata leader sends to the client that has the volume attached for
+    /// writing. Tasks may be lost, delayed or duplicated.
     Task(Task),
-    /// Closes a volume: the core finishes the submitted operations, releases the attachment, and then emits
+    /// Closes a volume: the core finishes the submitted operations, gives up its write access, and then emits
     /// [`Action::Closed`].
     CloseVolume {
         /// The volume to close.
@@ -113,22 +115,23 @@ pub enum Event {
         /// The volume's new size.
         size: ByteSize,
     },
-    /// Supplies the key of an encrypted volume that was opened without it. Must precede the metadata response that
-    /// needs the key: an attachment grant, or the final response of a probe.
+    /// Supplies the key of an encrypted volume that was opened without it. Must be delivered before the metadata
+    /// response that lets I/O proceed: the grant of write access, or the confirmation of a read made without write
+    /// access.
     Unlocked {
         /// The volume to which the key belongs.
         volume: VolumeHandle,
         /// The volume's data key, as committed by the metadata servers.
         key: VolumeKey,
     },
-    /// An event about a guest of the volume, such as its arrival or departure, for the state machine that decides which
-    /// guest may use the volume (the gate). All of a volume's guest sessions must have left before it is closed.
+    /// An event for the state machine that decides which VM or tool may use the volume, such as a VM connecting or
+    /// disconnecting. Every connected session must be reported as ended before the volume is closed.
     Guest(VolumeId, Box<GuestEvent>),
-    /// Starts a guest session for a block device on an open volume. Such a session claims the volume without waiting
-    /// for its first I/O request. Used instead of [`GuestEvent::Arrived`].
+    /// Registers a host block device as a user of an open volume. Unlike a session registered with
+    /// [`GuestEvent::Arrived`], it requests ownership of the volume at once, without waiting for its first I/O request.
     Plugged(VolumeHandle, SessionId, Box<Arrival>),
-    /// Performs a guest's I/O operation, if the volume's [gate](crate::fencing) (the check that only one guest uses a
-    /// volume at a time) allows it. Results in exactly one [`Action::Reply`].
+    /// Performs an I/O operation for a VM or tool, subject to the [fencing check](crate::fencing) that only one of them
+    /// uses a volume at a time. Results in exactly one [`Action::Reply`].
     Request {
         /// The volume on which to operate.
         volume: VolumeHandle,
@@ -138,11 +141,12 @@ pub enum Event {
         op: OpId,
         /// The I/O operation to perform.
         request: VolumeOp,
-        /// Whether the operation is a [`Probe`](Self::Probe): a read that does not take the volume from its holder.
+        /// Whether the operation is a [`Probe`](Self::Probe): a read that does not take write access away from the
+        /// client that has it.
         is_probe: bool,
     },
-    /// Performs an I/O operation without a guest session, attaching the volume by force if needed. Results in exactly
-    /// one [`Action::Reply`].
+    /// Performs an I/O operation without checking which VM owns the volume. If this client lacks write access, it takes
+    /// that access from any other client. Results in exactly one [`Action::Reply`].
     Submit {
         /// The volume on which to operate.
         volume: VolumeHandle,
@@ -151,8 +155,8 @@ pub enum Event {
         /// The I/O operation to perform.
         request: VolumeOp,
     },
-    /// Performs a read or block status query without taking the volume from its current holder; see DESIGN.md,
-    /// "Probes". Behaves like [`Submit`](Self::Submit) once this client has attached the volume.
+    /// Performs a read or block status query without taking write access away from the client that has it; see
+    /// DESIGN.md, "Probes". Behaves like [`Submit`](Self::Submit) once this client has write access itself.
     Probe {
         /// The volume to read.
         volume: VolumeHandle,
@@ -167,13 +171,13 @@ pub enum Event {
     /// The client's credential was rotated to the key with this fingerprint. Must be delivered before any metadata
     /// response that names the new key.
     Rotated(Fingerprint),
-    /// This root key is being retired: devices will soon refuse capabilities signed with it.
+    /// Announces that this cluster signing key is being retired, so that devices will soon refuse access tokens signed
+    /// with it.
     RootRetires(cairn_proto::keys::PublicKey),
     /// The cluster refuses the client's newest key, for the given reason. All open volumes fail with an error.
     Revoked(String),
-    /// Announces the cluster's incarnation, a number that rises with each recovery of lost metadata. The card is a
-    /// signed statement of that number, which the driver has verified. Must precede the metadata response that carried
-    /// the card.
+    /// Delivers a signed statement, already verified by the driver, of the cluster's incarnation: a number that rises
+    /// each time lost metadata is recovered. Must be delivered before the metadata response that carried the statement.
     Incarnation(IncarnationCard),
 }
 
@@ -224,11 +228,10 @@ pub enum Action {
     },
     /// Send a request to the metadata servers.
     Meta(MetaRequest),
-    /// A device has presented a signed statement (card) of a higher cluster incarnation, which means that the metadata
-    /// has been recovered since the client last learned of it. The driver should verify the card, adopt it, and deliver
-    /// [`Event::Incarnation`].
+    /// Verify this signed statement, received from a device, that the cluster's metadata has been lost and recovered
+    /// more recently than this client knew. If it is valid, the driver adopts it and delivers [`Event::Incarnation`].
     Incarnation(IncarnationCard),
-    /// Execute an action requested by the volume's gate, the state machine that decides which guest may use the volume.
+    /// Execute an action requested by the state machine that decides which VM or tool may use the volume.
     Guest(VolumeId, Box<GuestAction>),
     /// A volume is closed, and all of its operations have been replied to.
     Closed {
@@ -238,8 +241,8 @@ pub enum Action {
     /// Send status reports for at most `REPORTS_MAX` volumes to the metadata servers. The response, if any, arrives as
     /// [`Event::Advice`].
     Report(Vec<AttachmentReport>),
-    /// Send the metadata servers one checksum in place of the unchanged status reports of all healthy volumes. It is
-    /// the sum of the reports' hashes (their `mark` fields). The response, if any, arrives as [`Event::Digest`].
+    /// Send the metadata servers one checksum in place of the unchanged status reports of all healthy volumes. The
+    /// checksum is the sum of the reports' hashes. The response, if any, arrives as [`Event::Digest`].
     Digest(u64),
     /// Notify the metadata servers of guests whose I/O is stalled, or no longer stalled. There is no response.
     Waits(Vec<WaitReport>),
@@ -277,80 +280,82 @@ pub struct MetaRequest {
 /// The kinds of request that the client core sends to the metadata servers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MetaCall {
-    /// Requests the exclusive right to write the volume; each grant has a new generation. The group configurations in
-    /// the response must have been read at or after the grant's commit (rule 2).
+    /// Requests exclusive write access to the volume. Each grant has a new generation number, which fences earlier
+    /// writers. The replica sets in the response must have been read at or after the grant's commit (rule 2).
     Attach,
-    /// Like `Attach`, but granted only if the volume's guest turn (the number of times it has been granted to a guest)
-    /// still has this value, so that a delayed request can't displace a newer guest. Otherwise fails with
-    /// [`MetaError::Superseded`].
+    /// Requests exclusive write access like `Attach`, but only if the volume's counter of ownership changes still has
+    /// this value, so that a delayed request can't displace a VM that has acquired the volume since. Otherwise fails
+    /// with [`MetaError::Superseded`].
     AttachFor(GuestTurn),
-    /// Like [`Attach`](Self::Attach), but for a repair worker: granted only if no guest holds the volume.
+    /// Requests exclusive write access like [`Attach`](Self::Attach), but only to repair replicas. Not granted while a
+    /// client has the volume attached for a VM or tool.
     AttachForRepair,
-    /// Reports that the attachment was released cleanly.
+    /// Reports that this client has cleanly given up its write access to the volume.
     Detach {
-        /// Generation of the released attachment.
+        /// Generation number (fencing token) of the write access that was given up.
         generation: Generation,
-        /// Whether every in-sync replica of every group has all writes. If not, a repair worker must make the replicas
-        /// equal.
+        /// Whether every in-sync replica of the volume has received all writes. If not, a background repair must
+        /// reconcile the replicas.
         replicas_equal: bool,
-        /// Revision of the volume's descriptor (the copy of its name, size and settings that devices store) that all
-        /// in-sync replicas have; zero if unknown.
+        /// Revision of the record of the volume's name, size and settings that all in-sync replicas store; zero if
+        /// unknown.
         revision: Revision,
         /// Revision of the volume's table of snapshots that every in-sync replica has. `None` while any replica still
         /// lacks writes that belong to a snapshot, or still has to remove data that no snapshot needs any more.
         table_revision: Option<TableRevision>,
-        /// The sequence number of the attachment's next write, which is where a snapshot taken now would end. The
-        /// metadata servers use it to detect whether the attachment wrote anything.
+        /// Sequence number that this client would have given its next write. The metadata servers use it to detect
+        /// whether the client wrote anything while it had the volume attached.
         next_write: Option<cairn_proto::ids::Seq>,
     },
-    /// Commits a change to the volume's lineage (its snapshots and origin). Whether or not it is accepted, the response
-    /// is that of a subsequent [`Refresh`](Self::Refresh).
+    /// Commits a change to the metadata of the volume's snapshots or clone origin. Whether or not the change is
+    /// accepted, the response is the volume's current state, as for [`Refresh`](Self::Refresh).
     Amend {
-        /// Generation of the attachment that requests the change.
+        /// Generation number (fencing token) of the requesting client's write access to the volume.
         generation: Generation,
         /// The change to commit.
         amendment: Amendment,
     },
-    /// Reports that this client holds the volume, to metadata servers that are rebuilding lost metadata. The response
-    /// is [`MetaReply::HolderRecorded`] or [`MetaError::Superseded`].
+    /// Reports that this client has write access to the volume, to metadata servers that are rebuilding lost metadata.
+    /// The response is [`MetaReply::HolderRecorded`] or [`MetaError::Superseded`].
     ReportHolder(Box<HolderState>),
     /// Fetches the volume's current group configurations and device addresses. The response is at least as recent as
     /// the request.
     Refresh,
-    /// Requests the right to write the volume only if no guest holds it. Otherwise fails with
-    /// [`MetaError::Superseded`].
+    /// Requests exclusive write access, but only if no other client has the volume attached for a VM or tool. Otherwise
+    /// fails with [`MetaError::Superseded`].
     AttachFree,
-    /// Requests a new generation for the current holder. Fails with [`MetaError::Superseded`] if another client has
-    /// held the volume in the meantime.
+    /// Renews this client's write access under a new generation number. Fails with [`MetaError::Superseded`] if another
+    /// client has had write access in the meantime.
     Renew,
-    /// Fetches the volume's current holder, group configurations and device addresses, without attaching. The response
-    /// is at least as recent as the request.
+    /// Fetches what is needed to read the volume without acquiring write access: its current writer, replica sets and
+    /// device addresses. The response is at least as recent as the request.
     Probe,
     /// Fetches the snapshots from which a clone or snapshot reads, with their locations. The response is
     /// [`MetaReply::Sources`].
     Sources {
-        /// The layer number that identifies the open snapshot within its volume; `None` if the volume itself is open.
+        /// Number of the open snapshot within its volume; `None` if the volume itself is open rather than a snapshot.
         snapshot: Option<Layer>,
         /// Whether the driver must unwrap the keys of encrypted source snapshots. The core caches the keys.
         with_keys: bool,
     },
     /// Changes the configurations (membership) of groups. Idempotent.
     Configure {
-        /// Generation of the attachment that requests the changes.
+        /// Generation number (fencing token) of the requesting client's write access to the volume.
         generation: Generation,
         /// The changes to commit, at most one per group.
         changes: Vec<ConfigChange>,
     },
 }
 
-/// The state that a volume's holder reports to metadata servers that are recovering lost metadata (rule 66).
+/// The state that a client with write access to a volume reports to the metadata servers, so that they can rebuild lost
+/// metadata (rule 66).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HolderState {
     /// The signed capability that proves that this client was granted the volume.
     pub capability: Capability,
-    /// Whether the holder is a repair worker.
+    /// Whether the reporting client has attached the volume only to repair it.
     pub is_repair_worker: bool,
-    /// The volume's descriptor and its committed group configurations.
+    /// The volume's settings and the committed membership of its replication groups.
     pub volume: VolumeReport,
 }
 
@@ -376,8 +381,8 @@ pub struct MetaResponse {
 }
 
 impl MetaCall {
-    /// Returns the guest turn (the number of grants of the volume to guests) that must still be current for an
-    /// `AttachFor` request to succeed; `None` for other requests.
+    /// Returns the value that the volume's counter of ownership changes must still have for an `AttachFor` request to
+    /// succeed; `None` for other requests.
     pub fn turn(&self) -> Option<GuestTurn> {
         match self {
             MetaCall::AttachFor(turn) => Some(*turn),
@@ -385,20 +390,21 @@ impl MetaCall {
         }
     }
 
-    /// Returns whether this request asks for an attachment, whose grant would fence the guest that currently uses the
-    /// volume.
+    /// Returns whether granting this request would fence off the VM or tool that currently uses the volume, because it
+    /// asks for exclusive write access.
     ///
     /// The driver cancels such a request when its volume is closed or issues another request. It checks for that
-    /// between looking up the volume and requesting the grant. *Why:* (1) The attach request made for a probe (a read
-    /// that must not disturb the holder) is delayed. (2) A guest of the same client attaches. (3) The request arrives,
-    /// and fences the guest for an attachment that is never used.
+    /// between looking up the volume and requesting the grant. *Why:* (1) A request for write access, made only to
+    /// serve a read, is delayed. (2) A VM of the same client attaches the volume. (3) The request arrives, and fences
+    /// the VM for access that is never used.
     pub fn may_fence(&self) -> bool {
         use MetaCall::{Attach, AttachFor, AttachFree, Renew};
         matches!(self, Attach | AttachFor(_) | AttachFree | Renew)
     }
 
-    /// Returns whether `client` may proceed with this attach request while `holder` holds the volume for a guest. The
-    /// driver then requests exactly the generation after `holder`'s, so that no other client can attach in between.
+    /// Returns whether `client` may proceed with this request for write access, given that the client `holder`
+    /// currently has the volume attached for a VM or tool. The driver then requests exactly the next generation number
+    /// after `holder`'s, so that no other client can attach in between.
     pub fn may_attach(&self, client: ClientId, holder: Option<ClientId>) -> bool {
         match self {
             MetaCall::AttachFree => holder.is_none_or(|holder| holder == client),
@@ -438,44 +444,47 @@ impl ChainEnd {
 /// A successful response from the metadata servers.
 #[derive(Clone, Debug)]
 pub enum MetaReply {
-    /// The attachment (the right to write the volume) was granted.
+    /// Exclusive write access to the volume was granted.
     Attached {
-        /// The attachment's generation and the capability that proves it to devices.
+        /// The generation number (fencing token) of the new write access, and the signed token that proves it to
+        /// devices.
         grant: Grant,
-        /// The volume's descriptor (the signed record of its settings), as of the grant or later. For an encrypted
-        /// volume it includes the key with which the holder writes.
+        /// The signed record of the volume's settings, as of the grant of write access or later. For an encrypted
+        /// volume it includes the key with which this client writes.
         descriptor: SizedDescriptor,
-        /// The volume's snapshots and origin, as of the grant or later.
+        /// The volume's snapshots and clone origin, as of the grant of write access or later.
         lineage: Box<Lineage>,
         /// The configuration of each group, in order of the group index.
         groups: Vec<GroupConfig>,
         /// Addresses and keys of the volume's devices.
         devices: Vec<DeviceEntry>,
     },
-    /// The release of the attachment was recorded.
+    /// The metadata servers have recorded that this client has given up its write access.
     Detached,
-    /// The recovering metadata servers have recorded this client as the holder.
+    /// The metadata servers, which are rebuilding lost metadata, have recorded that this client has write access to the
+    /// volume.
     HolderRecorded,
     /// The volume's current state, in response to `Refresh` or `Amend`.
     Refreshed {
         /// The volume's current size.
         size: ByteSize,
-        /// The write capability for the latest generation; `None` unless this client is the holder.
+        /// The signed token that lets this client write to the volume's devices; `None` unless this client currently
+        /// has write access.
         capability: Option<Capability>,
-        /// The signed record of the volume's settings, including `size`, for the holder to store on the devices; `None`
-        /// unless this client is the holder.
+        /// The signed record of the volume's settings, including `size`, for this client to store on the devices;
+        /// `None` unless this client currently has write access.
         descriptor: Option<Descriptor>,
         /// The volume's snapshots and origin.
         lineage: Box<Lineage>,
-        /// The last generation that was granted.
+        /// Generation number (fencing token) of the most recent grant of write access to the volume, to any client.
         generation: Generation,
         /// The configuration of each group, in order of the group index.
         groups: Vec<GroupConfig>,
         /// Addresses and keys of the devices of the volume's groups.
         devices: Vec<DeviceEntry>,
     },
-    /// Response to `Probe`: the client that holds the volume, and the data needed to read the volume without displacing
-    /// it. `None` if no client, or only a repair worker, holds the volume, so that the reader may attach it.
+    /// Response to `Probe`: the metadata needed to read the volume while another client keeps write access. `None` if
+    /// the volume is not attached, or is attached only for repair, so that the reader may attach it itself.
     Probed(Option<HeldVolume>),
     /// The snapshots from which a clone or snapshot reads.
     Sources {
@@ -493,11 +502,10 @@ pub enum MetaReply {
 pub struct Source {
     /// The volume to which the snapshot belongs.
     pub volume: VolumeId,
-    /// The layer number, which identifies the snapshot within its volume. A layer holds the writes between two
-    /// snapshots.
+    /// Number that identifies the snapshot within its volume.
     pub layer: Layer,
-    /// The snapshot's cut: the write version at which it was taken, which separates the writes that it includes from
-    /// later ones.
+    /// Position in the volume's sequence of writes at which the snapshot was taken. It separates the writes that the
+    /// snapshot includes from later ones.
     pub cut: Version,
     /// Size of the snapshot's disk.
     pub size: ByteSize,
@@ -521,13 +529,13 @@ pub enum DiskKind {
     Plain,
     /// A clone: the volume had an origin snapshot when its description was fetched.
     Clone,
-    /// A snapshot, with its layer (the number that identifies it within its volume) and its cut (the write version at
-    /// which it was taken). Read-only; has neither guests nor an attachment.
+    /// A read-only snapshot, with its number within its volume and the position in the volume's sequence of writes at
+    /// which it was taken. Reading it needs no exclusive access.
     Snapshot(Layer, Version),
 }
 
 impl DiskKind {
-    /// Returns the layer number that identifies the snapshot within its volume; `None` for a volume or clone.
+    /// Returns the number that identifies the snapshot within its volume; `None` for a volume or clone.
     pub fn snapshot(self) -> Option<Layer> {
         match self {
             DiskKind::Snapshot(layer, _) => Some(layer),
@@ -536,16 +544,17 @@ impl DiskKind {
     }
 }
 
-/// The metadata needed to probe (read without attaching) a volume that another client holds.
+/// The metadata needed to read a volume while another client has exclusive write access to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HeldVolume {
-    /// Generation of the holder's attachment, which is the latest one granted.
+    /// Generation number (fencing token) of the client that currently has write access, which is the latest one
+    /// granted.
     pub generation: Generation,
-    /// Number of the layer that receives the volume's writes, according to the metadata servers; each snapshot or
-    /// rollback starts a new layer. A device serves the read from its own newest layer, which may be newer after a
-    /// snapshot. A device whose newest layer is older refuses the read, because it may have missed a rollback.
+    /// Number of the volume's writable copy-on-write layer according to the metadata servers; each snapshot or rollback
+    /// starts a new layer. A device that knows only an older layer refuses the read, because it may have missed a
+    /// rollback. A device that already has a newer one, after a snapshot, reads from that.
     pub head: Layer,
-    /// The signed capability that allows reading under the holder's generation.
+    /// The signed token that lets this client read from the devices under the current writer's generation number.
     pub capability: Capability,
     /// The configuration of each group, in order of the group index.
     pub groups: Vec<GroupConfig>,
@@ -559,14 +568,16 @@ pub enum MetaError {
     /// No metadata server responded, or no leader was found. The core retries later.
     #[error("the metadata servers can't be reached: {0}")]
     Unreachable(String),
-    /// The metadata is being recovered. A holder reports its attachment, and the core retries later.
+    /// The metadata servers are rebuilding lost metadata. If this client has write access to the volume, it reports
+    /// that to them. The core retries later.
     #[error("{0}")]
     Recovering(String),
     /// The metadata servers don't know the client's key. A recovery may have lost it, so the core retries unless the
     /// key is revoked.
     #[error("{0}")]
     UnknownKey(String),
-    /// A newer generation than the request's has been granted.
+    /// Write access to the volume has been granted again since, under this newer generation number, so the request is
+    /// stale.
     #[error("a newer attachment (generation {0}) has taken over the volume")]
     Superseded(Generation),
     /// The volume does not exist, or has been deleted.
@@ -580,20 +591,20 @@ pub enum MetaError {
     KeyUnavailable(String),
 }
 
-/// The status of an attached volume, which its holder reports periodically to the metadata servers.
+/// The status of a volume, which the client that has it attached for writing reports periodically to the metadata
+/// servers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AttachmentReport {
     /// Id of the reported volume.
     pub id: VolumeId,
-    /// Generation of the reporting client's attachment.
+    /// Generation number (fencing token) of the reporting client's write access to the volume.
     pub generation: Generation,
-    /// Whether the holder is a repair worker.
+    /// Whether the reporting client has attached the volume only to repair it.
     pub is_repair_worker: bool,
     /// For a healthy volume, a hash of this report; otherwise 0. While nothing changes, the client sends only the sum
     /// of these hashes instead of repeating the reports.
     pub mark: u64,
-    /// Revision of the holder's copy of the volume descriptor (the signed record of the volume's name, size and
-    /// settings).
+    /// Revision of the reporting client's copy of the signed record of the volume's name, size and settings.
     pub revision: Revision,
     /// For a clone that is being flattened (filled with the data of its origin snapshot), the progress in bytes.
     pub flattened_bytes: u64,
@@ -639,22 +650,23 @@ pub enum WaitReason {
     Origin,
 }
 
-/// The metadata servers' response to a holder's status report for one volume.
+/// The metadata servers' response to a client's status report for one volume that it has attached for writing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Advice {
     /// Id of the volume that the response concerns.
     pub id: VolumeId,
-    /// Whether a repair worker that holds the volume should release it.
+    /// Whether the client should release the volume, if it has attached it only for repair.
     pub should_release: bool,
-    /// The latest generation granted for the volume.
+    /// Generation number (fencing token) of the most recent grant of write access to the volume, to any client.
     pub generation: Generation,
-    /// Whether some group has a newer configuration than was reported, so that the holder should refetch them.
+    /// Whether the membership of some replication group is newer than the client reported, so that the client should
+    /// refetch it.
     pub should_refresh: bool,
-    /// Whether the metadata servers are rebuilding lost metadata, or have done so without a record of this holder. The
-    /// holder must then report its attachment to them.
+    /// Whether the metadata servers are rebuilding lost metadata, or have done so without learning that this client has
+    /// write access to the volume. The client must then report its access to them.
     pub recovering: bool,
-    /// The current revision of the volume's descriptor (the signed record of its name, size and settings). A holder
-    /// with an older revision fetches the new one.
+    /// Current revision of the signed record of the volume's name, size and settings. A client with an older revision
+    /// fetches the new one.
     pub revision: Revision,
 }
 
@@ -667,8 +679,8 @@ pub struct DeviceEntry {
     pub addresses: Vec<String>,
     /// Key fingerprints of the device's node: two during a credential rotation, none if the credential is revoked.
     pub keys: Vec<Fingerprint>,
-    /// The signed record with which other devices connect to this one. Without it, repair copies from this device pass
-    /// through the client.
+    /// Signed record of this device's addresses and keys, with which other devices connect to it to copy blocks
+    /// directly during a repair. Without it, those blocks pass through the client.
     pub card: Option<Arc<DeviceCard>>,
 }
 
@@ -687,7 +699,8 @@ pub struct VolumeDescription {
     pub replicas: u8,
     /// The quorum settings of the volume's groups.
     pub quorums: Quorums,
-    /// Number of the layer that receives new writes. A layer holds the writes between two snapshots.
+    /// Number of the volume's writable copy-on-write layer, which receives new writes. Each snapshot or rollback starts
+    /// a new layer.
     pub layer: Layer,
     /// Whether this is a plain volume, a clone or a snapshot.
     pub kind: DiskKind,
@@ -695,31 +708,32 @@ pub struct VolumeDescription {
     pub checksum: ChecksumAlgorithm,
     /// Whether the volume is encrypted, and with which key.
     pub encryption: Encryption,
-    /// Counter that increases each time the volume is granted to a guest.
+    /// Counter that increases each time ownership of the volume is granted to a VM or tool.
     pub turn: GuestTurn,
     /// The guest that is using the volume or may still reconnect to it, if any.
     pub guest: Option<Box<Guest>>,
 }
 
-/// The state of a volume's attachment (this client's right to write it).
+/// The state of this client's exclusive write access to a volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AttachmentPhase {
-    /// Not attached: there have been no operations yet, or only probes.
+    /// Write access has not been requested: there have been no operations yet, or only reads that do not need it.
     Idle,
-    /// The attachment has been requested from the metadata servers.
+    /// Write access has been requested from the metadata servers.
     Attaching,
-    /// Attached with this generation. Each group reports its own readiness.
+    /// Write access was granted under this generation number. Whether each replication group can serve I/O yet is
+    /// reported separately.
     Attached(Generation),
-    /// A newer attachment has taken the volume over.
+    /// This client has lost its write access, because the metadata servers have since granted the volume again.
     Fenced,
-    /// The metadata servers refused the attachment, for the given reason.
+    /// The metadata servers refused write access to the volume, for the given reason.
     Gone(String),
 }
 
 /// The status of an open volume, for metrics and logs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VolumeStatus {
-    /// The state of the volume's attachment.
+    /// The state of this client's exclusive write access to the volume.
     pub attachment: AttachmentPhase,
     /// The status of each group; empty until the volume is attached.
     pub groups: Vec<GroupStatus>,

@@ -22,14 +22,16 @@ use crate::fencing::Gate;
 use crate::volume::api::VolumeError;
 
 impl ClientCore {
-    /// Moves a volume to `phase`, and closes the connections that only its previous phase used.
+    /// Changes the state of this client's access to a volume to `phase`, and closes the device connections that only
+    /// the previous state used.
     pub(super) fn enter_phase(&mut self, handle: VolumeHandle, phase: Phase) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let former = std::mem::replace(&mut volume.phase, phase);
         self.leave_phase(handle, former);
     }
 
-    /// Closes the connections that only the phase `former` used. The volume must already be in its next phase.
+    /// Closes the device connections that a volume used only in its previous access state, `former`. The volume must
+    /// already be in its new state.
     fn leave_phase(&mut self, handle: VolumeHandle, former: Phase) {
         match former {
             Phase::Attached(attachment) => {
@@ -53,8 +55,8 @@ impl ClientCore {
         request
     }
 
-    /// Asks the metadata servers for an attachment (the right to write the volume), which always gets a new generation
-    /// (rule 1). The operations in `held` wait until it is granted.
+    /// Requests exclusive write access to the volume from the metadata servers. Every grant has a new generation number
+    /// (rule 1). The operations in `held` wait for the grant.
     pub(super) fn request_attach(&mut self, handle: VolumeHandle, held: VecDeque<(OpToken, Operation)>) {
         let call = match self.volumes[&handle].is_repair {
             true => MetaCall::AttachForRepair,
@@ -155,7 +157,8 @@ impl ClientCore {
         self.end_attachment(handle, Phase::Gone(why), &error);
     }
 
-    /// Sets up a newly granted attachment, and starts the operations in `held` that waited for it.
+    /// Sets up replication for a volume to which this client has just been granted write access, and starts the
+    /// operations in `held` that waited for the grant.
     pub(super) fn handle_attached(
         &mut self,
         handle: VolumeHandle,
@@ -275,7 +278,7 @@ impl ClientCore {
         }
     }
 
-    /// Replaces the volume's attachment with a new one under a new generation, if the replication coordinator has
+    /// Renews this client's write access to the volume under a new generation number, if the replication protocol has
     /// requested that. Called just after a successful metadata response.
     ///
     /// If the only reason is that write sequence numbers are running out, waits until all in-sync replicas are
@@ -311,8 +314,8 @@ impl ClientCore {
         self.request_attach_with(handle, call, VecDeque::new(), former);
     }
 
-    /// Ends the volume's attachment without failing its unfinished operations. They are submitted again, to the next
-    /// attachment or as reads without an attachment.
+    /// Stops using this client's write access to the volume, without failing the unfinished operations. They are
+    /// resubmitted once access is granted again, or as reads that need no write access.
     pub(super) fn leave_attachment(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         volume.layer.repeat();
@@ -321,7 +324,7 @@ impl ClientCore {
         self.enter_phase(handle, Phase::Idle);
     }
 
-    /// Forwards a request of the volume's coordinator to the metadata servers.
+    /// Forwards a request of the volume's replication state machine to the metadata servers.
     pub(super) fn forward_meta_query(&mut self, handle: VolumeHandle, query: MetaQuery) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let Some(coordinator) = volume.coordinator() else {
@@ -338,7 +341,7 @@ impl ClientCore {
         volume.attachment().expect("it has a coordinator").meta_request = Some(request);
     }
 
-    /// Passes the metadata servers' response, or their failure to respond, to the volume's coordinator.
+    /// Passes the metadata servers' response, or their failure to respond, to the volume's replication state machine.
     fn reply_to_coordinator(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
         let now = self.now;
         let mut entries = Vec::new();
@@ -372,7 +375,8 @@ impl ClientCore {
         self.connect_due();
     }
 
-    /// Updates the attachment's device list from its coordinator, and connects to the new devices.
+    /// Updates the list of devices that an attached volume uses from its current replica sets, and connects to the new
+    /// devices.
     pub(super) fn update_devices(&mut self, handle: VolumeHandle) {
         let now = self.now;
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
@@ -491,8 +495,9 @@ impl ClientCore {
 
     /// Advances the closing of a volume by one step, if it is being closed and the step is possible.
     ///
-    /// Only an attached volume finishes its operations. Without an attachment they fail: their guest has left and may
-    /// now be running elsewhere. Attaching now would take the volume from it for the sake of a stale write.
+    /// Pending operations are finished only if this client already has write access; otherwise they fail. The VM that
+    /// submitted them has disconnected and may now be running on another host, and acquiring access would take the
+    /// volume from it for the sake of a stale write.
     pub(super) fn check_close(&mut self, handle: VolumeHandle) {
         let now = self.now;
         let Some(volume) = self.volumes.get_mut(&handle) else {
@@ -533,7 +538,8 @@ impl ClientCore {
         }
     }
 
-    /// Notifies the metadata servers that the coordinator has released the volume on its devices.
+    /// Notifies the metadata servers that this client has given up write access to the volume, once it has released the
+    /// volume on its devices.
     pub(super) fn handle_released(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let Some(attachment) = volume.attachment() else {
@@ -547,9 +553,10 @@ impl ClientCore {
         self.detach(handle, generation, equal_at, reply);
     }
 
-    /// Notifies the metadata servers that the attachment `generation` has ended. `equal_at` is `None` if the replicas
-    /// may differ and so need a repair; otherwise it is the revision of the volume descriptor that they all have.
-    /// `reply` is the revision of the snapshot table that all replicas have applied, if any.
+    /// Notifies the metadata servers that this client has given up the write access granted under `generation`.
+    /// `equal_at` is `None` if the replicas may differ and so need a repair; otherwise it is the revision of the
+    /// volume's settings that they all store. `reply` is the revision of the snapshot table that all replicas have
+    /// applied, if any.
     fn detach(
         &mut self,
         handle: VolumeHandle,

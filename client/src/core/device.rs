@@ -29,8 +29,8 @@ pub(super) enum Link {
 /// A request that was sent to a device and awaits its response.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InFlight {
-    /// The volume that sent the request and its replication coordinator's request id, used to route the response.
-    /// `None` for a ping, or if the volume's attachment has ended.
+    /// The volume that sent the request and that volume's own id for it, used to route the response. `None` for a ping,
+    /// or if this client has since given up or lost write access to the volume.
     pub(super) requester: Option<(VolumeHandle, RequestId)>,
     bytes: u64,
     pub(super) sent: Time,
@@ -57,8 +57,8 @@ pub(super) struct Device {
     limits: PeerLimits,
     in_flight: Map<Correlation, InFlight>,
     bytes_in_flight: u64,
-    /// Requests that wait to be sent because the device's limit on requests or bytes in flight is reached. Each
-    /// volume's replication coordinator limits its outstanding requests, which bounds this queue.
+    /// Requests that wait to be sent because the device's limit on requests or bytes in flight is reached. The queue is
+    /// bounded because each volume limits its outstanding requests.
     queue: VecDeque<(Option<(VolumeHandle, RequestId)>, Envelope)>,
     /// Start of the current period in which requests are in flight and no response has arrived.
     waiting_since: Option<Time>,
@@ -149,7 +149,7 @@ impl Device {
         Ok(())
     }
 
-    /// Returns the events that notify a coordinator that this device is connected.
+    /// Returns the events that notify a volume's replication state machine that this device is connected.
     pub(super) fn connected_events(&self) -> [replication::Event; 2] {
         let connected = replication::Event::Connected {
             device: self.id,
@@ -159,8 +159,9 @@ impl Device {
         [connected, self.location_event()]
     }
 
-    /// Returns the event that tells replication coordinators how other devices can reach this device (`card`, a signed
-    /// record of its addresses and keys), and whether it can fetch repair data directly from other devices.
+    /// Returns the event that gives a volume's replication state machine what it needs for device-to-device repair
+    /// copies: this device's signed record of addresses and keys, and whether it can fetch blocks directly from other
+    /// devices.
     pub(super) fn location_event(&self) -> replication::Event {
         replication::Event::Located {
             device: self.id,
@@ -169,8 +170,9 @@ impl Device {
         }
     }
 
-    /// Drops the queued requests of `volume`, whose attachment has ended, and ignores responses to those in flight. The
-    /// next attachment restarts its request ids, and would mistake these responses for its own.
+    /// Drops the queued requests of `volume` and ignores responses to those in flight, after this client has given up
+    /// or lost write access to it. Request ids restart when the volume is attached again, so old responses could be
+    /// mistaken for new ones.
     pub(super) fn forget(&mut self, volume: VolumeHandle) {
         self.queue
             .retain(|(requester, _)| requester.is_none_or(|(other, _)| other != volume));

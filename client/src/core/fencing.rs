@@ -20,32 +20,30 @@ use crate::volume::api::{OpId, VolumeError, VolumeOp};
 
 type Request = (VolumeHandle, OpId, VolumeOp);
 
-/// The gates of all volumes. A gate is the state machine that decides which guest may use a volume. It outlives its
-/// open volume until the metadata servers have been notified that the last guest has shut down.
+/// The per-volume fencing state machines (`Gate`), each of which decides which VM or tool may use its volume. One is
+/// kept after its volume is closed, until the metadata servers have been notified that the last user has shut down.
 #[derive(Default)]
 pub(super) struct Gates {
     by_id: BTreeMap<VolumeId, Entry>,
-    /// Volumes whose gate (the state machine that decides which guest may use the volume) has received input, and must
-    /// be polled for output.
+    /// Volumes whose fencing state machine has received input since it was last polled for output.
     touched: BTreeSet<VolumeId>,
     pub(super) timers: Timers<VolumeId>,
-    /// Number that a newly created per-volume gate gives its first claim (a request to the metadata servers to let a
-    /// guest use the volume). Higher than the numbers that earlier, dropped gates have used, so that numbers never
-    /// repeat.
+    /// First request number for a newly created fencing state machine, which numbers its ownership requests to the
+    /// metadata servers. Higher than all numbers used by earlier, dropped state machines, so that numbers never repeat.
     next_claim: ClaimNumber,
 }
 
 struct Entry {
     gate: Gate<Request>,
-    /// Handle of the open volume to which this entry's guests submit their I/O; `None` until a guest session has named
-    /// one.
+    /// Handle of the open volume to which the VMs or tools that use this volume submit their I/O; `None` until one of
+    /// them has supplied a handle.
     handle: Option<VolumeHandle>,
     /// Closed volumes whose `Action::Closed` is deferred, so that the process does not exit before it has notified the
     /// metadata servers that the guest has shut down.
     closed: Vec<VolumeHandle>,
-    /// The metadata servers' decision to let a guest use the volume, held back until the attached volume has fetched a
-    /// descriptor that names the new guest. Devices store the descriptor, so the change of guest then survives a loss
-    /// of the metadata.
+    /// The metadata servers' grant of the volume to a new VM, withheld until this client has fetched the updated volume
+    /// record that names that VM. Devices store the record, so the change of owner then survives a loss of the
+    /// metadata.
     deferred_ruling: Option<(VolumeHandle, Ruling)>,
 }
 
@@ -61,9 +59,9 @@ impl Gates {
         self.by_id[&id].gate.is_orphaned(session)
     }
 
-    /// Returns the guest turn (the number of grants of the volume to guests) under which a block device is using volume
-    /// `id`; see [`Gate::device_turn`]. `None` if no block device is, or if the volume's guests use another handle than
-    /// `handle`.
+    /// Returns the value of volume `id`'s counter of ownership changes under which a host block device is using the
+    /// volume; see [`Gate::device_turn`]. `None` if no block device is using it, or if the volume is in use through a
+    /// handle other than `handle`.
     pub(super) fn device_turn(&self, id: VolumeId, handle: VolumeHandle) -> Option<GuestTurn> {
         self.by_id
             .get(&id)
@@ -72,8 +70,8 @@ impl Gates {
             .device_turn()
     }
 
-    /// Notifies the volume's gate (the state machine that decides which guest may use it) that a write of `session` has
-    /// completed. A new guest is served only after the former guest's writes have completed.
+    /// Records that a write of `session` to volume `id` has completed. Writes are tracked because a VM that takes over
+    /// the volume is served only after the previous owner's writes have completed.
     pub(super) fn written(&mut self, id: VolumeId, session: SessionId) {
         let entry = self.by_id.get_mut(&id).expect("a gate outlives its writes");
         if entry.gate.written(session) {
@@ -143,10 +141,10 @@ impl ClientCore {
         }
     }
 
-    /// Re-attaches a block device's volume after it was fenced, unless the metadata servers have just refused that.
-    /// Returns whether it did. *Why:* (1) A host is cut off for two minutes. (2) A repair worker displaces it. (3) The
-    /// host returns. Its pending writes would fail and its file system would turn read-only, although no other guest
-    /// has had the disk.
+    /// Requests write access again for a volume that backs a host block device and has been fenced, unless the metadata
+    /// servers have just refused such a request. Returns whether it did. *Why:* (1) A host is partitioned for two
+    /// minutes. (2) A background repair takes over the volume. (3) The host returns. Its pending writes would fail and
+    /// its file system would turn read-only, although no other VM or host has used the disk.
     pub(super) fn attach_again_for_device(&mut self, handle: VolumeHandle) -> bool {
         let volume = &self.volumes[&handle];
         let is_refused = matches!(&volume.phase, Phase::Attaching(attaching) if attaching.call.turn().is_some());
@@ -161,9 +159,9 @@ impl ClientCore {
         true
     }
 
-    /// Delivers the metadata servers' decision to let a guest use the volume, if it was held back until the volume's
-    /// updated descriptor was fetched. If that fetch failed (`is_described` is false), delivers an error instead, so
-    /// that the guest's claim is retried.
+    /// Delivers the metadata servers' grant of the volume to a new VM, if it was withheld until the updated volume
+    /// record naming that VM was fetched. If that fetch failed (`is_described` is false), delivers an error instead, so
+    /// that the ownership request is retried.
     pub(super) fn release_ruling(&mut self, handle: VolumeHandle, is_described: bool) {
         let id = self.volumes[&handle].description.id;
         if let Some(entry) = self.gates.by_id.get_mut(&id)
@@ -178,8 +176,8 @@ impl ClientCore {
         }
     }
 
-    /// Passes a guest's operation through the volume's gate, which checks that this guest may use the volume, and
-    /// accordingly starts, queues or rejects the operation.
+    /// Starts, queues or rejects an I/O operation of `session`, depending on whether that session's VM or tool
+    /// currently owns the volume.
     pub(super) fn request(&mut self, session: SessionId, (handle, op, request): Request, is_probe: bool) {
         let volume = self
             .volumes
@@ -219,8 +217,8 @@ impl ClientCore {
         self.submit(handle, op, request, need == RequiredAccess::Nothing);
     }
 
-    /// Calls `notify` on the volume's gate (the state machine that decides which guest may use it), if guests use the
-    /// volume through `handle`. Returns whether they do.
+    /// Calls `notify` on the fencing state machine that decides which VM or tool may use the volume. Returns false,
+    /// without calling it, if no VM or tool uses the volume through `handle`.
     pub(super) fn notify_gate(&mut self, handle: VolumeHandle, notify: impl FnOnce(&mut Gate<Request>)) -> bool {
         let id = self.volumes[&handle].description.id;
         let Some(entry) = self
@@ -253,8 +251,8 @@ impl ClientCore {
         }
     }
 
-    /// Polls each gate (the per-volume state machine that decides which guest is served) that has received input, and
-    /// executes its outputs, such as starting or failing operations.
+    /// Polls each volume's fencing state machine that has received input, and executes its outputs, such as starting or
+    /// failing I/O operations.
     #[inline]
     pub(super) fn run_gates(&mut self) {
         // This is called often, and the set is nearly always empty.

@@ -12,15 +12,15 @@ use cairn_proto::ids::{DeviceId, GroupIndex};
 use cairn_proto::message::{FailureKind, Joined, Message};
 use cairn_proto::replication::Event;
 
-/// Responses from devices that have lost a replica, held back until the metadata servers confirm that the volume has
-/// not been deleted. The replication coordinator gets no response from these devices meanwhile, so its limit on
-/// requests in flight bounds the buffer.
+/// Buffer for responses from devices that report a replica as missing. They are held back until the metadata servers
+/// confirm that the volume still exists, so that a deleted volume is not mistaken for a lost replica. The volume's
+/// limit on requests in flight bounds the buffer.
 #[derive(Default)]
 pub(super) struct HeldResponses {
     devices: BTreeSet<DeviceId>,
     responses: Vec<(DeviceId, Event)>,
-    /// Replicas whose device has answered a request to join the group (with `Joined`) during this attachment. If such a
-    /// replica is later reported as newly created, the device has lost it in between.
+    /// Replicas that their device has confirmed with a `Joined` response since this client attached the volume. If such
+    /// a replica is later reported as newly created, the device has lost it in between.
     seen: BTreeSet<(DeviceId, GroupIndex)>,
     /// Replicas that a device has created again after losing them, but whose `Joined` response saying so was discarded
     /// because the connection ended. The device reports the creation only once, so it is added to the next `Joined`
@@ -30,7 +30,7 @@ pub(super) struct HeldResponses {
 
 /// The decision whether to deliver a device's response or to hold it back.
 pub(super) enum Verdict {
-    /// The response may be passed to the coordinator.
+    /// The response may be passed to the volume's replication state machine.
     Deliver(Event),
     /// The response is held back, and the metadata servers must be asked whether the volume exists.
     HoldAndVerify,

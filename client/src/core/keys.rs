@@ -22,8 +22,8 @@ use super::api::{GroupConfig, MemberRole, Notice, SizedDescriptor, VolumeHandle}
 use super::limits::{OWN_KEYS_MAX, ROTATION_TICK, ROTATION_TIMEOUT};
 use super::phase::{Attachment, Phase};
 
-/// The capabilities (signed access tokens for devices) of an attachment. A capability covers only the volume's size at
-/// the time it was issued, so this also queues writes to a newly grown part until a new capability arrives.
+/// The signed access tokens with which this client writes one volume on its devices. A token covers only the volume's
+/// size at the time it was issued, so this also queues writes to a newly grown part until a new token arrives.
 pub(super) struct Capabilities {
     /// One capability per client key, newest first. Never empty.
     by_key: VecDeque<Capability>,
@@ -31,8 +31,8 @@ pub(super) struct Capabilities {
     /// may lag behind `size`, the size that guests see.
     pub(super) descriptor_size: ByteSize,
     size: ByteSize,
-    /// Writes to a newly grown part of the volume, which wait for a capability and a volume descriptor that cover the
-    /// new size. The volume's limit on operations in flight bounds their number.
+    /// Writes to a newly grown part of the volume, which wait until the metadata servers supply an access token and a
+    /// volume record for the new size. The volume's limit on operations in flight bounds their number.
     waiting: Vec<(OpToken, Operation)>,
     /// Whether the newest capability was signed by the root key that is being retired.
     has_old_root: bool,
@@ -50,8 +50,8 @@ impl Capabilities {
     }
 
     /// Returns whether a write to `range` must wait because the volume has grown, and the range lies beyond the size
-    /// covered by the capability (the access token that devices check, rule 50) or by the volume descriptor that
-    /// devices store (rule 63).
+    /// stated in the access token that devices check under rule 50, or in the volume record that they store under
+    /// rule 63.
     fn is_beyond(&self, range: BlockRange) -> bool {
         let end = || (range.volume_block(0) + u64::from(range.count())) * BLOCK_BYTES as u64;
         range.chunk().0 >= self.newest().chunks || (self.size > self.descriptor_size && end() > self.descriptor_size.0)
@@ -76,7 +76,8 @@ pub(super) struct Rotation {
     old_root: Option<Roots>,
     /// Whether the cluster permanently refuses the client's newest key.
     pub(super) is_revoked: bool,
-    /// Time of the next rotation step; `None` once all connections and attachments use the newest key.
+    /// Time of the next step in rotating the client's key; `None` once all connections and access tokens use the newest
+    /// key.
     pub(super) tick_at: Option<Time>,
     /// During a rotation of the client's key, the device whose connection was most recently reopened with the new key,
     /// and the deadline for its replicas to catch up on missed writes. The next connection is replaced once they have,
@@ -91,8 +92,8 @@ impl Rotation {
 }
 
 impl Attachment {
-    /// Submits an operation to the replication coordinator. A write to a newly grown part of the volume, which devices
-    /// would still refuse, is queued until a capability (access token) for the new size arrives.
+    /// Submits an operation for replication. A write to a newly grown part of the volume, which devices would still
+    /// refuse, is queued until an access token for the new size arrives.
     pub(super) fn submit(&mut self, now: Time, op: OpToken, operation: Operation) {
         let is_beyond = self.capabilities.is_beyond(operation.range());
         // A check whether blocks are blank is the first step of a write, so it waits too.
@@ -142,13 +143,15 @@ impl ClientCore {
         self.renew_capabilities();
     }
 
-    /// Requests replacements for all capabilities that `root` has signed. Connections are kept.
+    /// Requests replacements for all access tokens signed by `root`, a cluster signing key that is being retired.
+    /// Connections to devices stay open.
     pub(super) fn handle_root_retiring(&mut self, root: PublicKey) {
         self.rotation.old_root = Some(root.into());
         self.renew_capabilities();
     }
 
-    /// Returns whether any attachment still uses a capability signed by the root key that is being retired.
+    /// Returns whether any attached volume still uses an access token signed by the cluster signing key that is being
+    /// retired.
     pub fn needs_old_root(&self) -> bool {
         self.attachments().any(|it| it.capabilities.has_old_root)
     }
@@ -201,9 +204,9 @@ impl ClientCore {
         is_wanted
     }
 
-    /// Takes the capability (access token) and volume descriptor from the metadata servers' response to a refresh, and
-    /// ends the attachment if the response shows that this client has lost the volume. `seen` is the volume's latest
-    /// generation. `capability` and `described` are present only if this client is still the holder.
+    /// Stores the access token and volume record from a metadata refresh, or stops writing if the refresh shows that
+    /// this client has lost its write access. `seen` is the generation number of the latest grant of write access.
+    /// `capability` and `described` are present only if this client still has that access.
     pub(super) fn handle_refreshed_grant(
         &mut self,
         handle: VolumeHandle,
@@ -255,8 +258,8 @@ impl ClientCore {
     }
 
     /// Returns the client key with which to open a new connection to `device`. All volumes share that connection, so
-    /// during a key rotation this is the old key until every attachment that uses the device has a capability (access
-    /// token) for the new one.
+    /// during a key rotation this is the old key until every attached volume on the device has an access token for the
+    /// new one.
     pub(super) fn key_for(&self, device: DeviceId) -> Option<Fingerprint> {
         let keys = self.users(device).map(|user| user.capabilities.newest().key);
         keys.max_by_key(|key| self.rotation.is_old(*key))

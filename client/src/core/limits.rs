@@ -43,7 +43,8 @@ pub struct CoreLimits {
     pub report_interval: Duration,
     /// Interval between status reports of an attached volume while all its groups are healthy.
     pub report_interval_healthy: Duration,
-    /// Time for which all groups of a volume must stay healthy before its repair worker releases it.
+    /// Time for which all replication groups of a volume must stay healthy before a client that attached it only for
+    /// repair releases it.
     pub repair_healthy_for: Duration,
     /// Settings for throttling repair copies.
     pub pace: PaceLimits,
@@ -51,7 +52,7 @@ pub struct CoreLimits {
     pub volume: VolumeLimits,
     /// Limits for reading snapshots and the origins of clones.
     pub snapshots: SnapshotLimits,
-    /// Limits of the replication protocol, per attachment.
+    /// Limits of the replication protocol, which apply to each attached volume separately.
     pub replication: ReplicationLimits,
 }
 
@@ -102,7 +103,8 @@ pub struct SnapshotLimits {
     pub is_background: bool,
 }
 
-/// Time for which a closing volume waits for an attachment that it has already requested, in order to release it.
+/// Time for which a volume that is being closed waits for the response to its pending request for write access, so that
+/// it can release that access if it is granted.
 pub const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of per-chunk bitmaps that one clone loads from devices at the same time. A bitmap records which
@@ -115,17 +117,18 @@ pub const SNAPSHOT_TICK: Duration = Duration::from_millis(50);
 pub const SNAPSHOT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for which a device may leave a snapshot request unanswered before its connection is reopened.
 pub const SNAPSHOT_SILENCE: Duration = Duration::from_secs(10);
-/// Interval at which an open snapshot or clone refreshes the locations of its source snapshots, in the absence of
-/// errors.
+/// Interval at which an open snapshot or clone asks the metadata servers again which devices store the snapshots that
+/// it reads from, in the absence of errors.
 pub const SOURCES_INTERVAL: Duration = Duration::from_secs(60);
 const _: () = assert!(2 * VolumeLimits::DEFAULT.pieces_max + MAP_FILLS_MAX <= ReplicationLimits::DEFAULT.queued_max);
 
-/// Interval at which a probe (a read without an attachment) retries failed steps.
+/// Interval between retries of failed device and metadata requests, when reading a volume that another client has
+/// attached for writing.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which a device may leave a request of a probe (a read without an attachment) unanswered before its
-/// connection is reopened.
+/// Time for which a device may leave a request unanswered before its connection is reopened, when reading a volume that
+/// another client has attached for writing.
 pub const PROBE_SILENCE: Duration = Duration::from_secs(3);
-/// Maximum number of reads that a probe (a reader of a volume that another client holds) has in flight per device.
+/// Maximum number of reads in flight per device, when reading a volume that another client has attached for writing.
 pub const PROBE_REQUESTS_MAX: u32 = 64;
 
 // A restarted device answers no seal for the duration of a read grant.
@@ -137,8 +140,8 @@ pub const REPORTS_MAX: usize = 16;
 /// Maximum total number of groups in one status report.
 pub const REPORTED_GROUPS_MAX: usize = 2 * cairn_proto::limits::GROUPS_PER_VOLUME_MAX as usize;
 
-/// Maximum number of its own authentication keys that a client keeps across key rotations, including the newest. An
-/// attachment keeps one capability (access token for devices) for each key.
+/// Maximum number of its own authentication keys that a client keeps across key rotations, including the newest. Each
+/// attached volume keeps one device access token per key.
 pub const OWN_KEYS_MAX: usize = 4;
 /// Interval at which a key rotation checks whether it can replace the next connection.
 pub const ROTATION_TICK: Duration = Duration::from_millis(50);
@@ -146,8 +149,8 @@ pub const ROTATION_TICK: Duration = Duration::from_millis(50);
 /// connection.
 pub const ROTATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Interval at which a client repeats its report that it holds a volume, while the metadata servers are recovering lost
-/// metadata. Repeated because a further recovery may have begun unnoticed and lost the earlier report.
+/// Interval at which a client repeats its report that it has write access to a volume, while the metadata servers are
+/// recovering lost metadata. Repeated because a further recovery may have begun unnoticed and lost the earlier report.
 pub const HOLDING_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Delay between a group becoming ready to serve I/O, after its replicas were compared, and the status report to the

@@ -129,7 +129,7 @@ impl ClientCore {
         self.send_card(vec![conn]);
     }
 
-    /// Routes a device's response to the coordinator that sent the request.
+    /// Routes a device's response to the replication state machine of the volume that sent the request.
     fn handle_response(&mut self, id: DeviceId, envelope: Envelope) {
         let now = self.now;
         let device = self.devices.get_mut(&id).expect("the caller has it");
@@ -163,7 +163,7 @@ impl ClientCore {
         }
     }
 
-    /// Passes a device's report of unreadable blocks to the volume's coordinator.
+    /// Passes a device's report of unreadable blocks to the replication state machine of the affected volume.
     fn handle_damage_report(&mut self, id: DeviceId, damaged: Damaged) {
         let now = self.now;
         for (handle, volume) in &mut self.volumes {
@@ -213,7 +213,7 @@ impl ClientCore {
         }
     }
 
-    /// Delivers `event` to the coordinator of every volume that uses the device `id`.
+    /// Delivers `event` to the replication state machine of every attached volume that uses the device `id`.
     pub(super) fn notify_volumes(&mut self, id: DeviceId, event: &replication::Event) {
         let now = self.now;
         for (handle, volume) in &mut self.volumes {
@@ -240,8 +240,8 @@ impl ClientCore {
         }
     }
 
-    /// Drops the link to a device that is unreachable or rejects this client, and notifies the coordinators so that
-    /// they don't wait for it.
+    /// Drops the connection to a device that is unreachable or rejects this client, and notifies the volumes that use
+    /// the device so that they don't wait for it.
     fn mark_unreachable(&mut self, id: DeviceId, reason: &str, close: bool) {
         self.drop_link(id, reason, close);
         self.notify_volumes(id, &replication::Event::Unreachable { device: id });
@@ -326,8 +326,8 @@ impl ClientCore {
         }
     }
 
-    /// Removes the volume `handle` from the devices `left` after its attachment has ended. Closes connections that no
-    /// other attachment uses.
+    /// Records that the volume `handle` no longer uses the devices in `left`, after this client has given up or lost
+    /// write access to it. Closes the connections that no other volume uses.
     pub(super) fn leave_devices(&mut self, handle: VolumeHandle, left: &[DeviceId]) {
         for id in left {
             let mut attachments = self.volumes.values_mut().filter_map(Volume::attachment);

@@ -91,7 +91,8 @@ pub struct ClientCore {
     volumes: BTreeMap<VolumeHandle, Volume>,
     devices: BTreeMap<DeviceId, Device>,
     conns: BTreeMap<ConnId, DeviceId>,
-    /// Connections used by probes (reads without an attachment). Each serves one volume on one device.
+    /// Connections for reading volumes that another client has attached for writing. Each serves one volume on one
+    /// device.
     probes: BTreeMap<ConnId, (VolumeHandle, DeviceId)>,
     snapshots: snapshot::Snapshots,
     next_conn: u64,
@@ -107,11 +108,11 @@ pub struct ClientCore {
     rotation: keys::Rotation,
     waits: waits::StallMonitor,
     digests: report::Digests,
-    /// Number of blocks that reads have rewritten to the replicas to make their result final, since the last call of
-    /// [`ClientCore::take_written_back_blocks`].
+    /// Number of blocks that reads have written back to the replicas so that later reads can't return older data, since
+    /// the last call of [`ClientCore::take_written_back_blocks`].
     written_back_blocks: u64,
-    /// Signed record of the highest cluster incarnation known to this client. The incarnation rises with each metadata
-    /// recovery.
+    /// Signed statement of the highest cluster incarnation known to this client. The incarnation is a number that rises
+    /// each time lost metadata is recovered.
     card: Option<IncarnationCard>,
 }
 
@@ -269,8 +270,8 @@ impl ClientCore {
         self.volumes.get(&volume).map(|volume| volume.layer.size())
     }
 
-    /// Returns whether the volume's attachment has ended permanently, because another client took it over or the
-    /// metadata servers refused it. The volume can be reopened under a new handle.
+    /// Returns whether this client has permanently lost write access through this handle, because another client took
+    /// the volume over or the metadata servers refused access. The volume can be reopened under a new handle.
     pub fn has_ended(&self, volume: VolumeHandle) -> bool {
         let phase = self.volumes.get(&volume).map(|volume| &volume.phase);
         matches!(phase, Some(Phase::Fenced | Phase::Gone(_)))
@@ -345,8 +346,7 @@ impl ClientCore {
         });
     }
 
-    /// Polls each volume that recent events have affected (the `touched` queue) and routes its outputs, until no volume
-    /// has work left.
+    /// Polls each volume that recent events have affected, and routes its outputs, until no volume has work left.
     fn run_touched(&mut self) {
         self.run_volumes();
         while self.step_snapshots() {
@@ -387,8 +387,8 @@ impl ClientCore {
         }
     }
 
-    /// Takes one pending output from the volume's state machines (clone resolver, volume layer, probe or replication
-    /// coordinator) and routes it to its receiver. Returns `false` if there was none.
+    /// Takes one pending output, such as a message to send or a completed operation, from the volume's state machines
+    /// and routes it to its receiver. Returns `false` if there was none.
     fn step(&mut self, handle: VolumeHandle) -> bool {
         let Some(volume) = self.volumes.get_mut(&handle) else {
             return false;
@@ -515,7 +515,8 @@ impl ClientCore {
         }
     }
 
-    /// Ends the volume's attachment, fails all submitted operations with `error`, and enters `phase`.
+    /// Ends this client's write access to the volume, fails all submitted operations with `error`, and sets the
+    /// volume's access state to `phase`.
     fn end_attachment(&mut self, handle: VolumeHandle, phase: Phase, error: &VolumeError) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         volume.layer.close(error);

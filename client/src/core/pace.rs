@@ -34,9 +34,11 @@ pub struct PaceLimits {
     pub ops_min: u64,
     /// Number of consecutive intervals without an active guest after which copies are no longer limited.
     pub idle_intervals: u32,
-    /// Number of intervals after which copies pause, so that the baseline guest latency can be measured.
+    /// Number of rate-adjustment intervals for which repair copies run before they pause, so that guest latency without
+    /// copies can be measured again.
     pub run_intervals: u32,
-    /// Maximum number of intervals for which a measurement pause waits for copies in flight to finish.
+    /// Maximum number of rate-adjustment intervals to wait for in-flight repair copies to finish, when copies are
+    /// paused to measure guest latency without them.
     pub pause_intervals: u32,
 }
 
@@ -64,7 +66,8 @@ const _: () = assert!(PaceLimits::DEFAULT.rate_start <= PaceLimits::DEFAULT.rate
 enum GovernorState {
     /// No guest is active, and copies are not limited.
     Unlimited,
-    /// Copies are paused, and the last ones are still in flight. Holds the number of intervals waited so far.
+    /// Repair copies are paused to measure guest latency without them, but the last ones are still in flight. Holds the
+    /// number of rate-adjustment intervals waited so far.
     Pause(u32),
     /// Repair copies are paused and none is in flight, so this interval measures the latency that guests see without
     /// copies.

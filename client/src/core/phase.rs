@@ -15,47 +15,47 @@ use super::limits::CoreLimits;
 use super::probe::Probe;
 use super::recovery::RecoveryReport;
 
-/// The state of a volume's attachment (this client's right to write it).
+/// The state of this client's exclusive write access to a volume.
 pub(super) enum Phase {
-    /// No operation has needed an attachment yet.
+    /// No operation has needed write access to the volume yet.
     Idle,
-    /// All operations so far were probes: reads served without attaching.
+    /// All operations so far were reads that are served without taking write access from another client.
     Probing(Box<ProbeState>),
-    /// The attachment has been requested from the metadata servers.
+    /// Write access has been requested from the metadata servers.
     Attaching(PendingAttach),
-    /// The metadata servers have granted the attachment.
+    /// The metadata servers have granted this client exclusive write access to the volume.
     Attached(Box<Attachment>),
     /// The volume is released on its devices, and the metadata servers are being notified.
     Detaching {
         /// Id of the `Detach` request in flight.
         request: MetaRequestId,
     },
-    /// A newer attachment has taken the volume over.
+    /// This client has lost its write access, because the metadata servers have since granted the volume again.
     Fenced,
-    /// The metadata servers refused the attachment, for the given reason.
+    /// The metadata servers refused write access to the volume, for the given reason.
     Gone(String),
 }
 
-/// The state of a volume that is served by probes: reads that do not attach the volume, and so leave it with the client
-/// that holds it.
+/// The state of a volume that this client is only reading, without taking write access from the client that has it.
 pub(super) struct ProbeState {
     pub(super) probe: Probe,
-    /// Id of the metadata request that is in flight on behalf of reads without an attachment (probes), if any.
+    /// Id of the metadata request in flight on behalf of the reads that are served without write access to the volume,
+    /// if any.
     pub(super) meta_request: Option<MetaRequestId>,
 }
 
-/// The state of a pending request for an attachment.
+/// The state of a pending request to the metadata servers for exclusive write access to a volume.
 pub(super) struct PendingAttach {
     pub(super) call: MetaCall,
     /// Id of the request in flight; `None` during the backoff before a retry.
     pub(super) request: Option<MetaRequestId>,
     pub(super) retry_at: Time,
     pub(super) backoff: Backoff,
-    /// If this request renews an attachment, the state of the previous attachment. It is reported to the metadata
-    /// servers as proof of ownership, if a recovery of lost metadata has dropped their record of the holder in the
-    /// meantime.
+    /// If this request renews write access, the state of the previous grant. It is sent to the metadata servers as
+    /// proof of ownership, in case they have lost and recovered their metadata and no longer know this client as the
+    /// writer.
     pub(super) former: Option<Box<HolderState>>,
-    /// Operations waiting for the attachment to be granted. The volume's limit on operations in flight bounds their
+    /// Operations waiting for write access to be granted. The volume's limit on operations in flight bounds their
     /// number.
     pub(super) held: VecDeque<(OpToken, Operation)>,
 }
@@ -64,22 +64,25 @@ pub(super) struct PendingAttach {
 pub(super) struct Attachment {
     pub(super) coordinator: Coordinator,
     pub(super) capabilities: Capabilities,
-    /// The devices whose connections this attachment uses.
+    /// The devices whose shared connections this volume uses.
     pub(super) devices: Vec<DeviceId>,
-    /// The coordinator's metadata request in flight, if any.
+    /// Id of the metadata request that the volume's replication state machine has in flight, if any.
     pub(super) meta_request: Option<MetaRequestId>,
     pub(super) refresh: Refresh,
     /// Responses from devices that have lost a replica, held back until the metadata servers confirm that the volume
     /// has not been deleted.
     pub(super) held_responses: HeldResponses,
-    /// Whether the coordinator has requested that a new attachment replace this one.
+    /// Whether the replication protocol has requested that write access be renewed under a new generation number, for
+    /// example because write sequence numbers are running out.
     pub(super) wants_renewal: bool,
-    /// Whether a rollback is waiting for this repair worker to release the volume.
+    /// Whether a rollback of the volume to a snapshot is waiting for this client, which attached the volume only for
+    /// repair, to release it.
     pub(super) blocks_rollback: bool,
     pub(super) reporting: ReportState,
 }
 
-/// The state of an attachment's `Refresh` requests, which fetch device addresses and confirm that the volume exists.
+/// The state of an attached volume's `Refresh` requests to the metadata servers, which fetch device addresses and
+/// confirm that the volume exists.
 #[derive(Default)]
 pub(super) struct Refresh {
     /// Id of the refresh request in flight, if any.
@@ -90,7 +93,7 @@ pub(super) struct Refresh {
     pub(super) recovery_report: RecoveryReport,
 }
 
-/// The state of an attachment's periodic status reports to the metadata servers.
+/// The state of an attached volume's periodic status reports to the metadata servers.
 pub(super) struct ReportState {
     /// Time of the next check whether a report is due.
     pub(super) next_at: Time,
@@ -109,21 +112,21 @@ pub(super) struct ReportState {
 /// The component that issued a metadata request, used to route the response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Requester {
-    /// The request for an attachment.
+    /// The request for exclusive write access to the volume.
     Attach,
     /// The notification that the volume was released.
     Detach,
-    /// An attachment's refresh of its metadata and device addresses.
+    /// An attached volume's request to refetch its metadata and device addresses.
     Refresh,
-    /// A request of the replication coordinator.
+    /// A request of the volume's replication state machine, such as a membership change.
     Coordinator,
-    /// A request of the probe, which reads without an attachment.
+    /// A request made for reads that are served without write access to the volume.
     Probe,
 }
 
 impl Phase {
     /// Returns the component that issued the metadata request `completed`, and marks the request as no longer in
-    /// flight. `None` if the request does not belong to this attachment phase.
+    /// flight. `None` if the volume is not waiting for that request in its current state.
     pub(super) fn take_request(&mut self, completed: MetaRequestId) -> Option<Requester> {
         let take = |request: &mut Option<MetaRequestId>, requester| {
             request.take_if(|request| *request == completed).map(|_| requester)
@@ -150,7 +153,8 @@ impl Phase {
 }
 
 impl Attachment {
-    /// Creates an attachment around a newly created coordinator.
+    /// Creates the state for a volume to which write access has just been granted. `coordinator` is its new replication
+    /// state machine.
     pub(super) fn new(now: Time, coordinator: Coordinator, capabilities: Capabilities) -> Attachment {
         Attachment {
             devices: coordinator.devices().collect(),
@@ -171,7 +175,8 @@ impl Attachment {
         }
     }
 
-    /// Returns the revision of the volume descriptor that the coordinator sends to devices.
+    /// Returns the revision of the record of the volume's name, size and settings that this client sends to the
+    /// devices.
     pub(super) fn revision(&self) -> Revision {
         self.coordinator
             .descriptor()
@@ -179,7 +184,8 @@ impl Attachment {
             .unwrap_or_default()
     }
 
-    /// Passes a device's response to the coordinator, or holds it back if the device has lost a replica.
+    /// Passes a device's response to the volume's replication state machine. If the device reports a replica as
+    /// missing, holds the response back until the metadata servers confirm that the volume has not been deleted.
     pub(super) fn handle_response(&mut self, now: Time, device: DeviceId, response: replication::Event) {
         if self.held_responses.can_bypass(&response) {
             return self.coordinator.handle(now, response);
@@ -218,8 +224,8 @@ impl Attachment {
         groups.all(|group| is_healthy(&group, replicas.into()))
     }
 
-    /// Returns whether a new attachment that replaces this one could serve I/O almost immediately: all groups are
-    /// serving, and their in-sync replicas are reachable and have identical content.
+    /// Returns whether write access could be renewed under a new generation number almost without stalling I/O: all
+    /// replication groups are serving, and their in-sync replicas are reachable and have identical content.
     pub(super) fn can_renew_at_once(&self) -> bool {
         let is_even = |group: &GroupStatus| {
             is_served(group) && !group.changing && in_sync(group).all(|member| member.joined && member.complete)

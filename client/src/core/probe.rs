@@ -18,17 +18,18 @@ use cairn_proto::time::Time;
 use super::api::{DeviceEntry, HeldVolume};
 use super::limits::{PROBE_INTERVAL, PROBE_REQUESTS_MAX, PROBE_SILENCE};
 
-/// Request id reserved for the `Seal` message, with which a probe makes a restarted device serve the holder's
-/// generation again. Read requests use higher ids.
+/// Request id reserved for the `Seal` message, which tells a restarted device the current writer's generation number so
+/// that it serves reads again. Read requests use higher ids.
 const SEAL: u64 = 0;
 
-/// An action that the probe state machine asks the client core to perform.
+/// An action requested from the client core by the state machine that reads a volume while another client has write
+/// access.
 #[derive(Debug)]
 pub(super) enum ProbeAction {
-    /// Query the metadata servers for the volume's holder. At most one query is in flight.
+    /// Ask the metadata servers which client has write access to the volume. At most one such query is in flight.
     QueryHolder,
-    /// Connect to the device at one of its addresses, presenting the capability (access token) that allows reading
-    /// under the current holder's generation.
+    /// Connect to the device at one of its addresses, presenting the token that allows this client to read the volume
+    /// while another client writes it.
     Connect(DeviceEntry),
     /// Close the connection to a device.
     Disconnect(DeviceId),
@@ -36,15 +37,16 @@ pub(super) enum ProbeAction {
     Send(DeviceId, u64, Message),
     /// Complete an operation with this result.
     Done(OpToken, Result<Outcome, OpError>),
-    /// Attach the volume instead of reading it without an attachment, provided that there is still no other holder.
-    /// Until it is answered, no other metadata query is sent. Probing ends if the attachment is granted.
+    /// Request write access to the volume, provided that still no other client has it. No other metadata query is sent
+    /// until the response arrives. If access is granted, the pending reads continue as ordinary reads.
     Attach,
 }
 
-/// The state machine that reads one volume without attaching it, while another client holds it.
+/// The state machine that reads one volume directly from its replicas while another client has exclusive write access,
+/// without disturbing that client.
 pub(super) struct Probe {
     settings: VolumeSettings,
-    /// The holder and group configurations from the latest metadata response.
+    /// The volume's current writer and replica sets, from the latest metadata response.
     held: Option<HeldVolume>,
     /// Number of metadata queries sent so far.
     queries_sent: u64,
@@ -59,19 +61,20 @@ pub(super) struct Probe {
     actions: VecDeque<ProbeAction>,
 }
 
-/// A pending probe operation and the responses collected for it.
+/// A pending read of a volume that another client is writing, with the replica responses collected so far.
 struct ProbeRead {
     op: OpToken,
     operation: Operation,
     requests: BTreeMap<DeviceId, ReadState>,
-    /// The newest version of each block received so far. The content is `None` if the device with that version can't
-    /// read it.
+    /// The newest copy of each block among the replica responses so far. A block's content is `None` if the device with
+    /// that copy can't read it.
     blocks: Vec<Block>,
-    /// The devices that could read all blocks, and the newest block versions among their responses.
+    /// The devices that could read all requested blocks without damage, and the newest copy of each block among their
+    /// responses.
     intact: (BTreeSet<DeviceId>, Vec<Block>),
-    /// Number of metadata queries that had been sent (`Probe::queries_sent`) when this read got its last required
-    /// device response; `None` until then. The read completes only after a later query shows that the volume's holder
-    /// and replicas are unchanged, which proves that the data is current.
+    /// Number of metadata queries that had been sent when this read got its last required device response; `None` until
+    /// then. The read completes only after a later query shows that the volume's writer and replica set are unchanged,
+    /// which proves that the data is current.
     complete: Option<u64>,
 }
 
@@ -88,24 +91,24 @@ fn keep_newest(known: &mut Vec<Block>, received: &[Block]) {
     }
 }
 
-/// The state of a probe's read request at one device.
+/// The state of a read request at one of the replicas to which it is sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReadState {
     Waiting,
     /// The device failed the request, which is retried later.
     Refused,
-    /// The device has no replica of the group. If all members say so, the holder died before creating any replica, and
-    /// the blocks read as unwritten. Otherwise this is treated like `Refused`, and retried.
+    /// The device has no replica of the group. If all of the group's devices say so, the volume's writer died before
+    /// creating any replica, and the blocks read as unwritten. Otherwise this is treated like `Refused`, and retried.
     Empty,
     Responded,
 }
 
-/// The state of a probe's connection to one device.
+/// The state of a connection to one device, used to read a volume that another client is writing.
 struct Peer {
     /// Whether the `Hello` handshake is complete.
     is_up: bool,
-    /// Whether a `Seal` request is in flight to this device. It asks a restarted device to serve the current holder's
-    /// generation again, without which the device refuses reads.
+    /// Whether a `Seal` request is in flight to this device. The request tells a restarted device the current writer's
+    /// generation number, without which the device refuses reads.
     is_sealing: bool,
     outstanding: u32,
     /// Time of the device's last response, or of the first request after an idle period. Used to detect an unresponsive
@@ -219,12 +222,14 @@ impl Probe {
         (!self.reads.is_empty()).then_some(self.retry_at)
     }
 
-    /// Returns the capability for reading under the holder's generation; `None` until the holder is known.
+    /// Returns the signed token that lets this client read the volume while another client writes it; `None` until the
+    /// metadata servers have supplied it.
     pub(super) fn capability(&self) -> Option<Capability> {
         self.held.as_ref().map(|held| held.capability)
     }
 
-    /// Removes and returns all pending operations, so that an attachment can perform them instead.
+    /// Removes and returns all pending reads, so that they can be resubmitted once this client has attached the volume
+    /// itself.
     pub(super) fn take_operations(&mut self) -> impl Iterator<Item = (OpToken, Operation)> + use<> {
         std::mem::take(&mut self.reads)
             .into_values()
@@ -252,9 +257,9 @@ impl Probe {
         self.reads.insert(self.last_read, read);
     }
 
-    /// Handles the metadata servers' response to the query for the volume's current holder, and completes the reads
-    /// that it confirms as current. `held` is `None` if no other client holds the volume; an attachment is then
-    /// requested.
+    /// Handles the metadata servers' response about which client has write access to the volume, and completes the
+    /// reads that it confirms as current. `held` is `None` if no other client has write access; this client then
+    /// requests it.
     pub(super) fn handle_holder(&mut self, now: Time, held: Option<HeldVolume>) {
         self.is_querying = false;
         let Some(held) = held else {
@@ -282,12 +287,13 @@ impl Probe {
         self.send_reads(now);
     }
 
-    /// Handles a failed holder query. The next retry repeats it.
+    /// Handles a failed metadata query for the volume's current writer. The next retry repeats the query.
     pub(super) fn handle_query_failure(&mut self) {
         self.is_querying = false;
     }
 
-    /// Restarts all reads because the holder or the members have changed, so that data already read may be stale.
+    /// Restarts all reads because the volume's writer or replica sets have changed, so that data already read may be
+    /// stale.
     fn restart_reads(&mut self) {
         for device in std::mem::take(&mut self.peers).into_keys() {
             self.actions.push_back(ProbeAction::Disconnect(device));
@@ -484,8 +490,8 @@ impl Peer {
     }
 }
 
-/// Returns whether data read under `before` is still current under `now`: holder and members are unchanged. A new
-/// client key also counts as a change, because it needs new connections.
+/// Returns whether the volume's writer and replica sets are the same in `before` and `now`, so that data read in
+/// between is current. A new client key also counts as a change, because it needs new connections.
 fn is_same(before: &HeldVolume, now: &HeldVolume) -> bool {
     let epochs = |held: &HeldVolume| held.groups.iter().map(|group| group.epoch).collect::<Vec<_>>();
     before.generation == now.generation && epochs(before) == epochs(now) && before.capability.key == now.capability.key

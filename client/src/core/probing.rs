@@ -15,9 +15,9 @@ use super::phase::{Phase, ProbeState};
 use super::probe::{Probe, ProbeAction};
 
 impl ClientCore {
-    /// Decides, after the volume has accepted an operation, whether to attach the volume or to serve it by probes
-    /// (reads that leave it with its current holder). The first operation that is not a probe attaches the volume, and
-    /// the attachment takes over all pending probes.
+    /// Decides whether a newly accepted operation makes this client request write access to the volume. Reads marked
+    /// `is_probe` are served without taking that access from another client. The first other operation requests it, and
+    /// any such reads still pending then continue as ordinary reads.
     pub(super) fn choose_phase(&mut self, handle: VolumeHandle, is_probe: bool) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         volume.only_probes &= is_probe;
@@ -45,8 +45,8 @@ impl ClientCore {
         self.request_attach(handle, held);
     }
 
-    /// Stops reading the volume without an attachment (probing), and returns the pending operations so that an
-    /// attachment can perform them.
+    /// Stops reading the volume without write access, and returns the pending reads so that they can be resubmitted
+    /// once this client has attached the volume.
     fn stop_probing(&mut self, handle: VolumeHandle) -> VecDeque<(OpToken, Operation)> {
         let probe = self.probe(handle).expect("the caller checked the phase");
         let held = probe.take_operations().collect();
@@ -54,15 +54,15 @@ impl ClientCore {
         held
     }
 
-    /// Goes back to reading the volume without an attachment (probing), after another client has taken it over. Used if
-    /// this client had attached the volume only to serve such reads.
+    /// Goes back to reading the volume without write access, after another client has taken that access over. Used if
+    /// this client had attached the volume only to serve reads.
     pub(super) fn probe_again(&mut self, handle: VolumeHandle) {
         self.leave_attachment(handle);
         self.choose_phase(handle, true);
     }
 
-    /// Closes the connections used for probes (reads without an attachment) whose volume and device match the predicate
-    /// `which`.
+    /// Closes the connections used for reading volumes without write access, if their volume and device match the
+    /// predicate `which`.
     pub(super) fn close_probes(&mut self, which: impl Fn(VolumeHandle, DeviceId) -> bool) {
         self.probes.retain(|conn, (volume, device)| {
             let is_over = which(*volume, *device);
@@ -120,8 +120,8 @@ impl ClientCore {
         }
     }
 
-    /// Handles the response to a metadata request made for a probe (a read without an attachment), or the failure of
-    /// that request.
+    /// Handles the result of a metadata request that was made in order to read the volume without taking write access
+    /// from another client.
     pub(super) fn handle_probe_reply(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
         let now = self.now;
         let Some(probe) = self.probe(handle) else { return };
@@ -158,9 +158,9 @@ impl ClientCore {
         }
     }
 
-    /// Sends the `Hello` message on a new connection for probes (reads without an attachment). It carries a read
-    /// capability for the current holder's generation, like the `Hello` of a device that reads from another device for
-    /// a repair.
+    /// Sends the `Hello` handshake on a new connection for reading a volume that another client has attached for
+    /// writing. The message carries a read-only access token, as it does when one device reads from another for a
+    /// repair.
     pub(super) fn send_probe_hello(&mut self, conn: ConnId) {
         let Some((handle, device)) = self.probes.get(&conn).copied() else {
             return;

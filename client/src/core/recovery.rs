@@ -18,20 +18,22 @@ use super::limits::HOLDING_INTERVAL;
 use super::phase::Attachment;
 use super::volume::Volume;
 
-/// Whether the holder has reported its attachment to recovering metadata servers.
+/// Progress of this client's report that it has write access to a volume, which metadata servers need when they rebuild
+/// lost metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum RecoveryReport {
-    /// No recovery has requested a report.
+    /// The metadata servers have not indicated that they are rebuilding lost metadata, so no report is needed.
     #[default]
     NotRequested,
-    /// The report must be sent as the next metadata request.
+    /// The report that this client has write access must be sent as the volume's next metadata request.
     Due,
     /// The metadata servers acknowledged the report at this time.
     AckedAt(Time),
 }
 
 impl Attachment {
-    /// Schedules the holder's report, after the metadata servers have responded that they are recovering.
+    /// Schedules a report that this client has write access to the volume, after the metadata servers have responded
+    /// that they are rebuilding lost metadata.
     pub(super) fn schedule_recovery_report(&mut self, now: Time) {
         let refresh = &mut self.refresh;
         refresh.is_wanted = true;
@@ -46,7 +48,8 @@ impl Attachment {
         }
     }
 
-    /// Returns the next metadata request: the holder's recovery report if it is due, otherwise `Refresh`.
+    /// Returns the volume's next metadata request: a report that this client has write access, if servers that are
+    /// rebuilding lost metadata need one, or else `Refresh`.
     pub(super) fn next_refresh_call(&self, is_repair_worker: bool) -> MetaCall {
         if self.refresh.recovery_report != RecoveryReport::Due {
             return MetaCall::Refresh;
@@ -70,8 +73,8 @@ impl ClientCore {
         self.card.as_ref().map(IncarnationCard::incarnation).unwrap_or_default()
     }
 
-    /// Handles a device's signed statement (`card`) of the cluster incarnation, a number that rises with each recovery
-    /// of lost metadata. If the incarnation is higher than the known one, passes the card to the driver for
+    /// Handles `card`, a device's signed statement of the cluster incarnation, a number that rises each time lost
+    /// metadata is recovered. If the number is higher than the known one, passes the statement to the driver for
     /// verification.
     pub(super) fn handle_card(&mut self, card: &IncarnationCard) {
         if card.incarnation() > self.incarnation() {
@@ -79,9 +82,9 @@ impl ClientCore {
         }
     }
 
-    /// Adopts the cluster incarnation in the verified statement `card` if it is higher than the known one, which means
-    /// that lost metadata has been recovered. Forwards the card to all connected devices, and makes attachments from
-    /// before the recovery refetch their metadata at once.
+    /// Adopts the cluster incarnation number in the verified statement `card` if it is higher than the known one, which
+    /// means that lost metadata has been recovered. Forwards the statement to all connected devices, and makes volumes
+    /// attached before the recovery refetch their metadata at once.
     pub(super) fn adopt_incarnation(&mut self, card: IncarnationCard) {
         let incarnation = card.incarnation();
         if incarnation <= self.incarnation() {
@@ -103,8 +106,8 @@ impl ClientCore {
         }
     }
 
-    /// Sends the signed statement (card) of the highest known cluster incarnation on the connections `to`, so that the
-    /// devices learn of a recovery of lost metadata.
+    /// Notifies the devices on the connections `to` of the latest known recovery of lost metadata, by sending the
+    /// signed statement of the cluster's incarnation number.
     pub(super) fn send_card(&mut self, to: Vec<ConnId>) {
         if let Some(card) = self.card.clone().filter(|_| !to.is_empty()) {
             let envelope = Envelope::new(Correlation(0), Message::Incarnation(card.into()));
@@ -133,11 +136,12 @@ impl ClientCore {
     }
 }
 
-/// Returns the cluster incarnation (a number that rises with each recovery of lost metadata) of the servers that sent
-/// `reply`, if the reply contains group configurations. Replies from an older incarnation are discarded.
+/// Returns the incarnation number of the metadata servers that sent `reply`, if the reply contains group
+/// configurations. The number rises each time lost metadata is recovered, so it identifies stale replies, which are
+/// discarded.
 ///
-/// Returns `None` for the grant of an attachment, so that it is never discarded. The holder must report such a grant to
-/// the recovered servers, or they would not let it renew the attachment.
+/// Returns `None` for a grant of write access, so that it is never discarded. The client must report such a grant to
+/// the recovered servers, or they would not let it renew its access.
 fn incarnation_of(reply: &MetaReply) -> Option<ClusterIncarnation> {
     let config = match reply {
         MetaReply::Refreshed { groups, .. } => groups.first()?,

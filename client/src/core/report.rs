@@ -32,7 +32,8 @@ impl Digests {
     }
 }
 
-/// Hashes all fields of a healthy volume's report that the metadata servers keep.
+/// Hashes the fields of a healthy volume's status report that the metadata servers store. While the hash is unchanged,
+/// the report need not be sent again.
 fn mark_of(report: &AttachmentReport) -> u64 {
     let head = [
         report.id.0,

@@ -10,9 +10,9 @@ use super::api::{Encryption, GroupConfig, Lineage, VolumeHandle};
 use super::volume::Volume;
 
 impl Volume {
-    /// Returns `lineage` (the volume's snapshots and origin) with its request to flatten the clone cleared if this
-    /// client can't fulfil it. Flattening copies the origin's data into the clone, and a repair worker lacks the keys
-    /// to do that for an encrypted clone.
+    /// Returns the volume's snapshot and origin metadata, `lineage`, with any request to copy the origin's data into
+    /// the clone removed if this client can't fulfil it. A client that only repairs volumes lacks the keys to do that
+    /// for an encrypted clone.
     pub(super) fn feasible(&self, mut lineage: Lineage) -> Lineage {
         lineage.flattens &= !self.is_repair || self.description.encryption == Encryption::None;
         lineage
@@ -20,8 +20,9 @@ impl Volume {
 }
 
 impl ClientCore {
-    /// Passes a task from the metadata leader, such as taking a snapshot, to the attachment with the task's volume and
-    /// generation. If there is no such attachment yet, the task is dropped, and the leader resends it.
+    /// Passes a task from the metadata leader, such as taking a snapshot, to the volume that it names. If this client
+    /// does not have write access under the task's generation number yet, the task is dropped, and the leader resends
+    /// it.
     pub(super) fn take_task(&mut self, task: &Task) {
         for (handle, volume) in self
             .volumes
@@ -43,7 +44,9 @@ impl ClientCore {
         }
     }
 
-    /// Applies the `lineage` (snapshots and origin) from a metadata response whose latest generation is `seen`.
+    /// Applies `lineage`, the volume's snapshots and clone origin, from a metadata response. The snapshots are ignored
+    /// unless `seen`, the latest generation number in that response, is the one under which this client has write
+    /// access.
     pub(super) fn take_lineage(
         &mut self,
         handle: VolumeHandle,

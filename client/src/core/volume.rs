@@ -22,13 +22,13 @@ pub(super) struct Volume {
     pub(super) latency: super::LatencyStats,
     /// Whether the volume was opened by a repair worker rather than for a guest.
     pub(super) is_repair: bool,
-    /// Whether all operations so far were probes (reads that need no attachment).
+    /// Whether all operations so far were reads that must not take write access away from another client.
     pub(super) only_probes: bool,
     /// The guest writes in flight, each with the session that submitted it. Tracked because another guest may be served
     /// only after these writes have completed.
     pub(super) guest_writes: Map<OpId, SessionId>,
-    /// Guest reads in flight that were started as probes (reads that do not take the volume from its holder). Kept so
-    /// that they can be resubmitted, instead of failing, if another client takes the volume over meanwhile.
+    /// Guest reads in flight that were started without requiring write access to the volume. Kept so that they can be
+    /// resubmitted, instead of failing, if another client takes the volume over meanwhile.
     pub(super) guest_probes: Map<OpId, VolumeOp>,
     /// Time of the next check whether the guest has stopped reading sequentially, so that the data read ahead for it
     /// can be freed.
@@ -53,7 +53,7 @@ pub(super) enum ClosingStep {
     FinishOperations,
     /// Waiting, at most until `until`, for in-sync members to acknowledge the last writes.
     EqualizeReplicas { until: Time },
-    /// Releasing the attachment, if there is one.
+    /// Giving up this client's write access to the volume, if it has any.
     Release,
 }
 

@@ -48,7 +48,8 @@ pub(super) struct Channels {
     pub(super) sharing: Sharing,
     open: BTreeMap<ChannelId, Channel>,
     next: u32,
-    /// Whether the connection may be dead: the node has not confirmed a channel in time, and has sent nothing since.
+    /// Whether the connection may be dead: the storage node has not confirmed a newly opened multiplexed channel in
+    /// time, and has sent nothing since.
     pub(super) is_suspect: bool,
 }
 
@@ -104,7 +105,7 @@ impl Channels {
         waiting
     }
 
-    /// Queues a frame, or holds it back while the window is full.
+    /// Queues a frame on the channel `id`, or holds it back while the channel's flow-control window is full.
     #[inline]
     pub(super) fn send(&mut self, id: ChannelId, frame: EncodedFrame, outbox: &mut Outbox) {
         if self.sharing == Sharing::Exclusive {
@@ -154,7 +155,7 @@ impl Channels {
         }
     }
 
-    /// Whether the connection still serves a session.
+    /// Returns whether this connection to a storage node still carries traffic for any of its devices.
     pub(super) fn is_used(&self) -> bool {
         match self.sharing {
             Sharing::Shared => !self.open.is_empty(),

@@ -28,8 +28,8 @@ use crate::fencing::api::{ClaimMode, GuestEvent, SessionId, TakeoverState};
 use crate::frontend::{BlockDevice, Departure, DeviceState, Event, Frontend, Lookup, Tag};
 use crate::volume::api::VolumeOp;
 
-/// A [`Frontend`]'s access to its driver thread while it handles one event. No method blocks: results arrive as later
-/// [events](crate::frontend::Event).
+/// The interface through which a [`Frontend`], such as an NBD or vhost-user connection, uses its I/O thread while it
+/// handles one event. No method blocks: results arrive as later [events](crate::frontend::Event).
 pub struct Context<'a> {
     pub(super) driver: &'a mut Driver,
     pub(super) slot: &'a mut Slot,
@@ -147,8 +147,8 @@ impl Context<'_> {
     }
 
     /// Opens a volume that `describe` has looked up, moving the frontend to that volume's thread if necessary. The
-    /// frontend's next event is `Event::Opened`, unless it is closed first. Opening does not take the volume from the
-    /// client that holds it. That happens with the first operation that is submitted without `is_probe`.
+    /// frontend's next event is `Event::Opened`, unless it is closed first. Opening does not take write access from
+    /// another client. That happens with the first operation that is submitted without `is_probe`.
     pub fn open(&mut self, volume: Box<VolumeDescription>) {
         assert!(self.slot.volume.is_none(), "a frontend has one volume at a time");
         self.slot.opening = Some(volume);
@@ -166,13 +166,13 @@ impl Context<'_> {
         self.driver.core.size(handle)
     }
 
-    /// Stops using the volume. Its attachment is released when its last user leaves.
+    /// Stops using the open volume. The client gives up its write access when the volume's last user leaves.
     pub fn leave(&mut self) {
         self.leave_volume();
     }
 
-    /// Stops using the volume, and signals `reply` once its attachment is released, or immediately if it has other
-    /// users.
+    /// Stops using the open volume. Signals `reply` once the client has given up its write access, or immediately if
+    /// the volume has other users.
     pub fn leave_and_notify(&mut self, reply: oneshot::Sender<()>) {
         if let Some(entry) = self.leave_volume() {
             self.driver.volumes.when_closed(entry, reply);
@@ -198,10 +198,12 @@ impl Context<'_> {
         self.driver.name_guest(id, process, peer)
     }
 
-    /// Registers `guest` as a user of the opened volume with the fencing layer, which lets only one guest use a disk at
-    /// a time. The guest must not have sent a request before the volume was looked up. `rings` is the position at which
-    /// the guest's vhost-user request queues start, if it has such queues and has used them before. Comparing it with
-    /// the position at which they stopped on another host identifies the target of a live migration (rule D6).
+    /// Registers `guest` as a user of the open volume, subject to the rule that only one VM or tool uses a disk at a
+    /// time. The guest must not have sent a request before the volume was looked up.
+    ///
+    /// `rings` is the position at which the guest's vhost-user request queues start, if it has used such queues before.
+    /// A match with the position at which they stopped on another host identifies the target of a live migration (rule
+    /// D6).
     pub fn begin_session(&mut self, guest: Guest, mode: ClaimMode, rings: Option<RingPosition>) {
         assert!(!self.slot.is_in_session, "a frontend has one session at a time");
         let volume = self.slot.volume.as_ref().expect("the frontend has opened a volume");
@@ -231,9 +233,9 @@ impl Context<'_> {
         (self.slot.session, self.slot.is_in_session) = (Some(session), true);
     }
 
-    /// Begins the session of a block device; used instead of [`begin_session`](Self::begin_session). The device claims
-    /// and holds the volume without waiting for an I/O request. Its initial state is [`DeviceState::Waiting`], and
-    /// [`Event::Device`] reports each change.
+    /// Registers a host block device as a user of the open volume; used instead of
+    /// [`begin_session`](Self::begin_session). Ownership of the volume is requested at once, without waiting for an I/O
+    /// request. The device's initial state is [`DeviceState::Waiting`], and [`Event::Device`] reports each change.
     ///
     /// # Panics
     /// The volume is not [open](Self::is_open).
@@ -265,7 +267,8 @@ impl Context<'_> {
         }
     }
 
-    /// Marks the session that has just begun as the continuation of a session handed over by another process (rule D9).
+    /// Restores a newly begun guest session's access to its disk from `carried`, the state passed on by the previous
+    /// export process in a live restart (rule D9).
     pub fn resume_session(&mut self, carried: TakeoverState) {
         if let Some(session) = self.slot.session {
             self.driver
@@ -342,7 +345,7 @@ impl Context<'_> {
     }
 
     /// Submits an I/O operation. Exactly one result is delivered to [`Frontend::complete`]. If `is_probe` is set, the
-    /// operation does not take the volume from its holder.
+    /// operation is served without taking write access away from another client.
     ///
     /// # Panics
     /// The volume is not [open](Self::is_open), or no session has begun.

@@ -29,8 +29,8 @@ impl ThreadIndex {
 pub(super) struct Directory(Mutex<Entries>);
 
 struct Entries {
-    /// The thread assigned to each volume. Entries never change, because a thread remembers a volume's guests even
-    /// after closing it, and two threads would take the volume from each other.
+    /// The I/O thread assigned to each volume. Entries never change, because a thread remembers a volume's VMs even
+    /// after closing it, and each thread acts as a separate client, so two of them would keep fencing each other.
     threads: BTreeMap<VolumeId, ThreadIndex>,
     /// Number of volumes assigned to each thread.
     volume_counts: Vec<usize>,

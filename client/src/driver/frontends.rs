@@ -42,9 +42,9 @@ pub(super) struct Slot {
     is_queued: bool,
     /// The volume that the frontend has asked to open, until the driver opens it.
     pub(super) opening: Option<Box<VolumeDescription>>,
-    /// An eventfd that acts as a barrier after the frontend has moved here from another thread. The frontend gets no
-    /// events until epoll has reported it, which ensures that this thread has first seen the close of the guest's older
-    /// connections.
+    /// An eventfd that acts as a barrier after this connection handler has moved here from another thread. The handler
+    /// gets no events until epoll has reported the eventfd, which ensures that this thread has first seen the close of
+    /// the same VM's older connections.
     arrival: Option<OwnedFd>,
     /// Description of the volume that the frontend uses, as of the time it was opened.
     pub(super) volume: Option<Box<VolumeDescription>>,
@@ -152,8 +152,8 @@ impl Driver {
         }
     }
 
-    /// Runs a frontend from the ready queue, which the caller has taken out of the table. For one that has just moved
-    /// here, opens its volume.
+    /// Runs a connection handler from the ready queue, which the caller has taken out of the table. If the handler has
+    /// just moved here from another thread, opens its volume.
     pub(super) fn run_frontend(&mut self, mut entry: Box<Entry>) {
         entry.slot.is_queued = false;
         match entry.slot.opening {

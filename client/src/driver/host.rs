@@ -17,7 +17,7 @@ use rustix::process::{Pid, geteuid, test_kill_process};
 
 use super::limits::{COMMAND_LINE_BYTES_MAX, GUEST_ID_SHOWN_MAX, WATCHED_MAX};
 
-/// A local process that is a guest of a volume.
+/// A process on this host, such as QEMU, that uses a volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct LocalGuest {
     pub(super) volume: VolumeId,
@@ -76,8 +76,9 @@ pub(super) fn own_process() -> String {
     })
 }
 
-/// Returns whether the process of a volume's holder has exited. `None` if that can't be determined, because it ran on
-/// another host or in another container.
+/// Returns whether the client process that has a volume attached has exited. `holder_process` is the identifying string
+/// that it gave the metadata servers. `None` if that can't be determined, because it ran on another host or in another
+/// container.
 pub fn has_ended(holder_process: &str) -> Option<bool> {
     let (process, start_ticks) = holder_process.strip_prefix(&process_space()?)?.trim().split_once(' ')?;
     let process: u32 = process.parse().ok()?;
@@ -166,8 +167,8 @@ impl Host {
         socket.map_or_else(|| Ok(Host::default()), Host::new)
     }
 
-    /// Returns a copy of the host state for one driver thread, restricted to the guest processes and reader marker
-    /// files of the volumes for which `is_own` is true.
+    /// Returns a copy of the state about local VM processes for one I/O thread, restricted to the volumes for which
+    /// `is_own` is true.
     pub(super) fn part(&self, is_own: impl Fn(VolumeId) -> bool) -> Host {
         let mut part = self.clone();
         part.marks.retain(|guest| is_own(guest.volume));
@@ -206,8 +207,8 @@ impl Host {
         Ok(host)
     }
 
-    /// Returns the guest name of `process`, and its QEMU domain or program name for display. `None` if the export can't
-    /// see the process.
+    /// Returns the id under which the metadata servers know `process` as a user of volumes, and its QEMU domain or
+    /// program name for display. `None` if the export can't see the process.
     pub(super) fn name_of(&self, process: u32) -> Option<(GuestName, String)> {
         let boot_id = self.boot_id.as_ref()?;
         let stat = Stat::of(process)?;
@@ -281,8 +282,9 @@ impl Host {
         }
     }
 
-    /// Verifies that the directory of marker files for reading guests belongs to this user. It lies next to the
-    /// export's socket, where other users may be able to create files.
+    /// Verifies that this user owns the directory of marker files, which record the local processes that read a volume
+    /// without owning it. The directory lies next to the export's socket, where other users may be able to create
+    /// files.
     fn check_marks_dir(&self) -> io::Result<()> {
         let found = fs::symlink_metadata(&self.marks_dir)?;
         match found.is_dir() && found.uid() == geteuid().as_raw() {

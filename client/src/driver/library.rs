@@ -23,8 +23,8 @@ use crate::frontend::{Event, disk_id};
 use crate::keys::Keks;
 use crate::volume::api::{OP_BYTES_MAX, StatusExtent, VolumeError, VolumeOp, VolumeReply};
 
-/// A client of one cluster, with one thread that serves any number of volumes. It counts as a single guest of each
-/// volume.
+/// A client of one cluster, with one thread that serves any number of volumes. For exclusive access to a volume, the
+/// whole client counts as one user, like one VM.
 #[derive(Clone, Debug)]
 pub struct Client {
     running: Arc<DriverHandle>,
@@ -32,8 +32,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Starts a client for the credential's cluster. The credential needs the role `hypervisor`. `description` describes this
-    /// client to operators who look up a volume's holder. Must be called within a tokio runtime.
+    /// Starts a client for the credential's cluster. The credential needs the role `hypervisor`. `description` is shown
+    /// to operators who check which client has a volume attached. Must be called within a tokio runtime.
     ///
     /// # Errors
     /// The metadata servers refuse the credential, or the thread can't be spawned.
@@ -122,8 +122,8 @@ impl Client {
         self.running.identity.rotate(credential).map(drop)
     }
 
-    /// Opens a volume. The first operation attaches it, taking it from its current holder. `VOLUME@SNAPSHOT` opens a
-    /// snapshot for reading, which needs no attachment.
+    /// Opens a volume. The first operation acquires exclusive write access, taking it from any other client.
+    /// `VOLUME@SNAPSHOT` opens a snapshot for reading, which needs no exclusive access.
     ///
     /// # Errors
     /// There is no such volume, its key-encryption key is missing or wrong, or the metadata servers are unreachable.
@@ -155,8 +155,8 @@ impl Client {
         self.open_as(name, true).await
     }
 
-    /// Shuts the client down gracefully: operations in flight finish, and attachments are released. All clones of this
-    /// client, and their volumes, are unusable afterwards.
+    /// Shuts the client down gracefully: operations in flight finish, and write access to all volumes is given up. All
+    /// clones of this client, and their volumes, are unusable afterwards.
     ///
     /// # Errors
     /// The client's thread had already died.
@@ -205,8 +205,8 @@ impl Volume {
         &self.description.name
     }
 
-    /// Returns the volume's id and, for a snapshot, the layer number that identifies it within the volume. Unlike a
-    /// name, this pair is never reused for another disk.
+    /// Returns the volume's id and, for a snapshot, the snapshot's number within the volume. Unlike a name, this pair
+    /// is never reused for another disk.
     pub fn id(&self) -> (VolumeId, Option<Layer>) {
         disk_id(&self.description)
     }
@@ -277,8 +277,8 @@ impl Volume {
         }
     }
 
-    /// Closes the volume: waits for operations in flight, and releases the attachment. Closing the last handle
-    /// unregisters the program as the volume's guest. It may open the volume again later, but must then discard any
+    /// Closes the volume: waits for operations in flight, and gives up write access. Closing the last handle also
+    /// unregisters the program as the volume's user. It may open the volume again later, but must then discard any
     /// cached content.
     pub async fn close(self) {
         // An error means that the thread has exited, after releasing the attachment if it could.

@@ -19,10 +19,11 @@ pub const SLICES_MAX: usize = 64;
 /// suspend.
 pub const DEADLINE_CHECK: Duration = Duration::from_millis(250);
 
-/// Maximum number of attempts of an attach request that fails because the volume's generation changed after it was
-/// read.
+/// Maximum number of attempts to acquire write access to a volume. The request is a compare-and-swap on the volume's
+/// generation number, and is retried if that number changed after it was read.
 pub const ATTACH_TRIES: u32 = 4;
-/// Timeout for one request that claims a volume for a guest. The claim is retried only if the guest is still present.
+/// Timeout for one request to the metadata servers for ownership of a volume on behalf of a VM or tool. The request is
+/// retried only if that VM or tool is still present.
 pub const CLAIM_DEADLINE: Duration = Duration::from_secs(5);
 /// Maximum number of guest processes that an export watches for exit. Also the maximum number of marker files, each of
 /// which records a process that reads a volume without the metadata servers' knowledge.
@@ -109,7 +110,7 @@ pub const LIBRARY_PERMIT_BYTES: usize = 4096;
 /// Time for which a graceful shutdown waits for operations in flight. Longer than it takes to detect an unresponsive
 /// device and continue without it.
 pub const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
-/// Time for which a graceful shutdown waits for attachments to be released, after `DRAIN_DEADLINE`.
+/// Time for which a graceful shutdown waits for write access to its volumes to be given up, after `DRAIN_DEADLINE`.
 pub const RELEASE_DEADLINE: Duration = Duration::from_secs(2);
 
 const _: () = assert!(DRAIN_DEADLINE.as_millis() > CoreLimits::DEFAULT.silence_timeout.as_millis());

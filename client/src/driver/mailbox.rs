@@ -77,7 +77,7 @@ impl Waiter {
 /// The outcome of an attempt to repair a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RepairOutcome {
-    /// Generation of the attachment granted for the repair; `None` if none was granted.
+    /// Generation number of the write access granted for the repair; `None` if access was not granted.
     pub(crate) granted: Option<Generation>,
 }
 
@@ -100,7 +100,7 @@ pub(super) enum Command {
     /// The metadata servers' response to a request of the client core, together with the volume's encryption key. The
     /// key must be passed to the core before the response.
     MetaWithKey(MetaResponse, VolumeHandle, VolumeKey),
-    /// The metadata servers' decision on a guest's claim to use this volume; the result of
+    /// The metadata servers' decision on whether a VM or tool may use this volume; the result of
     /// [`Job::Claim`](super::meta::Job::Claim).
     Ruling(VolumeId, Result<Ruling, MetaError>),
     /// The socket addresses of the device that connection `conn` is for; the result of the host name lookup

@@ -126,12 +126,12 @@ pub(super) enum Job {
     Bases(BasesRequest),
     /// Report the snapshots that this client has open.
     OpenSnapshots(Vec<(VolumeId, Layer)>),
-    /// Ask the metadata servers to decide whether the guest in the claim may use this volume.
+    /// Ask the metadata servers to decide whether the VM or tool named in the `Claim` may use this volume.
     Claim(VolumeId, Claim),
     /// Resolve the host names among a device's addresses. Not a metadata request, but can be just as slow.
     Resolve { conn: ConnId, addresses: Vec<String> },
-    /// Adopt a newer cluster incarnation (created by a recovery of lost metadata) whose signed statement a device has
-    /// presented, and use that incarnation's metadata servers from now on.
+    /// Switch to the metadata servers created by a recovery of lost metadata, after a device has presented this signed
+    /// statement of the recovery.
     AdoptIncarnation(IncarnationCard),
     /// Report the status of attached volumes.
     Report(Vec<AttachmentReport>),
@@ -146,10 +146,10 @@ pub(super) enum Job {
     TaskResponse(TaskResponse),
 }
 
-/// Number of independent request queues (lanes), which keep slow jobs from blocking others. While the metadata servers
-/// are down, the core's requests run until their timeout, several per volume; a returning device must still be
-/// resolved, and an open volume must still accept new connections. An unresponsive key service must delay only the
-/// volumes that need it.
+/// Number of independent queues for metadata requests and host name lookups, which keep slow requests from blocking
+/// others. While the metadata servers are down, each volume has several requests waiting for their timeout, but host
+/// names must still be resolved and open volumes must still accept connections. Likewise, an unresponsive key service
+/// must delay only the volumes that need it.
 const LANES: usize = 5;
 
 impl Job {
@@ -208,7 +208,8 @@ pub(super) struct Identity {
     pub(super) client: ClientId,
     /// Human-readable description of this client, shown to operators.
     pub(super) description: String,
-    /// For a repair worker, the id of the node that it runs on; otherwise 0.
+    /// Id of the storage node on which this client runs, if it is a background client that repairs volumes;
+    /// otherwise 0.
     pub(super) node_id: u64,
     /// Whether the client is an administrative command rather than a server of guests.
     pub(super) is_command: bool,
@@ -633,10 +634,11 @@ async fn refresh(client: &MetaClient, identity: &Identity, id: VolumeId) -> Resu
     })
 }
 
-/// Requests an attachment, by force unless it is for a repair worker: the previous holder may have died, and a
-/// migration's target takes over from a live one. Generations, not the order of requests, prevent concurrent writers.
+/// Requests exclusive write access to a volume. Unless the request is for a repair, access is taken by force: the
+/// previous writer may have died, and a migration's target takes over from a live one. Generation numbers, not the
+/// order of requests, prevent concurrent writers.
 ///
-/// The request is conditional on the generation that was just read. So a delayed request of a dead process can't
+/// The request is conditional on the generation number that was just read. So a delayed request of a dead process can't
 /// displace a client that has attached since, and a duplicated request is granted only once.
 async fn attach(
     client: &MetaClient,
@@ -688,15 +690,16 @@ async fn attach(
     ))
 }
 
-/// Returns the client that holds `volume`, ignoring repair workers, which yield to guests.
+/// Returns the client that has `volume` attached for writing. A client that has attached it only for repair is ignored,
+/// because it yields to any VM.
 fn guest_of(volume: &admin::Volume) -> Option<ClientId> {
     let holder = volume.attachment.as_ref().filter(|holder| !holder.repair_worker)?;
     Some(holder.client_id.parse().unwrap_or_default())
 }
 
-/// Extracts the information needed to read a volume without taking it from the client that holds it (a probe). Returns
-/// `None` if the volume is free, or held by this client or by a repair worker, because it can then be attached without
-/// displacing a guest.
+/// Extracts the information needed to read a volume while another client keeps write access. Returns `None` if the
+/// volume is not attached, or is attached by this client or only for repair, because this client can then attach it
+/// without displacing a VM.
 fn held(identity: &Identity, response: internal::GetGroupsResponse) -> Result<Option<HeldVolume>, MetaError> {
     let admin::Volume { attachment, layer, .. } = response.volume.unwrap_or_default();
     let is_other =

@@ -66,10 +66,11 @@ pub trait Core: Send + 'static {
     fn poll_timeout(&self) -> Option<Time>;
     /// Returns whether the volume's frontends may submit more operations. If not, they wait for the next reply.
     fn has_room(&self, volume: VolumeHandle) -> bool;
-    /// Returns whether the volume's attachment has ended permanently, so that all operations fail until the volume is
-    /// reopened.
+    /// Returns whether this client has permanently lost or been refused write access to the volume, so that all
+    /// operations fail until the volume is reopened.
     fn has_ended(&self, volume: VolumeHandle) -> bool;
-    /// Returns whether any attachment still uses a capability signed by the root key that is being retired.
+    /// Returns whether any attached volume still uses an access token signed by the cluster signing key that is being
+    /// retired.
     fn needs_old_root(&self) -> bool;
     /// The size of an open volume, in bytes.
     fn size(&self, volume: VolumeHandle) -> Option<u64>;

@@ -45,8 +45,8 @@ impl Peers {
         Some(self.directory.thread_of(volume)).filter(|home| *home != self.own)
     }
 
-    /// Forwards the shutdown from the first thread to the others. They thus receive everything that it sent earlier,
-    /// such as a guest's shutdown notice.
+    /// Forwards a shutdown request from the first I/O thread to the others. Because the request takes this route, each
+    /// thread first receives all earlier messages from the first thread, such as a notice that a VM has shut down.
     pub(super) fn pass_on_shutdown(&self) {
         if self.own == ThreadIndex(0) {
             for mailbox in &self.mailboxes[1..] {

@@ -47,7 +47,8 @@ pub struct Settings {
     pub is_command: bool,
     /// Whether the client's snapshot reads have lower priority than guest I/O, like repair traffic.
     pub is_background: bool,
-    /// For a repair worker, the id of the node that it runs on; otherwise 0.
+    /// Id of the storage node on which this client runs, if it is a background client that repairs volumes;
+    /// otherwise 0.
     pub node_id: u64,
 }
 
@@ -182,9 +183,9 @@ pub(crate) fn spawn<C: Core>(
 }
 
 impl DriverHandle {
-    /// Starts the driver threads for the cluster of `meta`, with `frontends` on the first thread. The metadata servers
-    /// see each thread as a separate client. `description` is shown to operators who look up a volume's holder. Must be
-    /// called within a tokio runtime, which then runs the metadata requests.
+    /// Starts the I/O threads for the cluster of `meta`, with `frontends` on the first thread. The metadata servers see
+    /// each thread as a separate client. `description` is shown to operators who check which client has a volume
+    /// attached. Must be called within a tokio runtime, which then runs the metadata requests.
     ///
     /// # Errors
     /// The metadata servers refuse the credential, a thread can't be spawned, or a frontend can't start.
@@ -269,7 +270,8 @@ impl DriverHandle {
         }
     }
 
-    /// Shuts down gracefully: finishes the operations in flight, releases the attachments, and joins the threads.
+    /// Shuts down gracefully: finishes the operations in flight, gives up write access to all volumes, and joins the
+    /// threads.
     ///
     /// # Errors
     /// A thread had already died.
@@ -286,8 +288,8 @@ impl DriverHandle {
         self.mailbox.send(command);
     }
 
-    /// Returns the ids under which the metadata servers record this client's guests and attachments: its export id, if
-    /// any, and the client id of each thread.
+    /// Returns the ids under which the metadata servers record this process's use of volumes: its export id, if any,
+    /// and the client id of each I/O thread.
     pub fn ids(&self) -> &[[u8; 16]] {
         &self.ids
     }
@@ -308,7 +310,7 @@ impl DriverHandle {
         self.send(Command::Shutdown);
     }
 
-    /// Repairs a volume, and returns when it is healthy or another client holds it.
+    /// Repairs a volume's replicas, and returns when the volume is healthy or another client has attached it.
     pub(crate) async fn repair(&self, description: VolumeDescription) -> RepairOutcome {
         let (reply, ended) = oneshot::channel();
         self.send(Command::Repair { description, reply });

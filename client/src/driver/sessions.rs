@@ -35,9 +35,9 @@ impl Driver {
         }
     }
 
-    /// Builds the `Arrival` record that registers a new session of `guest` with the logic that lets only one guest use
-    /// a disk. The record carries the volume's grant counter (guest turn) from the description `volume`, so that
-    /// description must have been fetched before the guest sent any request.
+    /// Builds the `Arrival` record that registers a new session of `guest` with the logic that lets only one VM or tool
+    /// use a disk. `volume` must have been fetched before the guest sent any request, because its counter of ownership
+    /// changes is used to detect whether another guest has had the disk since.
     pub(super) fn arrival(
         &mut self,
         volume: &VolumeDescription,

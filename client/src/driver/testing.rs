@@ -57,7 +57,8 @@ pub struct Shared {
     pub closing: Vec<VolumeHandle>,
     /// Volumes that another client has taken over.
     pub fenced: Vec<VolumeHandle>,
-    /// Number of operations that were submitted as probes (reads that do not take the volume from its holder).
+    /// Number of operations submitted with `is_probe`, that is, as reads that do not take write access from another
+    /// client.
     pub probes: usize,
     /// While set, the mock metadata servers are unreachable.
     pub meta_down: bool,

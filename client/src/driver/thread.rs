@@ -47,7 +47,7 @@ pub(super) const FILE_SHIFT: u32 = 24;
 pub struct ShutdownSummary {
     /// Number of operations abandoned because they did not finish in time.
     pub unfinished: usize,
-    /// Number of volumes whose attachment could not be released in time.
+    /// Number of volumes for which write access could not be given up before the shutdown deadline.
     pub unreleased: usize,
 }
 
@@ -76,7 +76,7 @@ pub(super) enum Phase {
     Running,
     /// Shutting down: no new requests are accepted, and those in flight may finish until this deadline.
     Draining(Time),
-    /// Shutting down: attachments are being released until this deadline.
+    /// Shutting down: write access to the open volumes is being given up, until this deadline.
     Releasing(Time),
 }
 
@@ -131,8 +131,8 @@ pub(super) struct Driver {
     pub(super) lost: BTreeMap<DeviceId, Time>,
     pub(super) keyring: Keyring,
     pub(super) host: Host,
-    /// Number of requests about guests (claims) that are in flight to the metadata servers. A graceful shutdown waits
-    /// for them, because some report that a guest has shut down, which frees its volume.
+    /// Number of requests about volume ownership that are in flight to the metadata servers. A graceful shutdown waits
+    /// for them, because some report that a VM has shut down, which frees its volume.
     pub(super) claims: usize,
 }
 
@@ -529,7 +529,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Removes `user` from its volume. If it was the last user, closes the volume, which releases its attachment.
+    /// Removes `user` from its volume. If it was the last user, closes the volume, which gives up this client's write
+    /// access.
     pub(super) fn leave(&mut self, user: User) -> Option<usize> {
         let (key, event) = self.volumes.leave(user)?;
         if let Some(event) = event {

@@ -22,8 +22,8 @@ pub(super) struct Unlocker<'a> {
 }
 
 impl Unlocker<'_> {
-    /// Unwraps the key of an encrypted volume that is being opened. If the volume has no key yet, generates a new one
-    /// (a draft), which is committed to the metadata servers when the volume is attached.
+    /// Decrypts the data key of an encrypted volume that is being opened. If the volume has no key yet, generates a
+    /// provisional one, which is committed to the metadata servers when the volume is attached.
     pub(super) async fn open(&self, mut volume: VolumeDescription) -> Result<VolumeDescription, OpenError> {
         let Encryption::Locked(stored) = &volume.encryption else {
             return Ok(volume);
@@ -55,8 +55,8 @@ impl Unlocker<'_> {
         }
     }
 
-    /// Obtains the volume's key after the attachment `generation` was granted. Releases the attachment if the key is
-    /// unavailable.
+    /// Obtains the volume's encryption key after write access was granted under `generation`. Gives up that access if
+    /// the key is unavailable.
     async fn granted(&self, id: VolumeId, draft: Arc<Draft>, generation: Generation) -> Result<VolumeKey, MetaError> {
         let key = self.commit(id, draft, generation).await;
         if matches!(key, Err(MetaError::KeyUnavailable(_) | MetaError::Refused(_))) {
@@ -66,7 +66,7 @@ impl Unlocker<'_> {
     }
 
     /// Tries to store the newly generated key `draft` on the metadata servers as the volume's encryption key. Returns
-    /// the key that is committed, which may be one that an earlier holder stored first.
+    /// the key that is committed, which may be one that an earlier writer of the volume stored first.
     async fn commit(
         &self,
         id: VolumeId,
@@ -125,8 +125,8 @@ impl Unlocker<'_> {
             .map_err(unavailable)
     }
 
-    /// Releases an attachment that was never passed to the core. If that fails, the metadata servers treat this client
-    /// as a holder that has died.
+    /// Gives up write access that the metadata servers have granted but that was never used. If that fails, the servers
+    /// treat this client as a writer that has crashed.
     async fn release(&self, id: VolumeId, generation: Generation) {
         let request = internal::DetachRequest {
             told_revision: None,

@@ -14,7 +14,7 @@ use super::meta::OpenError;
 use crate::core::api::{Event, MetaRequest, VolumeDescription, VolumeHandle};
 use crate::volume::crypt::{Draft, Encryption};
 
-/// Identifies a volume or, if the second element is set, the snapshot of that volume with this layer number.
+/// Identifies a volume or, if the second element is set, the snapshot of that volume with this number.
 pub type DiskId = (VolumeId, Option<Layer>);
 
 /// Returns the id of the volume or snapshot that `description` describes.
@@ -59,14 +59,15 @@ impl CancelToken {
     }
 }
 
-/// The open volumes of a driver thread. A volume is open while it has users; it is attached at its first operation, and
-/// released when its last user leaves. If an attachment ends permanently, existing users keep getting errors, while new
-/// users get the volume reopened.
+/// The open volumes of an I/O thread. A volume is open while it has users. Write access is acquired at its first
+/// operation, and given up when its last user leaves. If that access is permanently lost, existing users keep getting
+/// errors, while new users get the volume reopened.
 pub(super) struct Volumes {
     /// State shared with the other threads, which holds a copy of each description in `by_id`.
     directory: Arc<Directory>,
     entries: Slab<Entry>,
-    /// For each disk, the key of the entry that new users join.
+    /// For each open volume or snapshot, the key of the entry that new users share. A disk can have further, older
+    /// entries, which have lost write access but still have users.
     by_id: BTreeMap<DiskId, usize>,
     by_user: BTreeMap<User, usize>,
     last_handle: u32,
@@ -121,7 +122,8 @@ impl Volumes {
             .collect()
     }
 
-    /// Returns the draft (proposed key) of an encrypted volume for which this client has no committed key yet.
+    /// Returns the provisional encryption key that this client will propose for a volume that has no committed key yet;
+    /// `None` for any other volume.
     pub(super) fn draft_of(&self, handle: VolumeHandle) -> Option<Arc<Draft>> {
         let (_, entry) = self.entries.iter().find(|(_, entry)| entry.handle == handle)?;
         match &entry.description.encryption {
@@ -130,8 +132,8 @@ impl Volumes {
         }
     }
 
-    /// Returns the cancellation token for a metadata request. A request that may fence a guest (`MetaCall::may_fence`)
-    /// cancels the volume's previous such request.
+    /// Returns the cancellation token for a metadata request. A request for write access that could displace another VM
+    /// cancels the volume's previous request of that kind; see `MetaCall::may_fence`.
     pub(super) fn cancel_token(&mut self, request: &MetaRequest) -> CancelToken {
         if !request.call.may_fence() {
             return CancelToken::default();
@@ -140,7 +142,7 @@ impl Volumes {
         CancelToken(entry.map(|(_, entry)| Arc::downgrade(entry.attach_token.insert(Arc::default()))))
     }
 
-    /// Replaces a volume's draft key with the key that the metadata servers have committed.
+    /// Replaces a volume's provisional encryption key with the key that the metadata servers have committed.
     pub(super) fn unlock(&mut self, handle: VolumeHandle, key: &VolumeKey) {
         if let Some((_, entry)) = self.entries.iter_mut().find(|(_, entry)| entry.handle == handle) {
             entry.description.encryption = Encryption::Unlocked(key.clone());
@@ -154,8 +156,8 @@ impl Volumes {
         self.by_id.contains_key(&id) || self.entries.len() < VOLUMES_MAX
     }
 
-    /// Adds `user` to a volume, and returns the events to pass to the core. `is_over` tells whether an open volume's
-    /// attachment has ended permanently.
+    /// Adds `user` to a volume, and returns the events to pass to the client core. `is_over` reports whether an already
+    /// open volume has permanently lost its write access, so that it must be reopened for the new user.
     pub(super) fn enter(
         &mut self,
         user: User,

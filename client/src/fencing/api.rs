@@ -13,16 +13,19 @@ pub struct SessionId(pub u64);
 /// The policy by which a session obtains access to the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClaimMode {
-    /// A named guest on a Unix socket. It may read while another guest owns the disk (D5).
+    /// A VM with a known identity that connects over a Unix socket. It may read the disk while another VM owns it (rule
+    /// D5).
     Local,
-    /// A named guest that connects over TCP. Each of its connections asks the metadata servers for the disk separately,
-    /// so that a stale connection can't replay old writes (D4).
+    /// A VM with a known identity that connects over TCP. Each of its connections asks the metadata servers for the
+    /// disk separately, so that a stale connection can't replay old writes (rule D4).
     Remote,
-    /// The library, or a guest without a name. Its first operation takes the disk.
+    /// A program that uses the client library, or a VM that can't be identified. Its first operation acquires ownership
+    /// of the disk.
     Direct,
     /// An administrative command that writes. It takes the disk only if no guest is using it (D3).
     Command,
-    /// A block device of the host. It claims the disk immediately, and keeps the volume attached (D7, D8).
+    /// A block device exposed on the host. It requests ownership of the disk without waiting for I/O, and keeps write
+    /// access while it exists (rules D7 and D8).
     Device(PlugPolicy),
 }
 
@@ -37,7 +40,7 @@ pub enum PlugPolicy {
     /// The block device has been served before, and now asks for the disk again. It gets the disk only if the metadata
     /// servers still record it as the volume's guest, so it never displaces another guest.
     Resumed,
-    /// The device only reads, and never takes the disk from its holder.
+    /// The block device only reads, and never takes write access away from another client.
     ReadOnly,
 }
 
@@ -76,8 +79,8 @@ pub struct Arrival {
     pub guest: Guest,
     /// The policy by which the session obtains the disk.
     pub mode: ClaimMode,
-    /// The volume's guest turn (the number of times it has been granted to a guest), as fetched before this guest could
-    /// send a request. A later change shows that another guest has had the disk since.
+    /// The volume's counter of ownership changes, as fetched before this VM or tool could send a request. A different
+    /// value later shows that another one has had the disk since.
     pub turn: GuestTurn,
     /// Whether a local marker file records that this guest has read the volume while another guest owned it; see
     /// [`GuestAction::Mark`].
@@ -88,15 +91,15 @@ pub struct Arrival {
     pub rings: Option<RingPosition>,
 }
 
-/// The access state of a session that is handed from one process of an export to its successor (D9).
+/// A connection's access to its disk, as passed from an export process to its replacement in a live restart (rule D9).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TakeoverState {
     /// Whether all operations of the session fail.
     pub is_refused: bool,
     /// Whether the session owns the disk, as far as the old process knows.
     pub has_disk: bool,
-    /// The volume's guest turn (its count of grants to guests) that must still be current for the new process to claim
-    /// the disk for this session. A different count means that another guest has had the disk. `None` if there is no
+    /// The value that the volume's counter of ownership changes must still have for the new export process to request
+    /// the disk for this connection. A different value means that another VM has had the disk. `None` if there is no
     /// such restriction.
     pub turn: Option<GuestTurn>,
 }
@@ -104,7 +107,8 @@ pub struct TakeoverState {
 /// The access to the disk that an operation requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RequiredAccess {
-    /// No access rights are needed: the operation is a flush, or a probe (a read without an attachment).
+    /// The operation needs no ownership of the disk: it is a flush, or a read that is served without taking write
+    /// access from another client.
     Nothing,
     /// The operation needs the right to read.
     Read,
@@ -162,12 +166,11 @@ pub enum GuestEvent {
     Marked(GuestName),
 }
 
-/// An action that a volume's gate (the state machine that decides which guest may use the volume) asks the driver to
-/// perform.
+/// An action that the I/O driver must perform for the state machine that decides which VM or tool may use a volume.
 #[derive(Clone, Debug)]
 pub enum GuestAction {
-    /// Send the metadata servers a guest's claim (a request to use the disk, or a notice that the guest has left), and
-    /// deliver their response as exactly one [`GuestEvent::Ruling`]. A volume has at most one claim in flight.
+    /// Send the metadata servers a VM's request to use the disk, or a notice that it has left, and deliver their
+    /// response as exactly one [`GuestEvent::Ruling`]. A volume has at most one such message in flight.
     Claim(Claim),
     /// Close this session's connection without responding to its requests. Its guest has moved on to a newer
     /// connection, so the old requests must not be executed (D4).
@@ -189,7 +192,7 @@ pub enum GuestAction {
     Warn(String),
 }
 
-/// An output of the gate (the state machine that decides which guest may use a volume), to be executed in the order
+/// An output of the state machine that decides which VM or tool may use a volume. Outputs must be executed in the order
 /// returned. `T` is the caller's operation type.
 #[derive(Clone, Debug)]
 pub enum Effect<T> {
@@ -197,16 +200,17 @@ pub enum Effect<T> {
     Start(SessionId, RequiredAccess, T),
     /// Fail the operation with this error.
     Fail(T, VolumeError),
-    /// Attach the volume. Then call [`Gate::attached`](super::Gate::attached), or
+    /// Request exclusive write access to the volume. Then call [`Gate::attached`](super::Gate::attached), or
     /// [`Gate::detached`](super::Gate::detached) if the metadata servers refuse.
     Attach {
-        /// The volume's guest turn (its count of grants to guests) when the guest was granted the disk. The attachment
-        /// may be granted only while that count is unchanged, so that a late request can't displace a newer guest.
+        /// The volume's counter of ownership changes at the time when this VM became the owner. Write access may be
+        /// granted only while the counter is unchanged, so that a late request can't displace a newer owner.
         turn: GuestTurn,
-        /// If the volume is already attached with this generation, that attachment can be reused.
+        /// Generation number of the write access that the metadata servers have on record for this client, if any. If
+        /// the client still has that access, it is reused instead of being requested again.
         held: Option<Generation>,
     },
-    /// End the attachment, because the metadata servers have another holder on record.
+    /// Stop writing to the volume, because the metadata servers no longer record this client as having write access.
     Fence,
     /// Pass this action on to the driver.
     Driver(GuestAction),

@@ -22,8 +22,8 @@ pub(super) struct LeaveNotice {
     pub(super) session: Option<SessionId>,
 }
 
-/// A claim (a request to the metadata servers to let a guest use the disk, or a notice that it has left) that is in
-/// flight or waits to be retried.
+/// A message to the metadata servers that is in flight or waits to be retried: either a VM's request to use the disk,
+/// or a notice that a VM has left.
 pub(super) struct PendingClaim {
     claim: Claim,
     /// The guest session on whose behalf the disk is requested; `None` if the request is a notice that a guest has
@@ -42,8 +42,8 @@ pub(super) struct PendingClaim {
 }
 
 impl<T> Gate<T> {
-    /// Returns whether a claim (a request to let a guest use the disk, or a notice that a guest has left) is in flight
-    /// to the metadata servers.
+    /// Returns whether a VM's request to use the disk, or a notice that a VM has left, is in flight to the metadata
+    /// servers.
     pub fn is_claiming(&self) -> bool {
         self.pending.as_ref().is_some_and(|pending| pending.retry_at.is_none())
     }
@@ -52,7 +52,7 @@ impl<T> Gate<T> {
         self.pending.as_ref().is_some_and(|pending| pending.pauses_owner)
     }
 
-    /// Returns whether a pending claim may be transferring the disk to the guest `name`.
+    /// Returns whether a pending request to the metadata servers may be making the VM `name` the owner of the disk.
     pub(super) fn is_taking(&self, name: GuestName) -> bool {
         let claim = self.pending.as_ref().map(|pending| &pending.claim);
         claim.is_some_and(|claim| claim.guest.name == name && matches!(claim.kind, ClaimKind::Take | ClaimKind::Read))
@@ -161,7 +161,8 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Drops a failed claim whose session has ended, instead of retrying it: its guest may now be running elsewhere.
+    /// Drops a failed request for ownership of the disk instead of retrying it, if the connection that made it has
+    /// ended. Its VM may now be running on another host.
     pub(super) fn abandon_claim(&mut self) {
         let is_needless = |pending: &PendingClaim| pending.session.is_some() && self.claimant(pending).is_none();
         if !self.is_claiming() && self.pending.as_ref().is_some_and(is_needless) {
@@ -180,7 +181,8 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Returns the session of a pending claim, if it can still use the response.
+    /// Returns the session on whose behalf `pending` requests the disk, if that session still exists and is waiting for
+    /// the decision.
     fn claimant(&self, pending: &PendingClaim) -> Option<SessionId> {
         pending.session.filter(|id| {
             self.sessions

@@ -42,8 +42,8 @@ impl Device {
     }
 
     /// Returns the notice to send to the metadata servers when this block device is removed; `None` for a read-only
-    /// device. The device's guest name is never reused, so it is reported as exited for good, even by an export process
-    /// that has not served it.
+    /// device. A block device's identity is never reused, so the notice says that it is gone for good, even if this
+    /// export process has not served it.
     pub(super) fn leave_notice(&self) -> Option<ClaimKind> {
         (self.plug != PlugPolicy::ReadOnly).then_some(ClaimKind::Exited)
     }
@@ -74,8 +74,8 @@ impl<T> Session<T> {
         }
     }
 
-    /// Returns whether the session fails when the attachment ends. A block device claims the disk again instead, except
-    /// on a shared volume, where two exports would take the volume from each other forever.
+    /// Returns whether the session fails when this client loses write access to the volume. A block device requests the
+    /// disk again instead, except on a shared volume, where two exports would keep taking the volume from each other.
     pub(super) fn ends_with_attachment(&self, is_shared: bool) -> bool {
         match &self.device {
             Some(device) => is_shared && device.plug != PlugPolicy::ReadOnly && device.reported == DeviceState::Serving,
@@ -85,9 +85,9 @@ impl<T> Session<T> {
 }
 
 impl<T> Gate<T> {
-    /// If a block device owns the disk, returns the guest turn (the volume's count of grants to guests) at which it was
-    /// granted. While that count is unchanged, no other guest has had the disk, so a fenced attachment may be replaced
-    /// without failing its operations in flight.
+    /// If a host block device owns the disk, returns the value that the volume's counter of ownership changes had when
+    /// it became the owner. While the counter is unchanged, no other VM or host has had the disk, so lost write access
+    /// may be reacquired without failing the operations in flight.
     pub fn device_turn(&self) -> Option<GuestTurn> {
         let is_owner = |it: &Session<T>| it.device.is_some() && self.owner == Some(it.arrival.guest.name);
         self.sessions.values().any(is_owner).then_some(self.granted_turn)

@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
-/// Delays before a failed claim for a disk is resent: after the first failure, and after later ones.
+/// Delays before a failed request to the metadata servers about a disk's ownership is resent: after the first failure,
+/// and after later ones.
 pub const CLAIM_PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
-/// Time for which a guest that wants to read alongside the disk's owner waits for the metadata servers. After it, a
-/// local marker file records the reader instead.
+/// Time for which a VM that wants to read a disk owned by another VM waits for the metadata servers to record it as a
+/// reader. After that, the export records it in a local marker file instead and serves the read.
 pub const READER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of disconnected guests that the export remembers for an attached volume. If a guest that was reading
 /// alongside the disk's owner is forgotten, it is refused when it reconnects, because its reads may be stale.

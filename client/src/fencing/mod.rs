@@ -66,18 +66,18 @@ pub struct Gate<T> {
     sessions: BTreeMap<SessionId, Session<T>>,
     guests: BTreeMap<GuestName, GuestRecord>,
     owner: Option<GuestName>,
-    /// The guest turn (the volume's count of grants to guests) in which the current owner was granted the disk.
+    /// Value of the volume's counter of ownership changes at the time when the current owner was granted the disk.
     granted_turn: GuestTurn,
     link: AttachState,
-    /// The highest guest turn (the number of times the volume has been granted to a guest) that the metadata servers
-    /// have reported.
+    /// Highest value of the volume's counter of ownership changes that the metadata servers have reported.
     turn: GuestTurn,
     is_shared: bool,
-    /// Whether the metadata servers reported that no guest was using the volume, as of the latest known count of grants
-    /// to guests (`turn`).
+    /// Whether the metadata servers reported that no VM or tool was using the volume, as of its latest known change of
+    /// ownership.
     is_vacant: bool,
     writes_started: u64,
-    /// Number of writes in flight from sessions that are no longer served.
+    /// Number of writes still in flight from sessions that have ended or lost the disk. A new owner is served only
+    /// after these have completed.
     orphans: usize,
     next_claim: ClaimNumber,
     pending: Option<PendingClaim>,
@@ -85,8 +85,8 @@ pub struct Gate<T> {
     effects: VecDeque<Effect<T>>,
 }
 
-/// Whether this client holds the right to write the volume on behalf of guests. An attachment that was made only to
-/// serve probes (reads that displace no guest) does not count.
+/// Whether this client has write access to the volume on behalf of a VM or tool. Access acquired only to serve reads
+/// that need no ownership does not count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum AttachState {
     Free,
@@ -107,14 +107,14 @@ struct Session<T> {
     /// that owns the disk. The export then records the reader in a local marker file instead, and serves the read.
     mark_at: Option<Time>,
     /// For the target of a live migration, the deadline until which it waits for the source host to record that the
-    /// guest's request queues have stopped (the handover). After that the session is refused (D6).
+    /// VM's request queues have stopped. After that the session is refused (rule D6).
     handover_deadline: Option<Time>,
     /// Time at which this session asks the metadata servers for the disk again. Set while it waits for another guest to
     /// give the disk up, such as the source of a live migration.
     claim_at: Option<Time>,
-    /// For a session taken over from the export's previous process, the guest turn (the volume's count of grants to
-    /// guests) in which it last had the disk. It may claim the disk only while that count is unchanged. Otherwise
-    /// another guest has had the disk since, and the session is closed (D9).
+    /// For a session inherited from the previous export process, the value of the volume's counter of ownership changes
+    /// when the session last had the disk. It may request the disk only while the counter is unchanged. Otherwise
+    /// another VM has had the disk since, and the session is closed (rule D9).
     only_in: Option<GuestTurn>,
 }
 
@@ -136,9 +136,9 @@ enum Stage {
 /// The access-control state of one guest of the volume, shared by all sessions with that guest's name.
 struct GuestRecord {
     reader_state: ReaderState,
-    /// The number that the next claim (request to the metadata servers for the disk) had when this record was created.
-    /// Sent with the guest's claims, to tell the servers since when this export process has observed all of the guest's
-    /// reads (D5).
+    /// Sequence number of this export's next ownership request at the time when it began tracking this VM. Sent with
+    /// the VM's requests, to tell the metadata servers since when this export process has seen all of the VM's reads
+    /// (rule D5).
     since: ClaimNumber,
     /// Whether this export process has handled a request of the guest. Only then is the guest's clean disconnect
     /// reported to the metadata servers, because an export that has not served the guest can't know that it has stopped
@@ -158,24 +158,24 @@ enum ReaderState {
     /// (`writes_started`) at its first read, or `None` if a write was in flight then. It may take the disk only if that
     /// count is unchanged, which proves that what it read is still current.
     Reading(Option<u64>),
-    /// The guest has read while another guest owned the disk, and this export has since lost the volume's attachment.
-    /// The disk may have been written elsewhere, so the guest's reads may be stale and its operations fail.
+    /// The VM has read while another VM owned the disk, and this export has since lost write access to the volume. The
+    /// disk may have been written elsewhere, so the VM's reads may be stale and its operations fail.
     Invalidated,
 }
 
 /// The decision whether a guest session's oldest waiting operation starts, keeps waiting or fails.
 enum Decision {
     Start,
-    /// Start the operation as a probe, which does not take the volume from its holder.
+    /// Start the operation as a read that does not take write access away from another client.
     Probe,
     Wait,
     Fail(VolumeError),
 }
 
 impl<T> Gate<T> {
-    /// Creates a gate (the state machine that decides which guest may use a volume) without sessions. `run` is the id
-    /// of this client instance. `next_claim` is the number of the gate's first request to the metadata servers, and
-    /// must be higher than all numbers that this client has used for the volume.
+    /// Creates the state machine that decides which VM or tool may use a volume, initially without sessions. `run` is
+    /// the id of this client instance. `next_claim` is the sequence number for its first request to the metadata
+    /// servers, and must be higher than all numbers that this client has used for the volume.
     pub fn new(run: ClientId, next_claim: ClaimNumber) -> Gate<T> {
         Gate {
             run,
@@ -278,8 +278,8 @@ impl<T> Gate<T> {
         true
     }
 
-    /// Records that the requested attachment of the volume was granted, and starts the guest operations that waited for
-    /// it.
+    /// Records that the requested write access to the volume was granted, and starts the guest operations that waited
+    /// for it.
     pub fn attached(&mut self) {
         if self.link == AttachState::Attaching {
             self.link = AttachState::Attached;
@@ -287,8 +287,8 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Records that the volume's attachment was released, taken over by another client, or not granted. No guest of
-    /// this export owns the disk afterwards.
+    /// Records that this client's write access to the volume was given up, taken over by another client, or refused. No
+    /// VM of this export owns the disk afterwards.
     pub fn detached(&mut self) {
         self.lose_link();
         self.advance();
@@ -343,8 +343,8 @@ impl<T> Gate<T> {
         self.effects.pop_front()
     }
 
-    /// Returns `Some` if this gate (the volume's guest access control) has no sessions and no pending work, and so can
-    /// be dropped. The value is the number from which a later gate for the volume must number its requests to the
+    /// Returns `Some` if this state machine has no sessions and no pending work, and so can be dropped. The value is
+    /// the sequence number at which a later instance for the same volume must start numbering its requests to the
     /// metadata servers.
     pub fn finished(&self) -> Option<ClaimNumber> {
         let is_idle = self.sessions.is_empty() && self.pending.is_none() && self.effects.is_empty();
@@ -395,7 +395,8 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Removes a session. `said` is the notice with which the guest left, such as a shutdown or handover, if any.
+    /// Removes the session `id`, and notifies the metadata servers if its VM has thereby left the disk. `said` is the
+    /// reason that the VM gave, such as a clean shutdown or a live migration; `None` if it gave none.
     fn left(&mut self, id: SessionId, said: Option<ClaimKind>, rings: Option<RingPosition>) {
         let Some(session) = self.sessions.remove(&id) else {
             return;
@@ -432,9 +433,9 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Queues the notice to the metadata servers that a guest has left, and forgets the guest. A guest that has stopped
-    /// for a live migration (a handover) is forgotten too. If it resumes here instead, it must therefore claim the disk
-    /// again, which cancels the handover.
+    /// Queues the notice to the metadata servers that a VM has left the disk, and drops the local record of that VM.
+    /// This includes a VM that has stopped for a live migration. If it resumes here instead, it must therefore request
+    /// the disk again, which withdraws the disk from the migration target.
     fn queue_leave_notice(&mut self, notice: LeaveNotice) {
         self.unmark(notice.name);
         self.forget(notice.name);
@@ -448,8 +449,8 @@ impl<T> Gate<T> {
         self.owner.take_if(|owner| *owner == name);
     }
 
-    /// Returns whether a local marker file may replace the metadata servers' record that `name` reads alongside the
-    /// owner.
+    /// Returns whether the VM `name` may start reading a disk that another VM owns on the strength of a local marker
+    /// file, without waiting for the metadata servers to record it as a reader.
     fn may_mark(&self, name: GuestName) -> bool {
         let is_new = self
             .guests
@@ -523,8 +524,8 @@ impl<T> Gate<T> {
         });
     }
 
-    /// Starts or fails the waiting guest operations that can be decided locally. For the others, sends the metadata
-    /// servers a claim: a request to let their guest use the disk.
+    /// Starts or fails the waiting guest operations that can be decided locally. For the others, asks the metadata
+    /// servers to let their VM use the disk.
     fn advance(&mut self) {
         self.abandon_claim();
         self.serve();

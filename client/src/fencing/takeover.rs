@@ -7,8 +7,9 @@ use super::{Gate, ReaderState, Stage};
 use crate::volume::api::VolumeError;
 
 impl<T> Gate<T> {
-    /// Returns the state that the export's next process needs to continue the session `id`. `None` for a guest that
-    /// reads alongside the owner, which only this process can serve.
+    /// Returns the state that a new export process needs to continue the session `id` after a live restart. `None` if
+    /// the session's VM is reading a disk that another VM owns, because only this process can tell whether those reads
+    /// are still current.
     pub fn takeover_state(&self, id: SessionId) -> Option<TakeoverState> {
         let session = &self.sessions[&id];
         let is_refused = match (&session.stage, self.guests[&session.arrival.guest.name].reader_state) {
@@ -43,10 +44,10 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Removes a guest session that was handed to the export's next process. The guest is still connected, so this
-    /// process does not report it as gone, and does not watch for its exit. A guest without a name is reported as gone
-    /// nevertheless. That does not affect it, and the metadata servers would otherwise take its next session for
-    /// another guest that has taken the disk.
+    /// Removes a session that was handed to a new export process in a live restart. Its VM is still connected, so this
+    /// process does not report it as gone or watch for its exit. The exception is a VM that can't be identified. It is
+    /// reported as gone, which does not affect it, because the metadata servers would otherwise mistake its next
+    /// session for another VM that has taken the disk.
     pub(super) fn transfer_out(&mut self, id: SessionId) {
         let name = self.sessions[&id].arrival.guest.name;
         self.guest_record(name).was_served &= name == GuestName::NONE;

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 use super::limits::{COMMAND_DEADLINE, OUTPUT_BYTES_MAX};
 
 /// Runs the external command `line` to encrypt `secret` under the command's key `name`. Returns the command's opaque
-/// result (the ticket), from which [`unwrap`] recovers the secret.
+/// output, from which [`unwrap`] recovers the secret.
 pub(super) async fn wrap(line: &[String], name: &str, secret: &Kek) -> Result<String, String> {
     let key = Zeroizing::new(BASE64.encode(&secret.0));
     let name = json!(name).to_string();

@@ -31,7 +31,8 @@ use crate::driver::{DriverHandle, RepairOutcome, Settings, describe_id};
 pub struct Task {
     /// The volume to repair.
     pub volume: VolumeId,
-    /// The volume's latest granted generation when the task was assigned.
+    /// Generation number of the volume's latest grant of write access when the task was assigned. Distinguishes a new
+    /// assignment from a duplicate of a finished one.
     pub generation_seen: Generation,
 }
 
@@ -50,9 +51,9 @@ struct Client {
     node_id: u64,
 }
 
-/// Repairs the volumes assigned through `tasks` until `shutdown` completes, and then releases those that it holds.
-/// `meta` is the node's metadata client. `name` is the node's name, shown to operators as the volumes' holder. Never
-/// fails: failed repairs are retried later.
+/// Repairs the volumes assigned through `tasks` until `shutdown` completes, and then releases those that it still has
+/// attached. `meta` is the node's metadata client. `name` is the node's name, shown to operators as the client that has
+/// these volumes attached. Never fails: failed repairs are retried later.
 pub async fn run(meta: MetaClient, name: String, tasks: watch::Receiver<Tasks>, shutdown: impl Future<Output = ()>) {
     let mut repair_worker = RepairWorker {
         meta,

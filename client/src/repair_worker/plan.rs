@@ -15,8 +15,8 @@ enum TaskState {
     Due(Time),
     /// The volume is being attached or repaired.
     Working,
-    /// The repair has finished, under an attachment with this generation. An assignment of the volume whose
-    /// `generation_seen` is lower was made before that attachment, so it is a duplicate and is ignored.
+    /// The repair has finished, using the write access granted under this generation number. An assignment of the
+    /// volume with a lower `generation_seen` predates that grant, so it is a duplicate and is ignored.
     Done(Generation),
 }
 
@@ -59,11 +59,11 @@ impl Plan {
         Some(*volume)
     }
 
-    /// Records that the task for `volume` has ended. `granted` is the generation under which the volume was attached,
-    /// if it was.
+    /// Records that the repair task for `volume` has ended. `granted` is the generation number under which the repair
+    /// got write access, if it did.
     ///
-    /// If the volume has meanwhile been assigned again with a later generation, that is a new task, which is due
-    /// immediately. This happens when a guest takes and releases the volume before the old task has ended here. The
+    /// If the volume has meanwhile been assigned again with a later generation number, that is a new task, which is due
+    /// immediately. This happens when a VM attaches and releases the volume before the old task has ended here. The
     /// metadata servers will not assign the volume again.
     pub fn ended(&mut self, now: Time, volume: VolumeId, granted: Option<Generation>) {
         if let Some((seen, step)) = self.tasks.get_mut(&volume) {

@@ -58,8 +58,8 @@ pub enum VolumeOp {
         offset: u64,
         /// Number of bytes to query.
         length: u64,
-        /// The write version at which the base snapshot was taken; blocks with a higher version count as changed. The
-        /// disk must descend from that snapshot.
+        /// Position in the volume's sequence of writes at which the base snapshot was taken; blocks written later count
+        /// as changed. The disk must descend from that snapshot.
         above: Version,
     },
 }
@@ -110,16 +110,17 @@ pub enum VolumeError {
     /// The devices that store this part of the volume are full.
     #[error("the devices that hold this part of the volume are full: add devices")]
     NoSpace,
-    /// A newer attachment has taken the volume over. All further operations fail with this error.
+    /// This client has lost its write access, because the metadata servers have since granted the volume again. All
+    /// further operations fail with this error.
     #[error("another client has taken over the volume: see `cairn events` to find out which")]
     Fenced,
-    /// The disk belongs to another guest, for the given reason (`lost-disk`).
+    /// Another VM or tool now owns the disk, for the given reason (`lost-disk`).
     #[error("this guest is fenced from the volume: {0}; stop or restart the guest")]
     Lost(String),
     /// The volume was deleted, or the client was refused access to it.
     #[error("the volume can't be used: {0}")]
     Gone(String),
-    /// No replica can read the newest version of a block (rule 37).
+    /// The latest content of a block is unreadable on every replica (rule 37).
     #[error("the block is unreadable: all of its replicas are damaged")]
     Damaged,
     /// The client is shutting down.

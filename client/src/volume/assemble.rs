@@ -13,8 +13,8 @@ use super::piece::Span;
 /// A shared buffer of zeroes, from which all holes are read.
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
-/// Builds the whole blocks to write for `piece`: the previous content of its partial blocks, overlaid with `own`, or
-/// with zeroes if that is `None`.
+/// Builds the whole blocks to write for `piece`, a part of a write that may be unaligned. Overlays the previous content
+/// of the partly covered blocks with the new data `own`, or with zeroes if that is `None`.
 pub(super) fn merge(piece: &Piece, own: Option<&Bytes>) -> Bytes {
     let span = piece.span;
     let range = piece.span.blocks();
@@ -33,7 +33,8 @@ pub(super) fn merge(piece: &Piece, own: Option<&Bytes>) -> Bytes {
     merged.freeze()
 }
 
-/// Extracts the bytes of `span` from a read of whole blocks, without copying. Holes refer to a shared buffer of zeroes.
+/// Extracts the byte range `span` from a read of the whole blocks that cover it, without copying. Holes refer to a
+/// shared buffer of zeroes.
 pub(super) fn trimmed(span: Span, read: ReadOutcome) -> Vec<Bytes> {
     // Fast path: an aligned read without holes needs no trimming.
     let data_bytes: usize = read.bytes.iter().map(Bytes::len).sum();

@@ -11,9 +11,11 @@ pub struct VolumeLimits {
     pub ops_max: usize,
     /// Maximum total payload bytes of the operations in progress. A single operation is always admitted.
     pub op_bytes_max: u64,
-    /// Maximum number of pieces (per-chunk parts of operations) in progress.
+    /// Maximum number of block requests in progress per volume. Guest operations are split into requests that each lie
+    /// in one chunk and fit in one message.
     pub pieces_max: usize,
-    /// Maximum number of pieces (per-chunk parts) of a single operation in progress.
+    /// Maximum number of block requests in progress for a single guest operation, which is split into such requests by
+    /// chunk and message size.
     pub pieces_of_op_max: usize,
     /// Number of queued operations at which `has_room` becomes false, so that the export stops submitting.
     pub waiting_max: usize,

@@ -41,10 +41,11 @@ use self::piece::{AccessKind, Span};
 use self::range_lock::RangeLock;
 use self::read_ahead::{CacheLookup, ReadAhead};
 
-/// An output of the volume layer, to be routed by its owner.
+/// An output of the state machine that turns a guest's byte-addressed I/O into block operations: a block operation to
+/// start, or a result to return.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Submit this block operation to the replication coordinator.
+    /// Submit this block operation to the volume's replicas, through the replication state machine.
     Start(OpToken, Operation),
     /// Return this result to the export that submitted the operation.
     Reply(OpId, Result<VolumeReply, VolumeError>),
@@ -97,7 +98,8 @@ pub struct VolumeLayer {
     /// message), in order.
     unsplit: VecDeque<OpKey>,
     pieces: Slab<Piece>,
-    /// The purpose of each operation in flight at the coordinator, keyed by its `OpToken`.
+    /// The purpose of each block operation in flight to the replicas, such as a guest's write or a read-ahead, keyed by
+    /// its `OpToken`.
     parts: Slab<Part>,
     range_lock: RangeLock,
     ahead: ReadAhead,
@@ -168,16 +170,16 @@ struct Piece {
     before: Vec<(BlockRange, Option<Bytes>)>,
 }
 
-/// The purpose of an operation submitted to the coordinator.
+/// The purpose of a block operation that has been submitted to the replicas.
 #[derive(Clone, Copy, Debug)]
 enum Part {
     /// The actual read, write or status query of a piece (a per-chunk part of a guest operation), as opposed to a
     /// preparatory read.
     Main(PieceKey),
-    /// A check whether the blocks that a discard or write-zeroes piece covers already read as zeroes, in which case
+    /// A check whether the blocks covered by a discard or write-zeroes request already read as zeroes, in which case
     /// nothing is written.
     Blank(PieceKey),
-    /// The read of a block that the piece overwrites only partly.
+    /// The read of a block's old content, needed because a write covers the block only partly.
     Before(PieceKey, BlockRange),
     /// A read-ahead request for this byte range, made for a guest that reads sequentially.
     Ahead(Span),
@@ -295,8 +297,8 @@ impl VolumeLayer {
         self.operations() == 0 && self.parts.is_empty()
     }
 
-    /// Notifies the volume layer that the volume is attached, which enables read-ahead. Data read ahead stays valid
-    /// because this client is the only writer, until [`repeat`](Self::repeat) or [`close`](Self::close) is called.
+    /// Records that this client has acquired exclusive write access, which enables read-ahead. Data read ahead stays
+    /// valid because no other client can write, until [`repeat`](Self::repeat) or [`close`](Self::close) is called.
     pub fn attached(&mut self) {
         self.ahead.allow();
     }
@@ -360,7 +362,7 @@ impl VolumeLayer {
         self.admit();
     }
 
-    /// Delivers the coordinator's result for the operation `token`.
+    /// Delivers the result of the block operation `token`, which the replicas have completed or failed.
     pub fn done(&mut self, token: OpToken, result: Result<Outcome, OpError>) {
         self.done_in_plain(token, self.decrypted(token, result));
     }
@@ -422,7 +424,8 @@ impl VolumeLayer {
         self.admit();
     }
 
-    /// Re-emits all operations that the coordinator has not completed, for the next attachment's coordinator.
+    /// Re-emits all unfinished block operations after this client's write access has ended, so that they are executed
+    /// once access is granted again.
     pub fn repeat(&mut self) {
         self.output.retain(|output| matches!(output, Output::Reply(..)));
         self.ahead.forbid();
@@ -676,7 +679,8 @@ impl VolumeLayer {
         }
     }
 
-    /// Reads the blocks that a piece overwrites only partly. The piece's write follows.
+    /// Starts the read phase of a read-modify-write: reads the blocks that the write `key` covers only partly. The
+    /// write itself follows.
     fn read_partial_blocks(&mut self, key: PieceKey) {
         let piece = self.pieces.get_mut(key.0).expect("a piece whose turn it is");
         let partial = piece.span.partial_blocks();
@@ -717,7 +721,8 @@ impl VolumeLayer {
         self.output.push_back(Output::Start(token, operation));
     }
 
-    /// Writes a piece, merged with the previous content of its partly written blocks.
+    /// Submits the write `key` as whole blocks, merged with the previous content of the blocks that it covers only
+    /// partly.
     fn write_piece(&mut self, key: PieceKey) {
         if self.lacks_key() {
             return self.keyless.push(key);
@@ -761,7 +766,7 @@ impl VolumeLayer {
         }
     }
 
-    /// Stores the previous content of a block that the piece overwrites only partly.
+    /// Stores the previous content of `block`, which the write `key` covers only partly, for its read-modify-write.
     fn before_read(&mut self, key: PieceKey, block: BlockRange, read: &ReadOutcome) {
         let piece = self.pieces.get_mut(key.0).expect("a piece waits for its reads");
         let held = matches!(read.blocks[0].content, Content::Data(_)).then(|| read.bytes[0].slice(..BLOCK_BYTES));

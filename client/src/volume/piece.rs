@@ -14,7 +14,7 @@ pub(super) enum AccessKind {
     Zero,
     Discard,
     Status,
-    /// A query for changed blocks, with the version above which a block counts as changed.
+    /// A query for the blocks written after this position in the volume's sequence of writes.
     Changes(Version),
 }
 
@@ -31,7 +31,7 @@ impl Span {
         self.offset + self.length
     }
 
-    /// Returns the number of bytes that this span shares with `other`.
+    /// Returns the number of bytes by which this byte range overlaps `other`.
     pub(super) fn common_bytes(&self, other: Span) -> u64 {
         self.end()
             .min(other.end())
@@ -42,7 +42,7 @@ impl Span {
         self.common_bytes(other) > 0
     }
 
-    /// Returns the range of blocks that the span touches.
+    /// Returns the range of blocks that this byte range overlaps.
     pub(super) fn blocks(&self) -> BlockRange {
         let chunk = self.offset / CHUNK_BYTES;
         let first = (self.offset % CHUNK_BYTES) / BLOCK_BYTES as u64;
@@ -51,17 +51,17 @@ impl Span {
         BlockRange::new(chunk, first as u32, (end - first) as u32).expect("a span lies within its chunk")
     }
 
-    /// Returns the number of bytes in the span's first block that precede the span.
+    /// Returns the number of bytes between the start of this byte range's first block and the start of the range.
     pub(super) fn head(&self) -> usize {
         (self.offset % BLOCK_BYTES as u64) as usize
     }
 
-    /// Returns the number of bytes in the span's last block that follow the span.
+    /// Returns the number of bytes between the end of this byte range and the end of its last block.
     pub(super) fn tail(&self) -> usize {
         (self.end().next_multiple_of(BLOCK_BYTES as u64) - self.end()) as usize
     }
 
-    /// Returns the blocks at the span's ends that it covers only partly.
+    /// Returns the blocks at the ends of this byte range that it covers only partly.
     pub(super) fn partial_blocks(&self) -> Vec<BlockRange> {
         let blocks = self.blocks();
         let one = |block| BlockRange::new(blocks.chunk(), block, 1).expect("within the chunk");

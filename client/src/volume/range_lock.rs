@@ -65,8 +65,8 @@ impl RangeLock {
         free
     }
 
-    /// Releases the `range` of a piece, or of a read-ahead if `piece` is `None`. Calls `next` with each piece that is
-    /// unblocked by this.
+    /// Releases the lock on `range` held by `piece`, a part of a guest operation, or by a read-ahead if that is `None`.
+    /// Calls `next` for each waiter that now gets its lock.
     pub(super) fn release(&mut self, piece: Option<PieceKey>, range: BlockRange, mut next: impl FnMut(PieceKey)) {
         let entries = self.chunks.get_mut(&range.chunk()).expect("who leaves has entered");
         let position = entries

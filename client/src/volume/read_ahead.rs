@@ -73,7 +73,8 @@ impl ReadAhead {
         }
     }
 
-    /// Enables read-ahead, once this client is the only writer. No read of an earlier attachment is still in flight.
+    /// Enables read-ahead, once this client has exclusive write access to the volume. No read from an earlier period of
+    /// access is still in flight.
     pub(super) fn allow(&mut self) {
         (self.is_allowed, self.reading) = (true, 0);
     }

@@ -73,7 +73,9 @@ impl AuditRateLimiter {
         if *count <= AUDIT_LINES_PER_MINUTE_MAX {
             return Ok(());
         }
-        let message = format!("credential `{name}` exceeded its rate limit for requests recorded in the audit log: try again in a minute");
+        let message = format!(
+            "credential `{name}` exceeded its rate limit for requests recorded in the audit log: try again in a minute"
+        );
         if *count == AUDIT_LINES_PER_MINUTE_MAX + 1 {
             tracing::warn!("{message}");
         }
@@ -255,7 +257,9 @@ impl AuditChain {
                 .map_err(|error| format!("{}: {error}", path.display()))?;
         }
         known.map_or(Ok(chain), |head| {
-            Err(format!("no audit log line has the hash {head}: the log was truncated or rewritten"))
+            Err(format!(
+                "no audit log line has the hash {head}: the log was truncated or rewritten"
+            ))
         })
     }
 

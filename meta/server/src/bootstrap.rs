@@ -86,8 +86,8 @@ impl Bootstrap {
     }
 
     /// Replaces this new cluster's state with one that recovers a lost cluster with the same id, starting from the
-    /// backup `old`. The result gets a higher incarnation number, which supersedes any surviving old servers. Blocks
-    /// for up to a second.
+    /// backup `old`. The result gets a higher incarnation number than the lost cluster, which marks any surviving old
+    /// metadata servers as obsolete. Blocks for up to a second.
     ///
     /// # Errors
     /// `old` belongs to another cluster, or is newer than the current time.
@@ -288,7 +288,12 @@ fn new_incarnation() -> ClusterIncarnation {
 /// # Errors
 /// The directory has no metadata or is damaged, or its server is running.
 pub fn read_committed_state(dir: &Path) -> Result<Backup, MetaError> {
-    let empty = || MetaError::Config(format!("{} contains no Cairn metadata: specify a different directory", dir.display()));
+    let empty = || {
+        MetaError::Config(format!(
+            "{} contains no Cairn metadata: specify a different directory",
+            dir.display()
+        ))
+    };
     if !SledLogStore::exists(dir) {
         return Err(empty());
     }

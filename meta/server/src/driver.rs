@@ -146,8 +146,8 @@ pub(crate) struct Handle {
     stopping: Arc<watch::Sender<bool>>,
 }
 
-/// Limits on the requests that the driver has not completed. A request still counts after its caller times out, because
-/// it is still queued.
+/// Limits on the number of requests that the Raft driver thread has accepted but not completed. A request still counts
+/// after its caller times out, because it is still queued.
 struct Pools {
     proposals: Pool<Fingerprint>,
     reads: Pool<Fingerprint>,
@@ -286,13 +286,16 @@ impl Handle {
                 Code::Timeout,
                 "this metadata server stopped while handling the request: try another server",
             ),
-            Err(_) => Refusal::new(Code::Timeout, "the request timed out: check that a majority of the metadata servers is running"),
+            Err(_) => Refusal::new(
+                Code::Timeout,
+                "the request timed out: check that a majority of the metadata servers is running",
+            ),
         };
         Err(Failure::from(refusal).into())
     }
 }
 
-/// Wraps a linearizable read that Raft has confirmed, so that it can wait in the fair queue until its caller's turn.
+/// Wraps a linearizable read that Raft has confirmed, so that it can wait in the fair queue until its caller is served.
 /// Reading a later state is still linearizable. If this server was the leader (`has_led`) and no longer is, the read
 /// fails, because it may need the leader's in-memory state.
 fn deferred(query: Query, has_led: bool) -> Event {
@@ -673,12 +676,7 @@ impl Driver {
                     drop(std::thread::Builder::new().spawn(move || drop(discarded)));
                     lock(&self.waiters).wake_all();
                     metrics::counter!("cairn_meta_leader_changes_total").increment(1);
-                    tracing::info!(
-                        leader = id,
-                        term,
-                        is_leader = id == self.local.id,
-                        "leader changed"
-                    );
+                    tracing::info!(leader = id, term, is_leader = id == self.local.id, "leader changed");
                 }
             }
         }

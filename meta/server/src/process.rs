@@ -306,7 +306,9 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
 
 pub(crate) fn new_directory(id: u64) -> Result<Identity, MetaError> {
     if id == 0 {
-        return Err(MetaError::Config("the metadata server id must be greater than 0".to_string()));
+        return Err(MetaError::Config(
+            "the metadata server id must be greater than 0".to_string(),
+        ));
     }
     let directory = u64::from_le_bytes(*random()).max(1);
     Ok(Identity { id, directory })

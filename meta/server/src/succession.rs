@@ -26,9 +26,10 @@ const FILE: &str = "superseded";
 const MAGIC: &[u8; 8] = b"CAIRNOLD";
 const FORMAT: u16 = 1;
 
-/// This server's cluster incarnation (a number that each metadata recovery raises), any proof that a later incarnation
-/// has superseded it, its signing keys, and the cluster's feature level. Shared by the driver thread, the gRPC services
-/// and the Raft transport.
+/// Tracks whether this metadata server has become obsolete because the cluster's metadata was recovered on other
+/// servers. Stores the server's incarnation number, which each recovery raises, and any signed proof of a higher one,
+/// along with the signing keys and the cluster's format version. Shared by the driver thread, the gRPC services and the
+/// Raft transport.
 pub(crate) struct Succession {
     dir: PathBuf,
     pub(crate) signer: Signer,
@@ -38,11 +39,11 @@ pub(crate) struct Succession {
 }
 
 struct Cards {
-    /// Signed record (card) of the cluster incarnation to which this server belongs; each metadata recovery starts a
-    /// new incarnation. `None` until the server has joined.
+    /// Signed record of this server's cluster incarnation, a number that each recovery of lost metadata raises. `None`
+    /// until the server has joined the cluster.
     own: Option<IncarnationCard>,
-    /// Signed record (card) of the highest cluster incarnation that any peer has presented, if that is later than
-    /// `own`. It proves that a metadata recovery has superseded this server.
+    /// Signed proof, presented by a peer, that the cluster's metadata has been recovered on other servers and this
+    /// server is obsolete. Of several proofs, the one for the latest recovery is kept. `None` if there is none.
     later: Option<IncarnationCard>,
 }
 
@@ -67,8 +68,9 @@ impl Succession {
         Ok(succession)
     }
 
-    /// Updates, from `state`, the root key with which this server signs, the signed record (card) of its cluster
-    /// incarnation, and the cached feature level and recovery flag.
+    /// Refreshes the values cached from the replicated `state`: the root key with which this server signs, the signed
+    /// record by which other processes tell current metadata servers from obsolete ones, the cluster's format version,
+    /// and whether a metadata recovery is in progress.
     pub(crate) fn follow(&self, state: &State) {
         self.is_recovering.store(state.is_recovering(), Ordering::Relaxed);
         self.level.store(state.feature_level().0, Ordering::Relaxed);
@@ -116,9 +118,9 @@ impl Succession {
         self.announce();
     }
 
-    /// Sends the signed record (card) of this server's cluster incarnation to all addresses of `client`, and records
-    /// any later one in the responses. Whichever side predates a metadata recovery thereby learns that it is
-    /// superseded.
+    /// Exchanges signed incarnation numbers, which each recovery of lost metadata raises, with the servers at all
+    /// addresses of `client`. The side with the lower number thereby learns that it predates a recovery and is
+    /// obsolete.
     pub(crate) async fn compare(&self, client: &MetaClient) {
         if let Some(card) = self.card() {
             client.observe_incarnation(card);
@@ -135,15 +137,16 @@ impl Succession {
         }
     }
 
-    /// Returns the signed record (card) of this server's cluster incarnation, the number that each metadata recovery
+    /// Returns the signed record of this server's cluster incarnation, a number that each recovery of lost metadata
     /// raises. A server that has not joined yet returns the highest one that it has seen.
     pub(crate) fn card(&self) -> Option<IncarnationCard> {
         let cards = lock(&self.cards);
         cards.own.as_ref().or(cards.later.as_ref()).cloned()
     }
 
-    /// Returns the signed record of this server's cluster incarnation ([`card`](Self::card)) encoded for a response, or
-    /// an empty vector if there is none.
+    /// Returns [`card`](Self::card) encoded for a response, or an empty vector if there is none. That signed record
+    /// tells the receiver how recent this server's metadata is, so that servers left over from before a metadata
+    /// recovery are detected.
     pub(crate) fn card_bytes(&self) -> Vec<u8> {
         self.card().map(|card| card.to_bytes()).unwrap_or_default()
     }

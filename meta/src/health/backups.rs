@@ -46,7 +46,12 @@ pub(super) fn check<'a>(cluster: &'a ClusterView<'_>, access: &Access) -> Vec<Pr
             report(ProblemCode::BackupDamaged, name, &damage.volume, &message);
         }
         if let Some(failure) = store.sweep_failure() {
-            let message = || format!("the sweep (garbage collection) of backup store `{name}` failed: {}", failure.message);
+            let message = || {
+                format!(
+                    "the sweep (garbage collection) of backup store `{name}` failed: {}",
+                    failure.message
+                )
+            };
             report(ProblemCode::BackupFailing, name, "", &message);
         }
     }
@@ -62,8 +67,10 @@ pub(super) fn check<'a>(cluster: &'a ClusterView<'_>, access: &Access) -> Vec<Pr
 }
 
 pub(crate) fn no_mover_message(store: &str) -> String {
-    format!("no running mover is configured for backup store `{store}`: start `cairn serve mover` with a \
-         [stores.{store}] section in its configuration")
+    format!(
+        "no running mover is configured for backup store `{store}`: start `cairn serve mover` with a \
+         [stores.{store}] section in its configuration"
+    )
 }
 
 fn describe(code: ProblemCode, Finding { volume, store, .. }: &Finding, series: Option<&Series>) -> String {

@@ -113,7 +113,10 @@ fn removal_advice(cluster: &ClusterView<'_>, id: &DeviceId) -> String {
         format!("run `cairn device remove {}`", id.uuid)
     } else if cluster.state.devices().len() > EAGER_DEVICES_MAX {
         // Skip the drain check: it searches a target for every replica, and a large cluster may have many lost devices.
-        format!("try to rebuild its replicas elsewhere with `cairn device drain {}`", id.uuid)
+        format!(
+            "try to rebuild its replicas elsewhere with `cairn device drain {}`",
+            id.uuid
+        )
     } else if cluster.state.check_drain(*id, &unresponsive()).is_ok() {
         format!("rebuild its replicas elsewhere with `cairn device drain {}`", id.uuid)
     } else {

@@ -25,7 +25,9 @@ pub(super) fn waiting(cluster: &ClusterView<'_>, waits: &[GuestWait]) -> Vec<Pro
     let waits = Vec::from_iter(waits.iter().filter(|wait| !is_at_quota(wait)));
     let named = waits.iter().take(PROBLEMS_MAX).map(|wait| {
         let advice = match wait.reason() {
-            WaitReason::Attachment | WaitReason::Metadata => "Check the metadata servers and the log of the volume's export",
+            WaitReason::Attachment | WaitReason::Metadata => {
+                "Check the metadata servers and the log of the volume's export"
+            }
             WaitReason::Replicas => "Check the volume's nodes, and the network between them and its export",
             WaitReason::Comparison => "No action is needed: I/O resumes automatically",
             WaitReason::Space => "Add devices, or delete unneeded volumes and snapshots",
@@ -36,7 +38,10 @@ pub(super) fn waiting(cluster: &ClusterView<'_>, waits: &[GuestWait]) -> Vec<Pro
         Problem::new(ProblemCode::GuestWaits, format!("{}. {advice}", wait.message)).about(&wait.volume)
     });
     let more = waits.len().saturating_sub(PROBLEMS_MAX);
-    let others = Problem::new(ProblemCode::GuestWaits, format!("guest I/O is blocked on {more} more volumes"));
+    let others = Problem::new(
+        ProblemCode::GuestWaits,
+        format!("guest I/O is blocked on {more} more volumes"),
+    );
     named
         .chain((more > 0).then_some(others.with_extent(more as u64)))
         .collect()

@@ -13,8 +13,8 @@ use crate::state::model;
 /// Maximum number of attached clients listed in one status response.
 const HOLDERS_MAX: usize = 100;
 
-/// Returns the number of clients that hold volumes visible to the caller, and the `HOLDERS_MAX` clients that hold the
-/// most.
+/// Returns the number of clients that have attached volumes visible to the caller, and the `HOLDERS_MAX` clients with
+/// the most such volumes.
 pub(super) fn holders(cluster: &ClusterView<'_>, access: &Access) -> (u64, Vec<ClientAttachments>) {
     let reaches = |tenant: &str| access.permits(Rpc::GetVolume, tenant, false);
     let counted = cluster.state.watchlist().clients.values().map(|held| {

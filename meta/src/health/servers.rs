@@ -13,9 +13,11 @@ use crate::limits::{BACKUP_OLD_S, VERSIONS_MAX};
 /// Returns a problem if there is no leader, or if this server can't judge the cluster's health yet.
 pub(super) fn leadership(cluster: &ClusterView<'_>) -> Option<Problem> {
     if cluster.status.leader == 0 {
-        return Some(Problem::new( ProblemCode::NoLeader,
+        return Some(Problem::new(
+            ProblemCode::NoLeader,
             "the metadata servers have no leader (no quorum): I/O to attached volumes continues, but no changes are \
-             possible; start metadata servers until a majority is running".to_string(),
+             possible; start metadata servers until a majority is running"
+                .to_string(),
         ));
     }
     if cluster.is_anything_unknown() {
@@ -91,8 +93,10 @@ pub(crate) fn versions(cluster: &ClusterView<'_>) -> Vec<VersionCount> {
 
 pub(super) fn mixed_versions(versions: &[VersionCount]) -> Option<Problem> {
     let count = versions.len() as u64;
-    let message = format!("the servers run {count} different versions of Cairn. Upgrade all of them to the same version: `cairn \
-         upgrade` lists them");
+    let message = format!(
+        "the servers run {count} different versions of Cairn. Upgrade all of them to the same version: `cairn \
+         upgrade` lists them"
+    );
     (count > 1).then(|| Problem::new(ProblemCode::VersionsMixed, message).with_extent(count))
 }
 

@@ -64,20 +64,32 @@ fn balance_of(state: &State, verdict: Option<&BalanceResult>) -> (BalanceState, 
             BalanceState::Freeing,
             "devices are freeing the space of moved or deleted replicas".into(),
         ),
-        Phase::Paused => (BalanceState::Paused, "paused; resume with `cairn balance resume`".into()),
+        Phase::Paused => (
+            BalanceState::Paused,
+            "paused; resume with `cairn balance resume`".into(),
+        ),
         Phase::AwaitsRepairs => (BalanceState::Waiting, "waiting for repairs and drains to finish".into()),
         Phase::AwaitsDevices => (
             BalanceState::Waiting,
             "waiting for devices that are down or have just started".into(),
         ),
-        Phase::Blocked => (BalanceState::Blocked, "no permitted replica move would improve the balance".into()),
+        Phase::Blocked => (
+            BalanceState::Blocked,
+            "no permitted replica move would improve the balance".into(),
+        ),
     };
     let why = verdict
         .blocked
         .as_ref()
         .map(|(device, obstacles)| match obstacles.counts.is_empty() {
-            true => format!(": {} has no replica that can be moved (only replicas of healthy groups can)", state.describe_device(device)),
-            false => format!(": no replica can be moved off {} ({obstacles})", state.describe_device(device)),
+            true => format!(
+                ": {} has no replica that can be moved (only replicas of healthy groups can)",
+                state.describe_device(device)
+            ),
+            false => format!(
+                ": no replica can be moved off {} ({obstacles})",
+                state.describe_device(device)
+            ),
         });
     let (low, high) = verdict.levels;
     (
@@ -92,8 +104,12 @@ fn balance_of(state: &State, verdict: Option<&BalanceResult>) -> (BalanceState, 
 fn problem(state: &State, pool: &space::Pool, shown: &Pool) -> Option<Problem> {
     let has_space = space::percent(pool.used_bytes, pool.capacity_bytes) < NEARLY_FULL_PERCENT;
     let cure = match shown.balance() {
-        BalanceState::Paused if has_space => "Other devices have free space, but balancing is paused: run `cairn balance resume`",
-        BalanceState::Moving | BalanceState::Freeing if has_space => "Cairn is moving replicas to devices with more free space",
+        BalanceState::Paused if has_space => {
+            "Other devices have free space, but balancing is paused: run `cairn balance resume`"
+        }
+        BalanceState::Moving | BalanceState::Freeing if has_space => {
+            "Cairn is moving replicas to devices with more free space"
+        }
         BalanceState::Blocked if has_space => {
             "Replicas can't be moved to the devices with free space: `cairn balance status` shows why. Add a device \
              to the same node, or add a node"
@@ -129,8 +145,8 @@ fn problem(state: &State, pool: &space::Pool, shown: &Pool) -> Option<Problem> {
     )
 }
 
-/// Returns a problem if replicas violate their volume's profile and no device can take them. Considers only volumes
-/// that the caller may see.
+/// Returns a health problem if replicas are on devices that violate their volume's placement rules and no suitable
+/// device can take them. Considers only volumes that the caller may see.
 pub(crate) fn misplaced(cluster: &ClusterView<'_>, access: &Access) -> Option<Problem> {
     let mut groups = cluster.leader.observations().balancing.misplaced.without_target.iter();
     let group = groups.find(|id| cluster.may_access(access, Rpc::GetVolume, id.volume))?;

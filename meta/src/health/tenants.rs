@@ -20,7 +20,12 @@ pub(super) fn check(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem> 
         .filter(|(_, why)| why.code == cairn_api::Code::QuotaExceeded);
     let mut messages = std::collections::BTreeMap::from_iter(full);
     for (volume, why) in failing.filter_map(|(id, why)| Some((cluster.state.volumes().get(&id)?, why))) {
-        let message = || format!("scheduled snapshots of volume `{}` are failing: {}", volume.name, why.message);
+        let message = || {
+            format!(
+                "scheduled snapshots of volume `{}` are failing: {}",
+                volume.name, why.message
+            )
+        };
         messages.entry(&volume.tenant).or_insert_with(message);
     }
     messages.retain(|name, _| access.permits(Rpc::GetTenant, name, false));

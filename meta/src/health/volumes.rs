@@ -49,7 +49,8 @@ pub(super) fn check(
     let that = |filter: fn(&&VolumeCondition) -> bool| names(cluster, unhealthy.iter().filter(filter));
     if totals.below_quorum > 0 {
         let volumes = describe_volumes(cluster, unhealthy, |group| group.below_quorum, "unavailable");
-        let cure = "I/O is blocked until enough replicas are available. Bring the nodes and devices that are down back online";
+        let cure =
+            "I/O is blocked until enough replicas are available. Bring the nodes and devices that are down back online";
         report(
             Problem::new(ProblemCode::VolumesUnavailable, format!("{volumes}. {cure}"))
                 .with_extent(totals.below_quorum),
@@ -63,7 +64,9 @@ pub(super) fn check(
     if totals.degraded > totals.in_maintenance {
         let volumes = describe_volumes(cluster, unhealthy, GroupCondition::is_degraded, "degraded");
         let cure = match (totals.filling, HealSettings::of(cluster.state).timeout().as_secs()) {
-            (0, after) => format!("Cairn rebuilds a replica on another device once its device has been down for {after} s"),
+            (0, after) => {
+                format!("Cairn rebuilds a replica on another device once its device has been down for {after} s")
+            }
             _ => "Cairn is rebuilding the missing replicas".to_string(),
         };
         report(
@@ -167,8 +170,10 @@ fn describe_volumes(
 /// (`is_partial`), or only the worst volumes were kept (`is_cut`).
 pub(super) fn incomplete_count(totals: &Totals, is_partial: bool, is_cut: bool) -> Option<Problem> {
     let message = match is_partial {
-        true => "the leader is still counting unhealthy volumes, so the reported numbers are too low: check again shortly"
-            .to_string(),
+        true => {
+            "the leader is still counting unhealthy volumes, so the reported numbers are too low: check again shortly"
+                .to_string()
+        }
         false => format!(
             "{} volumes are unhealthy, of which {} are unavailable. The other health problems count only the worst \
              affected volumes",
@@ -197,9 +202,10 @@ pub(super) fn blocked_clones(
     clones.retain(|id| cluster.may_access(access, Rpc::GetVolume, *id));
     let count = clones.len();
     let name = &cluster.state.volumes()[clones.first()?].name;
-    let message =
-        format!("clones blocked because their origin snapshot is unreachable: {count}, such as `{name}`. Bring the nodes \
-             that are down back online");
+    let message = format!(
+        "clones blocked because their origin snapshot is unreachable: {count}, such as `{name}`. Bring the nodes \
+             that are down back online"
+    );
     Some(Problem::new(ProblemCode::OriginUnreachable, message).with_extent(count as u64))
 }
 

@@ -64,9 +64,10 @@ impl Leader {
     }
 }
 
-/// Builds the response to the status `report` of a volume's holder. It has the volume's current generation and metadata
-/// revision, the groups whose configuration the holder should fetch again, and whether a holder that is only repairing
-/// the volume must release it.
+/// Builds the response to a client's status `report` on a volume that it has attached. The response tells the client
+/// whether a newer client has taken over the volume, the current revision of the volume's metadata, and which replica
+/// groups' configurations to fetch again. A client that attached the volume only to repair it also learns whether it
+/// must detach.
 fn advise(cluster: &ClusterView<'_>, access: &Access, volume: VolumeId, report: &AttachmentReport) -> AttachmentAdvice {
     if cluster.state.awaits_holder(volume, report.generation) {
         return AttachmentAdvice {

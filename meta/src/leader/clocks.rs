@@ -72,8 +72,10 @@ impl Clocks {
         let message = |(id, time): (&u64, &u64)| {
             let seconds = time.abs_diff(agreed) / 1000;
             let way = if *time > agreed { "ahead of" } else { "behind" };
-            format!("clock skew: metadata server {id} is {seconds} s {way} the majority, whose time the cluster uses. \
-                 Synchronize its clock with NTP")
+            format!(
+                "clock skew: metadata server {id} is {seconds} s {way} the majority, whose time the cluster uses. \
+                 Synchronize its clock with NTP"
+            )
         };
         wrong
             .map(|it| Problem::new(ProblemCode::ClockWrong, message(it)).about(it.0))

@@ -90,8 +90,8 @@ fn may_displace(cluster: &ClusterView<'_>, node: &str, uuid: DeviceUuid) -> Resu
     Ok(is_free)
 }
 
-/// Fills in the cause of each replica ejection in `configure` for which the client gave none, as far as the leader
-/// knows it.
+/// Fills in the reason for each removal of a replica from its group's in-sync set in `configure`, where the client gave
+/// none and the leader knows one.
 fn fill_causes(cluster: &ClusterView<'_>, configure: &mut command::ConfigureGroups) {
     let Ok((volume, record)) = cluster.state.find(&configure.volume) else {
         return;

@@ -111,13 +111,14 @@ impl ClusterView<'_> {
         volume.is_some_and(|volume| access.permits(rpc, &volume.tenant, self.repairs(access, id)))
     }
 
-    /// Whether the caller's principal is the holder (the attached writer) of volume `id`.
+    /// Returns whether the caller has volume `id` attached for writing.
     pub fn holds(&self, access: &Access, id: VolumeId) -> bool {
         let holder = self.state.volumes().get(&id).and_then(|volume| volume.holder.as_ref());
         holder.is_some_and(|holder| holder.principal == access.name)
     }
 
-    /// Whether one of the caller's nodes is assigned to repair volume `id`, or the caller still holds the volume.
+    /// Returns whether one of the caller's nodes is assigned to repair volume `id`, or the caller still has the volume
+    /// attached for writing.
     pub fn repairs(&self, access: &Access, id: VolumeId) -> bool {
         let node = self
             .leader

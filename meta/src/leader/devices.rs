@@ -53,9 +53,10 @@ pub(crate) struct InventoryStamp {
 }
 
 impl InventoryStamp {
-    /// Returns the current values of the counters that tell the leader when to reread the list of replicas on `device`;
-    /// `digest` is the device's hash of that list. In a small cluster every deletion counts for every device. In a
-    /// large one, only a device that was removed from a group is reread promptly.
+    /// Returns the current values of the counters that tell the leader when to reread the list of replicas on `device`,
+    /// in order to find replicas that the device can drop. `digest` is the device's hash of that list. In a small
+    /// cluster, any deletion triggers a reread of every device. In a large one, only a device that was removed from a
+    /// group is reread promptly.
     pub(crate) fn at(device: &DeviceId, digest: u64, state: &State, view: &Observations) -> InventoryStamp {
         let is_small = state.devices().len() <= EAGER_DEVICES_MAX;
         InventoryStamp {

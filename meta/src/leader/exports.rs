@@ -42,7 +42,7 @@ impl ClusterView<'_> {
     }
 
     /// Returns the exports (processes that serve volumes to VMs) whose liveness state is `wanted` and that serve at
-    /// least one guest.
+    /// least one VM.
     pub(crate) fn needed_exports(&self, wanted: State) -> impl Iterator<Item = (&String, &exports::Export)> {
         self.state
             .exports

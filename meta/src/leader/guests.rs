@@ -22,22 +22,22 @@ use crate::state::access::{Access, Rpc};
 use crate::state::command::VolumeRef;
 use crate::state::events::EventKind;
 
-/// The latest report from one export about its guests.
+/// The latest report about the VMs on a host, sent by the export process that serves their volumes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct GuestReport {
     /// Volumes that a VM has plugged in as a disk, but that the replicated state does not yet record as used by that
     /// VM, each with a description of the VM.
     pub(crate) plugged: BTreeMap<VolumeId, String>,
-    /// Guests that have exited without a clean shutdown, with their volumes.
+    /// VMs that have exited without a clean shutdown, each with its volume.
     pub(crate) dead: BTreeSet<(VolumeId, GuestName)>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct GuestReports {
-    /// Time of each export's last report, grouped by principal name.
+    /// Time of the last report from each export (a process that serves volumes to VMs), grouped by principal name.
     last_seen: BTreeMap<String, BTreeMap<ExportId, Time>>,
-    /// The latest report of each export, by principal and export id. Only non-empty reports are stored, and those are
-    /// rare.
+    /// The latest report of each export process about the VMs that it serves, by principal and export id. Only
+    /// non-empty reports are stored, and those are rare.
     reports: BTreeMap<(String, ExportId), GuestReport>,
     prune_at: Time,
 }
@@ -197,8 +197,8 @@ fn volumes_after(cluster: &ClusterView<'_>, access: &Access, mut last: u64) -> (
 }
 
 impl ClusterView<'_> {
-    /// Fails if a VM has the volume plugged in. Uses the exports' reports, because the replicated state only knows
-    /// guests that have accessed their disk.
+    /// Fails if the volume is plugged into a VM as a disk. Uses the reports of the processes that serve volumes to VMs,
+    /// because the replicated state only knows VMs that have already accessed their disk.
     pub fn check_unplugged(&self, selector: &VolumeRef) -> Result<(), Refusal> {
         let (id, volume) = self.state.find(selector)?;
         let Some(guest) = self.leader.guests.plugged_into(id, self.now) else {
@@ -211,7 +211,7 @@ impl ClusterView<'_> {
         Err(Refusal::new(Code::VolumeAttached, message))
     }
 
-    /// Returns the state of the VM that uses volume `id`: served by an export that is reporting, unreachable, reported
+    /// Returns the liveness of the VM that uses volume `id`: served by a live export process, unreachable, reported
     /// dead, or unknown. The volume must exist.
     pub(crate) fn guest_state(&self, id: VolumeId) -> GuestState {
         let volume = &self.state.volumes()[&id];

@@ -117,7 +117,8 @@ impl Leader {
     }
 }
 
-/// Returns the reason why running guests still need `node` or the metadata server `member`, or `None` if both may stop.
+/// Returns the reason why running VMs still need the storage node `node` or the metadata server `member`, or `None` if
+/// both may shut down.
 fn shutdown_blocker(cluster: &ClusterView<'_>, node: Option<NodeId>, member: Option<u64>) -> Option<String> {
     let state = cluster.state;
     let approvals = &cluster.leader.hosts;

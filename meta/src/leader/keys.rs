@@ -31,9 +31,9 @@ pub(crate) struct KeyUse {
 /// The target of a read by a client that has not attached the volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ReadTarget {
-    /// The volume's current data, read while another client holds it.
+    /// The volume's current data, read without attaching the volume, so that its writer is not displaced.
     Probe(VolumeId),
-    /// The volume's snapshot with this layer number or, if the layer is `None`, the snapshots from which the volume was
+    /// The volume's snapshot with the given number or, if that is `None`, the snapshots from which the volume was
     /// cloned.
     Snapshot(VolumeId, Option<Layer>),
 }

@@ -59,8 +59,8 @@ impl ClusterView<'_> {
         members.any(|device| self.is_device_unknown(device)) || self.is_unchecked(id)
     }
 
-    /// Whether the replicas of volume `id` may differ, and no holder is reporting to this leader which blocks they
-    /// lack.
+    /// Whether the replicas of volume `id` may differ, and no attached client is reporting to this leader which blocks
+    /// they lack.
     fn is_unchecked(&self, id: VolumeId) -> bool {
         let unequal = self.state.volumes().get(&id).filter(|volume| !volume.replicas_equal);
         unequal.is_some_and(|volume| volume.holder.is_none() || self.is_holder_unknown(id))
@@ -73,7 +73,7 @@ impl ClusterView<'_> {
 
     /// Whether the replica of `group` on `device` is reachable, accepts writes and lacks no blocks.
     ///
-    /// If it is unknown whether the replica lacks blocks, because no holder has compared it with the others, it counts
+    /// If it is unknown whether the replica lacks blocks, because no client has compared it with the others, it counts
     /// as healthy unless its device is full: the next client to attach the volume will copy any missing blocks to it.
     pub fn is_replica_healthy(&self, group: GroupId, device: &DeviceId) -> bool {
         let has_failed = self.leader.report(device).is_some_and(|report| report.failed);

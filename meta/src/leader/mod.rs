@@ -108,7 +108,7 @@ pub struct Leader {
     devices: devices::DeviceReports,
     disks: disks::Disks,
     listings: devices::ListingLimiter,
-    /// Time of each export's last report, by export name.
+    /// Time of the last liveness report from each export (a process that serves volumes to VMs), by export name.
     exports: BTreeMap<String, Time>,
     guests: guests::GuestReports,
     readers: readers::Readers,

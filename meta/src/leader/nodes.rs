@@ -90,7 +90,9 @@ impl Leader {
         incarnation: Vec<u8>,
     ) -> Result<HeartbeatResponse, Refusal> {
         if request.devices.len().max(request.lights.len()) > DEVICES_PER_NODE_MAX {
-            return Err(invalid(format!("a node may have at most {DEVICES_PER_NODE_MAX} devices")));
+            return Err(invalid(format!(
+                "a node may have at most {DEVICES_PER_NODE_MAX} devices"
+            )));
         }
         let none = HeldChanges::default();
         let held = request.held.as_ref().unwrap_or(&none);
@@ -311,7 +313,12 @@ impl ClusterView<'_> {
         let node = NodeId(request.node_id);
         check_node(self, access, node, run_id(&request.run_id)?)?;
         let policy = self.leader.retention.policies.of(node);
-        let policy = policy.ok_or_else(|| Refusal::new(Code::Busy, "a newly elected leader has not computed the tenant policy yet: try again"))?;
+        let policy = policy.ok_or_else(|| {
+            Refusal::new(
+                Code::Busy,
+                "a newly elected leader has not computed the tenant policy yet: try again",
+            )
+        })?;
         let key = |(id, layer): &(VolumeId, Layer)| cairn_api::admin::SnapshotKey {
             volume_id: id.0,
             layer: layer.0,
@@ -362,7 +369,10 @@ pub fn check_own(cluster: &ClusterView<'_>, access: &Access, node: NodeId, devic
     if is_own(cluster, access, node, device) {
         return Ok(());
     }
-    let message = format!("credential `{}` is not permitted to report for device {device}: the device must be registered first", access.name);
+    let message = format!(
+        "credential `{}` is not permitted to report for device {device}: the device must be registered first",
+        access.name
+    );
     Err(Refusal::new(Code::Denied, message))
 }
 

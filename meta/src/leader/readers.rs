@@ -18,7 +18,8 @@ use crate::state::command::VolumeRef;
 
 #[derive(Debug, Default)]
 pub(crate) struct Readers {
-    /// The latest report from each reader, keyed by principal name and client id.
+    /// Each client's latest report of the snapshots that it has open for reading, keyed by principal name and client
+    /// id.
     all: BTreeMap<(String, ClientId), Reader>,
     /// Time at which readers that have stopped reporting are next removed.
     prune_at: Time,

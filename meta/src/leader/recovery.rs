@@ -16,9 +16,9 @@ impl Leader {
     }
 }
 
-/// Whether a metadata recovery should still wait for running clients to report the volumes that they have attached.
-/// Reporting puts a client back on the list of principals; once the recovery has finished, an unlisted client needs a
-/// new credential.
+/// Whether a recovery of lost cluster metadata should keep waiting for running clients to report the volumes that they
+/// have attached. Waiting matters because a client that reports in time is registered again, whereas one that is too
+/// late needs a new credential.
 pub fn awaits_clients(cluster: &ClusterView<'_>) -> bool {
     let state = cluster.state;
     let view = &cluster.leader.observations;

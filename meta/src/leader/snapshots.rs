@@ -44,7 +44,10 @@ impl Leader {
                 .ok_or_else(|| volume.no_snapshot(&format!("`{name}` any more")))?;
             if is_unconfirmed(&self.view(cx), *id, snapshot) {
                 self.observations.request_frozen(state, *id, cx.now);
-                response.waits_for = Some(format!("the devices of volume `{}` to confirm the snapshot", volume.name));
+                response.waits_for = Some(format!(
+                    "the devices of volume `{}` to confirm the snapshot",
+                    volume.name
+                ));
             }
             response.snapshots.extend(to_snapshot(&self.view(cx), *id, layer));
         }

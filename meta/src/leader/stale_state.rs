@@ -27,8 +27,9 @@ use crate::state::{Refusal, State};
 pub(crate) struct Evidence {
     /// Devices that have a volume with a higher id than this state has ever issued.
     later_ids: BTreeSet<DeviceId>,
-    /// For each device, the volumes for which it reports a later generation, group epoch or revision of the snapshot
-    /// list than the replicated state has.
+    /// For each device, the volumes about which it claims to have newer metadata than the replicated state: a higher
+    /// client fencing number, replica group epoch or revision of the snapshot list. Such a claim suggests that the
+    /// state is an old copy.
     later_changes: BTreeMap<DeviceId, BTreeMap<VolumeId, Claim>>,
     /// Devices that have proved that the replicated state is an old copy, by presenting a later group configuration or
     /// snapshot list that the cluster's root key has signed.
@@ -67,7 +68,8 @@ impl Evidence {
         if id <= state.last_volume || self.registered.contains(&node) {
             return Ok(());
         }
-        let message = format!("node {node} reports volume {id}, which is not in the metadata: the node must register again");
+        let message =
+            format!("node {node} reports volume {id}, which is not in the metadata: the node must register again");
         Err(Refusal::new(Code::NodeNotFound, message))
     }
 
@@ -149,9 +151,9 @@ fn claim_of(state: &State, device: &DeviceId, held: &HeldGroup) -> Option<Claim>
     (claim.generation || claim.epoch_or_table).then_some(claim)
 }
 
-/// Whether a device's snapshot table (its list of the volume's snapshots), with this `revision` and `generation`, is
-/// newer than the one in the replicated state. If so, the volume's next holder would send the devices the old table,
-/// and they would free the data of the later snapshots.
+/// Whether a device's copy of the volume's snapshot list, identified by `revision` and `generation`, is newer than the
+/// one in the replicated state. If so, the next client to attach the volume would send the devices the old list, and
+/// they would free the data of the later snapshots.
 fn is_later_table(volume: &Volume, revision: u32, generation: u32) -> bool {
     revision > volume.history.table.revision().0 && generation >= volume.generation_floor
 }
@@ -191,8 +193,8 @@ impl ClusterView<'_> {
         self.check_none(self.leader.evidence.later_ids.iter().map(|device| (device, None)))
     }
 
-    /// Fails with a retryable error if the next generation of volume `id` may have been granted before, because the
-    /// state may be an old copy.
+    /// Fails with a retryable error if attaching volume `id` now might give the client a fencing number that was
+    /// already issued, because the replicated state may be an old copy.
     pub fn check_grant_is_new(&self, id: VolumeId) -> Result<(), Refusal> {
         let evidence = &self.leader.evidence;
         let volume = &self.state.volumes()[&id];

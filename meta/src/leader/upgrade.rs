@@ -102,7 +102,10 @@ impl ClusterView<'_> {
         };
         let (fit, unfit): (Vec<_>, Vec<_>) = members(self).into_iter().filter(|it| it.id != id).partition(is_fit);
         match unfit.first().filter(|_| fit.len() * 2 <= self.state.members().len()) {
-            Some(other) => must_wait(format!("{} is down or has not caught up with the leader", ProcessRef::Meta(other.id))),
+            Some(other) => must_wait(format!(
+                "{} is down or has not caught up with the leader",
+                ProcessRef::Meta(other.id)
+            )),
             None => Ok(()),
         }
     }

@@ -104,7 +104,9 @@ pub(crate) fn of_volume(cluster: &ClusterView<'_>, id: VolumeId) -> Option<Guest
     };
     Some(GuestWait {
         volume_id: id.0,
-        message: format!("guest I/O on volume `{volume}` has been blocked for {seconds} s, waiting for {what}{progress}"),
+        message: format!(
+            "guest I/O on volume `{volume}` has been blocked for {seconds} s, waiting for {what}{progress}"
+        ),
         volume,
         waited_ms: report.waited_ms,
         reason: reason.into(),

@@ -69,7 +69,10 @@ impl MemoryLogStore {
 
     fn check(&self) -> Result<(), LogError> {
         if self.fail_flush {
-            return Err(LogError::io("can't flush the Raft log", std::io::Error::other("injected")));
+            return Err(LogError::io(
+                "can't flush the Raft log",
+                std::io::Error::other("injected"),
+            ));
         }
         Ok(())
     }
@@ -118,7 +121,8 @@ impl LogStore for MemoryLogStore {
     }
 
     fn load_state(&mut self) -> Result<State, LogError> {
-        State::decode(&self.durable.snapshot.data).map_err(|error| LogError::damaged(format!("the Raft snapshot ({error})")))
+        State::decode(&self.durable.snapshot.data)
+            .map_err(|error| LogError::damaged(format!("the Raft snapshot ({error})")))
     }
 
     fn begin_snapshot(&mut self, mut snapshot: Snapshot, state: &State) -> Result<(), LogError> {

@@ -21,7 +21,7 @@ fn names<'a>(cluster: &'a ClusterView<'_>) -> BTreeSet<&'a String> {
 }
 
 /// Resolves `wanted` to the name of a backup store; an empty `wanted` selects the only store. Fails unless a running
-/// mover has access to that store.
+/// backup worker process has access to that store.
 pub fn store(cluster: &ClusterView<'_>, wanted: &str) -> Result<String, Refusal> {
     cluster.check_leader()?;
     let names = Vec::from_iter(names(cluster).into_iter().map(String::as_str));
@@ -43,7 +43,11 @@ pub fn store(cluster: &ClusterView<'_>, wanted: &str) -> Result<String, Refusal>
     let message = match name {
         "" => "no backup mover is running: start one with `cairn serve mover`".to_string(),
         _ if names.is_empty() || names.contains(&name) => no_mover_message(name),
-        _ => format!("{}, or choose one of these stores: {}", no_mover_message(name), names.join(", ")),
+        _ => format!(
+            "{}, or choose one of these stores: {}",
+            no_mover_message(name),
+            names.join(", ")
+        ),
     };
     Err(Refusal::new(Code::NoMover, message))
 }

@@ -179,7 +179,8 @@ fn describe_cause(cause: Cause, names: &Names<'_>) -> (Kind, String, String) {
         Cause::ExportBusy { percent } => (
             Kind::Export,
             format!("the export thread that serves the volume ({export}) is busy {percent} % of the time"),
-            "Each volume is served by one thread: raise `threads` for the export, or spread the load over more volumes".into(),
+            "Each volume is served by one thread: raise `threads` for the export, or spread the load over more volumes"
+                .into(),
         ),
         Cause::NodeStarved { percent } => (
             Kind::Node,
@@ -197,7 +198,8 @@ fn describe_cause(cause: Cause, names: &Names<'_>) -> (Kind, String, String) {
         Cause::Device(slowness) => (Kind::Device, slow_device(device, slowness), check_disk(uuid)),
         Cause::Neighbour { percent, .. } => {
             let who = neighbour.map_or("another volume".to_string(), |name| format!("`{name}`"));
-            let cure = neighbour.map(|name| format!("Throttle that volume with `cairn volume limit {name} --iops N --mib N`"));
+            let cure =
+                neighbour.map(|name| format!("Throttle that volume with `cairn volume limit {name} --iops N --mib N`"));
             (
                 Kind::Neighbour,
                 format!("{who} causes {percent} % of the load on {device}"),
@@ -211,8 +213,10 @@ fn describe_cause(cause: Cause, names: &Names<'_>) -> (Kind, String, String) {
         ),
         Cause::Index { percent } => (
             Kind::Index,
-            format!("the block index of {device} does not fit in memory, so {percent} % of reads wait for it to be \
-                 loaded from disk"),
+            format!(
+                "the block index of {device} does not fit in memory, so {percent} % of reads wait for it to be \
+                 loaded from disk"
+            ),
             "Raise `memory` in that node's configuration".into(),
         ),
     }
@@ -233,6 +237,8 @@ pub(crate) fn slow_device(device: &str, slowness: Slowness) -> String {
 }
 
 pub(crate) fn check_disk(uuid: &str) -> String {
-    format!("Check the disk, and whether other processes use it. To move all replicas off it, run `cairn device drain \
-         {uuid}`")
+    format!(
+        "Check the disk, and whether other processes use it. To move all replicas off it, run `cairn device drain \
+         {uuid}`"
+    )
 }

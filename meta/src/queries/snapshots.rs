@@ -29,8 +29,8 @@ impl<'a> ClusterView<'a> {
     }
 }
 
-/// Resolves `snapshot` to its layer number, which identifies a snapshot within its volume. The number may belong to a
-/// bookmark (the record of a deleted snapshot). If the caller gave a number instead of a name, it is returned without
+/// Resolves the selector `snapshot` to the snapshot's number within `volume`. The number may belong to a deleted
+/// snapshot that is still recorded as a bookmark. If the caller gave a number instead of a name, it is returned without
 /// checking that it exists.
 pub fn layer_of(volume: &model::Volume, snapshot: &SnapshotSelector) -> Result<Layer, Refusal> {
     let named = || volume.history.named(&snapshot.name).map(|(layer, _)| layer);

@@ -48,7 +48,8 @@ impl ClusterView<'_> {
         }
         servers.extend(nodes.into_iter().map(Server::Node));
         if name.is_empty() || (servers.is_empty() && self.servers().all(|it| it.host != name)) {
-            let message = format!("no Cairn process is running on `{name}`: `cairn upgrade` lists the processes and their hosts");
+            let message =
+                format!("no Cairn process is running on `{name}`: `cairn upgrade` lists the processes and their hosts");
             return Err(Refusal::new(Code::NodeNotFound, message));
         }
         Ok(servers)

@@ -158,7 +158,9 @@ pub enum StepError {
     #[error("malformed Raft message: {0}")]
     Damaged(DecodeError),
     /// The message is addressed to another member, or has an invalid sender id.
-    #[error("received a Raft message from server {from} that is addressed to server {to}: check the configured addresses")]
+    #[error(
+        "received a Raft message from server {from} that is addressed to server {to}: check the configured addresses"
+    )]
     Misdirected {
         /// Sender id stated in the message.
         from: u64,

@@ -236,8 +236,8 @@ impl<L: LogStore> MetaNode<L> {
         }
     }
 
-    /// Checks that the cluster's feature level is high enough for `command`, which ensures that every metadata server
-    /// can decode it.
+    /// Checks that the cluster's feature level, the format version that all its servers support, is high enough for
+    /// `command`. This ensures that every metadata server can decode the command.
     ///
     /// # Errors
     /// `feature-level` if the level is too low.
@@ -754,7 +754,10 @@ impl<L: LogStore> MetaNode<L> {
 }
 
 fn not_leader() -> Refusal {
-    Refusal::new(Code::NotLeader, "this metadata server is not the leader: send the request to the leader")
+    Refusal::new(
+        Code::NotLeader,
+        "this metadata server is not the leader: send the request to the leader",
+    )
 }
 
 /// Returns a logger that forwards the Raft library's output to `tracing`. Info messages are noise to an operator, so

@@ -576,9 +576,9 @@ impl State {
         }
     }
 
-    /// Checks that a caller who acts under the volume's current generation is the principal (authenticated identity)
-    /// that holds the volume. A request with any other generation passes this check, because each command handles stale
-    /// generations itself.
+    /// Checks that a caller who presents the volume's current fencing number (generation) is the principal that
+    /// attached the volume. A request with any other number passes this check, because each command handles stale
+    /// numbers itself.
     fn check_holder(
         &self,
         access: &Access,

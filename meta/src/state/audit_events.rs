@@ -13,8 +13,8 @@ record! {
     pub struct NoteRead {
         /// The volume that the snapshot belongs to.
         pub volume: VolumeId,
-        /// Layer number that identifies the snapshot within its volume; `None` if the caller reads only the snapshots
-        /// that the volume was cloned from.
+        /// Number of the snapshot within its volume; `None` if the caller reads only the snapshots that the volume was
+        /// cloned from.
         pub layer: Option<Layer>,
     }
 }

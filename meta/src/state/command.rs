@@ -93,8 +93,8 @@ record! {
     pub struct InitCluster {
         /// Cluster id, generated at random by the proposer.
         pub cluster: ClusterId,
-        /// Initial incarnation of the cluster's metadata: a number that increases with each disaster recovery of the
-        /// metadata.
+        /// Initial value of the cluster's incarnation number, which increases with each disaster recovery of the
+        /// metadata so that metadata servers left over from before it can be recognised.
         pub incarnation: ClusterIncarnation,
         /// Initial feature level of the cluster, which determines the formats and commands that may be used.
         pub feature_level: u32,
@@ -198,7 +198,7 @@ record! {
         pub profile: String,
         /// Whether to create the volume even if that exceeds the overcommit limit.
         pub force: bool,
-        /// Whether all guests of one export may write to the volume.
+        /// Whether several VMs may write to the volume, provided that the same export process serves them all.
         pub shared: bool,
         /// Key-value labels for use by external tools.
         pub labels: BTreeMap<String, String>,
@@ -232,28 +232,30 @@ record! {
 }
 
 record! {
-    /// Command that attaches a volume: grants a client the exclusive right to write, under the next generation.
+    /// Command that attaches a volume: grants a client the exclusive right to write to it, with a new fencing number
+    /// (generation) that supersedes all earlier clients.
     pub struct Attach {
         /// The volume to attach.
         pub volume: VolumeRef,
-        /// The client that is to become the volume's holder.
+        /// The client that requests the exclusive right to write to the volume.
         pub client: ClientId,
         /// The client's self-reported address, for display.
         pub address: String,
-        /// Whether to take the volume even if another client holds it. Ignored for a repair worker.
+        /// Whether to take the volume even if another client has it attached. Ignored if `repair_worker` is set.
         pub force: bool,
-        /// Whether the client attaches only to repair the volume. A guest can take over from a repair worker without
-        /// `force`.
+        /// Whether the client attaches only to repair the volume. A VM can take the volume over from such a client
+        /// without `force`.
         pub repair_worker: bool,
-        /// Generation that a repair worker may take the volume from, because the proposer considers that generation's
-        /// holder dead.
+        /// Fencing number of an attached client that the proposer considers dead. A client that attaches in order to
+        /// repair the volume may take it over from that client.
         pub displace: Option<Generation>,
-        /// The volume's latest generation when the client decided to attach. The command is refused if another
-        /// generation has been granted since. Without this check, a delayed request would take the volume from a newer
-        /// holder.
+        /// The volume's latest fencing number (generation) when the client decided to attach. The command is refused if
+        /// another client has got a higher one since. Without this check, a delayed request would take the volume from
+        /// a newer client.
         pub after: Option<Generation>,
-        /// For a guest's attachment: the volume's turn (its count of grants to guests) when the guest was granted the
-        /// volume. The command is refused if the count has changed, because another guest may have the volume by now.
+        /// If the client attaches on behalf of a VM: the sequence number that the VM got when it became the volume's
+        /// owner. The command is refused if the volume's number has changed since, because another VM may own the
+        /// volume by now.
         pub turn: Option<GuestTurn>,
         /// Description of the client's process.
         pub process: super::model::Process,
@@ -261,32 +263,33 @@ record! {
 }
 
 record! {
-    /// Command that releases an attachment, giving up the right to write to the volume.
+    /// Command that detaches a client from a volume, giving up its exclusive right to write.
     pub struct Detach {
         /// The volume to detach.
         pub volume: VolumeRef,
-        /// Generation of the attachment being released.
+        /// Fencing number that the detaching client got when it attached the volume.
         pub generation: Generation,
         /// Whether every in-sync replica of every group has all writes.
         pub replicas_equal: bool,
-        /// Revision of the volume descriptor (the copy of the volume's name, size, key and settings kept on its
-        /// devices) that all in-sync members have stored.
+        /// Revision of the volume's name, size, key and settings that all in-sync replicas have stored on their
+        /// devices.
         pub revision: Revision,
-        /// Revision of the snapshot table that all in-sync replicas have fully applied, if any. See
+        /// Revision of the volume's snapshot list that all in-sync replicas have fully applied, if any. See
         /// [`History::table_applied`](super::history::History::table_applied).
         pub told: Option<TableRevision>,
-        /// Sequence number that the attachment's next write would have got, which shows whether it has written since
-        /// the last snapshot. If `None`, the attachment must be assumed to have written.
+        /// Sequence number that the detaching client's next write would have got, which shows whether the client has
+        /// written since the last snapshot. If `None`, the client must be assumed to have written.
         pub next_write: Option<u64>,
     }
 }
 
 record! {
-    /// Command that stores the encryption key generated by the first holder of an encrypted volume.
+    /// Command that stores the encryption key of a volume, generated by the first client to attach it.
     pub struct SetVolumeKey {
         /// The encrypted volume.
         pub volume: VolumeRef,
-        /// Generation of the requesting holder's attachment.
+        /// Fencing number that the requesting client got when it attached the volume. The command is refused if another
+        /// client has attached it since.
         pub generation: Generation,
         /// The new key, wrapped with the key-encryption key (KEK) named in the volume's record.
         pub key: VolumeKey,
@@ -322,11 +325,13 @@ record! {
 }
 
 record! {
-    /// Command that changes the configurations of a volume's groups, each by compare-and-set on (generation, epoch).
+    /// Command that changes the membership of a volume's replica groups. Each change is a compare-and-set: it applies
+    /// only if the client's fencing number and the group's configuration epoch are still current.
     pub struct ConfigureGroups {
         /// The volume that the groups belong to.
         pub volume: VolumeRef,
-        /// Generation of the requesting holder's attachment.
+        /// Fencing number that the requesting client got when it attached the volume. The command is refused if another
+        /// client has attached it since.
         pub generation: Generation,
         /// The requested changes, at most one per group.
         pub changes: Vec<GroupChange>,
@@ -440,8 +445,8 @@ record! {
 }
 
 record! {
-    /// Command that logs an audit event saying that the caller probes a volume: reads it without taking it from its
-    /// holder.
+    /// Command that logs an audit event saying that the caller reads a volume without attaching it, and so without
+    /// displacing the client that is writing to it.
     pub struct NoteProbe {
         /// The volume being read.
         pub volume: VolumeRef,
@@ -506,13 +511,14 @@ commands! {
     GrowVolume = 5,
     /// Deletes a volume.
     DeleteVolume = 6,
-    /// Grants a client the right to write to a volume, under a new generation.
+    /// Grants a client the exclusive right to write to a volume, with a new fencing number that supersedes all earlier
+    /// clients.
     Attach = 7,
     /// Releases a client's right to write to a volume.
     Detach = 8,
-    /// Decides whether a guest may use a volume.
+    /// Decides whether a VM may use a volume, given which VMs use it or have used it.
     ClaimVolume = 90,
-    /// Sets whether a volume is shared, that is, writable by all guests of one export.
+    /// Sets whether a volume is shared, that is, writable by all VMs that one export process serves.
     SetVolume = 91,
     /// Takes a volume away from the guest that is using it.
     EvictVolume = 92,
@@ -526,9 +532,9 @@ commands! {
     PurgeVolume = 173,
     /// Changes the snapshot schedules that select volumes by label.
     ChangeSchedules = 174,
-    /// Changes the membership of a volume's groups, at the holder's request.
+    /// Changes the membership of a volume's replica groups, at the request of the client that has attached the volume.
     ConfigureGroups = 9,
-    /// Finishes an upgrade by raising the cluster's feature level.
+    /// Finishes a rolling upgrade by raising the cluster's feature level, which enables the new formats and commands.
     RaiseFeatureLevel = 10,
     /// Records that a metadata server's process has started, and which program version it runs.
     NoteProgram = 300,
@@ -590,7 +596,7 @@ commands! {
     RevokePrincipal = 24,
     /// Assigns a device to another principal (a storage host's identity), which may then serve it.
     AssignDevice = 25,
-    /// Logs that a caller reads a volume without taking it from its holder.
+    /// Logs an audit event saying that a caller reads a volume without attaching it.
     NoteProbe = 26,
     /// Registers an export process (which serves volumes to guests) each time it starts.
     RegisterExport = 290,
@@ -602,14 +608,13 @@ commands! {
     NoteBackup = 239,
     /// Queues a job on an external backup store that needs no volume snapshot, such as a restore or a verification.
     QueueJob = 150,
-    /// Finishes a job on an external backup store, with the result reported by the mover process that executed it.
+    /// Finishes a job on an external backup store, with the result reported by the backup worker that executed it.
     FinishJob = 151,
     /// Cancels a backup-store job.
     CancelJob = 152,
     /// Removes the record of a backup store.
     ForgetStore = 153,
-    /// Removes the records of backup series (one volume's backups in one store) whose volume was deleted or whose store
-    /// was removed.
+    /// Removes the backup records of volumes that were deleted, or of backup stores that were removed.
     DropSeries = 154,
     /// Starts replacing the cluster's root key.
     RotateRoot = 240,
@@ -623,7 +628,7 @@ commands! {
     ConfirmPrincipal = 244,
     /// Records which replicas a device holds, for a metadata recovery.
     NoteFound = 60,
-    /// Records which client holds a volume, for a metadata recovery.
+    /// Records which client has a volume attached, for a recovery of lost metadata.
     NoteHolding = 61,
     /// Registers a principal (a host, person or tool) again from its certificate, during a recovery of lost metadata.
     ReadmitPrincipal = 62,
@@ -633,15 +638,14 @@ commands! {
     AdoptVolume = 64,
     /// Discards replicas that a metadata recovery found on devices and kept, but did not put into service.
     DiscardFound = 65,
-    /// Allocates, for each volume about to be snapshotted, the number of the layer that will hold its writes after the
-    /// snapshot.
+    /// Starts an attempt to take a snapshot, by allocating for each volume the number that will label its writes after
+    /// the snapshot.
     NumberLayers = 140,
     /// Abandons an uncommitted attempt to take a snapshot.
     EndAttempt = 141,
     /// Commits snapshots of one or more volumes, taken at the same instant.
     CreateSnapshots = 142,
-    /// Records that enough devices have frozen the given snapshots: they have all of the snapshots' writes, and accept
-    /// no new content for them.
+    /// Records that enough devices have stored all writes of the given snapshots and made the snapshots immutable.
     ConfirmSnapshots = 229,
     /// Deletes snapshots and bookmarks (markers of deleted snapshots, kept for listing changed blocks).
     DeleteSnapshots = 143,
@@ -653,8 +657,8 @@ commands! {
     EndLocks = 227,
     /// Makes a snapshot public or private.
     PublishSnapshot = 228,
-    /// Reassigns the layer numbers of deleted snapshot branches to the volume's writable head, after all replicas have
-    /// removed the data of those branches.
+    /// Records that all replicas have removed the data of a volume's deleted snapshot branches, so that reads no longer
+    /// have to exclude the writes made on those branches.
     CloseSpans = 144,
     /// Takes volumes away from their guests before a forced rollback.
     EvictGuests = 145,

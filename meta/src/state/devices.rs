@@ -302,7 +302,7 @@ impl State {
     }
 }
 
-/// Returns the range of `DeviceId`s that covers all incarnations (formats) of the disk `uuid`.
+/// Returns the range of all `DeviceId`s that the disk `uuid` can have. A disk gets a new id each time it is formatted.
 pub(super) fn incarnation_range(uuid: DeviceUuid) -> std::ops::RangeInclusive<DeviceId> {
     let id = |incarnation| DeviceId {
         uuid,

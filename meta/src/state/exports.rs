@@ -22,7 +22,7 @@ record! {
     /// Record of an export, a process that serves volumes to guests. `principal`, `host` and `listen` together identify
     /// it across restarts.
     pub struct Export {
-        /// Name of the principal (authenticated identity) that runs the export.
+        /// Name of the principal (authenticated identity) that runs this export process, which serves volumes to VMs.
         pub principal: String,
         /// Name of the host that the export runs on.
         pub host: String,
@@ -34,8 +34,8 @@ record! {
         pub version: String,
         /// Highest feature level (cluster-wide version of formats and commands) that the export's program supports.
         pub level: Level,
-        /// The client ids that the export's process has used since it last started, and its export id. The holder and
-        /// guest records of volumes refer to the export by these ids.
+        /// The client ids that this export process has used since it last started, and its own id. Volume records refer
+        /// to the process by these ids when it has attached the volume or serves the volume's VM.
         pub ids: Vec<[u8; 16]>,
     }
 }
@@ -45,8 +45,8 @@ record! {
     pub struct RegisterExport {
         /// The export's record. The leader has set its `principal` to the caller's.
         pub export: Export,
-        /// Name of an export whose record is removed to make space for this one, if the caller has reached its maximum
-        /// number of exports. That export must be down and have no guests.
+        /// Name of another export process whose record is removed to make space for this one, if the caller has reached
+        /// its maximum number of exports. That process must be down and serve no VMs.
         pub evict: Option<String>,
     }
 }
@@ -79,8 +79,8 @@ impl State {
         self.lookup().exports_by_identity.of(export.identity()).next()
     }
 
-    /// Iterates over the volumes that `export` holds, or that one of its guests has not yet disconnected from cleanly
-    /// (D2). May yield a volume more than once.
+    /// Iterates over the volumes that the process `export` has attached, or from which one of the VMs that it serves
+    /// has not yet disconnected cleanly (D2). May yield a volume more than once.
     fn served_by<'a>(&'a self, export: &'a Export) -> impl Iterator<Item = &'a VolumeId> {
         export.ids.iter().flat_map(move |id| {
             let held = self.watchlist().clients.get(&(ClientId(*id), export.principal.clone()));

@@ -65,8 +65,9 @@ impl State {
         Ok(Outcome::Configured(outcomes))
     }
 
-    /// Checks that every device that the holder wants to add as a joining member was chosen for the group by the
-    /// metadata service (rule T3). Otherwise a compromised holder could fill up any device in the cluster.
+    /// Checks that every device that the client's `command` adds to a replica group as a joining member was chosen for
+    /// that group by the metadata service (rule T3). Otherwise a compromised client could fill up any device in the
+    /// cluster.
     pub(super) fn check_chosen(&self, command: &ConfigureGroups) -> Result<(), Refusal> {
         let (volume, _) = self.find(&command.volume)?;
         for change in &command.changes {

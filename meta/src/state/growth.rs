@@ -69,10 +69,10 @@ impl State {
             .fold(Epoch(1), Epoch::max)
     }
 
-    /// Returns the `Provenance` (the record of how a group came about) for a group that is added to `volume`. If a
-    /// metadata recovery accepted data loss in another group of the volume, the new group inherits that mark. A device
-    /// that returns late may still have data of a lost group with the same index, and keeps that replica only while the
-    /// mark is set (rule M5).
+    /// Returns the `Provenance` for a replica group that is added when `volume` grows. If a metadata recovery accepted
+    /// data loss in another group of the volume, the new group inherits that flag. The recovery may have missed a whole
+    /// group with the new group's index, and a device that returns late with that group's data keeps it only while the
+    /// flag is set (rule M5).
     pub(super) fn first_origin(&self, volume: VolumeId) -> Provenance {
         let mut origins = self.groups_of(volume).map(|(_, group)| group.origin);
         Provenance {

@@ -20,25 +20,25 @@ use super::model::{State, Volume};
 use super::{Outcome, Refusal};
 
 record! {
-    /// Command that decides a claim: an export's request to use a volume for one of its guests.
+    /// Command that decides whether a VM may use a volume. Requested by the export process that serves the VM's disks.
     pub struct ClaimVolume {
         /// The volume being claimed.
         pub volume: VolumeRef,
-        /// The export's request, including the guest's identity and intent.
+        /// The request to use the volume, including the identity of the VM and what it intends to do.
         pub claim: Claim,
-        /// Set if the leader considers the volume's current guest dead (D7). Holds the turn (the volume's count of
-        /// grants to guests) in which that guest got the volume, so that the finding is ignored after any later grant.
+        /// Set if the leader considers the VM that owns the volume dead (D7). The value is the sequence number of that
+        /// VM's ownership, so that the finding is ignored if the volume has since been granted again.
         pub dead: Option<GuestTurn>,
     }
 }
 
 record! {
-    /// Command that changes whether a volume is shared, that is, writable by all guests of one export. The volume must
-    /// not be in use.
+    /// Command that changes whether a volume is shared, that is, writable by all VMs that one export process serves.
+    /// The volume must not be in use.
     pub struct SetVolume {
         /// The volume to change.
         pub volume: VolumeRef,
-        /// Whether all guests of one export may write; `None` keeps the setting.
+        /// Whether all VMs that one export process serves may write to the volume; `None` keeps the setting.
         pub shared: Option<bool>,
         /// Whether to take the volume from a disconnected guest that may still reconnect.
         pub force: bool,
@@ -46,42 +46,44 @@ record! {
 }
 
 record! {
-    /// Per-volume record of which guest may use the volume, and which guests have lost it.
+    /// Per-volume record of which VM may use the volume, and of the VMs from which it was taken away and that must not
+    /// write to it again.
     #[derive(Default)]
     pub struct Guests {
-        /// Whether the volume is shared: all guests of one export may write to it. Individual guests are not tracked
-        /// while this is set.
+        /// Whether the volume is shared: all VMs that one export process serves may write to it. Individual VMs are not
+        /// tracked while this is set.
         pub shared: bool,
-        /// Counter that increases each time the volume is granted to a guest.
+        /// Sequence number of the volume's ownership, which increases each time the volume is granted to a VM. Used to
+        /// reject requests made for an earlier owner.
         pub turn: GuestTurn,
         /// The guest that currently uses the volume, or that may reconnect to it.
         pub guest: Option<CurrentGuest>,
-        /// The last [`LOST_GUESTS_MAX`] guests that lost the volume, read alongside its current guest, or follow that
-        /// guest as a migration target. Oldest first.
+        /// The last [`LOST_GUESTS_MAX`] VMs that are known to the volume but do not own it: VMs from which it was taken
+        /// away, VMs that only read it, and targets of a live migration of its owner. Oldest first.
         pub lost: Vec<LostGuest>,
-        /// Position at which the last guest's vhost-user request queues (rings) stopped. The target of a live migration
-        /// gets the volume only if its queues start at this position (D6). Cleared when the volume is next granted to a
-        /// guest.
+        /// Position at which the last VM's vhost-user request queues stopped. The target of a live migration gets the
+        /// volume only if its queues start at this position (D6). Cleared when the volume is next granted to a VM.
         pub handover: Option<RingPosition>,
-        /// Family (an id that a running VM keeps across its live migrations) of the last guest that had the volume.
-        /// Kept after that guest has disconnected, to recognise its migration target (D8).
+        /// Id of the last VM that owned the volume, in a form that stays the same across live migrations. Kept after
+        /// that VM has disconnected, to recognise its migration target (D8).
         pub last_family: Option<Family>,
-        /// Whether a repair worker has taken the volume from the guest's holder because the guest was considered dead.
-        /// If so, a new block device may take the volume without waiting for the dead-guest timeout a second time (rule
-        /// D7).
+        /// Whether a storage node has taken the volume over for repair because the VM that owned it was considered
+        /// dead. If so, a new block device may take the volume without waiting out the timeout for a dead VM a second
+        /// time (rule D7).
         pub is_displaced: bool,
     }
 }
 
 record! {
-    /// Identifies the most recently decided claim (an export's request to use the volume) for a guest. All zeroes after
-    /// a metadata recovery.
+    /// Identifies the most recently decided request to use the volume on behalf of a VM, by the requesting process and
+    /// its request number. All zeroes after a metadata recovery.
     #[derive(Copy, Default)]
     pub struct LastClaim {
-        /// Client id of the export process that made the claim (the request to use the volume). The id changes when the
-        /// export restarts.
+        /// Client id of the export process that requested the volume for the VM. The id changes when that process
+        /// restarts.
         pub run: ClientId,
-        /// Sequence number of the claim (the request to use the volume) among those made by that export process.
+        /// Sequence number of the request to use the volume, among all such requests that the same export process has
+        /// made for its VMs.
         pub number: ClaimNumber,
     }
 }
@@ -91,31 +93,32 @@ record! {
     pub struct CurrentGuest {
         /// Identity and description of the guest.
         pub guest: Guest,
-        /// The claim (an export's request to use the volume) under which the guest was last granted the volume.
+        /// Identifies the request by which this VM was last granted the volume.
         pub last: LastClaim,
     }
 }
 
 record! {
-    /// An entry in a volume's `lost` list: a guest that has lost the volume, or that may only read it for now.
+    /// Record of a VM that must not simply write to a volume, because the volume was taken away from it or because it
+    /// may only read for now.
     pub struct LostGuest {
         /// Unique name of the guest.
         pub name: GuestName,
-        /// The most recent claim (request to use the volume) made for this guest. Identifies the export process that
-        /// last responded to the guest.
+        /// Identifies the most recent request to use the volume that was made for this VM, and thereby the export
+        /// process that last served the VM.
         pub last: LastClaim,
-        /// Whether this guest only reads the volume while another guest has it. Such a reader may take over the volume
-        /// with its first write if nothing was written since its first read, which only the export process in `last`
-        /// can know (D5).
+        /// Whether this VM only reads the volume while another VM owns it. Such a reader may take over the volume with
+        /// its first write if nothing was written since its first read. Only the export process that served those
+        /// reads, recorded in `last`, can know that (D5).
         pub is_side_reader: bool,
-        /// The volume's turn (count of grants to guests) when this guest began reading, if its export was serving no
-        /// other guest on the volume at that time. No guest can write before the next grant, so until then any export
+        /// The volume's ownership sequence number when this VM began to read it, if the VM's export process was serving
+        /// no other VM on the volume at that time. While the number is unchanged, no VM can have written, so any export
         /// process may serve this reader, even after a restart.
         pub quiet_turn: Option<GuestTurn>,
         /// Whether this guest is the target of a live migration of the volume's last guest. It may read, and takes over
         /// the volume with its first write. Any export process may serve it (D8).
         pub follows: bool,
-        /// Family of this guest, if any: an id that a running VM keeps across its live migrations.
+        /// Id that this VM keeps across its live migrations, if it has one.
         pub family: Option<Family>,
         /// Human-readable description of who took or had the volume instead of this guest.
         pub to: String,
@@ -132,8 +135,8 @@ impl LastClaim {
         }
     }
 
-    /// Returns whether `disconnect`, an export's notice that the guest has disconnected, ends the use of the volume
-    /// that this claim requested (D2). A notice older than the claim does not, because the guest has reconnected since.
+    /// Returns whether `disconnect`, a notice that a VM has disconnected, ends the use of the volume that this request
+    /// was granted (D2). A notice older than this request does not, because the VM has reconnected since.
     fn is_ended_by(self, disconnect: &Claim) -> bool {
         let is_later = self.run == disconnect.run && self.number < disconnect.number;
         is_later || disconnect.kind == ClaimKind::Exited || self == LastClaim::default()
@@ -151,8 +154,9 @@ impl LostGuest {
 }
 
 impl Guests {
-    /// Rebuilds a volume's guest record after a metadata recovery, which knows only the names of the current guest and
-    /// of the guests that lost the volume. The caller must then set `turn`, the count of grants to guests.
+    /// Rebuilds the record of a volume's users after a metadata recovery, which knows only the names of the VM that
+    /// owns the volume and of the VMs from which it was taken. The caller must then set the ownership sequence number,
+    /// `turn`.
     pub fn of_names(shared: bool, name: Option<GuestName>, lost: &[GuestName]) -> Guests {
         let last = LastClaim::default();
         let guest = name.map(|name| Guest {
@@ -176,7 +180,7 @@ impl Guests {
         self.named().map(|guest| guest.name)
     }
 
-    /// Returns the volume's current guest, or `None` if there is none or it has no name.
+    /// Returns the VM that currently owns the volume, or `None` if there is none or it has no name.
     pub fn named(&self) -> Option<&Guest> {
         let guest = self.guest.as_ref().map(|owner| &owner.guest);
         guest.filter(|guest| guest.name != GuestName::NONE)
@@ -187,9 +191,9 @@ impl Guests {
         self.lost.iter().map(|loser| loser.name).collect()
     }
 
-    /// Decides `claim`, an export's request to use the volume for a guest, and updates the guest record. `held` is the
-    /// generation under which the requesting export process holds the volume, if it does. `is_dead` says whether the
-    /// leader considers the current guest dead.
+    /// Decides `claim`, a request to use the volume for a VM, and updates the record of the volume's users. `held` is
+    /// the fencing number of the requesting process if it has the volume attached. `is_dead` says whether the leader
+    /// considers the volume's current owner dead.
     pub fn decide_claim(&mut self, time_ms: u64, claim: &Claim, held: Option<Generation>, is_dead: bool) -> Ruling {
         Ruling {
             verdict: self.decide(time_ms, claim, held.is_some(), is_dead),
@@ -276,17 +280,17 @@ impl Guests {
         }
     }
 
-    /// Returns whether `claim` is for an unknown guest whose request queues (rings) are already in use. Such a guest
-    /// continues from another guest's memory, as after a live migration or the restore of a saved VM (D6).
+    /// Returns whether the request `claim` is for an unknown VM whose virtio queues are already in use. Such a VM
+    /// continues from another VM's memory, as after a live migration or the restore of a saved VM (D6).
     fn is_migrated(&self, claim: &Claim) -> bool {
         let owner = self.guest.iter().map(|owner| owner.guest.name);
         let mut known = owner.chain(self.lost.iter().map(|loser| loser.name));
         claim.rings.is_some() && !known.any(|name| name == claim.guest.name)
     }
 
-    /// Refuses a migrated guest whose source has not handed the volume over at the matching request-queue position
-    /// (D6). Unless the guest may still wait for the handover, it is recorded as having lost the volume; otherwise it
-    /// would take the volume when it reboots.
+    /// Refuses the volume to a migrated VM whose migration source has not handed it over at the matching position in
+    /// its virtio queues (D6). Unless the VM may still wait for the handover, it is recorded as having lost the volume;
+    /// otherwise it would take the volume when it reboots.
     fn refuse_migrated(&mut self, time_ms: u64, claim: &Claim) -> Verdict {
         if claim.may_wait {
             return Verdict::NotGranted;
@@ -318,8 +322,9 @@ impl Guests {
         }
     }
 
-    /// Takes the volume from its current guest, records that guest in the `lost` list so that it is refused from now on
-    /// (D1), and increments `turn`. Any live-migration targets of that guest lose the volume too (D8).
+    /// Takes the volume from the VM that owns it, records that VM in the `lost` list so that it is refused from now on
+    /// (D1), and increments the ownership sequence number, `turn`. Any live-migration targets of that VM lose the
+    /// volume too (D8).
     pub(super) fn take_disk(&mut self, by: &str, time_ms: u64) {
         if let Some(owner) = self.guest.take()
             && let Some(loser) = self.record_lost(owner.guest.name, owner.last, by, time_ms)
@@ -371,7 +376,7 @@ impl Volume {
         self.check_no_guest(advice)
     }
 
-    /// Fails if a guest, or a migration target that follows it, may reconnect to the volume.
+    /// Fails if a VM that uses the volume, or the target of its live migration, may reconnect to the volume.
     fn check_no_guest(&self, advice: &str) -> Result<(), Refusal> {
         match self.guests.named() {
             Some(guest) => Err(self.in_use(
@@ -383,8 +388,8 @@ impl Volume {
         }
     }
 
-    /// Fails if a client other than `own` holds the volume. A repair worker (a storage node that attaches the volume
-    /// only to repair it) does not count, because it yields to any client.
+    /// Fails if a client other than `own` has the volume attached. A storage node that attached the volume only to
+    /// repair it does not count, because it yields to any client.
     fn check_no_holder(&self, own: Option<ClientId>, advice: &str) -> Result<(), Refusal> {
         match &self.holder {
             Some(holder) if !holder.repair_worker && Some(holder.client) != own => {
@@ -402,8 +407,8 @@ impl Volume {
         Refusal::new(Code::VolumeAttached, text)
     }
 
-    /// Fails with `lost-disk` if `turn` is given and differs from the volume's current count of grants to guests. That
-    /// means that another guest has been granted the volume since the caller's guest was.
+    /// Fails with `lost-disk` if another VM has been granted the volume since the caller's VM was. `turn` is the
+    /// ownership sequence number that the caller's VM got; `None` skips the check.
     pub(super) fn check_turn(&self, turn: Option<GuestTurn>) -> Result<(), Refusal> {
         if turn.is_none_or(|turn| turn == self.guests.turn) {
             return Ok(());

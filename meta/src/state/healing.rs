@@ -11,9 +11,9 @@ use crate::state::model::{DeviceState, Group, Move, State, Volume};
 use crate::state::{Outcome, Refusal, placement};
 
 impl State {
-    /// Replaces a group member that is not in sync with a spare device. Never changes the in-sync set or the rescue set
-    /// (the last in-sync set that had a write quorum): their devices may have the only copy of some write, and only the
-    /// volume's holder can know whether they do.
+    /// Replaces a group member that is not in sync with a spare device. Never changes the in-sync set, or the record of
+    /// the last in-sync set that had a write quorum: their devices may have the only copy of some write, and only the
+    /// client that has attached the volume can know whether they do.
     pub(super) fn replace_member(&mut self, time_ms: u64, command: &ReplaceMember) -> Result<Outcome, Refusal> {
         let ReplaceMember {
             volume: volume_id,
@@ -167,8 +167,8 @@ impl State {
         Ok(())
     }
 
-    /// Records that another device is to replace an in-sync member. The holder then fills the new device, and ejects
-    /// the old member once the copy is complete.
+    /// Records that another device is to replace an in-sync member of a replica group. The client that has attached the
+    /// volume then copies the data to the new device, and removes the old member once the copy is complete.
     pub(super) fn move_member(&mut self, time_ms: u64, command: &MoveMember) -> Result<Outcome, Refusal> {
         let MoveMember {
             volume: volume_id,

@@ -303,8 +303,8 @@ impl Volume {
     /// Checks that the volume is not in use, unless `force` is set. Renaming a volume in use is dangerous:
     ///
     /// 1. Another volume gets the old name.
-    /// 2. The export restarts.
-    /// 3. The guest reconnects by name, and writes its cache into the other volume.
+    /// 2. The export process that serves the volume to its VM restarts.
+    /// 3. The VM reconnects by name, and writes its cache into the other volume.
     fn check_may_rename(&self, force: bool) -> Result<(), Refusal> {
         if force {
             return Ok(());

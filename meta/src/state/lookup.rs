@@ -44,10 +44,10 @@ pub struct Tables {
     pub(crate) quota_usage: Map<String, QuotaUsage>,
 
     pub listings: Listings,
-    /// Attached volumes, indexed by the principal of their holder.
+    /// Attached volumes, indexed by the principal name of the client that has attached them.
     pub(crate) volumes_by_holder: Table<String, VolumeId>,
-    /// Volumes that have a guest, indexed both by the guest's export id and by the client id of the export process that
-    /// last served the guest.
+    /// Volumes that a VM uses, indexed by the export process that serves them to the VM. Each volume is listed under
+    /// both the export id recorded for the VM and the client id of the process that last served it.
     pub(crate) volumes_by_export: Table<[u8; 16], VolumeId>,
     pub(crate) volumes_by_origin: Table<VolumeId, VolumeId>,
     /// Volumes, indexed by the ids of the requests that took their snapshots.

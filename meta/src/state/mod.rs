@@ -96,18 +96,19 @@ pub enum Outcome {
     Done,
     /// The affected volume after the command or, for a deletion, just before it.
     Volume(VolumeId, Volume),
-    /// The layer number allocated to each volume for an attempt to take a snapshot. The number identifies the new
-    /// layer, which will hold the volume's writes after the snapshot.
+    /// The snapshot number allocated to each volume for an attempt to take a snapshot. The volume's writes after the
+    /// snapshot will be stored under this number.
     Numbered(BTreeMap<VolumeId, Layer>),
-    /// The decision on a guest's claim to use a volume.
+    /// The decision on a request by a VM or tool for the right to use a volume.
     ClaimDecided(cairn_proto::guests::Ruling),
     /// The affected principal after the command or, for a revocation, just before it.
     Principal(principals::Principal),
-    /// An attachment was granted. Includes the group configurations as of the commit.
+    /// The client was granted exclusive write access to the volume. Includes the configurations of the volume's replica
+    /// groups as of the commit.
     Attached {
         /// Id of the attached volume.
         id: VolumeId,
-        /// The volume's record after the attach. Its `generation` is the one just granted.
+        /// The volume's record after the attach. Its `generation` is the fencing token just granted to the client.
         volume: Volume,
         /// The volume's group configurations, ordered by group index.
         groups: Vec<Group>,

@@ -103,7 +103,8 @@ record! {
     pub struct Process {
         /// Identifier of the process, meaningful only to other processes on the same host. Empty if unknown.
         pub name: String,
-        /// Whether the process is a one-off command, such as an import, and serves no guest.
+        /// Whether the process is a one-off command, such as an import, as opposed to a process that serves the volume
+        /// to a VM.
         pub is_command: bool,
         /// Highest feature level (cluster-wide version of formats and commands) that the client's program supports.
         pub level: Level,
@@ -121,11 +122,12 @@ record! {
         pub address: String,
         /// The process in which the client runs.
         pub process: Process,
-        /// Generation that was granted to this attachment.
+        /// Fencing token granted to the client when it attached the volume. Each attach gets a higher one, so that
+        /// devices can reject earlier writers.
         pub generation: Generation,
         /// Time at which the volume was attached, as the proposer's Unix time in milliseconds.
         pub since_ms: u64,
-        /// Whether the holder is a repair worker: a storage node that attaches the volume only to repair it, and yields
+        /// Whether the client is a repair worker: a storage node that attaches the volume only to repair it, and yields
         /// to any other client.
         pub repair_worker: bool,
     }
@@ -136,7 +138,8 @@ record! {
     pub struct VolumeKey {
         /// Name of the key-encryption key (KEK) that wraps the volume's key.
         pub kek: String,
-        /// The wrapped key, opaque to the metadata service. Empty until the first holder has generated the key.
+        /// The wrapped key, opaque to the metadata service. Empty until the first client to attach the volume has
+        /// generated the key.
         pub wrapped: Vec<u8>,
     }
 }
@@ -147,19 +150,19 @@ record! {
         /// Volume name, unique among the volumes outside the trash. Has the form `TENANT/NAME` if the volume has a
         /// tenant.
         pub name: String,
-        /// Logical time at which the volume got its name: the incarnation of the cluster's metadata, and the id of the
-        /// latest event. If a metadata recovery finds two volumes with one name, the one that got it later keeps it
-        /// (rule M6).
+        /// Logical time at which the volume got its name: a number that increases with each disaster recovery of the
+        /// metadata, and the id of the latest cluster event. If a recovery finds two volumes with one name, the one
+        /// that got it later keeps it (rule M6).
         pub named: (ClusterIncarnation, u64),
         /// Tenant that owns the volume; empty for none. Fixed at creation.
         pub tenant: String,
-        /// The volume's labels, description and schedules.
+        /// Operator-set labels, description, and snapshot and backup schedules of the volume.
         pub attributes: VolumeAttributes,
         /// Details of the deletion while the volume is in the trash; `None` otherwise.
         pub trash: Option<TrashRecord>,
         /// Size of the volume in bytes; a multiple of 512.
         pub size_bytes: u64,
-        /// Mapping of the volume's chunks to groups. Fixed at creation.
+        /// Mapping of the volume's 64 MiB chunks to replica groups. Fixed at creation.
         pub layout: Layout,
         /// Replication factor `R`: number of replicas of each group, as chosen at creation.
         pub replicas: u8,
@@ -181,50 +184,53 @@ record! {
         pub profile: String,
         /// The volume's wrapped encryption key; `None` if the volume is not encrypted.
         pub key: Option<VolumeKey>,
-        /// Number of the layer that currently receives the volume's writes, that is, all writes since the last snapshot
-        /// or rollback. Always equals the head of `history.table`.
+        /// Snapshot number under which the volume's current writes are stored, that is, all writes since the last
+        /// snapshot or rollback. Always equals the number of the writable head in the snapshot tree `history.table`.
         pub layer: Layer,
         /// The volume's snapshots, the tree that relates them, and the snapshot that the volume was cloned from, if
         /// any.
         pub history: History,
         /// Current revision of the volume's descriptor, the summary of this record that devices store.
         pub revision: Revision,
-        /// Lowest revision of the volume's descriptor (the summary of this record that devices store) that includes the
-        /// last urgent change, such as of name, size or key. `replicas_equal` is not set until all in-sync replicas
-        /// have this revision, so that a repair worker delivers it if no client does.
+        /// Lowest revision of this record that all in-sync replicas must store for disaster recovery, because it
+        /// contains an urgent change such as a new name, size or key. Until they do, `replicas_equal` stays unset,
+        /// which makes a storage node attach the volume and deliver the revision if no client does.
         pub revision_needed: Revision,
-        /// Lower bound for the generations of future attachments, set by a metadata recovery. The lost metadata may
-        /// already have granted generations below it, and none may be granted twice (rule M4).
+        /// Lower bound for `generation`, the fencing token granted at each attach. Set when lost metadata is recovered:
+        /// lower tokens may already have been granted, and none may be granted twice (rule M4).
         pub generation_floor: u32,
-        /// Whether a client from before a metadata recovery may still hold the volume and has not reported yet.
+        /// Whether a client that attached the volume before the metadata was lost and recovered may still be writing to
+        /// it, and has not yet reported to the recovered metadata service.
         pub unclaimed: bool,
-        /// The most recently granted attachment generation.
+        /// The most recently granted fencing token. It increases each time a client attaches the volume, so that
+        /// devices can reject earlier writers.
         pub generation: Generation,
         /// The client that has the volume attached; `None` if the volume is not attached.
         pub holder: Option<Holder>,
-        /// The guest that may use the volume, and the guests that have lost it.
+        /// Record of which VM or tool may currently use the volume, and of the earlier ones that have lost that right.
         pub guests: Guests,
         /// Creation time, as the proposer's Unix time in milliseconds.
         pub created_ms: u64,
-        /// Whether all in-sync replicas are known to have had identical contents when the last attachment ended, or the
-        /// volume was never attached. Cleared by each attach, and set again only by a clean release in which no replica
+        /// Whether all in-sync replicas are known to have had identical contents when the last client detached, or the
+        /// volume was never attached. Cleared by each attach, and set again only by a clean detach in which no replica
         /// lacks a write.
         pub replicas_equal: bool,
-        /// Whether the last attachment, or its holder's credential, was revoked. The volume must then soon be attached
-        /// under a newer generation, which makes the devices reject the old holder.
+        /// Whether the last writer's access to the volume, or its credential, was revoked. Another client must then
+        /// attach the volume soon, because devices reject the old writer only once they have seen a newer fencing
+        /// token.
         pub holder_revoked: bool,
     }
 }
 
 record! {
-    /// A replica move in progress. The holder fills the target device, and then one configuration change admits that
-    /// device and ejects the old member.
+    /// A replica move in progress. The client that has the volume attached copies the data to the target device, and
+    /// then one configuration change adds that device to the replica group and ejects the old one.
     pub struct Move {
         /// The in-sync member that the replica moves away from.
         pub from: DeviceId,
-        /// The device that the replica moves to. Normally it is a joining or stale (out-of-sync) member, and listed in
-        /// the group's `rebuilding`. It is already in sync if the old member could not be ejected when the copy
-        /// finished, because another member was down.
+        /// The device that the replica moves to. Normally it is not in sync yet, and is listed in the group's
+        /// `rebuilding`. It is already in sync if the source device could not be ejected when the copy finished,
+        /// because another member was down.
         pub to: DeviceId,
         /// Reason for the move.
         pub purpose: MovePurpose,
@@ -237,12 +243,14 @@ record! {
     pub struct Group {
         /// Configuration number; increases by one with each change.
         pub epoch: Epoch,
-        /// The incarnation of the metadata (it changes with each metadata recovery) that this configuration comes from,
-        /// and whether a recovery accepted data loss in this group.
+        /// Origin of this configuration with respect to disaster recovery of the metadata: after which recovery it was
+        /// committed, and whether a recovery accepted data loss in this replica group.
         pub origin: Provenance,
-        /// The in-sync members (`I`), which together hold every acknowledged write.
+        /// The devices whose replicas are in sync, which together hold every acknowledged write. Called `I` in the
+        /// protocol rules.
         pub in_sync: Vec<DeviceId>,
-        /// The joining members (`J`), which are still being filled.
+        /// The devices that receive new writes but are still being backfilled with the group's existing data. Called
+        /// `J` in the protocol rules.
         pub joining: Vec<DeviceId>,
         /// Out-of-sync members that are not being filled: ejected members that still have data, and devices chosen for
         /// the group that have not started joining yet. In the order in which they were added.
@@ -259,7 +267,8 @@ record! {
 }
 
 record! {
-    /// Record of one incarnation of a device. Reformatting the disk creates a new record.
+    /// Record of a storage device: one disk, from one formatting to the next. Reformatting the disk creates a new
+    /// record.
     pub struct Device {
         /// The storage node that serves the device.
         pub node: NodeId,
@@ -386,9 +395,9 @@ pub struct State {
     /// Number of volume deletions so far. When it changes, devices are asked to list their replicas again, so that
     /// those of deleted volumes can be dropped.
     pub(crate) deletions: u64,
-    /// Counts changes that may have made replicas unnecessary: a group member was replaced, or a group regained all its
-    /// replicas. When it changes, devices are asked to list their replicas again, so that unnecessary ones can be
-    /// dropped.
+    /// Counter of changes that may have made replicas unnecessary: a member of a replica group was replaced, or a group
+    /// regained all its replicas. When it changes, devices are asked to list their replicas again, so that unnecessary
+    /// ones can be dropped.
     pub(crate) releases: u64,
     /// Ids of the metadata servers that were removed.
     pub(crate) former_members: Vec<u64>,
@@ -560,7 +569,8 @@ impl State {
 }
 
 impl Group {
-    /// Converts the group to the `GroupConfig` that holders and devices use, without a signature.
+    /// Converts this record of a replica group to the `GroupConfig` that is sent to clients and devices, without a
+    /// signature.
     pub fn config(&self) -> GroupConfig {
         GroupConfig {
             epoch: self.epoch,
@@ -590,8 +600,8 @@ impl Group {
         self.in_sync.contains(device) || self.joining.contains(device)
     }
 
-    /// Returns whether `device` is a placeholder: it was down when the group was created, and the group has not changed
-    /// since. A placeholder has no data of the group.
+    /// Returns whether `device` is a member of the replica group in name only: it was down when the group was created,
+    /// and the membership has not changed since, so it has none of the group's data.
     pub fn is_placeholder(&self, device: &DeviceId) -> bool {
         self.epoch == Epoch(1) && self.stale.contains(device)
     }

@@ -103,8 +103,8 @@ record! {
 }
 
 record! {
-    /// Command that ends expired maintenance windows and restart reservations, and drops the records of devices removed
-    /// or replaced long ago.
+    /// Command that ends expired maintenance windows and expired permissions to restart a server, and drops the records
+    /// of devices removed or replaced long ago.
     pub struct Expire {
         /// The leader's Unix time in milliseconds.
         pub now_ms: u64,

@@ -19,7 +19,8 @@ pub struct Outage<'a, F> {
     state: &'a State,
     is_sound: F,
     devices: BTreeSet<DeviceId>,
-    /// Number of groups that [`try_stop`](Self::try_stop) has examined, used to bound its work.
+    /// Number of replica groups examined so far by [`try_stop`](Self::try_stop), which checks whether one more node can
+    /// be stopped. Used to bound the cost of those checks.
     visits: usize,
 }
 

@@ -42,14 +42,15 @@ struct Candidate<'a> {
     absent: bool,
     device: &'a Device,
     promised_bytes: u128,
-    /// Fraction of the device's capacity (scaled by its placement weight) that its replicas would take if completely
-    /// written, times 2²⁰. See [`load`].
+    /// Load of the device for comparing candidates: the space that its replicas would take if completely written,
+    /// divided by its weighted capacity, as a fixed-point number with 20 fractional bits. See [`load`].
     load: u128,
     copysets: &'a BTreeMap<Vec<DeviceId>, u32>,
 }
 
-/// Returns `promised_bytes`, the space that the device's replicas would take if completely written, as a fraction of
-/// its capacity scaled by its placement weight. The result is multiplied by 2²⁰.
+/// Returns the load of `device` for comparing placement candidates, as a fixed-point number with 20 fractional bits.
+/// The load is `promised_bytes`, the space that its replicas would take if completely written, divided by its capacity
+/// as scaled by the operator-set weight.
 fn load(device: &Device, promised_bytes: u128) -> u128 {
     promised_bytes.saturating_mul(1 << 20) / u128::from(device.weighted_bytes())
 }
@@ -77,8 +78,8 @@ pub(super) struct Placer<'a> {
     /// The devices eligible for the volume's replicas: a pseudo-random sample of the cluster, plus the members of the
     /// existing replica sets that were considered for reuse.
     candidates: BTreeMap<DeviceId, Candidate<'a>>,
-    /// Replica sets (combinations of devices that hold one group) created by this placement, which no existing group
-    /// uses.
+    /// Combinations of devices (copysets) that this placer has chosen for new replica groups, and that no existing
+    /// group uses.
     new_sets: BTreeSet<Vec<DeviceId>>,
     /// Number of sampled devices rejected for each reason, used to explain a failed placement.
     obstacles: Obstacles,
@@ -217,8 +218,9 @@ impl<'a> Placer<'a> {
         (in_sync.len() >= self.write_quorum.into()).then_some(GroupPlacement { in_sync, stale })
     }
 
-    /// Builds a replica set greedily. The first device is the least loaded. Each further one is the farthest from those
-    /// already chosen, with ties going to the least loaded. Unavailable devices come last.
+    /// Greedily chooses the devices for one replica group. The first device is the least loaded. Each further one
+    /// shares the fewest failure domains with those already chosen, with ties going to the least loaded. Unavailable
+    /// devices come last.
     fn fresh_set(&self) -> Option<Vec<DeviceId>> {
         let spread = self.rule.spread;
         let mut set = Vec::new();
@@ -270,7 +272,8 @@ impl<'a> Placer<'a> {
         all.filter(|set| set.len() == usize::from(self.replicas))
     }
 
-    /// Returns the cost of using the replica set `set`, or `None` if the volume cannot use it.
+    /// Returns the cost of placing a new replica group on the devices in `set`, for comparison with other sets. Returns
+    /// `None` if the volume cannot use these devices.
     fn cost(&mut self, set: &[DeviceId]) -> Option<PlacementCost> {
         let spread = self.rule.spread;
         let mut burden = PlacementCost::default();

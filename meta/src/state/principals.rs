@@ -133,8 +133,8 @@ impl Principal {
         std::iter::once(self.key).chain(self.old_key)
     }
 
-    /// Returns whether the principal runs a service (a storage node, a hypervisor, or a mover that executes backup
-    /// jobs), so that guests or backups depend on its keys.
+    /// Returns whether the principal is the identity of a long-running service (a storage node, a hypervisor or a
+    /// backup worker), so that VMs or backups depend on its keys.
     pub fn is_host(&self) -> bool {
         [Role::Node, Role::Hypervisor, Role::Mover]
             .into_iter()
@@ -309,10 +309,11 @@ impl State {
         Ok(Outcome::Principal(principal))
     }
 
-    /// Removes a principal, revokes its keys, and ends its attachments.
+    /// Removes a principal (an authenticated host, person or tool), revokes its keys, and detaches the volumes that it
+    /// has attached.
     ///
-    /// The replicas of the volumes that it held are marked as possibly different. That makes a repair worker attach
-    /// each volume under a new generation, after which the devices reject the old holder. Otherwise:
+    /// The replicas of those volumes are marked as possibly different. That makes a storage node attach each volume for
+    /// repair under a new fencing token, after which the devices reject the old writer. Otherwise:
     ///
     /// 1. A hypervisor is revoked.
     /// 2. A node restarts while the metadata service is down, and so has no revocation list.
@@ -334,7 +335,8 @@ impl State {
         Ok(principal)
     }
 
-    /// Removes a principal whose keys are already revoked, together with its exports and attachments.
+    /// Removes a principal whose keys are already revoked. Also drops the records of its processes that export volumes
+    /// to VMs, and detaches the volumes that it has attached.
     pub(super) fn remove_principal(&mut self, time_ms: u64, name: &str, key: Fingerprint) {
         self.principals.remove(name);
         self.recovery.returned.remove(name);

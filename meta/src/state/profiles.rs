@@ -71,7 +71,8 @@ impl fmt::Display for Medium {
 }
 
 record! {
-    /// A named placement profile: the devices that its volumes may use, their redundancy, and their default QoS limits.
+    /// A named placement policy that volumes can share: the devices that they may use, their redundancy, and their
+    /// default QoS limits.
     pub struct Profile {
         /// Required storage medium. With `None`, each volume stays on its current medium.
         pub medium: Option<Medium>,

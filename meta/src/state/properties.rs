@@ -254,7 +254,8 @@ fn any_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Checks the safety properties of a successful `ReplaceMember`, whatever its arguments were.
+/// Checks that a successful `ReplaceMember` command, which swaps one device of a replica group for another, kept the
+/// group's safety properties, whatever its arguments were.
 fn check_replacement(
     before: &State,
     after: &State,
@@ -349,8 +350,8 @@ proptest! {
         }
     }
 
-    /// Checks that replacing a lost group member with a spare changes neither the in-sync set nor the rescue set (the
-    /// last in-sync set that had a write quorum), whatever membership changes holders make in between.
+    /// Checks that replacing a lost member of a replica group with a spare changes neither the in-sync set nor the
+    /// record of the last in-sync set that had a write quorum, whatever membership changes clients make in between.
     #[test]
     fn a_replacement_leaves_alone_what_counts(story in any_scenario()) {
         let mut fixture = Fixture::new(6);
@@ -371,8 +372,8 @@ proptest! {
         }
     }
 
-    /// Identical commands give byte-identical state, even with a snapshot and restore in between. The invariants hold
-    /// after each command, and epochs and generations never decrease.
+    /// Checks that identical commands give byte-identical state, even with a snapshot and restore in between. The
+    /// invariants must hold after each command, and group epochs and the volumes' fencing tokens must never decrease.
     #[test]
     fn any_commands_give_one_state(commands in proptest::collection::vec(any_command(), 0..60), cut in 0..60usize) {
         let mut direct = Fixture::new(4);

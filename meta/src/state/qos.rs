@@ -49,7 +49,8 @@ record! {
 record! {
     /// Command that applies changed default QoS limits to the next batch of volumes, in order of volume id.
     pub struct InheritLimits {
-        /// First volume id of the batch to update. The command does nothing unless this batch is the next one due.
+        /// Id of the first volume in the batch that gets the new default QoS limits. The command does nothing unless
+        /// the previous batch ended here.
         pub from: VolumeId,
     }
 }
@@ -113,8 +114,8 @@ impl State {
         of_profile.unwrap_or_default().or(of_tenant.unwrap_or_default())
     }
 
-    /// Checks that the tenant's quota and the volume's devices allow the guaranteed IOPS (floor) in `new`. An unchanged
-    /// or lower floor is always allowed.
+    /// Checks that the guaranteed minimum IOPS in the settings `new` fits within the tenant's quota and the unreserved
+    /// IOPS of the devices of volume `id`. An unchanged or lower guarantee is always allowed.
     pub(super) fn check_floor(&self, id: VolumeId, new: VolumeQos) -> Result<(), Refusal> {
         let volume = &self.volumes[&id];
         let old = volume.qos.floor();

@@ -89,8 +89,8 @@ impl State {
         }
     }
 
-    /// Returns whether all servers in `request` are already reserved for restart with the request's token, which makes
-    /// it a retry after a lost response.
+    /// Returns whether the caller already has permission to restart all servers in `request`, under the same token. The
+    /// request is then a retry after a lost response.
     pub fn has_granted(&self, request: &ReserveRestart) -> bool {
         let is_own = |server| {
             self.upgrade
@@ -101,8 +101,8 @@ impl State {
         request.servers.iter().all(is_own)
     }
 
-    /// Fails with `would-stop`, asking the caller to wait, if `server` is `Some`. The caller passes a server whose
-    /// restart is reserved but has not happened yet, and which must restart before the current operation may proceed.
+    /// Fails with `would-stop`, which tells the client to wait and retry, if `server` is `Some`. `server` is a server
+    /// that has been granted permission to restart, and must do so before the current operation may proceed.
     pub(super) fn await_restart(&self, server: Option<Server>) -> Result<(), Refusal> {
         let Some(who) = server.map(|it| self.process_ref(it)) else {
             return Ok(());
@@ -113,8 +113,8 @@ impl State {
     }
 
     /// Checks that the servers in `request` may restart now, and that all volumes stay available while they are down.
-    /// Fails if another caller has reserved the restart of one of them, of a node that shares a group with one of them
-    /// or, for a metadata server, of any other metadata server.
+    /// Fails if another caller already has permission to restart one of them, a node that shares a replica group with
+    /// one of them or, for a metadata server, any other metadata server.
     pub(crate) fn check_restart_of(
         &self,
         request: &ReserveRestart,

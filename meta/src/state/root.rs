@@ -31,9 +31,9 @@ record! {
     pub struct RootChange {
         /// The command that started the rotation, with the old and new root keys.
         pub roots: RotateRoot,
-        /// Length of the list of revoked keys when the new root key began signing (step 2 of the rotation); `None`
-        /// before that. These keys have certificates only from the old root, so they leave the list when the rotation
-        /// ends.
+        /// Length of the list of revoked credential keys at the time when the new root key began signing; `None` before
+        /// that step of the rotation. The keys revoked until then have certificates only from the old root, so they are
+        /// dropped from the list when the rotation ends.
         pub revoked_before: Option<u32>,
     }
 }

@@ -23,7 +23,8 @@ record! {
         pub trash_keep_ms: u64,
         /// Time in milliseconds for which a device must be slow before that is reported as a problem.
         pub slow_after_ms: u64,
-        /// Time in milliseconds for which a guest's holder must be unresponsive before it is considered dead.
+        /// Time in milliseconds for which a client that has a volume attached for a VM must be unresponsive before it
+        /// is considered dead.
         pub dead_after_ms: u64,
         /// Delay in milliseconds before the leader finishes a rolling upgrade automatically by raising the cluster's
         /// feature level, counted from when all processes support the next level; 0 for never.
@@ -42,7 +43,7 @@ record! {
         /// While changed default QoS limits are being propagated: the first volume id that may still have the old
         /// defaults.
         pub inherit_from: Option<cairn_proto::ids::VolumeId>,
-        /// Schedules that select volumes by label, by schedule name.
+        /// Snapshot and backup schedules that select their volumes by label, by schedule name.
         pub schedules: BTreeMap<String, LabelSchedule>,
         /// Health problems that an operator has muted, by (problem code, affected subject such as a node or volume).
         pub mutes: BTreeMap<(String, String), super::mutes::Mute>,
@@ -81,8 +82,8 @@ record! {
         /// New time in milliseconds for which a device must be slow before that is reported as a problem. See
         /// [`Settings::slow_after_ms`].
         pub slow_after_ms: Option<u64>,
-        /// New time in milliseconds after which an unresponsive holder is considered dead. See
-        /// [`Settings::dead_after_ms`].
+        /// New time in milliseconds after which an unresponsive client that has a volume attached is considered dead.
+        /// See [`Settings::dead_after_ms`].
         pub dead_after_ms: Option<u64>,
         /// New delay in milliseconds before a rolling upgrade is finished automatically; 0 for never. See
         /// [`Settings::finish_upgrade_after_ms`].

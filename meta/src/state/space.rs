@@ -121,7 +121,7 @@ pub struct Pool {
     pub capacity_bytes: u64,
     /// Total bytes in use on the pool's devices.
     pub used_bytes: u64,
-    /// Bytes that guests can still write to volumes with `replicas` replicas.
+    /// Bytes of user data that can still be written to the pool, assuming that each byte is stored `replicas` times.
     pub writable_bytes: u64,
     /// Replica count assumed for `writable_bytes`: the default, or fewer if the pool has fewer devices.
     pub replicas: u64,

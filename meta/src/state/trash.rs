@@ -42,12 +42,13 @@ record! {
     pub struct TrashVolume {
         /// The volume to move to the trash.
         pub volume: VolumeRef,
-        /// Whether to proceed even if a client has the volume attached, or a guest may reconnect.
+        /// Whether to proceed even if a client has the volume attached, or a VM that was using it may still reconnect.
         pub force: bool,
         /// Whether to retain the volume, with its snapshots still usable, for as long as it has snapshots.
         pub when_unused: bool,
-        /// Set if the proposer considers the volume's guest dead (D7). Holds the turn (the volume's count of grants to
-        /// guests) in which that guest got the volume, so that the finding is ignored after any later grant.
+        /// Set if the proposer considers the VM that uses the volume to be dead (rule D7). The value is the sequence
+        /// number of the grant by which that VM got the volume, so that the finding is ignored if the volume has been
+        /// granted again since.
         pub dead: Option<GuestTurn>,
     }
 }
@@ -81,9 +82,9 @@ record! {
 }
 
 impl Volume {
-    /// Returns whether the volume has snapshots that keep it from being purged after a deletion with `when_unused`:
-    /// snapshots with clones, or live ones taken by hand. Other scheduled snapshots do not count, because a deleted
-    /// volume gets no new ones to displace them, so they would keep it forever.
+    /// Returns whether the volume has snapshots that postpone its purge from the trash, if it was deleted with the
+    /// `when_unused` option. Snapshots with clones count, as do undeleted ones taken by hand. Other scheduled snapshots
+    /// do not, because a deleted volume gets no new ones to displace them, so they would keep it forever.
     pub(crate) fn has_lasting_snapshots(&self) -> bool {
         let mut snapshots = self.history.snapshots.values();
         snapshots.any(|it| it.is_cloned() || (it.kind == SnapshotKind::Live && it.schedule.is_empty()))
@@ -132,7 +133,8 @@ impl Volume {
 }
 
 impl State {
-    /// Like [`find`](Self::find), but excludes volumes in the trash. Used for everything except healing.
+    /// Looks up a volume by id or name like [`find`](Self::find), but excludes volumes in the trash. Used for every
+    /// operation except replica repair.
     ///
     /// # Errors
     /// The volume does not exist, or is in the trash.
@@ -148,7 +150,8 @@ impl State {
         Err(Refusal::new(Code::VolumeNotFound, message))
     }
 
-    /// Like [`find_live`](Self::find_live), but also finds a deleted volume that is retained for its snapshots.
+    /// Looks up volume `id` for an operation on its snapshots. Unlike [`find_live`](Self::find_live), also finds a
+    /// deleted volume that is retained for its snapshots.
     pub fn find_for_snapshot(&self, id: VolumeId) -> Result<&Volume, Refusal> {
         match self.volumes.get(&id) {
             Some(volume) if volume.is_retained() => Ok(volume),

@@ -33,14 +33,14 @@ record! {
 }
 
 record! {
-    /// State of a rolling upgrade: the metadata servers' versions, the timer for finishing it, and the reserved
-    /// restarts. The versions of nodes, exports and holders are in their own records.
+    /// State of a rolling upgrade: the metadata servers' versions, the timer for finishing the upgrade, and the servers
+    /// that have permission to restart. The versions of storage nodes and clients are in their own records.
     #[derive(Default)]
     pub struct Upgrade {
         /// The program that each metadata server last reported, by Raft member id.
         pub members: BTreeMap<u64, Program>,
-        /// Unix time in milliseconds since which all processes have supported the next feature level; `None` if they do
-        /// not.
+        /// Unix time in milliseconds since which all processes have supported the next feature level (cluster-wide
+        /// format version); `None` if some do not. Starts the timer that finishes the upgrade.
         pub ready_ms: Option<u64>,
         /// Active restart reservations: the servers that may restart now.
         pub reserved: BTreeMap<Server, Reservation>,
@@ -60,7 +60,8 @@ record! {
 record! {
     /// Command that starts or stops the timer after which an upgrade finishes automatically.
     pub struct NoteReady {
-        /// Whether all processes support the next feature level.
+        /// Whether all processes support the next feature level (cluster-wide format version), so that the upgrade can
+        /// be finished.
         pub is_ready: bool,
     }
 }
@@ -140,8 +141,8 @@ impl Command {
 }
 
 impl State {
-    /// Iterates over the software versions of all metadata servers, nodes and exports, running or not. Nodes whose
-    /// credential was revoked cannot return, and are omitted.
+    /// Iterates over the software versions of all metadata servers, storage nodes and exports (processes that serve
+    /// volumes to VMs), running or not. Nodes whose credential was revoked cannot return, and are omitted.
     pub(crate) fn servers(&self) -> impl Iterator<Item = ProcessVersion<'_>> {
         let members = self.members.keys().map(|id| {
             let reported = self.upgrade.members.get(id);
@@ -169,8 +170,9 @@ impl State {
         members.chain(nodes).chain(exports)
     }
 
-    /// Iterates over the clients that hold volumes, each with the highest feature level (format version) that it
-    /// supports. Repair workers are omitted, because they run inside storage nodes, whose levels are listed separately.
+    /// Iterates over the clients that have volumes attached, each with the highest feature level (format version) that
+    /// it supports. Omits storage nodes that attach a volume to repair it, because the levels of nodes are listed
+    /// separately.
     pub(crate) fn attached_clients(&self) -> impl Iterator<Item = ProcessVersion<'_>> {
         self.watchlist().clients.values().filter_map(|held| {
             let holder = self.volumes[held.volumes.first()?].holder.as_ref()?;

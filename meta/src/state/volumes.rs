@@ -58,8 +58,8 @@ pub(super) fn not_found(selector: &VolumeRef) -> Refusal {
 }
 
 impl Detach {
-    /// Returns whether this `Detach` only ends the attachment, without asserting anything about the state of the
-    /// replicas.
+    /// Returns whether this `Detach` command only gives up the client's write access to the volume, without reporting
+    /// anything about the state of the replicas.
     pub(super) fn claims_nothing(&self) -> bool {
         !self.replicas_equal && self.told.is_none() && self.next_write.is_none()
     }
@@ -81,8 +81,8 @@ impl State {
             .ok_or_else(|| self.not_served(selector))
     }
 
-    /// Looks up a volume like [`find`](Self::find), for a client that is attached under the generation `grant`. Fails
-    /// if the attachment may date from before a metadata recovery and the client has not reported it to the recovered
+    /// Looks up a volume like [`find`](Self::find), for a client that attached it with the fencing token `grant`. Fails
+    /// if the client may have attached it before a metadata recovery, and has not reported this to the recovered
     /// metadata service yet.
     pub(super) fn find_for_holder(
         &self,

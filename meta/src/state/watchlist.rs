@@ -18,9 +18,9 @@ pub(crate) struct Watchlist {
     /// The volumes that each client has attached. Excludes repair workers (storage nodes that attach a volume only to
     /// repair it).
     pub(crate) clients: Map<Client, ClientAttachments>,
-    /// Volumes that a storage node may have to attach as a repair worker even if their groups are healthy and no guest
-    /// has died: to compare replicas, flatten a clone, deliver snapshot changes, fence an evicted guest, or allow an
-    /// import to be undone.
+    /// Volumes with pending background work, for which a storage node may have to attach them even though no replica is
+    /// missing and no VM has died. The work is to compare replicas, copy a clone's shared data, deliver snapshot
+    /// changes to devices, fence an evicted VM, or allow an import to be undone.
     pub(crate) unsettled: Set<VolumeId>,
     /// Volumes held by a repair worker: a storage node that has attached the volume only to repair it.
     pub(crate) in_repair: Set<VolumeId>,
@@ -40,7 +40,7 @@ pub(crate) struct Watchlist {
     pub(crate) scheduled: Set<VolumeId>,
     /// Volumes with schedules of their own, or with labels that a schedule could select.
     pub(crate) schedulable: Set<VolumeId>,
-    /// Ids of the clones of each snapshot, keyed by (volume id, layer number of the snapshot).
+    /// Volume ids of the clones of each snapshot, keyed by (volume id, snapshot number).
     pub(crate) clones: Map<(VolumeId, Layer), BTreeSet<VolumeId>>,
     /// Principals that have two keys because a key rotation is in progress.
     pub(crate) rotating: Set<String>,
@@ -128,8 +128,8 @@ impl Watchlist {
 }
 
 impl Volume {
-    /// Returns the client id and principal name of the volume's holder. `None` if there is no holder, or it is a repair
-    /// worker (a storage node that attaches only to repair).
+    /// Returns the client id and principal name of the client that has the volume attached. `None` if the volume is not
+    /// attached, or is attached by a storage node only for repair.
     pub(crate) fn client(&self) -> Option<Client> {
         let holder = self.holder.as_ref().filter(|holder| !holder.repair_worker)?;
         Some((holder.client, holder.principal.clone()))

@@ -12,7 +12,8 @@ use cairn_proto::message::Holder;
 use crate::internal::{HeldChanges, HeldVolume};
 use crate::limits::HELD_VOLUMES_MAX;
 
-/// Computes an order-independent digest of a set of attachments. The empty set has digest 0.
+/// Computes an order-independent digest of `held`, the clients that have volumes attached on a storage node. The node
+/// and the leader compare digests to check that their lists agree. The empty set has digest 0.
 pub fn digest<'a>(held: impl IntoIterator<Item = &'a Holder>) -> u64 {
     let marks = held
         .into_iter()
@@ -20,23 +21,27 @@ pub fn digest<'a>(held: impl IntoIterator<Item = &'a Holder>) -> u64 {
     marks.fold(0, u64::wrapping_add)
 }
 
-/// Node-side state for reporting live attachments to the leader as deltas. While the list is unchanged, a heartbeat has
-/// no per-attachment cost.
+/// A storage node's state for telling the leader which clients currently have volumes attached on it. Heartbeats carry
+/// only the changes to this list, so their cost does not depend on its length.
 #[derive(Debug, Default)]
 pub struct HeldSender {
-    /// The node's live attachments, sorted.
+    /// The volumes that are currently attached on this storage node, each with its writer's fencing token, sorted.
     held: Vec<Holder>,
     digest: u64,
-    /// Digest of the leader's copy of the attachment list.
+    /// Digest of the leader's copy of the list of volumes attached on this node. Heartbeats carry the changes relative
+    /// to that copy.
     base: u64,
-    /// Attachments that are in the node's list or the leader's copy, but not in both.
+    /// Changes that the leader has yet to receive: the entries in which its copy of the list of volumes attached on
+    /// this node differs from the node's own list.
     differing: BTreeSet<Holder>,
-    /// Changes sent in the last heartbeat, and the digest that the leader's copy should have after applying them.
+    /// Changes to the list of attached volumes that the last heartbeat carried, and the digest that the leader's copy
+    /// of the list should have after applying them.
     sent: (Vec<Holder>, u64),
 }
 
 impl HeldSender {
-    /// Replaces the set of live attachments.
+    /// Replaces the list of clients that currently have volumes attached on this storage node. The following heartbeats
+    /// report the differences to the leader.
     pub fn set(&mut self, held: impl IntoIterator<Item = Holder>) {
         let held = BTreeSet::from_iter(held);
         if held.iter().ne(&self.held) {
@@ -47,7 +52,8 @@ impl HeldSender {
         }
     }
 
-    /// Returns the changes to send in the next heartbeat, at most `HELD_VOLUMES_MAX`.
+    /// Returns the changes to this node's list of attached volumes that the next heartbeat should report to the leader,
+    /// at most `HELD_VOLUMES_MAX`.
     pub fn changes(&mut self) -> HeldChanges {
         let page = Vec::from_iter(self.differing.iter().take(HELD_VOLUMES_MAX).copied());
         let (added, removed): (Vec<Holder>, _) = page.iter().partition(|it| self.held.binary_search(it).is_ok());
@@ -67,8 +73,8 @@ impl HeldSender {
         }
     }
 
-    /// Processes `copy` from a heartbeat response: the digest of the leader's copy of this node's attachment list. An
-    /// unexpected digest causes the entire list to be resent.
+    /// Processes `copy` from a heartbeat response: the digest of the leader's copy of the list of volumes attached on
+    /// this node. An unexpected digest causes the entire list to be resent.
     pub fn handle_response(&mut self, copy: u64) {
         let (page, expected) = std::mem::take(&mut self.sent);
         if copy == expected {

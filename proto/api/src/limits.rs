@@ -4,10 +4,10 @@
 pub const VOLUMES_MAX: usize = 1_000_000;
 /// Maximum number of damaged volumes reported in one node heartbeat.
 pub const DAMAGED_VOLUMES_MAX: usize = 64;
-/// Maximum number of added or removed volume attachments that one node heartbeat reports.
+/// Maximum number of changes to a storage node's list of attached volumes that one heartbeat reports.
 pub const HELD_VOLUMES_MAX: usize = 4096;
-/// Maximum size of a heartbeat sent through a relay (a metadata server that forwards heartbeats to the leader). Larger
-/// ones go directly to the leader.
+/// Maximum size in bytes of a node heartbeat that another metadata server may forward to the leader. Larger ones go
+/// directly to the leader.
 pub const RELAYED_BYTES_MAX: usize = 16 << 10;
 /// Timeout for the response of a relay (a metadata server that forwards heartbeats to the leader) to a node's
 /// heartbeat.
@@ -18,7 +18,8 @@ pub const RELAY_FALLBACK_MS: u64 = 2000;
 /// Number of heartbeats that a node sends directly to the leader after its relay (the metadata server that normally
 /// forwards them) failed.
 pub const RELAY_SHUNNED_HEARTBEATS: u32 = 30;
-/// Maximum number of entries in each list of the report in which an export describes its guests to meta.
+/// Maximum number of entries in each list of the periodic report in which a process that exports volumes describes its
+/// connected VMs to the metadata service.
 pub const REPORTED_GUESTS_MAX: usize = 1024;
 /// Maximum number of concurrent requests on one gRPC connection.
 pub const RPCS_PER_CONNECTION_MAX: u32 = 48;
@@ -27,9 +28,11 @@ pub const RPCS_PER_CONNECTION_MAX: u32 = 48;
 pub const URGENT_TASKS_PER_NODE_MAX: usize = REPAIRS_PER_NODE_MAX + 1;
 /// Maximum number of volumes that one node repairs concurrently.
 pub const REPAIRS_PER_NODE_MAX: usize = 2;
-/// Maximum interval between two notices from the leader on a `Watch` stream.
+/// Maximum interval in milliseconds between two messages from the leader on a `Watch` stream, on which it pushes
+/// updates to clients.
 pub const WATCH_INTERVAL_MS: u64 = 1000;
-/// Interval between an export's liveness reports to the leader.
+/// Interval in milliseconds between the liveness reports that an export (a process that serves volumes to VMs) sends to
+/// the leader.
 pub const EXPORT_REPORT_MS: u64 = 1000;
 /// Maximum compressed size of one process's contribution to a support bundle.
 pub const DIAGNOSTICS_BYTES_MAX: usize = 240 << 10;

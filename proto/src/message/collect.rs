@@ -10,7 +10,8 @@ use crate::frame::DataPart;
 use crate::ids::{CommitSeq, GroupIndex, Version};
 use crate::limits::COLLECT_RUNS_MAX;
 
-/// Request to list the block versions of a group between two positions.
+/// Request to list a replica's blocks between two positions, each with the version of the write that produced it. Used
+/// to find the blocks on which replicas differ.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Collect {
     pub holder: Holder,
@@ -19,10 +20,11 @@ pub struct Collect {
     pub from: Cursor,
     /// End position, exclusive. The response may extend slightly beyond it.
     pub to: Cursor,
-    /// Only blocks with a version greater than this are listed.
+    /// Filter for the listing: only blocks written after the write with this version are listed.
     pub above: Version,
-    /// Selects the blocks to list. `Born`: for every snapshot and the writable head, only the blocks written in it, not
-    /// those it inherits. `Visible`: all blocks readable in the snapshot or head identified by `from.layer`.
+    /// Selects the blocks to list. `Born`: for every snapshot and for the volume's current state, only the blocks
+    /// written since the preceding snapshot. `Visible`: all blocks readable in the one snapshot or current state
+    /// identified by `from.layer`.
     pub blocks: Blocks,
 }
 
@@ -60,7 +62,8 @@ impl Collect {
 pub struct Collected {
     /// The device's current count of durable commits.
     pub commit: CommitSeq,
-    /// Extents of blocks with equal version, ordered by chunk, then layer, then block.
+    /// The listed blocks, as extents of consecutive blocks from the same write, ordered by chunk, then snapshot number,
+    /// then block.
     pub runs: Vec<Run>,
     /// Start position of the next page; `None` if the list is complete.
     pub next: Option<Cursor>,

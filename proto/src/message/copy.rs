@@ -16,8 +16,8 @@ use crate::units::BlockRange;
 pub enum CopySource {
     /// Copy to a member that lacks blocks which the others hold. Applied only if newer.
     Repair = 1,
-    /// Copy that resynchronizes a joining member, which may hold writes that were never acknowledged. Replaces any
-    /// block from a generation older than the holder's; otherwise applied only if newer.
+    /// Copy that resynchronizes a rejoining replica, which may hold writes that were never acknowledged. Overwrites any
+    /// block written with an older fencing token than the sender's; overwrites other blocks only with newer data.
     Resync = 2,
 }
 
@@ -31,17 +31,18 @@ pub struct Copy {
     pub range: BlockRange,
     /// Kind of copy, which determines when it overwrites a block.
     pub source: CopySource,
-    /// Sequence number of the holder's view table (its list of the volume's snapshots). A device with a different table
-    /// rejects the copy, because deleting a snapshot changes where the blocks belong (rule V16).
+    /// Sequence number of the sender's table of the volume's snapshots. A device with a different table rejects the
+    /// copy, because deleting a snapshot changes which snapshot the blocks belong to (rule V16).
     pub table: TableNumber,
-    /// New state of each block. `Damaged` means that this version is lost: no replica can read it.
+    /// New state of each copied block. `Damaged` means that the block's data is lost: no replica can read it.
     pub blocks: Vec<BlockState>,
     /// Concatenated content of the blocks whose state is `Data`, in order.
     pub bytes: Bytes,
 }
 
 impl CopySource {
-    /// Returns the condition under which this kind of copy from `holder` overwrites a block.
+    /// Returns the condition under which this kind of copy overwrites a stored block. `holder` supplies the sending
+    /// client's fencing token.
     pub(super) fn apply(self, holder: Holder) -> ApplyMode {
         match self {
             CopySource::Repair => ApplyMode::IfNewer,

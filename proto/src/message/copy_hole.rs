@@ -10,8 +10,8 @@ use crate::frame::DataPart;
 use crate::ids::{GroupIndex, Layer, TableNumber};
 use crate::units::BlockRange;
 
-/// Request to make a range a hole (absent or zero), as it is on another replica. The version check is per block, as in
-/// a [`Copy`](super::Copy).
+/// Request to make a range of blocks a hole (absent or zero), as it is on another replica. As in a
+/// [`Copy`](super::Copy), each block is checked separately to decide whether it may be overwritten.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CopyHole {
     pub holder: Holder,
@@ -21,11 +21,11 @@ pub struct CopyHole {
     pub range: BlockRange,
     /// Kind of copy, which determines when it overwrites a block.
     pub source: CopySource,
-    /// Sequence number of the holder's view table (its list of the volume's snapshots). A device with a different table
-    /// rejects the copy, because deleting a snapshot changes where the blocks belong (rule V16).
+    /// Sequence number of the sender's table of the volume's snapshots. A device with a different table rejects the
+    /// copy, because deleting a snapshot changes which snapshot the blocks belong to (rule V16).
     pub table: TableNumber,
-    /// New state of every block in the range: `Absent` or `Zero`, with the hole's version. The version is zero if the
-    /// blocks were never written.
+    /// New state of every block in the range: `Absent` or `Zero`, with the version of the discard or write that made
+    /// the hole. The version is zero if the blocks were never written.
     pub state: BlockState,
 }
 

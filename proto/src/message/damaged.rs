@@ -10,10 +10,12 @@ use crate::ids::{ChunkIndex, GroupIndex, Layer};
 use crate::limits::DAMAGED_RUNS_MAX;
 use crate::units::BlockRange;
 
-/// Report of blocks in one group that the device stores but can't read. The device still knows their versions.
+/// Report of blocks in one replica that the device stores but can't read. The device still knows which write each of
+/// them came from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Damaged {
-    /// The recipient: the volume's current holder, as known to the device.
+    /// The recipient of the report: the client that has the volume attached, identified by the volume id and the newest
+    /// fencing token that the device knows.
     pub holder: Holder,
     pub group: GroupIndex,
     /// The damaged blocks, as 1 to 256 extents. More blocks may be damaged than one message lists.

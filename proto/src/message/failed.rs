@@ -16,9 +16,10 @@ const MESSAGE_BYTES_MAX: usize = 512;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u16)]
 pub enum FailureKind {
-    /// The device has seen a higher generation, so the sender's attachment has ended (rule 5).
+    /// The device has seen a higher fencing token for the volume, so the sender has lost its write access (rule 5).
     Fenced = 1,
-    /// The sender has not yet registered its generation on this device with a `Seal` request.
+    /// The sender has not yet registered its fencing token for the volume on this device, which it must do first with a
+    /// `Seal` request.
     NotSealed = 2,
     /// This device has no replica of the group.
     NoReplica = 3,
@@ -49,11 +50,11 @@ pub enum FailureKind {
     /// Response to `Fetch`: this fetch failed, but others may succeed. The source rejected it or has damaged blocks in
     /// the range, or too many fetches are in flight.
     NotFetched = 16,
-    /// The request is based on data from metadata servers that a recovery has replaced (rules 61 and 62). The sender's
-    /// attachment stays valid.
+    /// The request is based on data from metadata servers that a disaster recovery has replaced (rules 61 and 62). The
+    /// sender keeps its write access to the volume.
     Outdated = 17,
-    /// The request does not match the device's view table, its list of the volume's snapshots (rules V8 and V16). The
-    /// holder must send its current table, then retry.
+    /// The request does not match the device's table of the volume's snapshots (rules V8 and V16). The client must send
+    /// its current table, then retry.
     OtherTable = 18,
     /// The device does not know this snapshot, or its replica may be missing part of it. Retry on another member.
     NotWhole = 19,
@@ -87,7 +88,8 @@ impl FailureKind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failed {
     pub kind: FailureKind,
-    /// For `Fenced`: the highest generation that the device has seen. Otherwise `Generation::NONE`.
+    /// If the request was rejected as `Fenced`: the highest fencing token that the device has seen for the volume.
+    /// Otherwise `Generation::NONE`.
     pub seen: Generation,
     /// Human-readable message: what failed, on which object, and what to do.
     pub message: String,
@@ -115,7 +117,8 @@ impl Failed {
         }
     }
 
-    /// Creates a `Fenced` response, which reports that the newer generation `seen` has taken over the volume.
+    /// Creates a `Fenced` response, which reports that a writer with the newer fencing token `seen` has taken over the
+    /// volume.
     pub fn fenced(seen: Generation) -> Failed {
         let message = format!("a newer attachment (generation {seen}) has taken over the volume");
         Failed {

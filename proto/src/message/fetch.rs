@@ -20,8 +20,8 @@ use crate::units::BlockRange;
 /// Request to copy blocks directly from another device (the source), with their original versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fetch {
-    /// Volume and generation of the holder that orders the copy. The source device must be serving exactly this
-    /// generation too.
+    /// Volume id and fencing token of the client that orders the copy. The source device's current token for the volume
+    /// must be exactly this one too.
     pub holder: Holder,
     /// Group of the blocks, on both source and target.
     pub group: GroupIndex,
@@ -30,22 +30,23 @@ pub struct Fetch {
     pub range: BlockRange,
     /// Kind of copy, which determines when it overwrites a block.
     pub source: CopySource,
-    /// Sequence number of the holder's view table (its list of the volume's snapshots). A device with a different table
-    /// rejects the copy, because deleting a snapshot changes where the blocks belong (rule V16).
+    /// Sequence number of the sender's table of the volume's snapshots. A device with a different table rejects the
+    /// copy, because deleting a snapshot changes which snapshot the blocks belong to (rule V16).
     pub table: TableNumber,
     /// Signed address and keys of the source device.
     pub from: Arc<DeviceCard>,
-    /// Count of durable commits that the source device found when it last started, as reported in its `Hello` to the
-    /// holder. If the source now reports a different value, it has restarted since and may have lost writes, so the
-    /// copy is refused.
+    /// Count of durable commits that the source device found when it last started, as it reported to the client that
+    /// orders the copy. If the source now reports a different value, it has restarted since and may have lost writes,
+    /// so the copy is refused.
     pub recovered: CommitSeq,
-    /// Highest count of durable commits that the holder has seen from the source device. A source that reports a lower
-    /// one has lost committed writes.
+    /// Highest count of durable commits that the client ordering the copy has seen from the source device. A source
+    /// that now reports a lower one has lost committed writes.
     pub commit: CommitSeq,
     /// Capability that authorizes the read from the source device.
     pub capability: Box<Capability>,
-    /// Either empty, or the block states that the holder has itself read from the source device. If given, the copy
-    /// fails unless the source returns exactly these states, and blocks that the source can't read are copied as lost.
+    /// Either empty, or the block states that the client ordering the copy has itself read from the source device. If
+    /// given, the copy fails unless the source returns exactly these states, and blocks that the source can't read are
+    /// marked as lost on the target.
     pub expected: Vec<BlockState>,
 }
 

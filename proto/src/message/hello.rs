@@ -85,8 +85,8 @@ pub struct Hello {
     pub client: ClientId,
     /// Limits on the traffic that the sender accepts.
     pub limits: PeerLimits,
-    /// Capability that authorizes the connection, if its purpose requires one. Access to volumes is authorized by each
-    /// `Seal` instead. Boxed to keep every [`Message`](super::Message) small.
+    /// Signed access token that authorizes the connection, if its purpose requires one. Access to a volume is instead
+    /// authorized by the `Seal` request for that volume. Boxed to keep every [`Message`](super::Message) small.
     pub capability: Option<Box<Capability>>,
 }
 

@@ -11,20 +11,22 @@ use crate::frame::DataPart;
 use crate::ids::{GroupIndex, Version};
 use crate::replication::GroupConfig;
 
-/// Request to record a capability's generation durably and reject all lower ones from then on, which fences older
-/// holders (rule 3). The device responds only after every read lease given to an older holder has expired (rule 8).
+/// Request that a device fence a volume's earlier writers: it durably records the fencing token in the sender's
+/// capability, and rejects all lower tokens from then on (rule 3). The device responds only after every read lease
+/// given to an earlier writer has expired (rule 8).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Seal {
-    /// Meta's signed proof that the sender holds the generation to be recorded. Boxed, because every `Message` is as
-    /// large as its largest variant.
+    /// Proof, signed by the metadata service, that the sender was granted the fencing token that the device is to
+    /// record. Boxed, because every `Message` is as large as its largest variant.
     pub capability: Box<Capability>,
-    /// A signed group configuration that lists the receiving device as a member. Required in the first `Seal` that a
-    /// device gets for a volume, so that a compromised holder can't use arbitrary devices (rule T1).
+    /// A signed replica group configuration that lists the receiving device as a member. Required in the first `Seal`
+    /// request that a device gets for a volume, so that a compromised client can't store data on arbitrary devices
+    /// (rule T1).
     pub named_in: Option<Box<(GroupIndex, GroupConfig)>>,
 }
 
 impl Seal {
-    /// Creates a request to record the generation of `capability` on a device and fence all lower ones.
+    /// Creates a request that a device record the fencing token in `capability`, and reject writers with lower tokens.
     pub fn new(capability: Capability) -> Seal {
         Seal {
             capability: Box::new(capability),
@@ -32,8 +34,8 @@ impl Seal {
         }
     }
 
-    /// Creates a `Seal` (the request that fences older holders) that includes a group configuration listing the device,
-    /// for a device that may not know the volume yet.
+    /// Creates a request that a device fence the volume's earlier writers, for a device that may not know the volume
+    /// yet. Includes the configuration `config` as proof that the device is a member of `group`.
     pub fn of_member(capability: Capability, group: GroupIndex, config: GroupConfig) -> Seal {
         Seal {
             named_in: Some(Box::new((group, config))),
@@ -61,10 +63,11 @@ impl Seal {
     }
 }
 
-/// Response to `Seal`: the device has durably recorded the holder's generation, and rejects all lower ones.
+/// Response to `Seal`: the device has durably recorded the sender's fencing token for the volume, and rejects writers
+/// with lower tokens.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sealed {
-    /// The volume, and the generation that the device has recorded for it.
+    /// The volume, and the fencing token that the device has recorded for it.
     pub holder: Holder,
 }
 
@@ -82,7 +85,7 @@ impl Sealed {
     }
 }
 
-/// Role of a replica in its group's configuration, as last assigned by the coordinator.
+/// Role of a replica in its group's configuration, as last announced by the client that has the volume attached.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum ReplicaRole {
@@ -140,15 +143,15 @@ impl Join {
     }
 }
 
-/// Response to `Join`: the device has a replica of the group, under the holder's generation.
+/// Response to `Join`: the device now has a replica of the group, and accepts the sender's fencing token for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Joined {
     pub holder: Holder,
     pub group: GroupIndex,
     /// True if this request created the replica, which is therefore empty.
     pub created: bool,
-    /// The group's stable watermark as known to the device: every write up to this version is on all in-sync members.
-    /// Zero if unknown.
+    /// The device's last known watermark for the replica group: every write up to this version is on all in-sync
+    /// replicas. Zero if unknown.
     pub stable: Version,
 }
 
@@ -178,8 +181,8 @@ impl Joined {
     }
 }
 
-/// Request to confirm that the device still serves exactly the sender's generation, that is, no newer holder has taken
-/// over the volume (rule 17). The response has the same layout.
+/// Request to confirm that the sender's fencing token is still the device's current one for the volume, that is, no
+/// newer writer has taken over (rule 17). The response has the same layout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Confirm {
     pub holder: Holder,
@@ -199,8 +202,8 @@ impl Confirm {
     }
 }
 
-/// Request by which a detaching holder gives up its read leases, so that the next holder need not wait for them to
-/// expire.
+/// Request by which a client that is detaching from a volume gives up its read leases, so that the next client to
+/// attach need not wait for them to expire.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Release {
     pub holder: Holder,

@@ -108,34 +108,39 @@ messages! {
     /// Notice that the device is shutting down cleanly and will close the connection. Exists since version 2; there is
     /// no response.
     Stopping(Empty) = 0x07,
-    /// Request to record a generation durably and reject all lower ones from then on, which fences older holders.
+    /// Request that a device fence a volume's earlier writers: it durably records the sender's fencing token, and
+    /// rejects all lower ones from then on.
     Seal(Seal) = 0x10,
-    /// Response to `Seal`: the device has durably recorded the holder's generation, and rejects all lower ones.
+    /// Response to `Seal`: the device has durably recorded the sender's fencing token for the volume, and rejects
+    /// writers with lower tokens.
     Sealed(Sealed) = 0x11,
     /// Request to become a member of a group, creating the replica if it does not exist.
     Join(Join) = 0x12,
     /// Response to `Join`: the device is a member of the group.
     Joined(Joined) = 0x13,
-    /// Request to confirm that the device still serves exactly the sender's generation, that is, no newer holder has
-    /// taken over the volume.
+    /// Request to confirm that the sender's fencing token is still the device's current one for the volume, that is, no
+    /// newer writer has taken over.
     Confirm(Confirm) = 0x14,
-    /// Response to `Confirm`: the generation was still current after the request was sent.
+    /// Response to `Confirm`: no newer writer had taken over the volume on this device when it handled the request.
     Confirmed(Confirm) = 0x15,
-    /// Request to end the holder's read leases immediately, because it is detaching from the volume. The next holder
-    /// then need not wait for them to expire.
+    /// Request to end the sender's read leases immediately, because it is detaching from the volume. The next client to
+    /// attach then need not wait for them to expire.
     Release(Release) = 0x16,
-    /// Response to `Release`: the device has ended the holder's read leases.
+    /// Response to `Release`: the device has ended the detaching client's read leases.
     Released(Confirm) = 0x17,
     /// Request to store the volume's descriptor (the signed record of its name, size, key and settings), from which
     /// lost metadata can be recovered.
     Describe(Describe) = 0x18,
-    /// Response to `Describe`: the device has durably stored the volume descriptor that was sent, or a newer one.
+    /// Response to `Describe`: the device has durably stored the signed record of the volume's name, size, key and
+    /// settings that was sent, or a newer one.
     Described(Empty) = 0x19,
-    /// Request to install the volume's view table, which lists its snapshots and says which writes belong to each.
+    /// Request that the device install the volume's table of snapshots, which says which writes belong to each
+    /// snapshot.
     Views(Views) = 0x1a,
     /// Response to `Views`: the device has durably stored the volume's table of snapshots.
     Viewed(Viewed) = 0x1b,
-    /// Request to write a range of blocks under one version.
+    /// Request to write a range of blocks. All of them are stamped with the same version, which orders the write among
+    /// others.
     Write(Write) = 0x20,
     /// Response to a write or copy: it is durable, or a newer write that superseded it is.
     Durable(Durable) = 0x21,
@@ -147,9 +152,9 @@ messages! {
     Read(Read) = 0x24,
     /// Response to a read, with block states and data.
     ReadAnswer(ReadResponse) = 0x25,
-    /// Request to list the block versions that a replica holds.
+    /// Request to list a replica's blocks, each with the version of the write that produced it.
     Collect(Collect) = 0x26,
-    /// Response to `Collect`: one page of block versions.
+    /// Response to `Collect`: one page of the list of a replica's blocks and their write versions.
     Collected(Collected) = 0x27,
     /// Unsolicited report of blocks that the device can no longer read. There is no response.
     Damaged(Damaged) = 0x28,
@@ -157,7 +162,7 @@ messages! {
     Fetch(Fetch) = 0x29,
     /// Request to read a range of a snapshot.
     ReadSnapshot(ReadSnapshot) = 0x2a,
-    /// Request to list the block versions visible in a snapshot.
+    /// Request to list the blocks that are visible in a snapshot, each with the version of the write that produced it.
     CollectSnapshot(CollectSnapshot) = 0x2b,
     /// Error response to any request.
     Failed(Failed) = 0x3f,
@@ -288,12 +293,12 @@ impl Envelope {
     }
 }
 
-/// Volume and generation of the sender's attachment; the first field of every message about a volume. A device rejects
-/// the message unless the generation is the highest it has seen.
+/// Identifies a volume's writer by the volume id and its fencing token; the first field of every message about a
+/// volume. A device rejects the message unless the token is the highest it has seen.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Holder {
     pub volume: VolumeId,
-    /// Generation of the sender's attachment.
+    /// Fencing token that the client was granted when it attached the volume. Each attach gets a higher one.
     pub generation: Generation,
 }
 
@@ -327,7 +332,8 @@ fn get_generation(reader: &mut Reader<'_>) -> Result<Generation, DecodeError> {
         .ok_or(DecodeError::Invalid("generation"))
 }
 
-/// Encodes a block location: the group as `u8`, three zero bytes, then layer, chunk, start and count as `u32`.
+/// Encodes a block location: the group index as `u8`, three zero bytes, then the snapshot number `layer`, chunk, start
+/// and count as `u32`.
 fn put_location(out: &mut Vec<u8>, index: GroupIndex, layer: Layer, range: BlockRange) {
     out.put_u8(index.0);
     out.put_bytes(&[0; 3]);

@@ -15,7 +15,7 @@ use crate::units::BlockRange;
 pub struct Read {
     pub holder: Holder,
     pub group: GroupIndex,
-    /// Layer number that identifies the snapshot to read. [`Layer::HEAD`] selects the volume's current writable state.
+    /// Number of the snapshot to read. [`Layer::HEAD`] selects the volume's current writable state.
     pub layer: Layer,
     pub range: BlockRange,
     /// Selects whether the result includes blocks inherited from earlier snapshots.

@@ -14,7 +14,8 @@ use crate::incarnation::IncarnationCard;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Describe {
     pub holder: Holder,
-    /// The descriptor, signed by the root key. Boxed to keep every [`Message`](super::Message) small.
+    /// The record of the volume's name, size, key and settings for the device to store, signed by the root key. Boxed
+    /// to keep every [`Message`](super::Message) small.
     pub descriptor: Box<Descriptor>,
 }
 
@@ -38,8 +39,8 @@ impl Describe {
 /// recovery of the metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShownIncarnation {
-    /// Signed record of the cluster incarnation and its metadata server addresses. The receiver must verify the
-    /// signature.
+    /// Signed record that identifies the latest disaster recovery of the cluster's metadata, and lists the metadata
+    /// server addresses. The receiver must verify the signature.
     pub card: Box<IncarnationCard>,
 }
 

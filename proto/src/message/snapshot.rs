@@ -13,13 +13,13 @@ use crate::units::BlockRange;
 /// Request to read a range of a snapshot. The response is `ReadAnswer`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadSnapshot {
-    /// Capability that identifies the volume and grants access to `layer`.
+    /// Signed access token that identifies the volume and grants access to the snapshot being read.
     pub capability: Box<Capability>,
-    /// The last write version that the snapshot includes, as recorded by meta. The device serves the read only if its
-    /// replica has every write up to this version.
+    /// Version of the last write that the snapshot includes, as recorded by the metadata service. The device serves the
+    /// read only if its replica has every write up to this one.
     pub cut: Version,
     pub group: GroupIndex,
-    /// Layer number that identifies the snapshot within its volume.
+    /// Number that identifies the snapshot within its volume.
     pub layer: Layer,
     /// Blocks to read; at most 256.
     pub range: BlockRange,
@@ -52,16 +52,16 @@ impl ReadSnapshot {
 /// Request to list the blocks of a group that are visible in a snapshot. The response is `Collected`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CollectSnapshot {
-    /// Capability that identifies the volume and grants access to `from.layer`.
+    /// Signed access token that identifies the volume and grants access to the snapshot being listed.
     pub capability: Box<Capability>,
     /// The last write version that the snapshot includes. As for [`ReadSnapshot`], the device serves the request only
     /// if its replica has every write up to this version.
     pub cut: Version,
     pub group: GroupIndex,
-    /// Only blocks with a version greater than this are listed.
+    /// Filter for the listing: only blocks written after the write with this version are listed.
     pub above: Version,
-    /// Start position of the listing, inclusive. Its `layer` field identifies the snapshot; all extents and the cursor
-    /// in the response carry that layer number too.
+    /// Start position of the listing, inclusive. Its `layer` field is the number of the snapshot to list; all extents
+    /// and the cursor in the response carry that number too.
     pub from: Cursor,
     /// End position, exclusive. The response may extend slightly beyond it.
     pub to: Cursor,

@@ -15,29 +15,29 @@ const _: () = assert!(
     ViewTable::BYTES_MAX + 24 + TableProof::BYTES + GROUPS_PER_VOLUME_MAX as usize * 12 <= FRAME_CONTROL_BYTES_MAX
 );
 
-/// Request that a device use this view table (the list of the volume's snapshots and writable head) from now on.
-/// Earlier requests are still executed under the previous table.
+/// Request that a device use a new table of the volume's snapshots from now on. The table says which writes belong to
+/// each snapshot. Earlier requests are still executed under the previous table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Views {
     pub holder: Holder,
-    /// Sequence number of `table`, increased for each different table of snapshots that this holder sends. The same
+    /// Sequence number of `table`, increased for each different table of snapshots that this client sends. The same
     /// table may be resent under the same number.
     pub number: TableNumber,
     pub table: ViewTable,
-    /// Signature of `table` by the cluster's root key. It does not cover a snapshot that the holder has added to the
-    /// table but meta has not yet committed (rule T2).
+    /// Signature of the snapshot table `table` by the cluster's root key. It does not cover a snapshot that the client
+    /// has added to the table but the metadata service has not yet committed (rule T2).
     pub proof: Box<TableProof>,
-    /// For each listed group, the version up to which the device's replica has every write. At most
-    /// `GROUPS_PER_VOLUME_MAX` entries. The device ignores a version above the last write included in the newest
-    /// snapshot of `table` (rule T3).
+    /// For each listed replica group, the write version up to which the device's replica has every write, which tells
+    /// the device which snapshots it holds completely. At most `GROUPS_PER_VOLUME_MAX` entries. The device ignores a
+    /// version later than the newest snapshot in `table` (rule T3).
     pub synced_through: Vec<(GroupIndex, Version)>,
     /// Requests that the device write a checkpoint of its store soon. The response does not wait for the checkpoint.
     pub wants_checkpoint: bool,
 }
 
 impl Views {
-    /// Returns the generation and sequence number that order this table of snapshots among all those sent by the
-    /// volume's holders.
+    /// Returns the sender's fencing token and the table's sequence number. Together they let a device tell which of two
+    /// tables of a volume's snapshots is newer.
     pub fn stamp(&self) -> TableStamp {
         TableStamp {
             generation: self.holder.generation,
@@ -74,7 +74,8 @@ impl Views {
     }
 }
 
-/// Appends a count `u32`, and for each group its index `u8`, three zero bytes and a version `u64`.
+/// Encodes a list of write versions per replica group: a count `u32`, then for each group its index `u8`, three zero
+/// bytes and the version `u64`.
 pub(super) fn put_group_versions(out: &mut Vec<u8>, versions: &[(GroupIndex, Version)]) {
     out.put_u32(versions.len() as u32);
     for (group, version) in versions {
@@ -89,8 +90,8 @@ pub(super) fn get_group_versions(reader: &mut Reader<'_>) -> Result<Vec<(GroupIn
         .collect()
 }
 
-/// Response to `Views`: the device has durably stored the volume's table of snapshots, and the versions in
-/// [`Views::synced_through`] for the replicas that it has.
+/// Response to `Views`: the device has durably stored the volume's table of snapshots. For the replicas that it has, it
+/// has also stored up to which write each is complete, as given in [`Views::synced_through`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Viewed {
     pub holder: Holder,
@@ -131,11 +132,11 @@ impl Viewed {
 /// Selects whether a read or listing includes blocks inherited from earlier snapshots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Blocks {
-    /// All blocks readable in the snapshot or head, including those inherited from earlier snapshots.
+    /// All blocks readable in the selected snapshot or current state, including those inherited from earlier snapshots.
     Visible,
-    /// Only blocks written in the snapshot or head itself; those inherited from earlier snapshots are reported as never
-    /// written (rule V13). Holds the sequence number of the holder's table of snapshots; a device with a different
-    /// table rejects the request (rule V16).
+    /// Only blocks written in the selected snapshot or current state itself; those inherited from earlier snapshots are
+    /// reported as never written (rule V13). Carries the sequence number of the sender's table of snapshots; a device
+    /// with a different table rejects the request (rule V16).
     Born(TableNumber),
 }
 

@@ -26,14 +26,16 @@ pub enum WriteData {
     Discard,
 }
 
-/// Request to write a range of blocks under one version (rule 12). The version's generation must be the holder's.
+/// Request to write a range of blocks (rule 12). All of them are stamped with one version, which orders the write among
+/// others and must contain the sender's own fencing token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Write {
     pub holder: Holder,
     pub group: GroupIndex,
     pub layer: Layer,
     pub range: BlockRange,
-    /// Version assigned to every block of the range.
+    /// Stamp stored with every written block, which orders this write among others: the writer's fencing token and the
+    /// write's sequence number.
     pub version: Version,
     /// Stable watermark: every write to the group up to this version is durable on all its in-sync members, so a later
     /// replica comparison can skip these versions (rules 11 and 30).

@@ -2,29 +2,30 @@
 
 use crate::ids::Generation;
 
-/// Reason why a device rejects a request of some generation.
+/// Reason why a device rejects a request because of the fencing token that it carries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// The device has seen the given higher generation.
+    /// The device has seen the given higher fencing token, so a newer writer has taken over the volume.
     Fenced(Generation),
-    /// The holder has not registered this generation with a `Seal` request, or that request has not been acknowledged
-    /// yet.
+    /// The client has not registered its fencing token on this device with a `Seal` request, or that request has not
+    /// been acknowledged yet.
     NotSealed,
 }
 
-/// Next step for the caller after a seal (a holder's request to fence all lower generations) has arrived.
+/// Next step for a device after a client has asked it to record a fencing token and reject all lower ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SealStep {
-    /// Store the new holder's generation durably. Lower generations are already being rejected.
+    /// Store the new writer's fencing token durably. Lower tokens are already being rejected.
     MakeDurable,
-    /// The holder's generation is already stored durably, so nothing needs to be written.
+    /// The writer's fencing token is already stored durably, so nothing needs to be written.
     Durable,
-    /// Reject the holder's `Seal` request: the device has seen the given higher generation.
+    /// Reject the client's request to become the volume's writer: the device has seen the given higher fencing token.
     Fenced(Generation),
 }
 
-/// Fencing state of one volume on a device: the highest generation seen in a `Seal` request, the highest stored
-/// durably, and the one being served (`open`). Invariant: open ≤ durable ≤ seen.
+/// Fencing state of one volume on a device. Tracks three fencing tokens: the highest that a client has presented
+/// (`seen`), the highest stored durably, and the one whose requests are being served. Invariant: `open` ≤ `durable` ≤
+/// `seen`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Fence {
     seen: Generation,
@@ -33,8 +34,8 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Creates the fencing state after a restart: `generation` is stored durably, but is not served until its holder
-    /// sends another `Seal` request.
+    /// Creates a volume's fencing state after a device restart. The fencing token `generation` is stored durably, but
+    /// its requests are not served until the client registers it again with a `Seal` request.
     pub fn recovered(generation: Generation) -> Fence {
         Fence {
             seen: generation,
@@ -43,20 +44,21 @@ impl Fence {
         }
     }
 
-    /// Returns the highest generation seen in any `Seal` request; all lower ones are fenced.
+    /// Returns the highest fencing token that any client has asked this device to record for the volume. Requests with
+    /// lower tokens are rejected.
     pub fn seen(&self) -> Generation {
         self.seen
     }
 
-    /// Returns the highest generation that the device has stored durably for the volume.
+    /// Returns the highest fencing token that the device has stored durably for the volume.
     pub fn durable(&self) -> Generation {
         self.durable
     }
 
-    /// Checks that requests of `generation` may be served.
+    /// Checks that requests with the fencing token `generation` may be served.
     ///
     /// # Errors
-    /// The generation is fenced, or its holder's `Seal` request has not been acknowledged.
+    /// The device has seen a higher token, or has not acknowledged the `Seal` request that registers this one.
     pub fn admit(&self, generation: Generation) -> Result<(), Refusal> {
         if generation < self.seen {
             Err(Refusal::Fenced(self.seen))
@@ -67,8 +69,8 @@ impl Fence {
         }
     }
 
-    /// Processes a seal with a valid capability: every lower generation is rejected from now on. That is safe even
-    /// before the seal is durable, because meta has already granted the higher generation.
+    /// Processes an authorized request to record the fencing token `generation`: every lower token is rejected from now
+    /// on. That is safe even before the token is durable, because the metadata service has already granted it.
     pub fn seal(&mut self, generation: Generation) -> SealStep {
         if generation < self.seen {
             return SealStep::Fenced(self.seen);
@@ -81,7 +83,7 @@ impl Fence {
         }
     }
 
-    /// Records that the device has durably stored `generation`.
+    /// Records that the device has durably stored the fencing token `generation`.
     pub fn made_durable(&mut self, generation: Generation) {
         assert!(
             generation <= self.seen,
@@ -91,7 +93,8 @@ impl Fence {
         self.durable = self.durable.max(generation);
     }
 
-    /// Starts serving requests of `generation`, which must be the highest seen.
+    /// Starts serving requests with the fencing token `generation`, which must be the highest that the device has seen
+    /// for the volume.
     pub fn open(&mut self, generation: Generation) {
         assert!(
             generation == self.seen,

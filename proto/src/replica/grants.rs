@@ -7,8 +7,9 @@ use crate::ids::{Generation, VolumeId};
 use crate::message::Holder;
 use crate::time::Time;
 
-/// The read grants (leases) that a device has given to holders. There is at most one per volume, because a device
-/// starts serving a generation only after the leases of lower ones have ended.
+/// The read leases that a device has given to clients, during which they may read without checking that they have not
+/// been fenced. There is at most one per volume, because a device starts serving a new writer only after the leases of
+/// earlier ones have ended.
 #[derive(Clone, Debug)]
 pub struct ReadGrants {
     length: Duration,
@@ -17,10 +18,11 @@ pub struct ReadGrants {
 
 #[derive(Clone, Copy, Debug)]
 struct Grant {
-    /// Generation that holds the read lease; `None` for a lease that may have been given before the device started.
+    /// Fencing token of the client that has the read lease; `None` for a lease that may have been given before the
+    /// device started.
     to: Option<Generation>,
     until: Time,
-    /// True once the holder has released the volume.
+    /// True once the client has given up its read lease because it is detaching from the volume.
     released: bool,
 }
 
@@ -33,7 +35,7 @@ impl ReadGrants {
         }
     }
 
-    /// Assumes that an unknown holder got a read lease for `volume` at `now`. Called at startup, when the device does
+    /// Assumes that an unknown client got a read lease for `volume` at `now`. Called at startup, when the device does
     /// not know which leases it gave earlier.
     pub fn assume(&mut self, now: Time, volume: VolumeId) {
         let to = None;
@@ -42,15 +44,15 @@ impl ReadGrants {
         self.volumes.insert(volume, Grant { to, until, released });
     }
 
-    /// Returns the expiry time of a read lease that an older holder may still be using, if there is one. The device
-    /// must not start serving `holder` before then.
+    /// Returns the expiry time of a read lease that an earlier writer of the volume may still be using, if there is
+    /// one. The device must not start serving the new writer `holder` before then.
     pub fn blocks_until(&self, now: Time, holder: Holder) -> Option<Time> {
         let grant = self.volumes.get(&holder.volume)?;
         let lower = grant.to.is_none_or(|to| to < holder.generation);
         (lower && !grant.released && grant.until > now).then_some(grant.until)
     }
 
-    /// Makes `holder` the only one eligible for read leases on its volume.
+    /// Makes the client `holder`, the volume's new writer, the only one eligible for read leases on that volume.
     pub fn begin(&mut self, holder: Holder) {
         let grant = self.volumes.entry(holder.volume).or_insert(Grant {
             to: None,
@@ -67,8 +69,8 @@ impl ReadGrants {
         grant.released = false;
     }
 
-    /// Extends the read lease of `holder` to last one full lease duration from `now`. Returns false if it is not the
-    /// current holder or has released the volume.
+    /// Extends the read lease of the client `holder` to last one full lease duration from `now`. Returns false if the
+    /// client is not the volume's current writer, or has given up its lease.
     pub fn extend(&mut self, now: Time, holder: Holder) -> bool {
         let until = now + self.length;
         match self.volumes.get_mut(&holder.volume) {
@@ -80,8 +82,8 @@ impl ReadGrants {
         }
     }
 
-    /// Ends the read lease of `holder`. Does nothing unless it is the current holder, because a lease from before the
-    /// device started may belong to another one.
+    /// Ends the read lease of the client `holder`. Does nothing unless it is the volume's current writer, because a
+    /// lease from before the device started may belong to another client.
     pub fn release(&mut self, holder: Holder) {
         if let Some(grant) = self.volumes.get_mut(&holder.volume)
             && grant.to == Some(holder.generation)

@@ -35,24 +35,26 @@ use crate::message::Holder;
 use crate::planted::Planted;
 use crate::time::Time;
 
-/// Result of checking whether a device can acknowledge a new holder's seal (the request that fences older holders),
-/// with the reason if it can't.
+/// Result of checking whether a device can confirm to a volume's new writer that all earlier writers are fenced, with
+/// the reason if it can't.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpenStatus {
-    /// The new holder's `Seal` request can be acknowledged, and requests of its generation are served from now on.
+    /// All earlier writers of the volume are fenced. The new writer's `Seal` request can be acknowledged, and its I/O
+    /// is served from now on.
     Open,
-    /// The new holder's generation has not been stored durably yet.
+    /// The new writer must wait, because its fencing token has not been stored durably yet.
     NotDurable,
-    /// The new holder must wait, because this number of requests accepted from an older holder are still in flight.
+    /// The volume's new writer must wait, because this number of requests accepted from an earlier writer are still in
+    /// flight.
     InFlight(u32),
-    /// The new holder must wait, because an older holder's read lease is valid until the given time.
+    /// The volume's new writer must wait, because an earlier writer's read lease is valid until the given time.
     Granted(Time),
-    /// The device has seen the given higher generation.
+    /// The device has seen the given higher fencing token, so an even newer writer has taken over the volume.
     Fenced(Generation),
 }
 
-/// Fencing state of one device: the recorded generations, read leases and in-flight writes of every volume it has ever
-/// seen.
+/// Fencing state of one device: the recorded fencing tokens, read leases and in-flight writes of every volume it has
+/// ever seen.
 #[derive(Clone, Debug)]
 pub struct ReplicaRules {
     grants: ReadGrants,
@@ -63,13 +65,14 @@ pub struct ReplicaRules {
 #[derive(Clone, Debug, Default)]
 struct VolumeRules {
     fence: Fence,
-    /// Number of accepted requests that are still in flight, and the generation that they all belong to.
+    /// Number of the volume's accepted requests that are still in flight, and the fencing token that they all carry. A
+    /// new writer must wait for them to finish.
     accepted: (u32, Generation),
 }
 
 impl ReplicaRules {
-    /// Creates the fencing state for a device that starts at `now`; `recovered` lists the generation stored for each
-    /// volume. The device can't know which read leases it gave before it stopped, so it accepts no holder for these
+    /// Creates the fencing state for a device that starts at `now`; `recovered` lists the fencing token stored for each
+    /// volume. The device can't know which read leases it gave before it stopped, so it accepts no writer for these
     /// volumes until the lease duration `grant` has passed. Other volumes had no lease, and need not wait.
     pub fn new(
         now: Time,
@@ -95,11 +98,11 @@ impl ReplicaRules {
         self.planted = planted;
     }
 
-    /// Checks that a request from `holder` may be served: its generation must be exactly the one that the device
-    /// currently serves (rules 3 and 5).
+    /// Checks that a request from the client `holder` may be served: its fencing token must be exactly the one that the
+    /// device currently serves for the volume (rules 3 and 5).
     ///
     /// # Errors
-    /// The generation is fenced, or its `Seal` request has not been acknowledged.
+    /// The device has seen a higher token, or has not acknowledged the `Seal` request that registers this one.
     pub fn admit(&self, holder: Holder) -> Result<(), Refusal> {
         match self.volumes.get(&holder.volume) {
             Some(rules) => rules.fence.admit(holder.generation),
@@ -107,15 +110,15 @@ impl ReplicaRules {
         }
     }
 
-    /// Returns the highest generation seen for `volume`, or `Generation::NONE`.
+    /// Returns the highest fencing token that the device has seen for `volume`, or `Generation::NONE`.
     pub fn seen(&self, volume: VolumeId) -> Generation {
         self.volumes
             .get(&volume)
             .map_or(Generation::NONE, |rules| rules.fence.seen())
     }
 
-    /// Processes a seal (a holder's request to fence all lower generations) whose capability the caller has verified,
-    /// and returns the caller's next step.
+    /// Processes the request of the client `holder` to record its fencing token and reject all lower ones, and returns
+    /// the device's next step. The caller must have verified that the request is authorized.
     pub fn seal(&mut self, holder: Holder) -> SealStep {
         self.volumes
             .entry(holder.volume)
@@ -124,14 +127,14 @@ impl ReplicaRules {
             .seal(holder.generation)
     }
 
-    /// Records that the device has durably stored the generation of `holder`.
+    /// Records that the device has durably stored the fencing token of the client `holder`.
     pub fn made_durable(&mut self, holder: Holder) {
         let rules = self.volumes.get_mut(&holder.volume).expect("it was sealed before");
         rules.fence.made_durable(holder.generation);
     }
 
-    /// Records the start of an admitted request from `holder` that modifies data. Must be paired with a call to
-    /// [`end_request`](Self::end_request).
+    /// Records the start of an accepted request from the client `holder` that modifies data, so that a newer writer
+    /// waits for it to finish. Must be paired with a call to [`end_request`](Self::end_request).
     pub fn begin_request(&mut self, holder: Holder) {
         let rules = self.volumes.get_mut(&holder.volume).expect("it was admitted");
         let (count, generation) = &mut rules.accepted;
@@ -152,8 +155,8 @@ impl ReplicaRules {
         rules.accepted.0 = rules.accepted.0.checked_sub(1).expect("it was accepted");
     }
 
-    /// Checks whether the seal of `holder` (its request to fence older holders) can be acknowledged now. If so, starts
-    /// serving its generation.
+    /// Checks whether all earlier writers of the volume are now fenced, so that the `Seal` request of the new writer
+    /// `holder` can be acknowledged. If so, starts serving its requests.
     pub fn open(&mut self, now: Time, holder: Holder) -> OpenStatus {
         let opening = self.open_status(now, holder);
         if opening == OpenStatus::Open {
@@ -185,13 +188,13 @@ impl ReplicaRules {
         }
     }
 
-    /// Extends the read lease of `holder` from `now`, if it is entitled to one (rule 8). Returns true if the response
-    /// being sent may notify the holder of the lease.
+    /// Extends the read lease of the client `holder` from `now`, if it is entitled to one (rule 8). Returns true if the
+    /// response being sent may notify the client of the lease.
     pub fn grant(&mut self, now: Time, holder: Holder) -> bool {
         self.admit(holder).is_ok() && self.grants.extend(now, holder)
     }
 
-    /// Ends the read lease of `holder`, which has promised not to use it, and stops giving it new ones.
+    /// Ends the read lease of the client `holder`, which has promised not to use it, and stops giving it new ones.
     pub fn release(&mut self, holder: Holder) {
         self.grants.release(holder);
     }

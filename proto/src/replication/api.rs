@@ -19,16 +19,18 @@ use crate::message::Message;
 use crate::tasks::{Task, TaskResponse};
 use crate::units::{BlockRange, ByteSize};
 
-/// Id that matches a device's response to its request. Chosen by the coordinator and never reused by it.
+/// Id that matches a device's response to its request. Chosen by the client's replication state machine, which never
+/// reuses one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RequestId(pub u64);
 
-/// Id of an operation submitted to the coordinator. Chosen by the volume layer; unique among its in-flight operations.
+/// Id of an I/O operation submitted to the client's replication state machine. Chosen by the submitter; unique among
+/// its in-flight operations.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct OpToken(pub u64);
 
-/// An I/O operation on blocks within one chunk. The volume layer never has two overlapping operations in flight, unless
-/// both are reads (rule 15).
+/// An I/O operation on blocks within one 64 MiB chunk of a volume. The submitter never has two overlapping operations
+/// in flight, unless both are reads (rule 15).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Operation {
     /// Read at most 256 blocks.
@@ -53,23 +55,23 @@ pub enum Operation {
     Blank { range: BlockRange },
     /// Report which blocks hold data; at most 16,384 blocks.
     Status { range: BlockRange },
-    /// List the blocks of the volume's current state whose version is greater than `above`; at most 16,384 blocks. May
-    /// overlap writes, and reflects at least those that had completed at submission.
+    /// List the blocks of the volume's current state that have changed since the write with version `above`; at most
+    /// 16,384 blocks. May overlap writes, and reflects at least those that had completed at submission.
     List {
         range: BlockRange,
-        /// Only blocks with a greater version are listed. Zero, or the last write version included in a snapshot from
-        /// which the volume's current state descends.
+        /// Only blocks written after the write with this version are listed. Either zero, or the version of the last
+        /// write included in a snapshot from which the volume's current state descends.
         above: Version,
     },
-    /// A read without data: completes when the members of the range's group confirm that this holder is still current
-    /// (rule 17).
+    /// A read without data: completes when the replicas that store `range` confirm that no other client has taken over
+    /// the volume (rule 17).
     Confirm { range: BlockRange },
 }
 
 /// State of a block in the result of `Operation::List`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BlockChange {
-    /// The block has not changed since the requested version.
+    /// The block has not been written since the point in the volume's history that the listing was requested for.
     Unchanged,
     /// The block was zeroed or discarded.
     Hole,
@@ -127,7 +129,8 @@ pub enum Outcome {
     Status(Vec<(u32, bool)>),
     /// Result of `Operation::List`: consecutive extents covering the range, as (block count, state).
     Listed(Vec<(u32, BlockChange)>),
-    /// Result of `Operation::Confirm`: no newer holder has completed an operation.
+    /// Result of `Operation::Confirm`: no client that attached the volume later has completed an operation, so data
+    /// read earlier is still current.
     Confirmed,
     /// The read-ahead was skipped and returned no data.
     Skipped,
@@ -145,14 +148,15 @@ pub struct ReadOutcome {
 /// Reason why an operation failed. A missing quorum is not an error: the operation waits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum OpError {
-    /// A newer attachment has taken over the volume. Every later operation fails with this error too.
+    /// The volume has been attached again with a newer fencing token, so this client has lost access. Every later
+    /// operation fails with this error too.
     Fenced,
     /// The group's devices are full. The blocks keep their previous content (rule 40).
     NoSpace,
-    /// No member can read the newest version of a block (rule 37). The rest of the range may be readable.
+    /// No replica can read the latest data of a block (rule 37). The rest of the range may be readable.
     Damaged,
-    /// The attachment has exhausted the sequence numbers for its writes, and was not replaced in time by a new
-    /// attachment, which would restart the numbering.
+    /// The client has exhausted the sequence numbers for its writes, and did not re-attach the volume in time, which
+    /// would have restarted the numbering.
     SeqExhausted,
 }
 
@@ -168,34 +172,34 @@ pub enum Event {
         /// in a restart.
         recovered: CommitSeq,
     },
-    /// Meta has issued a new capability for the same generation. It is sent to connected devices before any later
-    /// request.
+    /// The metadata service has issued a new access token for the volume, with the same fencing token. It is sent to
+    /// connected devices before any later request.
     Capability(Capability),
     /// The volume's initial or updated descriptor (the signed record of its name, size, key and settings). From now on
     /// only members that have stored it count towards quorums, so that lost metadata can be recovered from them (rule
     /// 63).
     Descriptor(Box<Descriptor>),
-    /// The volume's group configurations, as meta returned them with the latest volume descriptor, ordered by group
-    /// index. A resize may have added groups.
+    /// The configurations of the volume's replica groups, ordered by group index, as the metadata service returned them
+    /// with the volume's latest size and settings. A resize may have added groups.
     Groups(Vec<GroupConfig>),
-    /// The volume's snapshot and clone state, read from meta while this attachment was still the volume's latest. The
-    /// cluster incarnation tells whether it dates from before or after a metadata recovery.
+    /// The volume's snapshot and clone state, read from the metadata service while this client was still the volume's
+    /// latest writer. The `ClusterIncarnation` tells whether the state dates from before or after a metadata recovery.
     Lineage(ClusterIncarnation, Lineage),
-    /// A snapshot-related task from the meta leader, together with the volume's current size.
+    /// A snapshot-related task from the metadata leader, together with the volume's current size.
     Task(Task, ByteSize),
-    /// The result of [`Action::ReadOrigin`].
+    /// The result of a read from a clone's parent snapshot, which was requested with [`Action::ReadOrigin`].
     Origin {
-        /// Id of the origin read that has completed.
+        /// Id of the completed read from the clone's parent snapshot.
         read: OriginRead,
-        /// Blocks read from the clone's origin. `None` if the origin is currently unreadable; the coordinator retries
-        /// later.
+        /// Blocks read from the clone's parent snapshot. `None` if the snapshot is currently unreadable; the read is
+        /// then retried later.
         blocks: Option<OriginBlocks>,
     },
     /// Supplies a connected device's signed address and keys, and whether the device can copy blocks directly from
-    /// peers (rules 41 to 44). Without this event, copies to and from the device pass through the coordinator.
+    /// peers (rules 41 to 44). Without this event, copies to and from the device pass through this client.
     Located {
         device: DeviceId,
-        /// Signed address and keys by which other devices reach this one, if meta has provided them.
+        /// Signed address and keys by which other devices reach this one, if the metadata service has provided them.
         card: Option<Arc<DeviceCard>>,
         /// Whether the device's `Hello` advertises support for `Fetch`.
         can_fetch: bool,
@@ -215,9 +219,9 @@ pub enum Event {
     },
     /// Sets the throttling of background copies. The initial value is [`Pace::Unlimited`].
     Pace(Pace),
-    /// Meta has newer group configurations, which the coordinator should query.
+    /// The metadata service has newer replica group configurations, which should now be queried.
     ConfigsChanged,
-    /// The result of [`Action::Meta`].
+    /// The result of a request to the metadata service that was made with [`Action::Meta`].
     Meta(MetaQueryResult),
     /// A device's response to a request sent on the current connection.
     Response {
@@ -229,7 +233,7 @@ pub enum Event {
     },
     /// Starts an I/O operation. Completed by exactly one [`Action::Done`].
     Submit {
-        /// Id chosen by the volume layer, returned on completion.
+        /// Id of the I/O operation, chosen by the submitter and returned on completion.
         op: OpToken,
         operation: Operation,
     },
@@ -251,58 +255,61 @@ pub enum Action {
         class: Class,
         message: Message,
     },
-    /// Send a request to meta. The owner must respond with exactly one [`Event::Meta`]; only one such request is in
-    /// flight at a time.
+    /// Send a request to the metadata service. The caller must pass back the result as exactly one [`Event::Meta`];
+    /// only one such request is in flight at a time.
     Meta(MetaQuery),
-    /// Send the meta leader the response to one of its snapshot tasks. Delivery need not be reliable.
+    /// Send the metadata leader the response to one of its snapshot tasks. Delivery need not be reliable.
     TaskResponse(TaskResponse),
-    /// Read from this clone's origin snapshot. The owner must respond with exactly one [`Event::Origin`].
+    /// Read from the parent snapshot of this cloned volume. The caller must pass back the result as exactly one
+    /// [`Event::Origin`].
     ReadOrigin {
         /// Id to pass back with the result.
         read: OriginRead,
-        /// Blocks to read; up to an entire chunk, within the origin's size.
+        /// Blocks to read from the clone's parent snapshot; up to an entire chunk, and within that snapshot's size.
         range: BlockRange,
     },
     /// Connections to more devices are needed: see [`devices`](super::Coordinator::devices).
     Devices,
-    /// Background copies between replicas have started. The coordinator's owner should keep adjusting their rate limit
-    /// until [`take_guest_load`](super::Coordinator::take_guest_load) reports that none remain.
+    /// Background copies between replicas have started. The caller should keep adjusting their rate limit until
+    /// [`take_guest_load`](super::Coordinator::take_guest_load) reports that none remain.
     Copying,
     /// A submitted operation has completed or failed.
     Done {
         op: OpToken,
         result: Result<Outcome, OpError>,
     },
-    /// This attachment should be replaced by one with a new generation. [`renewal`](super::Coordinator::renewal)
+    /// The client should re-attach the volume, to obtain a new fencing token. [`renewal`](super::Coordinator::renewal)
     /// returns the reason, if it still applies.
     Renew,
     /// Write this notice to the log.
     Notice(Notice),
-    /// Detaching from the volume has finished: every operation is complete, and all reachable members have ended this
-    /// holder's read leases.
+    /// Detaching from the volume has finished: every operation is complete, and all reachable devices have ended this
+    /// client's read leases.
     Released,
 }
 
-/// Reason to replace the attachment by one with a new generation, in order of increasing urgency. The most urgent
-/// reason wins.
+/// Reason why the client should re-attach its volume to obtain a new fencing token, in order of increasing urgency. The
+/// most urgent reason wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Renewal {
-    /// A group has used half of the write sequence numbers of this generation. Switching to a new generation can wait
-    /// for a moment when it does not delay guests.
+    /// A replica group has used half of the write sequence numbers available under the current fencing token.
+    /// Re-attaching the volume restarts the numbering, and can wait for a moment when it does not delay guest I/O.
     SeqRunningOut,
-    /// A group can't serve I/O, and members that this attachment had permanently written off have returned. Only a new
-    /// attachment may use them again, so guest I/O waits for one (rule 47).
+    /// A replica group can't serve I/O, and replicas that this client had permanently written off have returned. The
+    /// client may use them again only under a new fencing token, so guest I/O waits until it has re-attached the volume
+    /// (rule 47).
     MembersReturned,
-    /// Guest I/O can continue only under a new attachment. Either a metadata recovery changed a group's in-sync members
-    /// or the volume's snapshots (rule 66), or a delayed copy between replicas could still deliver a newer version than
-    /// the replica comparison found, and only a new generation fences it (rule 68).
+    /// Guest I/O can continue only after the client has re-attached the volume with a new fencing token. Either a
+    /// metadata recovery changed a group's in-sync replicas or the volume's snapshots (rule 66), or a delayed copy
+    /// between replicas must be fenced because it could deliver newer data than the comparison of the replicas found
+    /// (rule 68).
     Required,
 }
 
-/// A request from the coordinator to meta.
+/// A request from the client's replication state machine to the metadata service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MetaQuery {
-    /// Query the group configurations and the most recently granted generation.
+    /// Query the configurations of the volume's replica groups, and the most recently granted fencing token.
     GetConfigs,
     /// Commit these configuration changes. Idempotent.
     Change(Vec<ConfigChange>),
@@ -323,16 +330,18 @@ pub struct ConfigChange {
     pub joining: Vec<DeviceId>,
 }
 
-/// Meta's response to a `MetaQuery`.
+/// The metadata service's response to a `MetaQuery`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MetaQueryResult {
     /// No response arrived, so the outcome is unknown.
     Unreachable,
-    /// A newer generation was granted. This request changed nothing; an earlier one may have.
+    /// The request was rejected because the volume has since been attached with the given newer fencing token. This
+    /// request changed nothing; an earlier one may have.
     Superseded(Generation),
     /// The response to [`MetaQuery::GetConfigs`].
     Configs {
-        /// The most recently granted generation.
+        /// The fencing token most recently granted for the volume. If it is higher than this client's own, the client
+        /// has been fenced.
         generation: Generation,
         /// The configuration of each group, in order of the group index.
         groups: Vec<GroupConfig>,
@@ -341,7 +350,7 @@ pub enum MetaQueryResult {
     Changed(Vec<ChangeOutcome>),
 }
 
-/// Meta's decision on a proposed configuration change.
+/// The metadata service's decision on a proposed change to a replica group's membership.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ChangeOutcome {
     /// The change was committed, by this request or an earlier attempt.
@@ -358,18 +367,19 @@ pub enum ChangeOutcome {
 /// Progress of a group from attach to normal service.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum GroupPhase {
-    /// Too few members have recorded this holder's generation to fence older holders, so the group can't be used yet
-    /// (rule 6).
+    /// Too few replicas have recorded this client's fencing token to lock out earlier writers, so the replica group
+    /// can't be used yet (rule 6).
     Sealing,
-    /// Enough members have recorded this holder's generation to fence older holders, but some in-sync members are still
-    /// missing (rule 11). Guest I/O is already served if a write quorum is available (rule 69).
+    /// Enough replicas have recorded this client's fencing token to lock out earlier writers, but some in-sync replicas
+    /// are still missing (rule 11). Guest I/O is already served if a write quorum is available (rule 69).
     Waiting,
     /// The group's replicas are being compared, and blocks on which they differ are being copied (rules 9 to 11). Guest
     /// I/O is already served if a write quorum is available (rule 69).
     Reconciling,
     /// The replica comparison has finished, and I/O is served normally.
     Serving,
-    /// A newer attachment has taken over.
+    /// The volume has been attached again with a newer fencing token, so this client can no longer use the replica
+    /// group.
     Fenced,
 }
 
@@ -388,18 +398,19 @@ pub struct GroupStatus {
     /// Progress of a running replica comparison: all chunks below this index have been compared. `None` if there is
     /// none.
     pub compared_chunks: Option<u32>,
-    /// Number of blocks that reads have rewritten since the attachment began. A read during a replica comparison
+    /// Number of blocks that reads have rewritten since the volume was attached. A read during a replica comparison
     /// rewrites a block on which the replicas may disagree, so that later reads return the same data (rule 70).
     pub written_back_blocks: u64,
-    /// The stable watermark: every in-sync member has all writes up to this version (rule 30).
+    /// Replication watermark of the group: every in-sync replica has all writes up to the one with this version (rule
+    /// 30).
     pub stable: Version,
     /// Epoch of the group's current configuration.
     pub epoch: Epoch,
-    /// Whether a configuration change is planned or has been proposed to meta.
+    /// Whether a change of the group's membership is planned, or has been proposed to the metadata service.
     pub changing: bool,
     /// Whether a replica is moving to another device (rule 35), or the group has a surplus replica.
     pub moving: bool,
-    /// Number of blocks found damaged on a member since the attachment began.
+    /// Number of blocks found damaged on a replica since the volume was attached.
     pub damage_found: u64,
     /// Number of damaged blocks that were repaired from another member.
     pub damage_repaired: u64,
@@ -421,19 +432,20 @@ pub enum MemberRole {
 pub struct MemberStatus {
     pub device: DeviceId,
     pub role: MemberRole,
-    /// Whether the coordinator has a connection to the device.
+    /// Whether the client has a connection to the device.
     pub connected: bool,
-    /// Whether the device has recorded this holder's generation and has acknowledged its membership in the group.
+    /// Whether the device has recorded this client's fencing token and has acknowledged its membership in the replica
+    /// group.
     pub joined: bool,
-    /// Whether the member has every block that the other members have, as well as the current group configuration and
-    /// volume descriptor.
+    /// Whether the replica has every block that the other replicas have, as well as the current group configuration and
+    /// the current record of the volume's size and settings.
     pub complete: bool,
     /// Upper bound on the number of blocks that the member lacks.
     pub lacking_blocks: u64,
     /// For a joining member: the number of blocks copied to it since its resync began.
     pub copied_blocks: u64,
-    /// Whether the member's block versions are still being compared with another replica's, which may reveal more
-    /// missing blocks.
+    /// Whether the replica's blocks are still being compared with another replica's, which may reveal more missing
+    /// blocks.
     pub comparing: bool,
     /// Whether this in-sync member blocks the group's startup, because it keeps rejecting the requests by which the
     /// replicas are compared and repaired.
@@ -447,14 +459,14 @@ pub struct MemberStatus {
 /// A replication event for the owner to log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Notice {
-    /// The right to write was granted under the given generation.
+    /// The client has attached the volume for writing, with the given fencing token.
     Attached(Generation),
-    /// A newer attachment has taken over.
+    /// The volume has been attached again with a newer fencing token, so this client has lost access.
     Fenced {
-        /// The newer generation that was seen.
+        /// The newer fencing token, which showed that the volume has been taken over.
         seen: Generation,
     },
-    /// A group has entered a new phase.
+    /// A replica group has entered a new phase of its progress from attach to normal service.
     Phase {
         group: GroupIndex,
         phase: GroupPhase,
@@ -467,7 +479,7 @@ pub enum Notice {
     /// unless it responds in time.
     Skipped { group: GroupIndex, device: DeviceId },
     /// Reads during the replica comparison have started rewriting blocks on which the replicas may disagree (rule 70).
-    /// These blocks get new versions, so they will appear in lists of changed blocks.
+    /// These count as new writes, so the blocks will appear in lists of changed blocks.
     WritesBack { group: GroupIndex },
     /// A member has caught up and lacks no blocks.
     CaughtUp { group: GroupIndex, device: DeviceId },
@@ -493,8 +505,8 @@ pub enum Notice {
         /// Number of repaired blocks.
         blocks: u64,
     },
-    /// A member can't copy blocks directly from another member. For a while, copies between the two pass through the
-    /// coordinator.
+    /// A device can't copy blocks directly from another device of the group. For a while, copies between the two pass
+    /// through this client.
     NotFetched {
         /// The member that was supposed to copy the blocks directly from `from`.
         device: DeviceId,
@@ -518,10 +530,10 @@ pub enum Notice {
         /// The new joining set, `J`.
         joining: Vec<DeviceId>,
     },
-    /// Meta rejected a configuration change.
+    /// The metadata service rejected a change of a replica group's membership.
     ChangeRefused {
         group: GroupIndex,
-        /// Error message from meta.
+        /// Error message from the metadata service.
         message: String,
     },
     /// Flattening of a clone (copying all blocks of its origin snapshot into it) is stalled, because this range of the

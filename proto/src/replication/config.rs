@@ -7,14 +7,15 @@ use crate::limits::{MEMBERS_MAX, STALE_MAX};
 use crate::quorum::Quorums;
 use crate::signed::ConfigProof;
 
-/// The configuration of one group, as committed by meta.
+/// The membership configuration of one replica group, as committed by the metadata service.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct GroupConfig {
     /// Version number of the configuration, increased by each change.
     pub epoch: Epoch,
     /// The in-sync set `I`: the members that together hold every acknowledged write.
     pub in_sync: Vec<DeviceId>,
-    /// The joining set `J`: the members that are still being filled.
+    /// The devices that receive new writes but are still being backfilled with the group's existing data. Called `J` in
+    /// the protocol rules.
     pub joining: Vec<DeviceId>,
     /// Members that were ejected and keep their data until they are rebuilt or dropped.
     pub stale: Vec<DeviceId>,
@@ -23,17 +24,19 @@ pub struct GroupConfig {
     pub rescue: Vec<DeviceId>,
     /// The replica move in progress, if any (rule 35).
     pub moving: Option<Move>,
-    /// Cluster incarnation and recovery history of this configuration.
+    /// Origin of this configuration with respect to disaster recovery of the metadata: after which recovery it was
+    /// committed, and whether a recovery accepted data loss.
     pub origin: Provenance,
-    /// Signature of the configuration by the cluster's root key. Meta provides it only to clients that need to show it
-    /// to devices, in a `Seal` request.
+    /// Signature of the configuration by the cluster's root key. The metadata service provides it only to clients that
+    /// must prove to a device that it is a member of the group.
     pub proof: Option<Box<ConfigProof>>,
 }
 
-/// Provenance of a group configuration with respect to metadata recoveries (rule M5).
+/// Record of how disaster recoveries of the metadata have affected a replica group's configuration (rule M5).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Provenance {
-    /// Cluster incarnation that committed the configuration.
+    /// Incarnation of the cluster's metadata in which the configuration was committed. The incarnation increases with
+    /// each disaster recovery of the metadata.
     pub incarnation: ClusterIncarnation,
     /// Configuration epoch that the group's first metadata recovery found on the devices; 0 if there was no recovery.
     pub found: Epoch,
@@ -169,11 +172,11 @@ impl GroupConfig {
     }
 }
 
-/// The settings of a volume that the coordinator needs.
+/// The settings of a volume that the client's replication state machine needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VolumeSettings {
     pub id: VolumeId,
-    /// Mapping from chunks to groups.
+    /// Mapping from the volume's 64 MiB chunks to its replica groups.
     pub layout: Layout,
     /// `R`: the target number of replicas per group.
     pub replicas: u8,
@@ -181,10 +184,11 @@ pub struct VolumeSettings {
     pub quorums: Quorums,
 }
 
-/// The right to write a volume, as granted by meta.
+/// The exclusive right to write a volume, as granted to a client by the metadata service.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Grant {
-    /// Generation (fencing token) of the attachment.
+    /// Fencing token of this grant. It is higher than that of every earlier grant of the volume, so that devices can
+    /// reject earlier writers.
     pub generation: Generation,
     /// Signed token that proves the grant to devices.
     pub capability: crate::capability::Capability,

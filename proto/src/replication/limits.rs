@@ -6,7 +6,8 @@ use crate::ids::Seq;
 use crate::limits::{FRAME_BLOCKS_MAX, MEMBERS_MAX, READ_GRANT_MS, READ_GRANT_TRUSTED_MS};
 use crate::planted::Planted;
 
-/// Limits and timeouts of a coordinator. Tests can set them to tiny values.
+/// Limits and timeouts of the client-side state machine that replicates a volume's I/O. Tests can set them to tiny
+/// values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicationLimits {
     /// Maximum bytes of acknowledged writes that may await one member's response in a group. Beyond this, the member is
@@ -44,14 +45,15 @@ pub struct ReplicationLimits {
     pub unresponsive_timeout_min: Duration,
     /// Maximum time that guests wait at attach for an unresponsive member.
     pub unresponsive_timeout_max: Duration,
-    /// Time to wait at attach for a connected member that has not acknowledged our `Seal` request (which fences older
-    /// holders). The member may be waiting for an older holder's read leases to expire (rule 8).
+    /// Time to wait, when attaching a volume, for a connected replica to acknowledge the `Seal` request that fences off
+    /// earlier clients. The replica may be waiting for an earlier client's read leases to expire (rule 8).
     pub seal_timeout: Duration,
     /// Time that guests wait for the replica comparison at attach before their I/O is served anyway (rule 69). Waiting
     /// out a short comparison is cheaper, because reads during it may have to rewrite their blocks.
     pub early_after: Duration,
-    /// Maximum time for which an unresponsive member may delay a read issued during the replica comparison, or the
-    /// comparison itself if a caller is waiting for it (rule 31).
+    /// Maximum time for which an unresponsive replica may delay a read while the replicas are being compared at
+    /// startup. Also bounds how long it may delay the comparison itself when an operation such as a snapshot is waiting
+    /// (rule 31).
     pub reconcile_timeout: Duration,
     /// Maximum number of times the replica comparison at attach restarts because a member arrived late.
     pub reconcile_restarts_max: u32,
@@ -66,8 +68,8 @@ pub struct ReplicationLimits {
     pub slow_needed_min: Duration,
     /// Time for which a member may be unhealthy during normal I/O before it is ejected.
     pub eject_after: Duration,
-    /// Shorter form of `eject_after`, the time a member may be unhealthy before it is ejected. Applies once the member
-    /// lacks so many extents that the holder's record of them has overflowed and is no longer exact.
+    /// Time for which a replica may be unhealthy before it is ejected, once it has missed so many extents that the
+    /// client can no longer track them exactly. Shorter than the usual `eject_after`.
     pub eject_inexact_after: Duration,
     /// Time for which a member must be free of trouble to count as healthy again.
     pub healthy_after: Duration,
@@ -76,24 +78,26 @@ pub struct ReplicationLimits {
     /// Maximum backoff before an ejected member may rejoin. Staying in sync for longer than this resets the backoff to
     /// `rejoin_min`.
     pub rejoin_max: Duration,
-    /// Maximum number of a volume's groups that one device may be joining at the same time.
+    /// Maximum number of a volume's replication groups for which one device may be catching up as a new replica at the
+    /// same time.
     pub joining_groups_max: usize,
     /// Initial backoff after a request to meta got no response. It doubles with each failure.
     pub meta_retry_min: Duration,
     /// Maximum backoff after a request to meta got no response.
     pub meta_retry_max: Duration,
-    /// Time after a response for which meta counts as reachable. Configuration changes are planned only during this
-    /// time.
+    /// Time after its last response for which the metadata service counts as reachable. Group membership changes are
+    /// planned only while it does.
     pub meta_fresh: Duration,
-    /// Number of writes to one group after which a new attachment is requested, so that write sequence numbers restart
-    /// before they run out.
+    /// Number of writes to one replication group after which the client re-attaches the volume. That resets the write
+    /// sequence numbers before they run out.
     pub renew_after: u64,
-    /// Maximum number of writes to one group per attachment. Further writes fail.
+    /// Maximum number of writes to one replication group between attaching and detaching the volume. Further writes
+    /// fail.
     pub writes_max: u64,
     /// Timeout for each stage of taking a snapshot: waiting for the groups' replica comparisons, for the in-flight
     /// writes that belong to the snapshot, and for meta's commit.
     pub attempt_timeout: Duration,
-    /// The planted bug to enable, for testing.
+    /// The deliberate bug to inject, to check that the tests detect it.
     pub planted: Planted,
 }
 
@@ -144,8 +148,8 @@ pub(super) const SLOTS_MAX: usize = 32;
 
 const _: () = assert!(MEMBERS_MAX <= SLOTS_MAX);
 
-/// Number of a group's following chunks that are listed along with a check whether blocks already read as zeroes. Saves
-/// round trips while a client zeroes chunk after chunk (rule 54).
+/// Number of additional 64 MiB chunks whose allocation state is prefetched when checking whether a range already reads
+/// as zeroes. Saves round trips while a client zeroes a volume sequentially (rule 54).
 pub(super) const BLANK_AHEAD_CHUNKS: u32 = 16;
 
 /// Maximum number of separately zeroed extents in a range for which a request to zero it is still skipped as redundant.
@@ -155,7 +159,8 @@ pub(super) const BLANK_RUNS_MAX: usize = 32;
 /// Number of single-block copies that may be in flight in place of one full-size copy.
 pub(super) const SMALL_COPIES_PER_COPY: u32 = 8;
 
-/// Maximum number of device pairs that an attachment remembers as unable to connect to each other.
+/// Maximum number of device pairs that the client remembers as unable to connect to each other, and so unable to copy
+/// blocks directly.
 pub(super) const CUT_PAIRS_MAX: usize = 256;
 /// Maximum number of groups for which debug builds check all groups' invariants after every event.
 pub(crate) const CHECKED_GROUPS_MAX: usize = 8;
@@ -173,19 +178,19 @@ pub(super) const EARLY_REPAIRS_MIN: u64 = 256;
 /// a full device.
 pub(super) const EARLY_WRITE_BLOCKS_MAX: u32 = 128;
 
-/// Time for which a request for changed blocks or block status waits for the replica comparison, counted from when the
-/// group started serving other I/O. After it, a request for changed blocks shortens the timeouts for missing members,
-/// and a block status reports everything as data.
+/// Time for which a query for changed or allocated blocks waits for the replicas to be reconciled, counted from when
+/// the group started serving other I/O. After that, a changed-blocks query shortens the timeouts for missing replicas,
+/// and an allocation query reports every block as allocated.
 pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time after which a single request without a response makes a member count as unresponsive, even if it serves other
 /// requests.
 pub(super) const HANG_MAX: Duration = Duration::from_secs(60);
 
-/// Minimum lateness of a timer that is taken as a sign that the holder's process was paused.
+/// Minimum delay in the firing of a timer that is taken as a sign that the client process was paused.
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(50);
 
-/// Maximum number of remembered pauses of the holder's process.
+/// Maximum number of recorded intervals during which the client process was paused, as detected by late timers.
 pub(super) const PAUSES_MAX: usize = 256;
 
 /// Time for which a member is assumed to be full after it last rejected a write for lack of space.
@@ -206,8 +211,8 @@ pub(super) const VIEWS_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// counts as unavailable.
 pub(super) const VIEWS_OPEN_MAX: usize = 512;
 
-/// Maximum time for which write acknowledgements are held back for a multi-volume snapshot, regardless of what the
-/// leader requests.
+/// Maximum time for which a client withholds write acknowledgements to keep a multi-volume snapshot consistent, even if
+/// the metadata leader requests longer.
 pub(super) const HOLD_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of damaged blocks recorded per group member in order to count each only once.

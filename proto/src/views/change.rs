@@ -8,14 +8,14 @@ use crate::limits::{DEAD_SPANS_MAX, SPANS_MAX, VIEWS_MAX};
 /// Reason why a change to a volume's table of snapshots was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TableError {
-    /// The given layer number does not identify a snapshot in this table.
+    /// The table has no snapshot with this number.
     #[error("the volume has no snapshot with the internal ID {0}")]
     NoSnapshot(Layer),
-    /// The layer number proposed for the writes after a snapshot or rollback is not above the one currently in use, or
-    /// it is the reserved value [`Layer::HEAD`].
+    /// The number proposed for tagging the writes after a snapshot or rollback is not above the one currently in use,
+    /// or it is the reserved value [`Layer::HEAD`].
     #[error("internal snapshot ID {0} is stale: it must be higher than the volume's current one")]
     StaleNumber(Layer),
-    /// The new snapshot's cut (the last write version it includes) is below that of an earlier snapshot, or it is zero
+    /// The sequence number given as the new snapshot's last write is below that of an earlier snapshot, or it is zero
     /// or [`Version::MAX`].
     #[error("invalid snapshot point: write version {0} is reserved, or older than the volume's previous snapshot")]
     BadCut(Version),
@@ -26,8 +26,9 @@ pub enum TableError {
 }
 
 impl ViewTable {
-    /// Starts a holder's snapshot attempt: turns the writable head into a snapshot that includes all writes up to
-    /// version `cut`, and opens a new head with layer number `number`. The snapshot stays hidden until meta commits it.
+    /// Returns a copy of the table with a new, uncommitted snapshot of all writes up to sequence number `cut`. Later
+    /// writes are tagged with `number`. Used by the attached client; the snapshot stays hidden until the metadata
+    /// service commits it.
     ///
     /// # Errors
     /// `number` or `cut` is not above those in the table, or the table is full.
@@ -52,8 +53,8 @@ impl ViewTable {
         draft.finish(self.revision())
     }
 
-    /// Commits the writable head as a snapshot that includes all writes up to version `cut`, and opens a new head with
-    /// layer number `number` (rule V11). Used by meta.
+    /// Returns a copy of the table with a new, committed snapshot of all writes up to sequence number `cut` (rule V11).
+    /// Later writes are tagged with `number`. Used by the metadata service.
     ///
     /// # Errors
     /// See [`close_head`](Self::close_head).
@@ -61,12 +62,13 @@ impl ViewTable {
         self.revise(self.draft().open(number, cut, self.head(), Visibility::Visible)?)
     }
 
-    /// Rolls back to the snapshot `to`: keeps the writable head as a snapshot that includes all writes up to version
-    /// `cut`, and opens a new head with layer number `number` as a child of `to`. Used by meta.
+    /// Returns a copy of the table in which the volume is rolled back to the snapshot `to`. The previous state, up to
+    /// write sequence number `cut`, is kept as a snapshot. The new writable state is a child of `to` and has the id
+    /// `number`. Used by the metadata service.
     ///
     /// # Errors
-    /// Any error of [`close_head`](Self::close_head); also if `to` is not a snapshot, or the table has too many dead
-    /// spans (entries left by earlier rollbacks).
+    /// Any error of [`close_head`](Self::close_head); also if `to` is not a snapshot, or earlier rollbacks have left
+    /// too many entries in the table.
     pub fn roll_back(&self, to: Layer, number: Layer, cut: Version) -> Result<ViewTable, TableError> {
         self.find_snapshot(to)?;
         if self.dead_spans() >= DEAD_SPANS_MAX {
@@ -75,11 +77,11 @@ impl ViewTable {
         self.revise(self.draft().open(number, cut, to, Visibility::Visible)?)
     }
 
-    /// Deletes a snapshot. One with several children remains as a hidden view until only one child is left (rule V4).
-    /// Used by meta.
+    /// Returns a copy of the table with `snapshot` deleted. A snapshot with several children is only hidden, and is
+    /// removed once a single child is left (rule V4). Used by the metadata service.
     ///
     /// # Errors
-    /// The layer is not a snapshot.
+    /// `snapshot` does not identify a snapshot.
     pub fn delete(&self, snapshot: Layer) -> Result<ViewTable, TableError> {
         let mut draft = self.draft();
         draft.views[self.find_snapshot(snapshot)?].visibility = Visibility::Hidden;
@@ -90,10 +92,11 @@ impl ViewTable {
         self.revise(draft)
     }
 
-    /// Records whether a snapshot has clones. The revision is unchanged if the table already says so. Used by meta.
+    /// Records whether a snapshot has clones. The revision is unchanged if the table already says so. Used by the
+    /// metadata service.
     ///
     /// # Errors
-    /// The layer is not a snapshot.
+    /// `snapshot` does not identify a snapshot.
     pub fn set_cloned(&self, snapshot: Layer, has_clones: bool) -> Result<ViewTable, TableError> {
         let mut draft = self.draft();
         draft.views[self.find_snapshot(snapshot)?].visibility = if has_clones {
@@ -108,23 +111,23 @@ impl ViewTable {
         }
     }
 
-    /// Returns true if [`close_spans`](Self::close_spans) would reclaim any dead spans (table entries for rolled-back
-    /// writes that no snapshot retains). It does so only while the volume has no snapshots.
+    /// Returns true if [`close_spans`](Self::close_spans) would free any table entries that describe rolled-back writes
+    /// which no snapshot retains. It does so only while the volume has no snapshots.
     ///
-    /// With snapshots, an ejected replica's stale index pages could not be corrected, because replica comparisons never
-    /// cover inherited blocks:
+    /// With snapshots, an ejected replica could keep stale index pages forever, because resync never compares the
+    /// blocks that a snapshot inherits:
     ///
     /// 1. Device c is ejected while it has an index page of a branch of snapshots that is then deleted.
-    /// 2. The branch's span is given to a view `v`, and c rejoins.
+    /// 2. The branch's range of writes is reassigned to snapshot `v`, and c rejoins.
     /// 3. On c, `v` reads that page. But `v` inherits from another branch, and the children of `v` do not inherit from
     ///    that page.
     pub fn can_close_spans(&self) -> bool {
         self.views().len() == 1 && self.dead_spans() > 0
     }
 
-    /// Reclaims the dead spans (table entries for rolled-back writes that no snapshot retains) by assigning their
-    /// ranges to the writable head, if that is [allowed](Self::can_close_spans) (rule V15). Otherwise returns an
-    /// unchanged copy. Used by meta.
+    /// Frees the table entries that describe rolled-back writes which no snapshot retains, by merging them into the
+    /// volume's current state, if that is [allowed](Self::can_close_spans) (rule V15). Otherwise returns an unchanged
+    /// copy. Used by the metadata service.
     ///
     /// # Errors
     /// The revision numbers are exhausted.

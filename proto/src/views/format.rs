@@ -37,9 +37,9 @@ impl ViewTable {
         encoded_bytes(self.views().len(), self.spans().len())
     }
 
-    /// Appends the wire encoding: the revision and the counts of views and spans, `u32` each. Then for each view: layer
-    /// `u32`, parent `u32`, cut `u64`, visibility `u8`. Then for each span: last layer `u32`, view `u32`, last version
-    /// `u64`. `u32::MAX` stands for no parent or no view.
+    /// Appends the wire encoding of the volume's table of snapshots. First come the revision and the numbers of `View`
+    /// and `Span` entries, `u32` each. Then each `View`: layer `u32`, parent `u32`, cut `u64`, visibility `u8`. Then
+    /// each `Span`: last layer `u32`, view `u32`, last version `u64`. `u32::MAX` encodes a parent or view of `None`.
     pub fn encode(&self, out: &mut impl Put) {
         out.put_u32(self.revision().0);
         out.put_u32(self.views().len() as u32);
@@ -88,7 +88,8 @@ impl ViewTable {
 }
 
 impl StampedTable {
-    /// Appends the wire encoding: generation `u32`, table number `u32`, the proof, and the table.
+    /// Appends the wire encoding of a signed table of snapshots: the stamp's `generation` and `number`, `u32` each,
+    /// then the proof and the table.
     pub fn encode(&self, out: &mut impl Put) {
         out.put_u32(self.stamp.generation.get());
         out.put_u32(self.stamp.number.0);

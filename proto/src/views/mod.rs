@@ -26,9 +26,11 @@ pub use change::TableError;
 
 use crate::ids::{Generation, Layer, TableNumber, TableRevision, Version};
 
-/// The validated, immutable table of a volume's views (its snapshots and its writable head). A view is identified by a
-/// layer number, and its cut is the last write version that it includes. The table's spans assign consecutive ranges of
-/// layer numbers and versions to the views. Cloning the table shares the memory, and each change returns a new table.
+/// A volume's snapshot tree, validated and immutable. Cloning shares the memory, and each change returns a new table.
+///
+/// Each node is a `View`: a snapshot, or the writable *head*. Its `layer` is its id, and its `cut` is the sequence
+/// number of the last write that it includes. Each `Span` assigns a consecutive range of the write history to one view.
+///
 /// Invariants:
 ///
 /// - Views and spans are ordered by layer. The first view is the oldest, and the last one is the head.
@@ -51,17 +53,18 @@ struct Parts {
 /// A readable state of a volume: a snapshot, or the writable head.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct View {
-    /// Layer number that identifies this snapshot or head in messages. Later snapshots have higher numbers.
+    /// Id of this snapshot, or of the volume's writable state, as used in messages. Later snapshots have higher ids.
     pub layer: Layer,
-    /// Layer number of the snapshot from which this view inherits blocks; `None` for the oldest view.
+    /// Id of the parent snapshot, from which blocks are inherited; `None` for the root of the snapshot tree.
     pub parent: Option<Layer>,
-    /// The highest write version that this snapshot includes. The writable head has [`Version::MAX`].
+    /// Sequence number of the last write that this snapshot includes; [`Version::MAX`] for the volume's writable state.
     pub cut: Version,
-    /// Whether the view is visible to users or only retained internally. The head has [`Visibility::Visible`].
+    /// Whether this snapshot is visible to users or only retained internally. The volume's writable state is always
+    /// [`Visibility::Visible`].
     pub visibility: Visibility,
 }
 
-/// Whether a view is visible to users or only retained internally.
+/// Whether a snapshot is visible to users or only retained internally.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Visibility {
@@ -73,38 +76,39 @@ pub enum Visibility {
     WithClones = 2,
 }
 
-/// A contiguous part of a volume's write history, as a range of layer numbers and write versions, and the snapshot or
-/// head that it belongs to. It starts just after the previous span of the table.
+/// A contiguous range of a volume's write history, and the snapshot or current writable state that owns those writes.
+/// The range starts just after that of the previous entry in the snapshot table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Span {
-    /// Highest layer number in this part of the write history. Each write is tagged with a layer number, which
-    /// increases with every snapshot.
+    /// Highest snapshot number in this range of the volume's write history. Each write is tagged with such a number,
+    /// which increases with every snapshot.
     pub last_layer: Layer,
-    /// Highest write version in this part of the write history.
+    /// Highest write sequence number in this range of the volume's write history.
     pub last_version: Version,
-    /// The snapshot or head that these writes belong to. `None` for a *dead* span: writes that were rolled back, and
-    /// whose snapshots have all been deleted (rule V15).
+    /// Id of the snapshot, or of the volume's writable state, that owns this range of writes. `None` if the writes were
+    /// rolled back and all snapshots containing them have been deleted (rule V15).
     pub view: Option<Layer>,
 }
 
-/// Ordering key for the tables of snapshots that a volume's holders send to devices. A device never goes back to a
-/// table with a lower key (rule V8).
+/// Ordering key for the tables of snapshots that clients send to a volume's devices. A device never replaces its table
+/// with one that has a lower key (rule V8).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct TableStamp {
-    /// The generation of the holder that sent the table.
+    /// Fencing token of the client that sent the table of snapshots. It increases each time the volume is attached.
     pub generation: Generation,
-    /// Sequence number of the table among those sent by that holder.
+    /// Sequence number of this table of snapshots among those that the client has sent since it attached the volume.
     pub number: TableNumber,
 }
 
-/// A volume's table of snapshots as sent by a holder, with its ordering key and signature.
+/// A volume's table of snapshots as the attached client sends it to devices, with its ordering key and signature.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct StampedTable {
-    /// Generation of the sending holder, and its sequence number for this table.
+    /// Ordering key by which a device recognizes outdated tables: the sending client's fencing token and its sequence
+    /// number for this table.
     pub stamp: TableStamp,
     pub table: ViewTable,
-    /// The root key's signature of the table, for the generation of the holder that sent it. A metadata recovery
-    /// accepts the table only with this signature.
+    /// The cluster root key's signature of the table, valid only for the client session that sent it. A recovery of the
+    /// cluster metadata from the devices accepts the table only with this signature.
     pub proof: std::sync::Arc<crate::signed::TableProof>,
 }
 
@@ -141,49 +145,50 @@ impl ViewTable {
         &self.0.spans
     }
 
-    /// Returns the layer number of the head, the volume's current writable state. New writes are tagged with this
-    /// number.
+    /// Returns the id of the volume's current writable state. New writes are tagged with this id, which changes with
+    /// each snapshot or rollback.
     pub fn head(&self) -> Layer {
         self.views()[self.views().len() - 1].layer
     }
 
-    /// Returns the layer number of the oldest view (the oldest snapshot, or the head if there is none). It is the only
-    /// view without a parent.
+    /// Returns the id of the root of the snapshot tree: the oldest snapshot, or the volume's writable state if there
+    /// are no snapshots.
     pub fn oldest(&self) -> Layer {
         self.views()[0].layer
     }
 
-    /// Looks up a view by its layer number.
+    /// Looks up a snapshot, or the volume's writable state, by its id.
     pub fn view(&self, view: Layer) -> Option<&View> {
         position(self.views(), view).map(|at| &self.views()[at])
     }
 
-    /// Returns the parent of `view`; `None` if it is the oldest view or does not exist.
+    /// Returns the parent of `view` in the volume's snapshot tree; `None` if `view` is the root or does not exist.
     pub fn parent(&self, view: Layer) -> Option<Layer> {
         self.view(view)?.parent
     }
 
-    /// Returns the snapshot or head that now owns the writes tagged with `layer`. A deleted snapshot's writes belong to
-    /// the child that inherited its blocks, and [`Layer::HEAD`] maps to the head. `None` if these writes were rolled
-    /// back and no snapshot retains them.
+    /// Returns the id of the snapshot or writable state that now owns the writes tagged with the snapshot number
+    /// `layer`. A deleted snapshot's writes belong to the child that inherited its blocks, and [`Layer::HEAD`] maps to
+    /// the writable state. `None` if these writes were rolled back and no snapshot retains them.
     pub fn view_of_layer(&self, layer: Layer) -> Option<Layer> {
         self.spans()[self.spans().partition_point(|span| span.last_layer < layer)].view
     }
 
-    /// Returns the snapshot or head in which a block with `version` was written. `None` if that write was rolled back
-    /// and no snapshot retains it.
+    /// Returns the id of the snapshot or writable state that owns the write with sequence number `version`. `None` if
+    /// that write was rolled back and no snapshot retains it.
     pub fn view_of_version(&self, version: Version) -> Option<Layer> {
         self.spans()[self.spans().partition_point(|span| span.last_version < version)].view
     }
 
-    /// Returns the last write version included in the parent snapshot of `view`, or zero if it has no parent. A block
-    /// visible in `view` was written there, not inherited, if its version is higher.
+    /// Returns the sequence number of the last write in the parent snapshot of `view`, or zero if it has no parent.
+    /// Blocks with a higher number were written in `view` itself rather than inherited.
     pub fn born_above(&self, view: Layer) -> Version {
         let parent = self.parent(view).and_then(|parent| self.view(parent));
         parent.map_or(Version::ZERO, |parent| parent.cut)
     }
 
-    /// Iterates over `view` and its ancestors, nearest first. Empty if there is no such view.
+    /// Iterates over `view` and its ancestors in the volume's snapshot tree, nearest first. Empty if `view` does not
+    /// exist.
     pub fn path(&self, view: Layer) -> impl Iterator<Item = Layer> + '_ {
         std::iter::successors(self.view(view).map(|view| view.layer), |view| self.parent(*view))
     }
@@ -196,22 +201,22 @@ impl ViewTable {
             .is_some_and(|(inner, outer)| outer.contains(&inner.start))
     }
 
-    /// Returns true if the writes tagged with `layer` belong to the snapshot or head `view`, or to one of its
-    /// ancestors. A device keeps block index pages per layer, and reads `view` from the highest such layer that has a
-    /// page for the block.
+    /// Returns true if reading the snapshot or writable state `view` must consider the writes tagged with the snapshot
+    /// number `layer`, because they belong to `view` or one of its ancestors. A device reads each block from the index
+    /// page with the highest such number.
     pub fn reads_layer(&self, view: Layer, layer: Layer) -> bool {
         self.view_of_layer(layer)
             .is_some_and(|owner| self.descends_from(view, owner))
     }
 
-    /// Iterates over the children of `view`, oldest first.
+    /// Iterates over the children of `view` in the volume's snapshot tree, oldest first.
     pub fn children(&self, view: Layer) -> impl Iterator<Item = Layer> + '_ {
         self.later(view)
             .filter(move |other| other.parent == Some(view))
             .map(|child| child.layer)
     }
 
-    /// Iterates over all descendants of `view`, oldest first.
+    /// Iterates over all descendants of `view` in the volume's snapshot tree, oldest first.
     pub fn descendants(&self, view: Layer) -> impl Iterator<Item = Layer> + '_ {
         self.later(view)
             .map(|other| other.layer)
@@ -225,36 +230,38 @@ impl ViewTable {
         children.next().filter(|_| children.next().is_none())
     }
 
-    /// Returns the nearest common ancestor of two views, counting each view as its own ancestor.
+    /// Returns the nearest common ancestor of two nodes in the volume's snapshot tree, counting each node as its own
+    /// ancestor.
     pub fn common_ancestor(&self, one: Layer, other: Layer) -> Option<Layer> {
         self.path(one).find(|view| self.descends_from(other, *view))
     }
 
-    /// Returns the highest write version that any snapshot includes; zero if there are no snapshots.
+    /// Returns the sequence number of the last write that any snapshot includes; zero if there are no snapshots.
     pub fn last_cut(&self) -> Version {
         self.views().iter().rev().nth(1).map_or(Version::ZERO, |view| view.cut)
     }
 
-    /// Returns the number of dead spans: table entries for writes that were rolled back and that no snapshot retains.
+    /// Returns the number of entries in the snapshot table that describe rolled-back writes which no snapshot retains.
     pub fn dead_spans(&self) -> usize {
         self.spans().iter().filter(|span| span.view.is_none()).count()
     }
 
-    /// Returns the snapshot that a holder has taken but meta has not yet committed, if there is one.
+    /// Returns the snapshot that the attached client has taken but the metadata service has not yet committed, if there
+    /// is one.
     pub fn uncommitted(&self) -> Option<&View> {
         let parent = self.view(self.parent(self.head())?)?;
         let was_head = self.spans().iter().rev().nth(1)?.view == Some(parent.layer);
         (parent.visibility == Visibility::Hidden && was_head).then_some(parent)
     }
 
-    /// Returns the committed snapshots, oldest first: all views except the writable head and a snapshot that is still
-    /// being taken.
+    /// Returns the committed snapshots, oldest first. Excludes the volume's writable state and any snapshot that is
+    /// still being taken.
     pub fn committed(&self) -> &[View] {
         &self.views()[..self.views().len() - 1 - usize::from(self.uncommitted().is_some())]
     }
 
-    /// Returns the cut (last included write version) of the newest committed snapshot whose cut is at most `version`;
-    /// zero if there is none.
+    /// Rounds the write sequence number `version` down to a snapshot boundary: the last write of the newest committed
+    /// snapshot that ends at or before it. Returns zero if there is none.
     pub fn cut_up_to(&self, version: Version) -> Version {
         self.committed()
             .iter()
@@ -263,7 +270,7 @@ impl ViewTable {
             .unwrap_or_default()
     }
 
-    /// Returns the last write version included in `view`, if it is a committed snapshot.
+    /// Returns the sequence number of the last write included in `view`, if it is a committed snapshot.
     pub fn committed_cut(&self, view: Layer) -> Option<Version> {
         if view == self.head() {
             return None;
@@ -271,7 +278,8 @@ impl ViewTable {
         position(self.committed(), view).map(|at| self.views()[at].cut)
     }
 
-    /// Returns true if some view of the table `earlier` is missing from this one.
+    /// Returns true if the snapshot table `earlier` has an entry in its snapshot tree that this table lacks, for
+    /// example a snapshot deleted since.
     pub fn lacks_view_of(&self, earlier: &ViewTable) -> bool {
         earlier.views().iter().any(|view| self.view(view.layer).is_none())
     }
@@ -287,8 +295,9 @@ impl Default for ViewTable {
     }
 }
 
-/// Formats the table on one line for traces: `r2 0 1(0)? 3(1) | 0/v1.9:0 2/v1.20:1`. A `?` marks a hidden view. The
-/// head's last span is omitted.
+/// Formats the snapshot table on one line for traces, such as `r2 0 1(0)? 3(1) | 0/v1.9:0 2/v1.20:1`. The revision
+/// comes first, then each snapshot and the writable state as `id(parent)`, with `?` if hidden. After the `|` come the
+/// ranges of write history, except the last, as `last layer/last version:owner`.
 impl fmt::Debug for ViewTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "r{}", self.revision())?;

@@ -166,7 +166,7 @@ impl Identity {
             .any(|part| part.is_file)
     }
 
-    /// The newest key of the process.
+    /// Returns the process's current TLS key and certificate, to use for new connections.
     pub fn key(&self) -> Arc<LocalKey> {
         self.key.borrow().clone()
     }

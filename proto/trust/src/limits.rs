@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-/// Maximum size of a file that contains a secret.
+/// Maximum size in bytes of a file that contains a secret.
 pub const SECRET_FILE_BYTES_MAX: usize = 16 << 10;
-/// Maximum size of a certificate.
+/// Maximum size in bytes of a certificate.
 pub const CERTIFICATE_BYTES_MAX: usize = 5 << 10;
 /// Maximum number of root keys in a credential. There are two while the root is being replaced.
 pub const ROOTS_MAX: usize = 2;

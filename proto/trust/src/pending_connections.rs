@@ -42,9 +42,12 @@ impl<K: PartialEq> PendingConnections<K> {
         displaced.map(|peer| peer.key)
     }
 
-    /// Chooses the connection to evict if a limit is reached: the oldest that has sent nothing, or else the oldest. The
-    /// newer half is exempt. *Why:* 1. An attacker sends a byte on each of its connections. 2. An honest new connection
-    /// is the only one that has sent nothing. 3. The next connection evicts it.
+    /// Chooses the unauthenticated connection to evict when a limit is reached: the oldest that has sent nothing, or
+    /// else the oldest. The newer half is exempt, to prevent this attack:
+    ///
+    /// 1. An attacker sends a byte on each of its connections.
+    /// 2. An honest new connection is the only one that has sent nothing.
+    /// 3. The attacker's next connection evicts it.
     fn victim(&self, from: IpAddr) -> Option<usize> {
         let all = 0..self.peers.len();
         let neighbours = Vec::from_iter(all.clone().filter(|at| self.peers[*at].from == from));

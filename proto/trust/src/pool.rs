@@ -13,8 +13,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 pub struct Pool<K> {
     limit: usize,
     used: Arc<AtomicUsize>,
-    /// The usage handle of each owner, and the size of this map after unused handles were last pruned. Pruning recurs
-    /// when the size has doubled.
+    /// Each owner's handle for reserving from the pool, and the number of entries that remained after unused handles
+    /// were last pruned. The map is pruned again when that number has doubled.
     shares: Mutex<(BTreeMap<K, Share>, usize)>,
 }
 

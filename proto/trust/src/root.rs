@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use cairn_proto::keys::{PublicKey, Roots};
 
-/// Progress in replacing the cluster's root key: 62 bits that identify the new root, and the step number (1 to 3) in
-/// the low two bits. The default value precedes all steps.
+/// Progress of a process through the three steps of replacing the cluster's root key. The low two bits hold the step
+/// number (1 to 3), and the other 62 identify the new root key. The default value precedes all steps.
 ///
-/// The step is derived from the roots and the certificate alone, so it is not stored and survives a recovery of the
-/// metadata.
+/// The step is derived from the process's trusted root keys and its certificate alone, so it is not stored and survives
+/// a recovery of the metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RootStep(pub u64);
 

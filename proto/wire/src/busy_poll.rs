@@ -17,7 +17,7 @@ use cairn_proto::time::Time;
 
 use crate::clock;
 
-/// Default limit on the polling window: the round-trip time of a read on a fast device.
+/// Default maximum time for which a thread busy-polls before it sleeps: the round-trip time of a read on a fast device.
 pub const BUSY_POLL_DEFAULT: Duration = Duration::from_micros(200);
 
 /// Polling is disabled while more requests than this are in flight.

@@ -11,7 +11,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use rustix::fs::{FlockOperation, flock};
 
-/// QEMU's permission numbers for reading, writing and resizing.
+/// Index of the read permission in QEMU's image file locking protocol. The write and resize permissions follow below.
 const READ: i64 = 0;
 const WRITE: i64 = 1;
 const RESIZE: i64 = 3;

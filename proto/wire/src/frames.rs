@@ -8,11 +8,12 @@ use cairn_proto::frame::{ChannelId, FrameError, FrameHeader};
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::Envelope;
 
-/// Minimum size in bytes of a frame's data part for the frame to count as long. Such a frame does not fit in the
-/// reader's staging buffer, so it needs a second receive call in any case.
+/// Payload size in bytes from which a frame does not fit in the reader's staging buffer, and so always needs a second
+/// receive call.
 const LONG_BYTES_MIN: usize = 128 << 10;
-/// Maximum number of bytes received into the staging buffer at a time after a long frame: enough for the next frame's
-/// header and control part. Data that lands in the staging buffer costs an extra copy.
+/// Maximum number of bytes received into the staging buffer at a time after a frame with a large payload. Enough for
+/// the next frame's header and message fields, but little of its payload, which would need an extra copy out of that
+/// buffer.
 const AFTER_LONG_BYTES_MAX: usize = 5 << 10;
 
 /// Result of trying to parse the next frame from the received bytes.

@@ -29,7 +29,7 @@ impl Piece {
 #[derive(Default, Debug)]
 pub struct Outbox {
     pieces: VecDeque<Piece>,
-    /// Number of bytes of the first piece that have already been written.
+    /// Number of bytes of the first queued buffer that have already been written to the socket.
     sent: usize,
     bytes: u64,
 }

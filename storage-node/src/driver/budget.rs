@@ -20,8 +20,8 @@ pub(super) type Owner = Option<Fingerprint>;
 pub(super) struct Budget {
     pool: Pool<Owner>,
     counts_complete_frames: bool,
-    /// Connections waiting for receive memory, with the bytes each needs. There is one non-empty queue for each client
-    /// key (identified by its `Share` of the budget), and the queues are served round-robin.
+    /// Connections waiting for receive memory, with the bytes each needs. There is one non-empty queue per client
+    /// credential, identified by its `Share` of the budget, and the queues are served round-robin.
     waiting: VecDeque<(Share, VecDeque<(ConnId, usize)>)>,
 }
 
@@ -50,9 +50,9 @@ impl Budget {
         }
     }
 
-    /// Creates the receive budget of a relay, a thread that forwards frames from client connections to device threads.
-    /// It counts only incomplete frames. A complete frame counts against its device instead, so a hung device holds
-    /// none of the relay's memory.
+    /// Creates the limit on receive buffer memory for a relay thread, which forwards frames from client connections to
+    /// device threads. Only partly received frames count. A complete frame counts against its target device's limit
+    /// instead, so a hung device can't exhaust the relay's memory.
     pub(super) fn for_incomplete_frames(limit: usize) -> Budget {
         Budget {
             counts_complete_frames: false,

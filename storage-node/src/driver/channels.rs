@@ -18,7 +18,8 @@ pub(super) struct Channel {
     return_path: ReturnPath,
     /// Description of the peer, for logs.
     pub(super) address: String,
-    /// Share of the receive budget that belongs to the peer's key.
+    /// The part of the device's receive memory budget that this session is charged to. All sessions with the same
+    /// client credential share it.
     share: Share,
     /// Received frames that wait for memory, or for the client to read its responses. The flow-control window of this
     /// client session limits their total size.
@@ -29,8 +30,8 @@ pub(super) struct Channel {
     /// Bytes of responses that were handed to the relay thread (which owns the client's socket), and that it has not
     /// yet reported as consumed by the connection.
     unsent: usize,
-    /// Set while the channel's requests are paused because too many responses are unsent. Holds the time at which
-    /// sending last made progress.
+    /// Set while this client session's requests are paused because too many of its responses are unsent. Holds the time
+    /// at which sending last made progress.
     congested: Option<Time>,
 }
 
@@ -79,8 +80,8 @@ impl DeviceLoop {
         }
     }
 
-    /// Passes waiting frames to the `DeviceHost` as far as the memory budget allows, and returns flow-control credit to
-    /// the client.
+    /// Passes the queued request frames of the client session `conn` to the device's request handler, as far as the
+    /// memory budget allows, and returns flow-control credit to the client.
     pub(super) fn dispatch_frames(&mut self, conn: ConnId) {
         while let Some(channel) = self.channels.get_mut(&conn)
             && let Some((envelope, _)) = channel.waiting.front_mut()
@@ -106,8 +107,8 @@ impl DeviceLoop {
         }
     }
 
-    /// Enqueues a response on the channel `conn`, a client session forwarded by a relay thread. Returns whether the
-    /// channel has just become congested (too many unsent responses), or `None` if `conn` is not a channel.
+    /// Enqueues a response on `conn`, a client session forwarded by a network relay thread. Returns whether the session
+    /// has just exceeded its limit of unsent responses, or `None` if `conn` is not such a session.
     pub(super) fn send_on_channel(&mut self, conn: ConnId, envelope: &Envelope) -> Option<bool> {
         let channel = self.channels.get_mut(&conn)?;
         if matches!(envelope.message, Message::Sealed(_)) {

@@ -45,8 +45,8 @@ pub(super) enum TrustLevel {
     Unauthenticated,
     /// The peer's hello was accepted. It may send frames without a data part, which need no allocation.
     HelloAccepted,
-    /// The peer has proved on this connection, with an accepted `Seal` request, that it is a volume's current writer.
-    /// It may send any frame, including frames with data.
+    /// The peer has proved on this connection that it has attached a volume for writing. It may send any frame,
+    /// including frames with block data.
     Holder,
 }
 
@@ -88,8 +88,8 @@ pub(super) struct Inbox {
     /// Bytes received since receiving last counted as making progress. When this reaches `PROGRESS_BYTES_MIN`, it is
     /// reset and the stall timer restarts.
     trickled: usize,
-    /// The part of the device's receive memory budget that this connection is charged to, one for each peer key. All
-    /// peers without a key (those on the Unix socket) share one part.
+    /// The part of the device's receive memory budget that this connection is charged to. There is one part per client
+    /// credential, and one for all clients on the Unix socket.
     pub(super) share: Option<Share>,
 }
 

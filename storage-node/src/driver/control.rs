@@ -21,11 +21,12 @@ use crate::store::MemoryShare;
 
 /// A command or query from the control thread to a device thread.
 pub(super) enum ControlMessage {
-    /// Deletes the listed replicas from the device, because the metadata servers no longer need them. The cluster
-    /// incarnation identifies the metadata (since its last disaster recovery) that made the decision.
+    /// Deletes the listed replicas from the device, because the metadata servers no longer need them. The
+    /// `ClusterIncarnation`, a counter of metadata disaster recoveries, lets the device ignore a request from outdated
+    /// servers.
     Drop(ClusterIncarnation, Vec<HeldReplica>),
-    /// Makes the device switch to a new cluster incarnation, which begins with each disaster recovery of the metadata.
-    /// The card is the signed statement of that incarnation.
+    /// Notifies the device that the cluster metadata has been rebuilt after a disaster. Carries the signed statement of
+    /// the new recovery counter, which the device persists.
     Incarnation(IncarnationCard),
     /// Queries the volumes stored on the device, so that lost cluster metadata can be rebuilt from them. The cluster
     /// incarnation identifies that recovery.
@@ -42,12 +43,14 @@ pub(super) enum ControlMessage {
     Background(BackgroundConfig),
     /// Changes the device's share of the node's memory.
     Memory(MemoryShare),
-    /// Sets the cluster's feature level.
+    /// Notifies the device of the cluster's feature level, which determines the protocol and format features that may
+    /// be used.
     Level(Level),
-    /// Sets the text that describes the node serving the device, which is stored on the device to record its last
-    /// server.
+    /// Sets a description of the node that serves the device. It is stored on the device, to record which node last
+    /// used it.
     Server(String),
-    /// Updates the tenant policy of the device's `DeviceHost`.
+    /// Updates the per-tenant restrictions that the device enforces, such as which volumes are over quota and which
+    /// snapshots are public.
     Policy(crate::host::Policy),
     /// Queries the device's status.
     Status(oneshot::Sender<HostStatus>),

@@ -299,9 +299,11 @@ pub(super) fn open_direct(options: &mut OpenOptions, path: &Path, flags: OFlags)
     }
 }
 
-/// Flushes and drops the file's cached pages, so that reads return what is on the disk. *Why:* 1. Writeback fails, and
-/// Linux marks the pages clean. 2. The device is reopened, and recovery reads those pages from the cache. 3. The store
-/// builds on data that the next power cut removes.
+/// Flushes and drops the file's cached pages, so that reads return what is on the disk. Otherwise:
+///
+/// 1. Writeback fails, and Linux marks the pages clean.
+/// 2. The device is reopened, and recovery reads those pages from the cache.
+/// 3. The store builds on data that the next power cut removes.
 fn drop_cached_pages(file: &File) -> Result<(), DeviceError> {
     file.sync_data().map_err(io_error("flushing the device"))?;
     fadvise(file, 0, None, Advice::DontNeed).map_err(|errno| io_error("dropping the device's page cache")(errno.into()))

@@ -173,6 +173,6 @@ const _: () = assert!(FRAME_DATA_BYTES_MAX <= 4 << 20);
 pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of log lines about rejected requests, per credential and `LOG_INTERVAL`.
 pub(super) const LOGGED_REFUSALS_MAX: u32 = 10;
-/// Maximum number of log lines about `Hello` requests, `Seal` requests (volume attachments) and traced requests, per
-/// credential and `LOG_INTERVAL`. It is high because a hypervisor may start all its VMs at once.
+/// Maximum number of log lines about client handshakes, volume attach requests and traced requests, per credential and
+/// `LOG_INTERVAL`. It is high because a hypervisor may start all its VMs at once.
 pub(super) const LOGGED_RESPONSES_MAX: u32 = 1000;

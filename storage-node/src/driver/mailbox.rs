@@ -35,8 +35,8 @@ pub(super) enum DeviceMessage {
 pub(super) enum RelayMessage {
     Accepted(AcceptedSocket),
     Frame(ConnId, EncodedFrame),
-    /// The device has accepted a `Seal` request on this client session, which proves that the client is a volume's
-    /// writer. The client may now send frames with data.
+    /// Notifies the relay thread that the client of this session has proved to the device that it has attached a volume
+    /// for writing. The client may now send frames with block data.
     Sealed(ConnId),
     /// The device has consumed request frames of the given total size from this client session. The relay returns that
     /// amount to the client as flow-control credit.

@@ -332,7 +332,8 @@ impl Network {
         self.dirty.extend(closing.map(|(conn, _)| *conn));
     }
 
-    /// Starts the possible sends and receives of each connection in `dirty`, and finishes closing those that are done.
+    /// Starts the pending sends and receives of each connection that is marked as needing attention in `dirty`, and
+    /// finishes closing those that are done.
     pub(super) fn serve_dirty(&mut self, engine: &mut Engine, stopping: bool) {
         for conn in std::mem::take(&mut self.dirty) {
             self.send_now(conn);

@@ -36,16 +36,18 @@ use crate::host::{CloseReason, ConnId, DeviceHost, HostAction, HostEvent, HostSt
 /// Maximum time for which the event loop sleeps, used when no timer is pending.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// The event loop of one open device. It connects the `DeviceHost`, which does no I/O itself, to the disk and the
-/// network.
+/// The event loop of one open device. It connects the `DeviceHost`, the request-handling state machine that does no I/O
+/// itself, to the disk and the network.
 ///
 /// The loop owns the I/O engine, the device file and the host. It also owns the connections that it serves directly
-/// (`network`), and the channels that relay threads forward to it (`channels`).
+/// (`network`), and the client sessions that relay threads forward to it (`channels`).
 ///
-/// Inputs are I/O completions, `ControlMessage` messages from the node's control thread, `DeviceMessage` messages from the port and
-/// the relays, and timers. Outputs are disk operations, frames to clients and other devices, and `RelayMessage` messages.
+/// Inputs are I/O completions, a `ControlMessage` from the node's control thread, a `DeviceMessage` from the accepting
+/// thread or a relay, and timers. Outputs are disk operations, frames to clients and other devices, and a
+/// `RelayMessage` to a relay.
 ///
 /// Each iteration of `run` does the following:
+///
 /// 1. Drains the engine's completions, and passes disk results and parsed frames to the host.
 /// 2. Handles control messages and messages from relays.
 /// 3. Runs expired timers, and a few TLS handshake steps.

@@ -150,8 +150,8 @@ impl DeviceThread {
         response.await.ok()
     }
 
-    /// Asks the device to adopt and persist the cluster incarnation (which changes with each disaster recovery of the
-    /// metadata) stated by the signed `card`. Returns `false` if the device thread is stuck.
+    /// Asks the device to persist the signed statement `card`, which announces that the cluster metadata has been
+    /// rebuilt after a disaster and gives its new recovery counter. Returns `false` if the device thread is stuck.
     pub fn adopt_incarnation(&self, card: IncarnationCard) -> bool {
         self.control.push(ControlMessage::Incarnation(card))
     }
@@ -169,9 +169,9 @@ impl DeviceThread {
         response.await.ok()
     }
 
-    /// Returns the volumes stored on the device, from which lost cluster metadata is rebuilt. Returns `None` if the
-    /// device is not yet ready to report under `incarnation` (see [`DeviceHost::stored_volumes`]), or if its thread has
-    /// exited or is stuck.
+    /// Returns the volumes stored on the device, from which lost cluster metadata is rebuilt. `incarnation` identifies
+    /// that metadata recovery. Returns `None` if the device is not yet ready to report for it (see
+    /// [`DeviceHost::stored_volumes`]), or if its thread has exited or is stuck.
     pub async fn stored_volumes(&self, incarnation: ClusterIncarnation) -> Option<Vec<VolumeReport>> {
         let (reply, response) = oneshot::channel();
         self.control
@@ -180,9 +180,9 @@ impl DeviceThread {
         response.await.ok()?
     }
 
-    /// Asks the device to delete `replicas`, entries of its reported inventory that the metadata servers no longer
-    /// need. The device ignores the request if `incarnation`, the cluster incarnation of those servers, is not the one
-    /// that it follows. Returns `false` if the device thread is stuck.
+    /// Asks the device to delete `replicas`, which the metadata servers no longer need. The device ignores the request
+    /// unless `incarnation`, the servers' counter of metadata disaster recoveries, matches its own. Returns `false` if
+    /// the device thread is stuck.
     pub fn drop_replicas(&self, incarnation: ClusterIncarnation, replicas: Vec<HeldReplica>) -> bool {
         self.control.push(ControlMessage::Drop(incarnation, replicas))
     }
@@ -207,7 +207,8 @@ impl DeviceThread {
         self.control.push(ControlMessage::Server(description))
     }
 
-    /// Updates the device's tenant policy. Returns `false` if the thread is stuck.
+    /// Updates the per-tenant restrictions that the device enforces, such as which volumes are over quota. Returns
+    /// `false` if the device thread is stuck.
     pub fn set_policy(&self, policy: crate::host::Policy) -> bool {
         self.control.push(ControlMessage::Policy(policy))
     }

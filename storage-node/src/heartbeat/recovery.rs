@@ -90,9 +90,9 @@ impl Reporter {
         Ok(())
     }
 
-    /// Checks that a response comes from the current metadata servers. `card` is the response's signed statement of the
-    /// cluster incarnation, which each disaster recovery of the metadata raises. Adopts and returns that incarnation.
-    /// Fails if a higher one is known, in which case the response must be ignored.
+    /// Checks that a response comes from the current metadata servers, not from ones replaced by a disaster recovery.
+    /// `card` is the responder's signed recovery counter, which this function adopts and returns. Fails if a higher
+    /// counter is known, in which case the response must be ignored.
     pub(super) fn check_response(&self, card: &[u8], devices: &[Device]) -> Result<ClusterIncarnation, ClientError> {
         let card = IncarnationCard::from_bytes(card);
         let theirs = card.as_ref().map(IncarnationCard::incarnation);
@@ -181,8 +181,8 @@ fn durable_card(device: &Device) -> Option<&IncarnationCard> {
     device.last_status.as_ref()?.incarnation.as_ref()
 }
 
-/// Whether `device` has durably recorded `incarnation` as the current cluster incarnation (which changes with each
-/// disaster recovery of the metadata).
+/// Whether `device` has durably recorded `incarnation` as the current value of the counter of metadata disaster
+/// recoveries.
 pub(super) fn follows(device: &Device, incarnation: ClusterIncarnation) -> bool {
     durable_card(device).is_some_and(|card| card.incarnation() == incarnation)
 }

@@ -13,7 +13,8 @@ use crate::store::api::ViewUsage;
 
 /// Minimum interval between space usage reports for a device that is being written.
 const USAGE_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of entries, counting both replicas and views, per page of a usage report.
+/// Maximum number of entries per page of a device's space usage report. Each replica counts as one entry, as does each
+/// snapshot or writable state listed for it.
 const USAGE_PAGE: usize = 4096;
 
 /// The space usage last reported for a device.

@@ -19,15 +19,15 @@ pub(super) enum Access {
     /// Allows only `Read` requests. Given to another storage node that presents a client's capability (signed access
     /// token) in order to copy blocks on that client's behalf.
     Read,
-    /// Allows `Read`, `Seal` and `Confirm` requests. Given to a client with a read-only capability, which reads the
-    /// volume without taking it over from its writer.
+    /// Allows reading the volume without taking it over from its writer. Given to a client with a read-only access
+    /// token, which may send `Read` requests and the `Seal` and `Confirm` requests that accompany them.
     Probe,
     /// Allows all requests.
     Write,
 }
 
-/// The revoked keys, and caches of the signed objects that were already verified: capabilities (access tokens for
-/// volumes) and device cards (a device's address and keys).
+/// The revoked keys, and caches of the objects whose signatures were already verified: access tokens for volumes, and
+/// records of other devices' addresses and keys.
 #[derive(Default)]
 pub(super) struct TrustCache {
     pub(super) revoked: Arc<RevokedKeys>,
@@ -38,8 +38,8 @@ pub(super) struct TrustCache {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Verifies the capability `shown`, and returns the access level that it gives the connection `conn`. Fails if that
-    /// is less than `needed`.
+    /// Verifies the signed access token `shown`, and returns the access to a volume that it gives the connection
+    /// `conn`. Fails if that is less than `needed`.
     pub(super) fn verify_access(&mut self, conn: ConnId, shown: &Capability, needed: Access) -> Result<Access, Failed> {
         let config = &self.config;
         let remote = self.connections[&conn].remote;
@@ -58,7 +58,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.check_capability(shown).map(|()| access)
     }
 
-    /// Checks that the capability `shown` allows the connection `conn` to read the snapshot `layer`.
+    /// Checks that the signed access token `shown` allows the connection `conn` to read the snapshot with id `layer`.
     pub(super) fn verify_read_access(&mut self, conn: ConnId, shown: &Capability, layer: Layer) -> Result<(), Failed> {
         let connection = &self.connections[&conn];
         if shown.rights != Rights::Snapshot(layer) || connection.remote.is_some_and(|remote| remote.key != shown.key) {

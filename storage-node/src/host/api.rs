@@ -48,8 +48,8 @@ pub struct RemotePeer {
 pub struct HostConfig {
     /// Cluster that the device belongs to, according to its superblock.
     pub cluster: ClusterId,
-    /// The cluster's public root keys, used to verify capabilities (access tokens for volumes) and device cards (other
-    /// devices' addresses and keys).
+    /// The cluster's public root keys, used to verify access tokens for volumes and signed records of other devices'
+    /// addresses and keys.
     pub roots: Roots,
     /// Id of the device, according to its superblock.
     pub device: DeviceId,
@@ -113,9 +113,9 @@ pub enum HostEvent {
         /// Replicas to drop, with the epochs that the device reported in its inventory.
         replicas: Vec<HeldReplica>,
     },
-    /// Signed statement of the highest cluster incarnation that the node knows; each disaster recovery of the metadata
-    /// raises the incarnation. The node repeats this event until [`HostStatus::incarnation`] shows that the device has
-    /// stored it.
+    /// Delivers the highest counter of metadata disaster recoveries that the node knows, as a signed statement, so that
+    /// the device can reject replaced metadata servers. The node repeats this event until [`HostStatus::incarnation`]
+    /// shows that the device has stored it.
     Incarnation(IncarnationCard),
     /// An operator has requested a scrub of the whole device. A pass starts unless one is in progress.
     Scrub,
@@ -132,8 +132,8 @@ pub struct HeldReplica {
 }
 
 impl HeldReplica {
-    /// Returns the placeholder inventory entry for a volume of which the device stores only a seal (the writer's
-    /// generation, kept for fencing) and no replica. Its group index, 255, is never used by a real group.
+    /// Returns the placeholder inventory entry for a volume of which the device stores no replica, only the fencing
+    /// token that locks out earlier writers. Its group index, 255, is never used by a real group.
     pub fn seal_of(volume: VolumeId) -> HeldReplica {
         let index = GroupIndex(u8::MAX);
         HeldReplica {
@@ -237,8 +237,8 @@ pub struct HostStatus {
     pub failed: Option<String>,
     /// Hash of the set of replicas on the device, used to detect changes to the set.
     pub inventory_digest: u64,
-    /// Signed statement of the cluster incarnation that the device has durably stored, if any. Each disaster recovery
-    /// of the metadata raises the incarnation.
+    /// The signed counter of metadata disaster recoveries that the device has durably stored, if any. Identifies the
+    /// metadata servers that the device obeys.
     pub incarnation: Option<IncarnationCard>,
     /// The volume with the highest id that has a replica on the device, with one of its signed group configurations as
     /// proof. The metadata service uses it to detect that its own state is outdated.
@@ -259,8 +259,8 @@ pub struct HostStatus {
     pub fetch_peers: usize,
     /// Total bytes fetched from other devices since the device was opened.
     pub fetched_bytes: u64,
-    /// Sorted list of the volume attachments (volume and generation) whose writing client is connected to the device
-    /// and has not released the volume. Limited to `HELD_MAX` entries.
+    /// Sorted list of the volumes whose writing client is connected to the device and has not released the volume, each
+    /// with that client's fencing token. Limited to `HELD_MAX` entries.
     pub held: Vec<Holder>,
     /// Sorted list of at most 64 volumes that have known damaged blocks on this device.
     pub damaged_volumes: Vec<VolumeId>,

@@ -170,11 +170,11 @@ pub(super) struct BackgroundScheduler {
     /// Rate limiter for region clearing, which moves data to create large free extents for large writes. Clearing has
     /// priority over compaction and never runs at the same time.
     clearing: Pacer,
-    /// Total number of blocks that the store has written, which paces region clearing (moving data to create large free
-    /// extents). `Some` only while the store is short of such extents.
+    /// Total number of blocks that the store has written, used to pace free-space defragmentation in proportion to
+    /// writes. `Some` only while the store is short of large free extents.
     written: Option<u64>,
-    /// Total of written blocks that the store must reach before region clearing (moving data to create large free
-    /// extents) may take its next step while guests are busy. This limits it to one block moved per block written.
+    /// Value that the store's count of written blocks must reach before free-space defragmentation may take its next
+    /// step while guests are busy. This limits defragmentation to one block moved per block written.
     clears_from: u64,
     cursor: ScrubCursor,
     /// Whether the next compaction step starts a new round over the whole device. The cursor alone does not show this,
@@ -362,9 +362,9 @@ impl BackgroundScheduler {
         self.written = written;
     }
 
-    /// Starts a step of region clearing (moving data to create large free extents) if one is allowed now, and returns
-    /// whether it did. Clearing does not wait for guests to become idle, which may never happen. While they are busy it
-    /// moves one block per block written, which is just enough to keep up.
+    /// Starts a step of free-space defragmentation if one is allowed now, and returns whether it did. It does not wait
+    /// for guests to become idle, which may never happen. While they are busy it moves one block per block written,
+    /// which is just enough to keep up.
     fn begin_clearing(&mut self, now: Time, is_quiet: bool) -> bool {
         let Some(written) = self.written.filter(|_| self.clearing.is_due(now)) else {
             return false;

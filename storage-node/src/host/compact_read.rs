@@ -14,8 +14,8 @@ use super::{DeviceHost, InFlightRequest, QueuedRequest, ReplicaStore, Request, T
 use crate::store::api::{BlockState, StoreRequest};
 use crate::store::limits::REQUEST_BLOCKS_MAX;
 
-/// Lossy set of the ranges that a large read has found fragmented once. It is a direct-mapped table of hash tags, in
-/// which a collision overwrites the older entry.
+/// Approximate set of the block ranges that a large read has found fragmented once, so that a second such read can
+/// trigger compaction. A direct-mapped table of hashes, in which a collision overwrites the older entry.
 #[derive(Debug)]
 pub(super) struct FragmentedRanges {
     tags: Vec<u32>,

@@ -43,8 +43,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Sends a shutdown notice to the holders whose protocol version supports it, so that their logs can distinguish a
-    /// clean stop from a crash.
+    /// Sends a shutdown notice to the clients that have volumes attached, if their protocol version supports it, so
+    /// that their logs can distinguish a clean stop from a crash.
     pub fn notify_stopping(&mut self) {
         let message = Message::Stopping(Empty);
         for (&conn, connection) in &self.connections {
@@ -181,8 +181,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.queues.set_share(self.now, volume, share);
     }
 
-    /// Rejects with `Fenced` the volume's queued requests from writers with a lower generation than `holder`, the new
-    /// writer. They have not reached the store yet, and must never be executed.
+    /// Rejects with `Fenced` the queued requests from a volume's earlier writers, now that the client `holder` has
+    /// taken over the volume. These requests have not reached the store yet, and must never be executed.
     fn refuse_waiting(&mut self, holder: Holder) {
         if self.config.planted.is(Planted::GenerationIgnored) {
             return;
@@ -284,9 +284,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.respond(request, Message::Joined(joined));
     }
 
-    /// Records the group's stable watermark (the write version up to which all in-sync replicas have every write),
-    /// unless a higher one is known. A watermark from a generation later than any seen here is ignored: later writers
-    /// compare replicas only above the watermark, so they would miss differences.
+    /// Records `stable`, the sequence number up to which all in-sync replicas of `group` have every write, unless a
+    /// higher one is known. A value that claims to come from a newer client session than any seen here is ignored:
+    /// future clients compare replicas only above this watermark, so a value that is too high would hide differences.
     pub(super) fn note_stable(&mut self, group: GroupId, stable: Version) {
         if self.stable_watermarks.get(&group).is_none_or(|known| stable > *known)
             && stable.generation() <= self.rules.seen(group.volume)
@@ -305,10 +305,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.respond(request, message);
     }
 
-    /// Handles `Release`, by which a volume's writer (the holder) gives up its read grant, a lease that a new writer
-    /// must otherwise wait out. A fenced holder may release too, which ends that wait. A read-only client may not,
-    /// because: 1. A reader releases. 2. The device forgets the holder's read grant. 3. Another host takes over the
-    /// volume and writes. 4. The holder still reads the old data.
+    /// Handles `Release`, by which a volume's writer gives up its read lease so that the next writer need not wait for
+    /// it to expire. A writer that is already fenced off may release too, which ends that wait. A read-only client may
+    /// not, because:
+    ///
+    /// 1. A read-only client releases.
+    /// 2. The device forgets the writer's read lease.
+    /// 3. Another host takes over the volume and writes.
+    /// 4. The old writer still reads the old data.
     pub(super) fn release(&mut self, request: &Request, release: &Release) {
         let holder = release.holder;
         let connection = self
@@ -330,8 +334,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.complete_ready_seals(holder.volume);
     }
 
-    /// Checks that a holder's request may be executed: its generation is the one currently served, and its connection
-    /// has presented a capability with at least `needed` access.
+    /// Checks that `request` may be executed: its fencing token is the one that the device currently accepts for the
+    /// volume, and its connection has presented an access token with at least `needed` access.
     pub(super) fn authorize(&self, request: &Request, needed: Access) -> Result<&Proof, Failed> {
         let holder = request.holder;
         match self.rules.admit(holder) {
@@ -344,7 +348,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 }
 
-/// Checks that a connection has presented a capability for `holder` with at least `needed` access.
+/// Checks that `shown`, the access token presented on a connection, is for the volume and client session `holder` and
+/// grants at least `needed` access.
 fn allows(shown: Option<&Proof>, needed: Access, holder: Holder) -> Result<&Proof, Failed> {
     match shown {
         None => Err(not_sealed(holder)),

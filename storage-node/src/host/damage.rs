@@ -11,8 +11,8 @@ use super::limits::{DAMAGE_INTERVAL, DAMAGED_VOLUMES_MAX, HELD_MAX};
 use super::{ConnId, DeviceHost, HostAction, ReplicaStore};
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Returns up to `HELD_MAX` live attachments: those whose holder is connected, has presented the capability for the
-    /// highest generation seen, and has not released the volume.
+    /// Returns up to `HELD_MAX` volumes that are in active use, each with its client's fencing token. A volume counts
+    /// if the client with the newest token is connected and has not released it.
     pub(super) fn live_attachments(&self) -> Vec<Holder> {
         let mut held: BTreeSet<Holder> = BTreeSet::new();
         for connection in self.guests() {
@@ -35,13 +35,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.connections.iter().filter(|(_, c)| c.is_guest())
     }
 
-    /// Returns the time of the next damage notification, or `None` if there is no damage or no connection.
+    /// Returns the time at which clients are next notified of damaged blocks in their volumes, or `None` if there is no
+    /// damage or no connection.
     pub(super) fn damage_wake(&self) -> Option<cairn_proto::time::Time> {
         (self.store.damaged_blocks() > 0 && !self.connections.is_empty()).then_some(self.next_damage)
     }
 
-    /// Notifies each connected holder of its volume's damaged blocks on this device. The store bounds the list of
-    /// damage, so the full list is sent every time.
+    /// Notifies each connected client of the damaged blocks that this device has in the client's attached volumes. The
+    /// list of damage is bounded, so it is sent in full every time.
     pub(super) fn notify_damage(&mut self) {
         self.next_damage = self.now + DAMAGE_INTERVAL;
         let mut holders: BTreeMap<VolumeId, (ConnId, Holder)> = BTreeMap::new();

@@ -199,8 +199,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.queues.push(key, cost, QueuedRequest { request, task, work });
     }
 
-    /// Checks that the request may write the blocks `range` of `layer` (the volume's head or one of its snapshots). The
-    /// store separately checks that the blocks' write versions belong to that head or snapshot.
+    /// Checks that the request may write the blocks `range` in `layer`, which identifies a snapshot or the volume's
+    /// current state. The store separately checks that the blocks' write sequence numbers belong there.
     pub(super) fn authorize_change(
         &self,
         request: &Request,

@@ -39,8 +39,9 @@ pub(super) struct Fetches {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct SourceKey {
     device: DeviceId,
-    /// Last commit number that the source device recovered when it was opened, as known to the requesting client. Every
-    /// opening adds a commit, so a different number shows that the source has restarted and may have lost writes.
+    /// Commit number at which the source device was last opened, as known to the requesting client. Each opening
+    /// appends a commit, so the number changes with every restart; a mismatch shows that the source has restarted and
+    /// may have lost writes.
     recovered: CommitSeq,
     holder: Holder,
 }
@@ -219,8 +220,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.send_peer_reads();
     }
 
-    /// Returns the number of pending `Fetch` requests, and of connections to source devices, that belong to the client
-    /// on `conn` (identified by its TLS key). One client may use at most half of each limit.
+    /// Returns how many pending device-to-device copy requests, and how many connections to source devices, belong to
+    /// the client credential used on `conn`. Used to restrict one client to half of each limit.
     fn fetches_of_key(&self, conn: ConnId) -> (usize, usize) {
         let key_of = |conn| Some(self.connections.get(&conn)?.remote?.key);
         let Some(key) = key_of(conn) else { return (0, 0) };
@@ -406,8 +407,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.send_peer_reads();
     }
 
-    /// Completes a fetch: verifies the received data and writes it like a `Copy`, or fails the holder's request with
-    /// `NotFetched`.
+    /// Completes a copy of blocks from another device: verifies the data in `response` and writes it locally, or fails
+    /// the client's request with `NotFetched`.
     fn complete_fetch(&mut self, pending: PendingFetch, response: Result<ReadResponse, Failed>) {
         let PendingFetch { request, fetch, .. } = pending;
         let from = fetch.from.device();
@@ -522,9 +523,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.fetches.take(|request, _| request.conn == conn);
     }
 
-    /// Cancels the pending `Fetch` requests for `volume` from all connections but `conn`, on which the volume's writer
-    /// has just sent a `Seal` request. They belong to an older writer that is now fenced off, or to a connection that
-    /// the writer has abandoned.
+    /// Cancels the pending device-to-device copies for `volume` that were requested on any connection but `conn`, over
+    /// which a client has just attached the volume. They belong to an older writer that is now fenced off, or to a
+    /// connection that the client has abandoned.
     pub(super) fn cancel_fetches(&mut self, volume: VolumeId, conn: ConnId) {
         if self.config.planted.is(Planted::FetchIgnoresGeneration) {
             return;
@@ -535,8 +536,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.refuse_cancelled(taken);
     }
 
-    /// Cancels all pending `Fetch` requests for `group` when a `Join` request for it arrives. After a join the client
-    /// compares this replica with the others again, and an earlier fetch must not change it after that comparison.
+    /// Cancels all pending device-to-device copies for `group` when a client repeats the `Join` handshake for it. The
+    /// client then compares this replica with the others again, and an earlier copy must not change the replica after
+    /// that comparison.
     pub(super) fn cancel_group_fetches(&mut self, group: GroupId) {
         let taken = self.fetches.take(|_, fetch| fetch.holder.group(fetch.group) == group);
         self.refuse_cancelled(taken);

@@ -16,9 +16,8 @@ use super::{DeviceHost, ReplicaStore, Request};
 use crate::store::StoreRequest;
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Returns the cut (the last write version included) of the newest snapshot that is frozen in the replica of
-    /// `group`, or zero if there is none. A snapshot is frozen, and takes no new content, once the replica has every
-    /// write up to its cut.
+    /// Returns the sequence number of the last write in the newest committed snapshot that the replica of `group` holds
+    /// completely, or zero if there is none. The replica accepts no new content for snapshots up to that point.
     pub fn frozen_cut(&self, group: GroupId) -> Version {
         let held = self.store.table(group.volume).unwrap_or_default();
         held.table.cut_up_to(self.store.synced_through(group))
@@ -60,9 +59,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.check_layer_writable(copy.holder.volume, copy.layer)
     }
 
-    /// Returns the block state and mode with which to apply a `CopyHole` request, which copies a range without data.
-    /// The request becomes a no-op if it would alter a clone's committed snapshot by hiding data that the clone still
-    /// reads from its origin (the snapshot it was cloned from).
+    /// Decides how to apply a `CopyHole` request, which replicates a range that has no data, and returns the block
+    /// state and mode to use. Returns a no-op if the hole would change a clone's committed snapshot by hiding data that
+    /// the clone inherits from the snapshot it was cloned from.
     pub(super) fn hole_apply_mode(&self, request: &Request, copy: &CopyHole) -> (BlockState, ApplyMode) {
         let hides_origin = copy.state.version == Version::OF_ORIGIN
             && self.origin_use(request) == OriginUse::Reads
@@ -103,9 +102,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 .is_some_and(|held| held.role == ReplicaRole::InSync as u8)
     }
 
-    /// Restricts `work`, if it is a copy into a snapshot that this replica already has completely, so that it cannot
-    /// change the snapshot's content but can still repair damaged blocks. Rejecting the copy would be wrong, because a
-    /// client often copies more than a replica lacks.
+    /// Restricts the store request `work`, if it copies blocks into a snapshot that this replica already has
+    /// completely, so that it can repair damaged blocks but not change the snapshot's content. Rejecting the copy would
+    /// be wrong, because a client often copies more than a replica lacks.
     pub(super) fn guard_frozen(&self, work: &mut StoreRequest) {
         let is_frozen = |group: GroupId, layer| {
             self.committed_cut(group.volume, layer)
@@ -133,12 +132,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 }
 
-/// Parameters that turn a `CopyHole` into a no-op: an absent block is never newer than the stored one.
+/// Block state and mode that turn the copy of a hole into a no-op: it is applied only if newer, and an absent block is
+/// never newer than the stored one.
 const NO_CHANGE: (BlockState, ApplyMode) = (BlockState::ABSENT, ApplyMode::IfNewer);
 
-/// Rejects a copied block whose write version is from a later generation than that of `holder`, the sending client.
-/// Later writers would take such a version as a sign that they have been superseded, and stop (rule 5). It would also
-/// lie beyond the version range of any later snapshot.
+/// Rejects a copied block that claims to have been written in a later client session than `holder`, the one that sends
+/// it. Future writers would mistake the block for proof that another client has taken over, and stop (rule 5). Its
+/// write sequence number would also lie beyond the range of any later snapshot.
 pub(super) fn check_version(holder: Holder, block: &BlockState) -> Result<(), Failed> {
     if block.version.generation() <= holder.generation {
         return Ok(());

@@ -38,7 +38,7 @@ pub struct HostLimits {
     /// data.
     pub fetches: usize,
     /// Maximum number of reads in flight on one connection over which this device copies blocks from another device.
-    /// There is one such connection for each source device and volume attachment.
+    /// There is one such connection for each source device and attached volume.
     pub fetches_per_peer: usize,
     /// Maximum bytes requested from other devices at a time. One fetch may exceed the limit.
     pub fetch_bytes: u64,
@@ -86,7 +86,7 @@ impl Default for HostLimits {
     }
 }
 
-/// Interval at which holders are notified of damaged blocks, until the blocks are repaired.
+/// Interval at which clients are notified of damaged blocks in their attached volumes, until the blocks are repaired.
 pub const DAMAGE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of attached volumes listed in a device's status. It equals the cluster's maximum number of volumes,
 /// because the metadata service would consider the client of an omitted volume dead.
@@ -100,11 +100,12 @@ pub const CONNECTIONS_PER_KEY_MAX: usize = 256;
 /// connection limit. This is more than a process that exports volumes to VMs needs.
 pub const CONNECTIONS_PER_KEY_KEPT: usize = 32;
 
-/// Number of entries in each of two caches of verified signatures: one for capabilities (access tokens for volumes),
-/// and one for device cards (other devices' addresses and keys).
+/// Number of entries in each of two caches of verified signatures: one for volume access tokens, and one for records of
+/// other devices' addresses and keys.
 pub const VERIFIED_MAX: usize = 64;
 
-/// Time for which a replica's digest computation is kept after the metadata leader last requested it.
+/// Time for which a device keeps a replica's digest (a hash of its block versions), finished or not, after the metadata
+/// leader last requested it.
 pub(super) const WALK_KEPT: Duration = Duration::from_secs(30);
 /// Interval between scans for idle connections.
 pub const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -129,9 +130,9 @@ impl Medium {
         base + u64::from(blocks.min(FRAME_BLOCKS_MAX))
     }
 
-    /// Returns the amount of concurrent work, in the units of `cost` (blocks plus an overhead per request), under which
-    /// a healthy disk's latency may be twice that of a single small request. Used to judge whether a device is slow or
-    /// just busy.
+    /// Returns the amount of concurrent I/O at which a healthy disk of this type is expected to take twice as long as
+    /// for a single small request. Measured in blocks plus an overhead per request. Used to judge whether a device is
+    /// slow or just busy.
     pub(super) fn doubling_cost(self) -> u64 {
         match self {
             Medium::Flash => 32,
@@ -164,23 +165,23 @@ pub const GUEST_SHARE: u64 = 16;
 pub const REPAIR_SHARE: u64 = 4;
 /// Scheduling weight of scrub and compaction on a saturated device.
 pub const SCRUB_SHARE: u64 = 1;
-/// Maximum period of unused guaranteed IOPS that a volume can make up for later, after being served below its
-/// guaranteed rate.
+/// Maximum burst credit of a volume with guaranteed IOPS: after being served below its guaranteed rate, the volume may
+/// catch up on at most this much time at that rate.
 pub const FLOOR_CREDIT: Duration = Duration::from_millis(100);
 /// Factor by which the scheduler's round-robin turns between volumes are shortened while any volume has guaranteed IOPS
 /// or a weight configured. With long turns, a guest's queue would run empty before it had used its share.
 pub const WEIGHT_SCALE: u64 = 100;
-/// Lowest value of the adaptive queue depth limit while some guest gets less than its guaranteed IOPS. Only the limit
-/// on bytes in flight (`DEPTH_BYTES_PER_REQUEST` per unit of depth) falls this low, not the number of requests, so that
-/// small writes still share commits.
+/// Lowest value of the adaptive queue depth limit while some guest gets less than its guaranteed IOPS. This value only
+/// bounds the bytes in flight, at `DEPTH_BYTES_PER_REQUEST` per unit. The allowed number of requests stays higher, so
+/// that small writes can still be committed in batches.
 pub const DEPTH_FOR_FLOORS: usize = 4;
-/// Time for which repair copies stay throttled after responses to busy guests, to leave the device free for their next
-/// requests.
+/// Time for which repair copies stay throttled after the device has responded to a busy guest, to leave the device free
+/// for that guest's next requests.
 pub const GUEST_TURNAROUND: Duration = Duration::from_millis(2);
 /// Time for which a guest counts as active after its last request.
 pub const GUEST_KEPT: Duration = Duration::from_secs(1);
-/// Ratio of pause to work for the block listings that clients use to compare replicas. While guests are active, each
-/// round of listings is followed by a pause of this many times its duration.
+/// Throttle on the index scans that clients request in order to compare replicas. While guests are active, each batch
+/// of scans is followed by a pause of this many times the batch's duration.
 pub const LIST_PAUSE_FACTOR: u32 = 3;
 /// Maximum pause between rounds of the block listings that clients use to compare replicas. It is far below the
 /// client's timeout for a listing.
@@ -226,8 +227,8 @@ pub const SCRUB_SAVE_BLOCKS: u64 = 64 << 10;
 pub const SCRUB_START_DELAY: Duration = Duration::from_secs(3600);
 /// Pause of compaction after a round that moved nothing, or when the device has no free space.
 pub const COMPACT_PAUSE: Duration = Duration::from_secs(600);
-/// Maximum number of blocks that region clearing (moving data to create large free extents) may save up as credit while
-/// guests are busy. Each block written earns the right to move one block.
+/// Maximum credit, in blocks, that free-space defragmentation may save up while guests are busy. Each block written
+/// earns the right to move one block.
 pub const CLEAR_CREDIT_BLOCKS: u64 = 16 << 10;
 /// Number of guest requests in the last one to two seconds above which compaction does not run.
 pub const COMPACT_GUEST_REQUESTS_MAX: u64 = 100;

@@ -67,11 +67,11 @@ struct Request {
     class: Class,
     flags: Flags,
     trace_id: u64,
-    /// The attachment (volume and generation) under which the request is made. For a snapshot reader the generation is
-    /// `Generation::NONE`.
+    /// The volume that the request is for, and the fencing token of the client that sent it. A snapshot reader has the
+    /// token `Generation::NONE`.
     holder: Holder,
-    /// The snapshot or head to read, if the request comes from a client that reads the volume without being its holder
-    /// (its exclusive writer).
+    /// For a request from a read-only client: whether to read the volume's current content or a given snapshot. `None`
+    /// for a request from the volume's writer.
     read_target: Option<readers::ReadTarget>,
     /// Size of the request's data payload in bytes.
     bytes: u64,
@@ -129,7 +129,8 @@ struct InFlightRequest {
     task: Task,
     /// Time at which the request was submitted to the store.
     since: Time,
-    /// The scheduler's permit, or `None` if the request bypassed the queues.
+    /// Token to return to the I/O scheduler when the request completes, or `None` if the request bypassed the
+    /// scheduler's queues.
     permit: Option<Permit>,
 }
 
@@ -138,30 +139,33 @@ struct InFlightRequest {
 /// same code.
 ///
 /// The host owns:
+///
 /// - the store (`S`), which keeps the blocks on the disk;
-/// - the `ReplicaRules`, which track each volume's sealed generation (its fencing token) and read grants (leases);
-/// - the client connections, with the capabilities that each has presented;
+/// - the `ReplicaRules`, which track each volume's fencing token (its generation) and read leases;
+/// - the client connections, with the access tokens that each has presented;
 /// - the scheduler's queues, one per volume and traffic class, and the requests in flight in the store;
-/// - pending seals, changes of view tables, fetches from other devices, and background work.
+/// - pending takeovers of volumes, changes of snapshot tables, copies from other devices, and background work.
 ///
 /// Inputs are `HostEvent`s: connections, frames, disk completions, and instructions from the metadata service. Outputs
 /// are `HostAction`s: frames to send, connections to open or close, and disk operations.
 ///
 /// The owner repeats these steps:
+///
 /// 1. Call `handle` for each available event, and `handle_timeout` if the deadline has passed.
 /// 2. Call `poll_action` until it returns `None`, and execute the actions in order. Writes handled in one batch share a
 ///    commit.
 /// 3. Wait for the next event, at most until the time returned by `poll_timeout`.
 ///
-/// A write proceeds as follows. The client has already sent a hello, and a `Seal` with its capability, which fences all
-/// lower generations.
-/// 1. The `Write` arrives in `HostEvent::Frame`. The host checks the in-flight limits, the generation, the capability
-///    and the block checksums, and enqueues it.
+/// A write proceeds as follows. The client has already sent a hello, and a `Seal` with its access token, which fences
+/// off all earlier writers.
+///
+/// 1. The `Write` arrives in `HostEvent::Frame`. The host checks the in-flight limits, the fencing token, the access
+///    token and the block checksums, and enqueues it.
 /// 2. During `poll_action`, the scheduler releases it to the store. The write is now *accepted*: the response to a
-///    higher seal waits for it, whereas a write that is still queued is rejected with `Fenced`.
+///    newer writer's `Seal` waits for it, whereas a write that is still queued is rejected with `Fenced`.
 /// 3. The store's operations leave as `HostAction::Disk`, and their results return as `HostEvent::Disk`.
-/// 4. When the store reports the write durable, the host sends `Durable`, with a read grant if the client is still the
-///    current holder.
+/// 4. When the store reports the write durable, the host sends `Durable`, with a read lease if the client is still the
+///    volume's current writer.
 pub struct DeviceHost<S = Store> {
     config: HostConfig,
     store: S,
@@ -370,7 +374,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     /// Returns the device's replicas sorted by group, plus a placeholder entry for each volume of which the device
-    /// stores only a seal (the writer's generation, kept for fencing) and no replica.
+    /// stores only a fencing token and no replica.
     pub fn inventory(&self) -> Vec<HeldReplica> {
         let mut held = self.store.replicas();
         let volumes: BTreeSet<VolumeId> = held.iter().map(|held| held.group.volume).collect();
@@ -724,7 +728,7 @@ impl Task {
     }
 }
 
-/// Returns the attachment (volume and generation) under which a request is made, or a default value if the request
+/// Returns the volume that a request is for and the fencing token of its sender, or a default value if the request
 /// concerns no volume.
 fn holder_of(message: &Message) -> Holder {
     match message {

@@ -12,7 +12,7 @@ use super::DeviceHost;
 pub struct Policy {
     /// Volumes whose tenant has reached its quota of used bytes.
     pub full: Arc<BTreeSet<VolumeId>>,
-    /// Snapshots that are currently public (readable by other tenants), each identified by its volume and layer number.
+    /// Snapshots that other tenants may currently read, each as a volume id and a snapshot id.
     pub public: Arc<BTreeSet<(VolumeId, Layer)>>,
 }
 

@@ -16,13 +16,13 @@ use crate::store::api::StoreRequest;
 /// The state of a volume (its current content or a snapshot) that a client other than its writer wants to read.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReadTarget {
-    /// The volume's head (its writable view) at the time the request is submitted to the store.
+    /// The volume's current content, as of the time the request is submitted to the store.
     Head,
     Snapshot(Snapshot),
 }
 
-/// The part of a snapshot that is stored in one group, identified by the snapshot's layer number and by the cut (last
-/// write version included) that the reader expects it to have.
+/// The part of a snapshot that one replication group stores, identified by the snapshot's id and by the sequence number
+/// of the last write that the reader expects it to include.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Snapshot {
     group: GroupIndex,
@@ -31,11 +31,11 @@ pub(super) struct Snapshot {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Reads the volume's head (its current content) for an authorized read-only client. If `read.layer` is not
-    /// [`Layer::HEAD`], it is the lowest layer number that the device's head may have. This prevents the following:
+    /// Reads the volume's current content for an authorized read-only client. Unless `read.layer` is [`Layer::HEAD`],
+    /// the device must know of all snapshots and rollbacks up to that number. This prevents the following:
     ///
     /// 1. The metadata service rolls back a volume that no client has attached, so the devices do not learn of it yet.
-    /// 2. A read-only client reads the devices' outdated head, and gets data that the rollback has undone.
+    /// 2. A read-only client reads from the outdated devices, and gets data that the rollback has undone.
     pub(super) fn read_head(&mut self, request: &Request, read: &Read) {
         let group = read.holder.group(read.group);
         if read.layer != Layer::HEAD && self.head(group.volume) < read.layer {
@@ -49,9 +49,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.enqueue_reader(request, ReadTarget::Head, read.range.count(), task, work);
     }
 
-    /// Replaces the placeholder `Layer::HEAD` in a read-only client's read with the layer number of the volume's
-    /// current writable state. Called as the read is dequeued, because a snapshot may have changed that number while it
-    /// waited.
+    /// Replaces the placeholder `Layer::HEAD` in a read-only client's read with the actual id of the volume's current
+    /// writable state. Called as the read is dequeued, because a snapshot taken while it waited changes that id.
     pub(super) fn resolve_head(&self, queued: &mut QueuedRequest) {
         if let Task::Read {
             group,
@@ -115,11 +114,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Some(ReadTarget::Snapshot(snapshot))
     }
 
-    /// Checks that the replica has every write of `snapshot`, up to the cut (last write version included) that the
-    /// reader expects. Checking against the cut that the device has on record is not enough:
+    /// Checks that the replica has every write of `snapshot`, up to the last sequence number that the reader expects it
+    /// to include. Checking against the device's own record of where the snapshot ends is not enough:
     ///
-    /// 1. A snapshot attempt closes layer 0. The device has all writes up to that cut, and is then partitioned away.
-    /// 2. The attempt is abandoned, a write `v` is made, and the next attempt closes layer 0 again, with a later cut.
+    /// 1. A client starts to take snapshot 0. The device has all its writes, and is then partitioned away.
+    /// 2. The attempt is abandoned, a write `v` is made, and the next attempt takes snapshot 0 again, now including
+    ///    `v`.
     /// 3. By its own records the device has the complete snapshot, and responds without `v`.
     pub(super) fn check_synced(&self, volume: VolumeId, snapshot: Snapshot) -> Result<(), Failed> {
         let Snapshot {

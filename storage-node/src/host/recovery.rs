@@ -25,26 +25,25 @@ const _: () = assert!(revoked::PAGE_BYTES_MAX <= NOTE_BYTES_MAX);
 const _: () = assert!(GroupConfig::BYTES_MAX <= NOTE_BYTES_MAX);
 const _: () = assert!(INCARNATION_CARD_BYTES_MAX <= NOTE_BYTES_MAX && DESCRIPTOR_BYTES_MAX <= NOTE_BYTES_MAX);
 
-/// The incarnation cards known to a device: signed statements of the cluster incarnation, which each disaster recovery
-/// of the metadata raises. All have a verified signature.
+/// A device's knowledge of the cluster incarnation, the counter of metadata disaster recoveries by which it recognizes
+/// replaced metadata servers. Held as signed statements, all of them verified.
 pub(super) struct Cards {
-    /// Signed statement of the highest cluster incarnation known to the device. Instructions from older incarnations
-    /// (replaced metadata servers) are rejected as soon as this is set, even before it is durable.
+    /// The highest counter of metadata disaster recoveries known to the device, as a signed statement. Instructions
+    /// from metadata servers with a lower counter are rejected as soon as this is set, even before it is durable.
     highest: Option<IncarnationCard>,
-    /// Id of the first store request submitted after the device learned of the highest cluster incarnation. Requests
-    /// with lower ids were accepted under an older one, and must complete before the device reports its content for a
-    /// metadata recovery.
+    /// Id of the first store request submitted after the device learned of the latest metadata disaster recovery.
+    /// Earlier requests were authorized by the replaced metadata servers, and must complete before the device reports
+    /// its content to the new ones.
     highest_since: Ticket,
-    /// The incarnation card (signed statement of the cluster incarnation) that the store is currently writing. Only one
-    /// such write is in flight at a time, so an older card cannot overwrite a newer one.
+    /// The signed counter of metadata disaster recoveries that the store is currently writing. Only one such write is
+    /// in flight at a time, so an older value cannot overwrite a newer one.
     storing: Option<IncarnationCard>,
     pub(super) durable: Option<IncarnationCard>,
 }
 
 impl Cards {
-    /// Loads the signed statement of the cluster incarnation that is stored on the device. It is ignored if it was
-    /// signed by a root key that has since been replaced, because a thief of that key could have signed any incarnation
-    /// number.
+    /// Loads the signed counter of metadata disaster recoveries that is stored on the device. It is ignored if it was
+    /// signed by a root key that has since been replaced, because a thief of that key could have signed any value.
     pub(super) fn new(config: &HostConfig, store: &impl ReplicaStore) -> Cards {
         let stored = store
             .note(NoteSubject::Cluster)
@@ -60,7 +59,8 @@ impl Cards {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Returns the highest cluster incarnation known to the device, or zero if none is known.
+    /// Returns the highest cluster incarnation (the counter of metadata disaster recoveries) known to the device, or
+    /// zero if none is known.
     pub fn incarnation(&self) -> ClusterIncarnation {
         self.cards
             .highest
@@ -69,11 +69,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .unwrap_or_default()
     }
 
-    /// Returns the device's volumes, sorted by id, from which the metadata servers of cluster incarnation `incarnation`
-    /// rebuild lost metadata (rule 65).
+    /// Returns the device's volumes, sorted by id, so that lost cluster metadata can be rebuilt from them (rule 65).
+    /// `incarnation` is the number of that disaster recovery.
     ///
-    /// Returns `None` until the device has durably stored that incarnation and completed all changes that it accepted
-    /// earlier. This ensures that nothing authorized by the replaced servers can change the list after it is reported.
+    /// Returns `None` until the device has durably stored that number and completed all changes that it accepted
+    /// earlier. This ensures that nothing authorized by the replaced metadata servers can change the list after it is
+    /// reported.
     pub fn stored_volumes(&self, incarnation: ClusterIncarnation) -> Option<Vec<VolumeReport>> {
         let cards = &self.cards;
         let is_listed = |task: Task| {
@@ -136,7 +137,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     /// Returns a minimal report that proves to the metadata service that the volume of `group` exists: the group's
-    /// signed configuration and the highest generation seen.
+    /// signed configuration, and the highest fencing token seen for the volume.
     pub(super) fn group_evidence(&self, group: GroupId) -> VolumeReport {
         VolumeReport {
             volume: group.volume,
@@ -158,9 +159,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Adopts and persists `card`, a signed statement of the cluster incarnation, if that incarnation is higher than
-    /// the known one. Then notifies the clients, so that they stop trusting the replaced metadata servers (rule 60).
-    /// Returns `false` if the card's signature is invalid.
+    /// Adopts and persists `card`, a signed counter of metadata disaster recoveries, if it is higher than the known
+    /// one. Then notifies the clients, so that they stop trusting the replaced metadata servers (rule 60). Returns
+    /// `false` if the signature is invalid.
     pub(super) fn adopt_card(&mut self, card: IncarnationCard) -> bool {
         if card.incarnation() > self.incarnation() {
             if !card.is_valid(&self.config.roots, self.config.cluster) {
@@ -192,8 +193,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.submit(None, Task::Card, None, StoreRequest::PutNote { subject, note });
     }
 
-    /// Handles the store's reply to writing an incarnation card (the signed statement of the cluster incarnation).
-    /// After a failure, the write is retried when the node or a client next presents the card.
+    /// Handles the store's reply to persisting the signed counter of metadata disaster recoveries. After a failure, the
+    /// write is retried when the node or a client next presents that counter.
     pub(super) fn card_stored(&mut self, reply: &StoreReply) {
         let stored = self.cards.storing.take();
         if matches!(reply, StoreReply::Durable { .. }) {
@@ -202,8 +203,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Handles a signed statement of the cluster incarnation (`card`) sent by a client: adopts it if it is newer, and
-    /// closes the connection if it is forged.
+    /// Handles `card`, a signed counter of metadata disaster recoveries sent by a client: adopts it if it is higher
+    /// than the known one, and closes the connection if it is forged.
     pub(super) fn handle_client_card(&mut self, conn: ConnId, card: IncarnationCard) {
         self.note_peer_incarnation(conn, card.incarnation());
         if !self.adopt_card(card) {
@@ -218,8 +219,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Sends the signed statement of the current cluster incarnation to the client on `conn`, if that client is known
-    /// to have an older one and so has missed a disaster recovery of the metadata.
+    /// Notifies the client on `conn` of the latest metadata disaster recovery, by sending the signed recovery counter,
+    /// if the client is known to have an older value.
     fn send_incarnation(&mut self, conn: ConnId) {
         let known = self.connections.get_mut(&conn).and_then(|it| it.incarnation.as_mut());
         if let (Some(known), Some(card)) = (known, &self.cards.highest)
@@ -242,8 +243,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     /// Rejects a new group configuration, volume descriptor or snapshot table if it was issued by metadata servers that
-    /// a disaster recovery has since replaced (rule 61). `of` is the cluster incarnation that issued it, and `what`
-    /// names it in the error message.
+    /// a disaster recovery has since replaced (rule 61). `of` is the issuing servers' recovery counter, and `what`
+    /// names the object in the error message.
     pub(super) fn check_not_superseded(&self, what: &str, of: ClusterIncarnation) -> Result<(), Failed> {
         if self.config.planted.is(Planted::OldConfigTaken) {
             return Ok(());

@@ -25,12 +25,12 @@ struct VolumeSeals {
     /// Time at which the previous writer's read lease expires, if the volume's pending `Seal` requests are waiting for
     /// that.
     wake: Option<Time>,
-    /// Writers whose generation the store is currently persisting, in order to fence off older writers.
+    /// Clients that are taking over a volume and whose fencing token the store is currently persisting.
     storing: Vec<Holder>,
 }
 
 impl PendingSeals {
-    /// Returns the number of pending seal requests.
+    /// Returns the number of unanswered `Seal` requests, by which a new writer of a volume fences off older ones.
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -49,15 +49,15 @@ impl PendingSeals {
         volumes.map(|(volume, _)| *volume).collect()
     }
 
-    /// Adds `request` to the `Seal` requests that are waiting to be answered.
+    /// Queues `request`, a new writer's request to fence off a volume's older writers, until it can be answered.
     pub(super) fn wait(&mut self, request: Request) {
         let waiting = self.volumes.entry(request.holder.volume).or_default();
         waiting.requests.push(request);
         self.len += 1;
     }
 
-    /// Records that the seal of `holder` (its generation, which fences off older writers) is about to be written to the
-    /// store. Returns `false` if that write is already in flight.
+    /// Records that the fencing token of the client `holder` is about to be written to the store. Returns `false` if
+    /// that write is already in flight.
     pub(super) fn begin_storing(&mut self, holder: Holder) -> bool {
         let storing = &mut self.volumes.entry(holder.volume).or_default().storing;
         if storing.contains(&holder) {
@@ -67,8 +67,7 @@ impl PendingSeals {
         true
     }
 
-    /// Records that the store has finished writing the seal of `holder` (its generation, which fences off older
-    /// writers), successfully or not.
+    /// Records that the store has finished writing the fencing token of the client `holder`, successfully or not.
     pub(super) fn end_storing(&mut self, holder: Holder) {
         if let Some(waiting) = self.volumes.get_mut(&holder.volume) {
             waiting.storing.retain(|other| *other != holder);
@@ -76,7 +75,7 @@ impl PendingSeals {
         self.remove_if_empty(holder.volume);
     }
 
-    /// Removes and returns the pending seal requests of `holder`.
+    /// Removes and returns the unanswered requests by which the client `holder` fences off a volume's older writers.
     pub(super) fn take(&mut self, holder: Holder) -> Vec<Request> {
         let Some(waiting) = self.volumes.get_mut(&holder.volume) else {
             return Vec::new();
@@ -88,7 +87,7 @@ impl PendingSeals {
         taken
     }
 
-    /// Discards the pending seal requests of the closed connection `conn`.
+    /// Discards the unanswered fencing (`Seal`) requests of the closed connection `conn`.
     pub(super) fn forget(&mut self, conn: ConnId) {
         self.volumes.retain(|_, waiting| {
             let before = waiting.requests.len();
@@ -98,7 +97,8 @@ impl PendingSeals {
         });
     }
 
-    /// Returns the holders with a pending seal for `volume`, in ascending order of generation.
+    /// Returns the clients that are waiting to take over `volume` from its previous writer, in ascending order of
+    /// fencing token.
     pub(super) fn holders(&self, volume: VolumeId) -> Vec<Holder> {
         let Some(waiting) = self.volumes.get(&volume) else {
             return Vec::new();

@@ -33,8 +33,8 @@ pub(super) struct Connection {
     pub(super) refused: u32,
     /// Whether the connection's requests are paused because responses are produced faster than they can be sent.
     pub(super) congested: bool,
-    /// Highest cluster incarnation that this client is known to have, because it presented it or the device sent it. A
-    /// client that is behind is notified, since it has missed a disaster recovery of the metadata.
+    /// Highest counter of metadata disaster recoveries that this client is known to have seen. If the device knows a
+    /// higher one, the client has missed a recovery and is notified.
     pub(super) incarnation: Option<ClusterIncarnation>,
     /// For each volume, the rights from the latest verified capability (signed access token) that the connection has
     /// presented.
@@ -61,20 +61,20 @@ pub struct Peer {
 pub(super) struct Proof {
     generation: Generation,
     pub(super) access: Access,
-    /// Number of chunks, from the start of the volume, that the capability allows writing.
+    /// Number of 64 MiB chunks, from the start of the volume, that the client's access token allows it to write.
     pub(super) chunks: u32,
-    /// The volume's mapping of chunks to groups, used to check that writes go to the right group. Set once a `Join`
-    /// request on this connection has succeeded.
+    /// Mapping from the volume's 64 MiB chunks to replication groups, used to check that writes go to the right group.
+    /// Set once a `Join` handshake on this connection has succeeded.
     pub(super) layout: Option<Layout>,
-    /// The volume's dependence on an origin (the snapshot it was cloned from): it reads from it, is copying it in, or
-    /// has none. Holds the latest of these states that a signed snapshot table has proved on this connection.
+    /// The volume's clone state, as last proved on this connection by a signed snapshot table: reading from the
+    /// snapshot it was cloned from, copying that snapshot in, or independent.
     pub(super) origin: OriginUse,
-    /// Cluster incarnation of the metadata servers that issued the client's access token for the volume. A disaster
-    /// recovery of the metadata raises the incarnation, which makes older tokens recognizable.
+    /// The counter of metadata disaster recoveries at the time the client's access token was issued. A value below the
+    /// current one shows that the token comes from metadata servers that have since been replaced.
     pub(super) incarnation: ClusterIncarnation,
     /// Fingerprint of the key to which the capability was issued.
     key: Fingerprint,
-    /// Whether the holder has released the volume.
+    /// Whether the client has reported that it has detached the volume.
     released: bool,
 }
 
@@ -117,9 +117,9 @@ impl Connection {
         });
     }
 
-    /// Records the rights from a verified `capability` (a signed access token for a volume). Returns `false` if the
-    /// connection already has capabilities for `volumes_max` other volumes, not counting attachments that were released
-    /// or that `over` reports as superseded.
+    /// Records the rights that the verified access token `capability` gives this connection on a volume. Returns
+    /// `false` if the connection already has tokens for `volumes_max` other volumes, not counting those that it has
+    /// released or that `over` reports as taken over by another client.
     pub(super) fn add_proof(
         &mut self,
         capability: &Capability,
@@ -160,8 +160,8 @@ impl Connection {
         true
     }
 
-    /// Whether the connection is for guest I/O, so that its peer can be a volume's holder. Other connections only read
-    /// on a holder's behalf.
+    /// Whether the connection is for guest I/O, so that its peer can attach volumes for writing. Other connections only
+    /// read on behalf of such a client.
     pub(super) fn is_guest(&self) -> bool {
         self.peer.is_some_and(|peer| peer.purpose == Purpose::Guest)
     }
@@ -172,15 +172,15 @@ impl Connection {
         self.proofs.is_empty()
     }
 
-    /// Whether the connection has presented no capability (signed access token) and has no request in flight, so that
-    /// it may be evicted for a new one. A request in flight protects it, because that may be a `Seal` (a volume
-    /// attachment), which can take a while.
+    /// Whether the connection may be evicted for a new one: it has presented no access token for a volume and has no
+    /// request in flight. A request in flight protects it, because that may be a request to attach a volume, which can
+    /// take a while.
     pub(super) fn is_unauthenticated_peer(&self) -> bool {
         self.has_no_capability() && self.snapshots.is_empty() && self.requests == 0
     }
 
-    /// Iterates over the attachments for which the connection has presented a write capability, and which it has not
-    /// released.
+    /// Iterates over the volumes that this connection has attached for writing and not yet released, each with the
+    /// client's fencing token.
     pub(super) fn holds(&self) -> impl Iterator<Item = Holder> + '_ {
         let live = self
             .proofs
@@ -192,7 +192,7 @@ impl Connection {
         })
     }
 
-    /// Records that `holder` has released its volume.
+    /// Records that the client `holder` has detached its volume.
     pub(super) fn release(&mut self, holder: Holder) {
         if let Some(proof) = self.proof_mut(holder) {
             proof.released = true;
@@ -205,8 +205,8 @@ impl Connection {
             .filter(|proof| proof.generation == holder.generation)
     }
 
-    /// Returns the connection's rights for exactly the volume and generation of `holder`, if it has presented that
-    /// capability.
+    /// Returns the connection's access rights for the volume and fencing token in `holder`, or `None` if it has
+    /// presented no access token for exactly that pair.
     pub(super) fn proof(&self, holder: Holder) -> Option<&Proof> {
         let proof = self.proofs.get(&holder.volume)?;
         (proof.generation == holder.generation).then_some(proof)

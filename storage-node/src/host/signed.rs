@@ -29,8 +29,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Validates a join that would create or change the replica: the configuration must be signed, and must list this
-    /// device in the requested role.
+    /// Validates a `Join` request that would create a replica on this device or change its role: the group
+    /// configuration must be signed, and must list this device in the requested role.
     pub(super) fn check_join(&self, join: &Join) -> Result<(), Failed> {
         let members = match join.role {
             ReplicaRole::InSync => &join.config.in_sync,
@@ -60,8 +60,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         )))
     }
 
-    /// Checks that `chunk` belongs to `group`. Uses the volume's mapping of chunks to groups that is cached for the
-    /// connection in `proof`, or else the one stored with the replica.
+    /// Checks that the volume's 64 MiB chunk `chunk` is stored by the replication group `group`. Uses the mapping that
+    /// is cached for the connection in `proof`, or else the one stored with the replica.
     pub(super) fn check_chunk(&self, proof: &Proof, group: GroupId, chunk: ChunkIndex) -> Result<(), Failed> {
         match proof.layout.or_else(|| self.stored_layout(group)) {
             Some(layout) if layout.group_of(chunk) != group.index => Err(unauthorized(format!(
@@ -74,9 +74,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Verifies the signature and revision of the view table (the volume's list of head and snapshots) that a writer
-    /// has sent. No signature is needed if the device already has that table from this writer, with or without a
-    /// snapshot that is not yet committed.
+    /// Verifies the signature and revision of the snapshot table that a volume's writer has sent. No signature is
+    /// needed if the device already has that table from this writer, with or without a snapshot that is not yet
+    /// committed.
     pub(super) fn verify_table(&mut self, request: &Request, views: &Views) -> Result<(), Failed> {
         let Views {
             holder, table, proof, ..
@@ -114,9 +114,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Ok(())
     }
 
-    /// Rejects a view table (the volume's list of head and snapshots) that would make a replica lose its snapshots. The
-    /// metadata service signs whatever cut (last write version in a snapshot) the writer names, so without this check:
-    /// 1. A writer writes version `v`, and names a cut below `v` for a new snapshot.
+    /// Rejects a volume's new snapshot table if it contradicts the writes stored here, which would make a replica lose
+    /// its snapshots. The metadata service signs whatever snapshot boundary the writer reports, so without this check:
+    ///
+    /// 1. A writer makes write `v`, takes a snapshot, and claims that the snapshot ends before `v`.
     /// 2. Every replica's index contradicts that table, so their stores discard the replicas.
     ///
     /// Such a table is legitimate only after a recovery of the metadata, which may bring back a deleted snapshot.

@@ -40,7 +40,7 @@ pub trait ReplicaStore {
     fn poll_action(&mut self) -> Option<StoreAction>;
     /// Returns the time at which `handle_timeout` must next be called, if a timer is pending.
     fn poll_timeout(&self) -> Option<Time>;
-    /// Returns each volume's durably stored seal: the generation of its newest writer, below which requests are
+    /// Returns each volume's durably stored fencing token, that of its newest writer. Requests with a lower token are
     /// rejected.
     fn seals(&self) -> Vec<(VolumeId, Generation)>;
     /// Returns the role and epoch of the replica of `group`, or `None` if the device has no such replica.
@@ -49,13 +49,13 @@ pub trait ReplicaStore {
     fn replicas(&self) -> Vec<HeldReplica>;
     /// Returns the note (a small durable metadata record) stored for `subject`.
     fn note(&self, subject: NoteSubject) -> Option<Note>;
-    /// Returns the durably stored view table of `volume`, which lists its head and snapshots. See [`Store::table`].
+    /// Returns the durably stored table of the snapshots of `volume`. See [`Store::table`].
     fn table(&self, volume: VolumeId) -> Option<StampedTable>;
-    /// Returns the version up to which the replica of `group` is known to have every write. See
+    /// Returns the write sequence number up to which the replica of `group` is known to have every write. See
     /// [`Store::synced_through`].
     fn synced_through(&self, group: GroupId) -> Version;
-    /// Returns the volume's replicas that the store would discard if it adopted the given view table (list of head and
-    /// snapshots), because the write versions in their index contradict it. See [`Store::inconsistent_groups`].
+    /// Returns the volume's replicas that the store would discard if it adopted the given snapshot table, because their
+    /// stored writes contradict its snapshot boundaries. See [`Store::inconsistent_groups`].
     fn misfits(&self, _volume: VolumeId, _table: &ViewTable) -> Vec<GroupId> {
         Vec::new()
     }
@@ -65,7 +65,8 @@ pub trait ReplicaStore {
     fn has_leftover_pages(&self, volume: VolumeId) -> bool;
     /// Returns the last commit covered by a durable checkpoint. See [`Store::checkpointed`].
     fn checkpointed(&self) -> CommitSeq;
-    /// Returns the data block counts of the head and of each snapshot in the replica of `group`. See [`Store::usage`].
+    /// Returns the number of data blocks that each snapshot, and the volume's current state, occupies in the replica of
+    /// `group`. See [`Store::usage`].
     fn usage(&self, group: GroupId) -> Vec<ViewUsage>;
     /// Returns the commit sequence number that was recovered when the store was opened.
     fn recovered(&self) -> CommitSeq;
@@ -89,8 +90,8 @@ pub trait ReplicaStore {
     fn damage(&self) -> impl Iterator<Item = (GroupId, Layer, BlockRange)> + '_;
     /// Whether `block` is still known to be damaged.
     fn is_damaged(&self, block: &DamagedBlock) -> bool;
-    /// Records a group's stable watermark: all members have every version up to it, so later listings need only newer
-    /// versions.
+    /// Records the write sequence number up to which all in-sync replicas of a group have every write, so that later
+    /// replica comparisons need to list only newer writes.
     fn note_stable(&mut self, _now: Time, _group: GroupId, _stable: Version) {}
     /// Returns each group's stable watermark (the write version up to which all in-sync replicas have every write), as
     /// recorded with `note_stable` and persisted across a restart.

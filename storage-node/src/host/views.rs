@@ -21,36 +21,35 @@ use super::access::Access;
 use super::{DeviceHost, QueuedRequest, ReplicaStore, Request, Task};
 use crate::store::api::{StoreRequest, ViewUsage};
 
-/// Data block counts for each view (head or snapshot) of each replica.
+/// Space usage of each replica on a device: the data block counts of each snapshot and of the volume's current state.
 pub type Usage = BTreeMap<GroupId, Vec<ViewUsage>>;
 
-/// The view tables (a volume's list of head and snapshots) that have been received but are not yet durable, and the
-/// requests that wait for them.
+/// The volumes' new snapshot tables that have been received but are not yet durable, and the requests that wait for
+/// them.
 #[derive(Default)]
 pub(super) struct PendingTables {
     barriers: BTreeMap<VolumeId, Barrier>,
-    /// Identifier (writer generation and table number) of each volume's pending view table, its list of head and
-    /// snapshots. The entry stays if the table could not be stored, so that the writer's later requests are rejected.
-    /// Otherwise:
+    /// Id of each volume's snapshot table that has been received but not yet stored. The entry stays if storing fails,
+    /// so that the writer's later requests are rejected. Otherwise:
     ///
-    /// 1. A table merges layers 0 and 1 (the writes of two snapshot intervals) into one view, and the store rejects it.
-    /// 2. A read of view 0 follows. Under the old table, it misses what was written in layer 1.
+    /// 1. A new table deletes a snapshot, merging its writes with later ones, and the store rejects the table.
+    /// 2. A read of the merged state follows. Under the old table, it misses the later writes.
     awaited: BTreeMap<VolumeId, TableStamp>,
 }
 
 struct Barrier {
-    /// The volume's new view table (list of head and snapshots), and the request that carried it. `None` once it has
-    /// been submitted to the store, or its connection has closed.
+    /// The volume's new snapshot table, and the request that carried it. `None` once it has been submitted to the
+    /// store, or its connection has closed.
     views: Option<(Request, Views)>,
     holds_readers: bool,
-    /// Requests that arrived after the volume's new view table (list of head and snapshots), and wait until it is
-    /// stored. Bounded by the connections' in-flight limits.
+    /// Requests that arrived after the volume's new snapshot table, and wait until it is stored. Bounded by the
+    /// connections' in-flight limits.
     parked: Vec<(Request, Message)>,
 }
 
 impl PendingTables {
-    /// Returns the number of requests that are held back while new view tables (a volume's list of head and snapshots)
-    /// are being stored, including the requests that carry those tables.
+    /// Returns the number of requests that are held back while volumes' new snapshot tables are being stored, including
+    /// the requests that carry those tables.
     pub(super) fn len(&self) -> usize {
         self.barriers
             .values()
@@ -58,18 +57,18 @@ impl PendingTables {
             .sum()
     }
 
-    /// Whether any volume has a new view table (list of head and snapshots) that is not yet stored.
+    /// Whether any volume has a new snapshot table that is not yet stored.
     pub(super) fn are_changing(&self) -> bool {
         !self.barriers.is_empty()
     }
 
-    /// Whether `volume` has a new view table (list of head and snapshots) that is not yet stored.
+    /// Whether `volume` has a new snapshot table that is not yet stored.
     pub(super) fn is_changing(&self, volume: VolumeId) -> bool {
         self.barriers.contains_key(&volume)
     }
 
     /// Whether all requests of `volume`, including those of read-only clients, are currently kept out of the store so
-    /// that its new view table (list of head and snapshots) can be applied.
+    /// that its new snapshot table can be applied.
     pub(super) fn holds_readers(&self, volume: VolumeId) -> bool {
         self.barriers.get(&volume).is_some_and(|barrier| barrier.holds_readers)
     }
@@ -92,14 +91,15 @@ impl PendingTables {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Returns the data block counts of the head and of each snapshot, for each replica on the device.
+    /// Returns, for each replica on the device, the data block counts of each snapshot and of the volume's current
+    /// state.
     pub fn usage(&self) -> Usage {
         let groups = self.store.replicas().into_iter().map(|held| held.group);
         groups.map(|group| (group, self.store.usage(group))).collect()
     }
 
-    /// Handles a request immediately, or holds it back until its volume's new view table (list of head and snapshots)
-    /// has been stored, if there is one.
+    /// Handles a request immediately, unless a new snapshot table for its volume is waiting to be stored. In that case
+    /// holds the request back until the table is stored.
     pub(super) fn dispatch_in_order(&mut self, request: &Request, message: Message) {
         let volume = request.holder.volume;
         let must_wait = self.tables.barriers.contains_key(&volume)
@@ -113,8 +113,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Checks that the device is using the latest view table (the volume's list of head and snapshots) that the writer
-    /// `holder` has sent. If `number` is given, the table must also have that sequence number.
+    /// Checks that the device is using the latest snapshot table that the volume's writer `holder` has sent. If
+    /// `number` is given, the table must also have that sequence number.
     pub(super) fn check_table(&self, holder: Holder, number: Option<TableNumber>) -> Result<(), Failed> {
         let Holder { volume, generation } = holder;
         let held = self.store.table(volume).map(|held| held.stamp);
@@ -167,8 +167,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Rejects a new revision of a volume's view table (its list of head and snapshots) if it comes from metadata
-    /// servers that a disaster recovery has since replaced (rule 61).
+    /// Rejects a new revision of a volume's snapshot table if it comes from metadata servers that a disaster recovery
+    /// has since replaced (rule 61).
     fn check_revision(&self, request: &Request, views: &Views) -> Result<(), Failed> {
         let held = self.store.table(views.holder.volume).map(|held| held.table.revision());
         if views.table.revision() <= held.unwrap_or_default() {
@@ -237,8 +237,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         assert!(before.is_none(), "a table of volume {volume} has overtaken another");
     }
 
-    /// Makes as much progress as possible with each volume's pending change of view table (its list of head and
-    /// snapshots).
+    /// Makes as much progress as possible with each volume's pending change of snapshot table. Such a change is a
+    /// barrier: earlier requests complete first, and later ones wait for it.
     pub(super) fn advance_barriers(&mut self) {
         if self.tables.barriers.is_empty() {
             return;
@@ -248,9 +248,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Takes the next step in changing the view table (list of head and snapshots) of `volume`: once earlier requests
-    /// have completed, submits the table; once it is stored, releases the requests held back behind it. Returns whether
-    /// it made progress.
+    /// Takes the next step in changing the snapshot table of `volume`: once earlier requests have completed, submits
+    /// the table; once it is stored, releases the requests held back behind it. Returns whether it made progress.
     fn advance_barrier(&mut self, volume: VolumeId) -> bool {
         let Some(barrier) = self.tables.barriers.get_mut(&volume) else {
             return false;
@@ -314,8 +313,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.submit(Some(*request), Task::Views(stamp), None, work);
     }
 
-    /// Records that a volume's new view table (list of head and snapshots), identified by `stamp`, has become durable,
-    /// and builds the `Viewed` response that acknowledges it.
+    /// Records that a volume's new snapshot table, identified by `stamp`, has become durable, and builds the `Viewed`
+    /// response that acknowledges it.
     pub(super) fn finish_table_change(&mut self, holder: Holder, stamp: TableStamp) -> Message {
         if self.tables.awaited.get(&holder.volume) == Some(&stamp) {
             self.tables.awaited.remove(&holder.volume);

@@ -16,7 +16,8 @@ use super::limits::WALK_KEPT;
 use super::{DeviceHost, QueuedRequest, ReplicaStore, Task};
 use crate::store::{StoreError, StoreReply, StoreRequest};
 
-/// The index scans (*walks*) that compute replica digests recently requested by the metadata leader.
+/// The index scans that compute digests of replicas at the metadata leader's request. The leader compares the digests
+/// to verify that replicas hold the same snapshot data.
 #[derive(Default)]
 pub(super) struct Walks {
     open: BTreeMap<(GroupId, DigestRange), WalkState>,
@@ -27,7 +28,7 @@ pub(super) struct Walks {
 
 struct WalkState {
     requested_at: Time,
-    /// Layer numbers of the snapshots that this digest computation covers. The computation restarts if the list
+    /// Ids of the snapshots that this computation of a replica's digest covers. The computation restarts if the list
     /// changes, as when a snapshot is deleted.
     views: Vec<Layer>,
     digest: ListDigest,
@@ -47,8 +48,8 @@ enum WalkStage {
 }
 
 impl Walks {
-    /// Returns the highest write version up to which a digest comparison has shown the replica of `group` to be
-    /// complete, among the results that are still being written to the store. Zero if there is none.
+    /// Returns the write sequence number up to which the replica of `group` has been verified as complete by comparing
+    /// digests, counting only results that are still being persisted. Zero if there is none.
     pub(super) fn marking(&self, group: GroupId) -> Version {
         let marking = self
             .open
@@ -105,8 +106,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         queries.iter().map(respond).collect()
     }
 
-    /// Returns the digest of the block versions that the replica of `group` has in the version range `walk`, if it has
-    /// been computed. Otherwise starts the index scan that computes it, if possible, and returns `None`.
+    /// Returns the digest of the writes that the replica of `group` holds within the range of sequence numbers `walk`,
+    /// if it has been computed. Otherwise starts the index scan that computes it, if possible, and returns `None`.
     fn poll_walk(&mut self, group: GroupId, walk: DigestRange) -> Option<ListDigest> {
         let table = self
             .store
@@ -188,9 +189,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Handles the store's reply during the computation of a replica's digest. The reply is either one page of the
-    /// replica's block versions, or the confirmation that the replica is durably recorded as complete up to the
-    /// digest's last version.
+    /// Handles the store's reply during the computation of a replica's digest, which verifies that the replica is
+    /// complete. The reply is either the next page of index entries to hash, or the confirmation that the replica is
+    /// now durably recorded as complete for the verified range of writes.
     pub(super) fn handle_walk_reply(&mut self, group: GroupId, walk: DigestRange, reply: StoreReply) {
         if matches!(reply, StoreReply::Failed(StoreError::IndexDamaged)) {
             self.walks.damaged.insert(group, self.now);

@@ -345,7 +345,8 @@ fn start_thread(
     }
 }
 
-/// Returns the format parameters for a new device, with a random UUID and incarnation.
+/// Returns the parameters for formatting a new device, with a random UUID and a random incarnation, the id that
+/// distinguishes one formatting of a device from the next.
 fn new_format_params(cluster: ClusterId) -> Result<FormatParams, NodeError> {
     Ok(FormatParams {
         cluster,

@@ -128,8 +128,9 @@ pub(super) fn distribute(memory: ByteSize, places: usize, devices: &mut [Device]
     }
 }
 
-/// Returns the index cache size in bytes for each device, `even` on average. While other devices want more, none gets
-/// much more than twice its current use, so a busy device with a small index does not take their memory.
+/// Divides the index cache memory among the devices according to `loads`, and returns each device's size in bytes. The
+/// sizes average `even`. While other devices want more, none gets much more than twice its current use, so a busy
+/// device with a small index does not take their memory.
 fn divide(even: u64, loads: &[Load]) -> Vec<u64> {
     let least = even / 4;
     let mut left: u64 = (even - least) * loads.len() as u64;

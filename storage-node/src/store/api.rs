@@ -29,21 +29,23 @@ pub enum WriteContent {
     },
     /// Fills the range with zeroes, without storing data blocks.
     Zero,
-    /// Marks the range as absent. The write's version is kept as a tombstone.
+    /// Deallocates the range. The discard's write sequence number is kept as a tombstone, so that older data can't
+    /// reappear.
     Discard,
 }
 
 /// A request to the store. Requests that change state get their response only once the change is durable.
 #[derive(Clone, Debug)]
 pub enum StoreRequest {
-    /// Records `generation` as the highest generation seen for the volume, unless a higher one is already recorded.
+    /// Persists the fencing token of a volume's new writer, unless a higher one is already recorded. The token is used
+    /// to reject earlier writers.
     Seal {
-        /// Volume to seal. It need not have data on this device.
+        /// Volume whose fencing token is recorded. It need not have data on this device.
         volume: VolumeId,
         generation: Generation,
     },
-    /// Removes what the store keeps about a deleted volume: its seal (highest generation seen), its note (an opaque
-    /// metadata blob) and its table of snapshots. Applies only if this device has no replica of the volume.
+    /// Removes what the store keeps about a deleted volume: its fencing token, its metadata record and its table of
+    /// snapshots. Applies only if this device has no replica of the volume.
     RemoveSeal { volume: VolumeId },
     /// Creates the replica of a group if it does not exist, and sets its role. Writes never create a replica
     /// implicitly.
@@ -53,17 +55,17 @@ pub enum StoreRequest {
         role: u8,
         /// Epoch of the group configuration that assigns the role. A request with an older epoch has no effect.
         epoch: Epoch,
-        /// The encoded group configuration, which the store keeps as the group's note (an opaque metadata blob). To
-        /// decide whether the request is newer than the stored state, the cluster incarnation in the note is compared
-        /// first, and `epoch` second.
+        /// The encoded group configuration, which the store keeps with the replica as an opaque record. The request
+        /// counts as newer than the stored state if this record's counter of metadata recoveries is higher, or if that
+        /// is equal and `epoch` is higher.
         config: Note,
     },
-    /// Stores a note (an opaque metadata blob) about the cluster or a sealed volume, unless a newer note is already
-    /// stored.
+    /// Stores a small opaque metadata record about the cluster, or about a volume whose fencing token this device
+    /// holds, unless a newer record is already stored.
     PutNote { subject: NoteSubject, note: Note },
     /// Drops a group's replica. The replica disappears once the request is durable. Its space is reclaimed in the
-    /// background, and a new replica of the group is refused until that has finished. Seals are kept. Has no effect if
-    /// a later configuration has meanwhile assigned the replica to this device.
+    /// background, and a new replica of the group is refused until that has finished. The volume's fencing token is
+    /// kept. Has no effect if a later configuration has meanwhile assigned the replica to this device.
     DropReplica {
         group: GroupId,
         /// Epoch of the last group configuration that may have included this replica.
@@ -80,48 +82,49 @@ pub enum StoreRequest {
         /// Volume that the table belongs to. It need not have a replica on this device.
         volume: VolumeId,
         table: StampedTable,
-        /// For each listed group, the version up to which its replica now has every write. Groups without a replica on
-        /// this device are ignored.
+        /// For each listed group, the write sequence number up to which its replica now has every write. Groups without
+        /// a replica on this device are ignored.
         synced_through: Vec<(GroupIndex, Version)>,
         /// Whether to start a checkpoint of everything durable so far. The response does not wait for the checkpoint.
         wants_checkpoint: bool,
     },
-    /// Raises the version of a chunk's absent blocks to at least `version`, so that the tombstones of older discards
-    /// need not be stored individually. Has no effect if the volume has a view table (a table of snapshots), because
-    /// then each discard must keep its own version.
+    /// Replaces the individual tombstones of older discards in a 64 MiB chunk with one lower bound: every unallocated
+    /// block there then has a write sequence number of at least `version`. Has no effect if the volume has a table of
+    /// snapshots, because each discard must then keep its own number.
     RaiseFloor {
         /// Target group. Its replica must exist on this device.
         group: GroupId,
         layer: Layer,
         chunk: ChunkIndex,
-        /// New minimum version of the chunk's absent blocks.
+        /// New lower bound on the write sequence number of the chunk's unallocated blocks.
         version: Version,
     },
-    /// Writes a range of blocks, all with the same version.
+    /// Writes a range of blocks, tagging them all with one write sequence number.
     Write {
         /// Target group. Its replica must exist on this device.
         group: GroupId,
-        /// Id of the view (the volume's writable head, or a snapshot) to write to.
+        /// Id of the snapshot, or of the volume's current state, to write to.
         layer: Layer,
         /// Blocks to write: up to 256 for data, up to an entire chunk for zeroes and discards.
         range: BlockRange,
-        /// Version assigned to every block of the range.
+        /// Write sequence number stored with every block of the range. Replicas compare these numbers to find the
+        /// newest data.
         version: Version,
         content: WriteContent,
         /// Whether this write restores the previous content of the blocks, to undo an earlier write that was refused.
         /// Such a write may use the space reserved for overwrites.
         is_undo: bool,
     },
-    /// Writes blocks copied from another replica, each with its own version.
+    /// Writes blocks copied from another replica, each with the sequence number of its original write.
     Copy {
         /// Target group. Its replica must exist on this device.
         group: GroupId,
-        /// Id of the view (the volume's writable head, or a snapshot) to write to.
+        /// Id of the snapshot, or of the volume's current state, to write to.
         layer: Layer,
         /// Blocks to write, at most 256.
         range: BlockRange,
-        /// New state of each block of the range, with the version that it has on the source replica. Each `Data` entry
-        /// consumes the next block of `bytes`. `Damaged` records a version that no replica can read any more.
+        /// New state of each block of the range, with its write sequence number on the source replica. Each `Data`
+        /// entry consumes the next block of `bytes`. `Damaged` records a write whose data no replica can read any more.
         blocks: Vec<BlockState>,
         /// Content of the `Data` blocks, in order and block-aligned.
         bytes: Bytes,
@@ -132,11 +135,12 @@ pub enum StoreRequest {
     CopyHole {
         /// Target group. Its replica must exist on this device.
         group: GroupId,
-        /// Id of the view (the volume's writable head, or a snapshot) to write to.
+        /// Id of the snapshot, or of the volume's current state, to write to.
         layer: Layer,
         /// Blocks to write, up to an entire chunk.
         range: BlockRange,
-        /// New state of every block of the range: `Absent` or `Zero`. Version zero is allowed and means never written.
+        /// New state of every block of the range: `Absent` or `Zero`. Its write sequence number may be zero, which
+        /// means never written.
         block: BlockState,
         /// Condition under which the hole replaces an existing block.
         apply: ApplyMode,
@@ -144,27 +148,28 @@ pub enum StoreRequest {
     /// Reads a range of at most 256 blocks.
     Read {
         group: GroupId,
-        /// Id of the view (the volume's writable head, or a snapshot) to read from.
+        /// Id of the snapshot, or of the volume's current state, to read from.
         layer: Layer,
         range: BlockRange,
-        /// If `true`, returns only blocks that were written in the requested view itself. Blocks that it inherits from
-        /// older snapshots are reported as never written (rule V13).
+        /// If `true`, returns only blocks that were written in the requested snapshot or current state itself. Blocks
+        /// inherited from older snapshots are reported as never written (rule V13).
         born_only: bool,
     },
-    /// Lists the blocks of a group's replica and their versions between two cursors, ordered by (chunk, layer, block).
+    /// Lists the blocks of a group's replica between two cursors, with their write sequence numbers, for example to
+    /// compare replicas. Ordered by chunk, then snapshot, then block.
     Collect {
         group: GroupId,
         /// Start of the listing, inclusive.
         from: Cursor,
         /// End of the listing, exclusive.
         to: Cursor,
-        /// Only blocks with a higher version are listed.
+        /// Only blocks whose write sequence number is higher than this are listed.
         above: Version,
         /// Maximum number of entries in the response. Each entry (a `Run`) describes a range of consecutive blocks.
         runs_max: usize,
-        /// If `true`, lists each block once, under the view (snapshot or writable head) in which it was written, plus
-        /// all damaged blocks. If `false`, lists every block visible in the view `from.layer`, including those
-        /// inherited from older snapshots.
+        /// If `true`, lists each block once, under the snapshot or current state in which it was written, plus all
+        /// damaged blocks. If `false`, lists every block visible in the snapshot or current state `from.layer`,
+        /// including those inherited from older snapshots.
         born_only: bool,
     },
     /// Runs one step of the scrub. A pass verifies the superblocks, checkpoints and free-space map first, then each
@@ -195,7 +200,7 @@ pub enum StoreRequest {
     /// [`StoreRequest::Compact`]. At most `COMPACT_READS_MAX` may be in flight.
     CompactRead {
         group: GroupId,
-        /// Id of the view (the volume's writable head, or a snapshot) that was read.
+        /// Id of the snapshot, or of the volume's current state, that was read.
         layer: Layer,
         /// Range that was read.
         range: BlockRange,
@@ -212,7 +217,7 @@ pub enum StoreRequest {
 }
 
 impl StoreRequest {
-    /// Returns the block versions carried by a write or copy request. Empty for other requests.
+    /// Returns the write sequence numbers of the blocks in a write or copy request. Empty for other requests.
     pub fn versions(&self) -> impl Iterator<Item = Version> {
         let (one, many): (_, &[BlockState]) = match self {
             StoreRequest::Write { version, .. } => (Some(*version), &[]),
@@ -231,15 +236,15 @@ pub struct ViewUsage {
     /// Number of blocks written in this view (snapshot or writable head), as opposed to inherited from older snapshots.
     /// The sum over all views is the replica's total data.
     pub new: u64,
-    /// Number of data blocks that deleting this snapshot would free; a subset of the `new` blocks. Zero if several
-    /// views descend directly from it, because the snapshot is then only hidden, not removed (rule V4).
+    /// Number of data blocks that deleting this snapshot would free; a subset of the `new` blocks. Zero if it has
+    /// several children in the snapshot tree, because deletion then only hides it (rule V4).
     pub exclusive: u64,
 }
 
 /// Response to a `StoreRequest`.
 #[derive(Clone, Debug)]
 pub enum StoreReply {
-    /// The requested change (a seal, replica record, write or copy) is durable, or a change that superseded it is.
+    /// The requested change, such as a write or a new fencing token, is durable, or a change that superseded it is.
     Durable {
         /// Commit that made the change durable.
         commit: CommitSeq,
@@ -261,7 +266,7 @@ pub enum StoreReply {
     },
     /// Response to `StoreRequest::Collect`.
     Collected {
-        /// The listed ranges of consecutive blocks with their versions, in order and without checksums.
+        /// The listed extents in order, each with its write sequence number and without checksums.
         runs: Vec<Run>,
         /// Cursor for the next request, or `None` at the end of the group. Each request does a bounded amount of work,
         /// so more may follow even if `runs` is short or empty.
@@ -269,7 +274,7 @@ pub enum StoreReply {
     },
     /// Response to `Compact`, `ClearRegions` and `CompactRead`.
     Compacted {
-        /// Number of windows examined. A window is the 256 blocks that one index page describes.
+        /// Number of 256-block ranges examined for fragmentation. Each corresponds to one index page.
         windows: u32,
         /// Number of blocks moved.
         moved: u32,
@@ -281,7 +286,7 @@ pub enum StoreReply {
         /// Whether there is too little free space to move anything.
         is_full: bool,
         /// Blocks that were found damaged and therefore not moved. The store has recorded the damage, so it now accepts
-        /// a copy of the same version from another replica as a repair.
+        /// a copy of the same write from another replica as a repair.
         damaged: Vec<DamagedBlock>,
         /// Cursor for the next request, or `None` if the scan is complete and further compaction would gain nothing.
         next: Option<ScrubCursor>,
@@ -291,7 +296,7 @@ pub enum StoreReply {
         /// Number of data blocks read and verified against their checksums.
         checked: u32,
         /// Data blocks that were found damaged. The store has recorded the damage, so it now accepts a copy of the same
-        /// version from another replica as a repair.
+        /// write from another replica as a repair.
         damaged: Vec<DamagedBlock>,
         /// Damage found in the store's own metadata.
         metadata: Vec<DamagedMetadata>,
@@ -312,8 +317,8 @@ pub enum StoreError {
     /// This device has no replica of the group.
     #[error("the device has no replica of the group")]
     NoReplica,
-    /// The request names a view (snapshot or writable head) that this device does not know for the volume, or carries a
-    /// version outside the range of versions that belongs to that view.
+    /// The request names a snapshot or writable state that this device does not know for the volume, or carries a write
+    /// sequence number outside the range that belongs to it.
     #[error("the request refers to a snapshot state of the volume that the device does not have")]
     UnknownView,
     /// The device is full.

@@ -63,8 +63,8 @@ pub(crate) struct Engine {
     opening: OpenStage,
     /// Parts of the index that were found lost during recovery.
     lost_parts: LostParts,
-    /// Time of the latest request, completion or timeout, if `pump` has not yet run to start the work that it may have
-    /// made possible. Otherwise `None`.
+    /// Time of the latest request, disk completion or timeout that may have unblocked work, such as the next batch or
+    /// checkpoint. `None` once `pump` has run and started that work.
     pump_due_at: Option<Time>,
     /// Background eviction of index pages after the memory limit was lowered: the time of the next step, and the
     /// maximum number of steps left.
@@ -404,8 +404,8 @@ impl Engine {
         }
     }
 
-    /// Records that all members of `group` have every write up to version `stable`, and schedules a checkpoint to
-    /// persist that. See [`Store::note_stable`](super::Store::note_stable).
+    /// Records that every write to `group` up to version `stable` has reached all of the group's replicas, and
+    /// schedules a checkpoint to persist that. See [`Store::note_stable`](super::Store::note_stable).
     pub(crate) fn note_stable(&mut self, now: Time, group: GroupId, stable: Version) {
         if self.cx.index.has_replica(group) && self.cx.io.failed().is_none() {
             self.cx.index.recent_mut().set_stable(group, stable);
@@ -564,8 +564,8 @@ impl Engine {
         self.checkpoints.reserve(&self.cx.index, &self.cx.space)
     }
 
-    /// Panics if the accounting has counted anything twice or lost anything. For tests only: takes time proportional to
-    /// the size of the index.
+    /// Panics if the bookkeeping of the free-space map, the index or compaction is inconsistent, for example if a block
+    /// is counted twice or not at all. For tests only: takes time proportional to the size of the index.
     pub(crate) fn check_invariants(&self) {
         self.cx.space.check_invariants();
         self.cx.index.check_invariants(&self.cx.space);

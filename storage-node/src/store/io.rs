@@ -29,9 +29,11 @@ pub(crate) struct Io {
     unflushed: UnflushedWrites,
     /// Error of the first failed write or flush. Once set, the store issues no more writes.
     failed: Option<DiskError>,
-    /// I/O class of each outstanding request that is not guest I/O, by ticket.
+    /// I/O class, such as repair or scrub, of each outstanding background request, by request id. Ordinary client I/O
+    /// is not listed.
     background: Map<u64, Class>,
-    /// I/O class that newly issued reads are charged to. Code that changes it must reset it to `Class::Guest`.
+    /// I/O class, such as client I/O or repair, under which newly issued device reads are counted. Code that changes it
+    /// must reset it to `Class::Guest`.
     pub(crate) charged_class: Class,
     pub(crate) counters: Counters,
 }

@@ -32,8 +32,8 @@ pub const MOVE_EXTENT_BLOCKS: u32 = 32;
 pub const MOVE_EXTENTS_MIN: u32 = 4;
 /// Maximum number of extents into which compaction moves the data of one index page.
 pub const MOVE_RUNS_MAX: u32 = 4;
-/// Maximum number of concurrent `CompactRead` requests. Each holds its data (up to 1 MiB) in memory until it is
-/// written.
+/// Maximum number of concurrent `CompactRead` requests, which defragment data that a read has just returned. Each holds
+/// up to 1 MiB of data in memory until it is written.
 pub const COMPACT_READS_MAX: usize = 8;
 /// Compaction empties a region of the device, to create contiguous free space, only if at least 1/`CLEAR_FREE_PART` of
 /// its blocks are free. Emptying fuller regions costs more than it gains.
@@ -53,8 +53,8 @@ pub const MOVE_BATCHES_MAX: u32 = 64;
 pub const MOVE_PAGES_MAX: usize = 8;
 /// Number of attempts to read an index page while freeing the blocks of deleted snapshots, before the page is skipped.
 pub const REMOVE_READ_TRIES: u32 = 3;
-/// Maximum number of entries in the `synced_through` list of one `SetViews` request: one for each group that a volume
-/// can have.
+/// Maximum number of replicas whose sync progress one `SetViews` request may report in its `synced_through` list: one
+/// for each replication group that a volume can have.
 pub const SYNCED_MARKS_MAX: usize = 256;
 /// Maximum number of index leaves that changing one chunk dirties. The chunk's leaf may split into three if the chunk
 /// fills most of it.
@@ -76,15 +76,15 @@ const OPEN_PAGES_MAX: usize = 4096;
 /// Maximum factor by which the log written between two checkpoints may exceed `checkpoint_log_pages`. Large checkpoints
 /// are spaced further apart to amortize their cost.
 pub(super) const LOG_STRETCH_MAX: u64 = 4;
-/// Maximum number of index pages that one `Collect` request examines when it lists the blocks above a nonzero version.
-/// That takes a few milliseconds of the device's thread.
+/// Maximum number of index pages that one block listing (`Collect` request) examines when it lists only the blocks
+/// written after a given nonzero version. That takes a few milliseconds of the device's thread.
 pub(super) const COLLECT_PAGES_MAX: usize = 4096;
-/// Maximum number of index pages and leaves that one `Collect` request loads (1 MiB), before it responds with a cursor
-/// for continuing.
+/// Maximum number of index pages and leaves, 1 MiB in total, that one block listing (`Collect` request) loads before it
+/// responds with a cursor for continuing.
 pub(super) const COLLECT_LOADS_MAX: usize = 256;
-/// Maximum number of index pages and leaves that one `Collect` request loads concurrently.
+/// Maximum number of index pages and leaves that one block listing (`Collect` request) loads concurrently.
 pub(super) const COLLECT_PARTS_AHEAD: usize = 16;
-/// Maximum number of index pages that a `Collect` request looks ahead to find pages to prefetch.
+/// Maximum number of index pages that a block listing (`Collect` request) looks ahead to find pages to prefetch.
 pub(super) const COLLECT_LOOKS_AHEAD: usize = 256;
 /// Maximum length of the queue of index pages that block listings (`Collect` requests) have finished with. These pages
 /// are evicted before all others.
@@ -160,11 +160,11 @@ pub const MAP_PAGES_AT_OPENING: usize = 64;
 /// Number of free-space map journal blocks that recovery reads at a time. Each block is stored twice; for a journal
 /// longer than this, recovery reads the second copies only if a first one is bad.
 pub const MAP_JOURNAL_STEP: usize = 1024;
-/// Divisor of the allocator's region size that gives the minimum length of a long run, a free extent suitable for large
-/// writes: 1 MiB by default.
+/// Minimum length of a free extent that counts as large enough for large writes, expressed as a divisor of the
+/// allocator's region size. The result is 1 MiB by default.
 pub const LONG_RUN_PART: u64 = 4;
-/// Divisor of the allocator's region size that gives the minimum size of a long write, which may use the large free
-/// extents reserved for such writes: 64 KiB by default.
+/// Minimum size of a write that may use the free extents reserved for large writes, expressed as a divisor of the
+/// allocator's region size. The result is 64 KiB by default.
 pub const LONG_WRITE_PART: u32 = 64;
 /// Large free extents are withheld from small writes, and kept for large ones, only while they total at most
 /// 1/`SPARED_FREE_PART` of the free space. See also `SPARED_DEVICE_PART`.
@@ -258,19 +258,19 @@ pub struct StoreLimits {
     /// may use half of them, and so may zeroing or discards that create more index pages than they free blocks. Should
     /// therefore be at least twice [`REQUEST_BLOCKS_MAX`].
     pub overwrite_reserve_blocks: u64,
-    /// Percentage of the capacity (excluding all reserves) that new guest data may not use. Copies between replicas may
-    /// use it.
+    /// Percentage of the capacity, excluding all reserves, that new data from clients may not use. Copies between
+    /// replicas may use it.
     pub headroom_percent: u64,
-    /// Capacity of the list of recent changes, shared by all groups. Each write or copy adds one entry of
-    /// [`RECENT_CHANGE_BYTES`]. A member that lags further behind than the list reaches is compared by scanning the
-    /// index.
+    /// Capacity, in entries, of the list of recent changes, which all groups share and which lets replicas be compared
+    /// quickly. Each write or copy adds one entry of [`RECENT_CHANGE_BYTES`]. If a replica lags further behind than the
+    /// list reaches, the comparison scans the index instead.
     pub recent_changes_max: usize,
-    /// Delay after which an idle device starts a checkpoint to persist a new stable watermark (the version up to which
-    /// all members of a group have every write).
+    /// Delay after which an idle device starts a checkpoint to persist a new stable watermark, which records how far a
+    /// group's writes have reached all of its replicas.
     pub stable_checkpoint_after: Duration,
-    /// Scales how long a busy device defers a checkpoint whose only purpose is to persist a new stable watermark (the
-    /// version up to which all members of a group are in sync). It waits one `stable_checkpoint_after` for every
-    /// `stable_checkpoint_blocks` blocks that its last checkpoint wrote.
+    /// Scales how long a busy device defers a checkpoint whose only purpose is to persist how far each group's replicas
+    /// are in sync. The device waits one `stable_checkpoint_after` for every `stable_checkpoint_blocks` blocks that its
+    /// last checkpoint wrote.
     pub stable_checkpoint_blocks: u64,
     /// Idle time after which the log writes an empty batch, which proves to recovery that the last batch was durable.
     pub confirm_after: Duration,

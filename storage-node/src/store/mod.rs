@@ -245,16 +245,17 @@ impl Store {
         }
     }
 
-    /// Records the stable watermark of `group`: all its members hold every version up to `stable`. A checkpoint
-    /// persists it soon; see [`StoreLimits::stable_checkpoint_after`].
+    /// Records that every write to `group` up to version `stable` has reached all of the group's replicas. A checkpoint
+    /// persists this stable watermark soon; see [`StoreLimits::stable_checkpoint_after`].
     pub fn note_stable(&mut self, now: Time, group: GroupId, stable: Version) {
         if let Inner::Running(engine) = &mut self.inner {
             engine.note_stable(now, group, stable);
         }
     }
 
-    /// Requests a final checkpoint that persists the stable watermarks before shutdown. Returns `true` once that is
-    /// done; until then the caller keeps polling actions and calls this again. Closing earlier loses no data.
+    /// Requests a final checkpoint before shutdown, to persist how far each group's replicas are known to be in sync.
+    /// Returns `true` once that is done; until then the caller keeps polling actions and calls this again. Closing
+    /// earlier loses no data.
     pub fn prepare_to_close(&mut self, now: Time) -> bool {
         match &mut self.inner {
             Inner::Running(engine) => engine.prepare_to_close(now),
@@ -262,7 +263,8 @@ impl Store {
         }
     }
 
-    /// Returns the stable watermark of each group, as recorded by `note_stable` or restored from the checkpoint.
+    /// Returns, for each group, the write version up to which all of its replicas are known to be in sync, as recorded
+    /// by `note_stable` or restored from the checkpoint.
     pub fn stables(&self) -> impl Iterator<Item = (GroupId, Version)> {
         let engine = self.engine().into_iter();
         engine.flat_map(|engine| engine.cx.index.recent().stables())
@@ -287,7 +289,8 @@ impl Store {
         CommitSeq(self.engine().map_or(0, |engine| engine.log.recovered()))
     }
 
-    /// Returns each volume's seal (the highest durably recorded generation), ordered by volume.
+    /// Returns the highest writer generation durably recorded for each volume, ordered by volume. This record, the
+    /// volume's seal, fences off older writers.
     pub fn seals(&self) -> impl Iterator<Item = (VolumeId, Generation)> {
         let engine = self.engine().into_iter();
         engine.flat_map(|engine| {
@@ -300,7 +303,8 @@ impl Store {
         })
     }
 
-    /// Returns the highest durably recorded generation of `volume`, or [`Generation::NONE`] if there is none.
+    /// Returns the highest writer generation durably recorded for `volume`, which fences off older writers, or
+    /// [`Generation::NONE`] if there is none.
     pub fn seal_of(&self, volume: VolumeId) -> Generation {
         self.engine()
             .map_or(Generation::NONE, |engine| engine.cx.index.seal_of(volume))
@@ -330,14 +334,14 @@ impl Store {
         self.engine()?.cx.index.notes().get(subject)
     }
 
-    /// Returns the durably stored view table of `volume`, which describes its snapshots and its writable head. `None`
-    /// means that the volume has only its initial view, view 0.
+    /// Returns the durably stored table of snapshots of `volume`. `None` means that the volume has no snapshots, only
+    /// its initial writable state with id 0.
     pub fn table(&self, volume: VolumeId) -> Option<&StampedTable> {
         self.engine()?.cx.index.tables().get(volume)
     }
 
-    /// Returns the version up to which the replica of `group` has every write, as reported by the volume's holder. Zero
-    /// if no holder has reported one.
+    /// Returns the write version up to which the replica of `group` has received every write, as reported by the client
+    /// that has the volume attached for writing. Zero if no client has reported one.
     pub fn synced_through(&self, group: GroupId) -> Version {
         self.engine()
             .map_or(Version::ZERO, |engine| engine.cx.index.tables().synced_through(group))
@@ -351,8 +355,8 @@ impl Store {
             .map_or(Vec::new(), |engine| engine.cx.index.inconsistent_with(volume, table))
     }
 
-    /// Whether a replica of `volume` may still have index pages of deleted views. `false` only once their removal is
-    /// durable.
+    /// Whether a replica of `volume` may still have index pages of deleted snapshots. `false` only once their removal
+    /// is durable.
     pub fn has_dead_pages(&self, volume: VolumeId) -> bool {
         self.engine().is_some_and(|engine| {
             let index = &engine.cx.index;
@@ -367,8 +371,8 @@ impl Store {
         CommitSeq(self.engine().map_or(0, |engine| engine.checkpoints.covered()))
     }
 
-    /// Returns the block usage of each view (snapshot or writable head) in the replica of `group`, oldest view first.
-    /// While [index pages of deleted snapshots remain](Store::has_dead_pages), the count `new` may be too high and
+    /// Returns the block usage of each snapshot and of the live volume in the replica of `group`, oldest first. While
+    /// [index pages of deleted snapshots remain](Store::has_dead_pages), the count `new` may be too high and
     /// `exclusive` is approximate.
     pub fn usage(&self, group: GroupId) -> Vec<ViewUsage> {
         self.engine()
@@ -420,8 +424,8 @@ impl Store {
         self.engine().map_or(0, |engine| engine.cx.index.damaged().len() as u64)
     }
 
-    /// Returns the ranges of known damaged blocks, ordered by group, chunk, the view in which they were written, and
-    /// block.
+    /// Returns the ranges of known damaged blocks, each with its group and the id of the snapshot or live volume state
+    /// in which it was written. Ordered by group, chunk, that id, and block.
     pub fn damage(&self) -> impl Iterator<Item = (GroupId, Layer, BlockRange)> + '_ {
         let damaged = self.engine().into_iter().flat_map(|engine| engine.cx.index.damaged());
         let mut blocks = damaged.copied().peekable();
@@ -526,8 +530,8 @@ impl Store {
         &self.limits
     }
 
-    /// Panics if the accounting has counted anything twice or lost anything. For tests only: scans the entire in-memory
-    /// index.
+    /// Panics if the bookkeeping of the free-space map, the index or compaction is inconsistent, for example if a block
+    /// is counted twice or not at all. For tests only: scans the entire in-memory index.
     pub fn check_invariants(&self) {
         if let Some(engine) = self.engine() {
             engine.check_invariants();

@@ -100,7 +100,8 @@ struct ReplayState {
     /// order.
     last_leaf: Option<ChunkKey>,
     leaves: u64,
-    /// Whether replay has found an index page or leaf lost, so that the blocks freed by changes to it are unknown.
+    /// Whether log replay has encountered a lost index page or leaf. If so, replay cannot tell which data blocks the
+    /// changes to that part of the index have freed.
     index_lost: bool,
     lost_parts: LostParts,
     directory: Vec<u64>,
@@ -150,7 +151,8 @@ enum Phase {
 pub(super) enum Outcome {
     Pending,
     Refused(OpenError),
-    /// Recovery has succeeded: the engine, and the location of the unused checkpoint header to erase, if any.
+    /// Recovery has succeeded. Holds the store's engine, ready to finish opening, and the location of the unused
+    /// checkpoint header to erase, if any.
     Ready(Box<Engine>, Option<u64>),
 }
 

@@ -262,14 +262,15 @@ pub struct Counters {
     /// Number of blocks read from the device, for any purpose.
     pub device_blocks_read: u64,
     /// Number of data and index blocks read from the device, by [`Class`](cairn_proto::frame::Class) of the request.
-    /// Compaction counts as scrub, and reads not caused by a request count as guest I/O. Reads during recovery are
+    /// Compaction counts as scrub, and reads not caused by a request count as client I/O. Reads during recovery are
     /// excluded.
     pub device_blocks_read_for: [u64; 3],
     /// Number of data blocks read from the device for read requests.
     pub blocks_read: u64,
     /// Number of data blocks freed by overwrites, discards and dropped replicas.
     pub blocks_freed: u64,
-    /// Number of blocks leaked by a lost part of the index that recovery has found and released.
+    /// Number of leaked blocks that recovery has found and freed. Blocks leak when the part of the index that
+    /// references them is lost.
     pub blocks_swept: u64,
     /// Number of data blocks moved by compaction.
     pub blocks_moved: u64,

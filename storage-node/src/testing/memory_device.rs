@@ -77,7 +77,8 @@ pub struct MemoryDevice {
 #[derive(Clone, Debug)]
 struct InFlight {
     op: DiskOp,
-    /// For a flush: each cached block, with the number of its writes that had completed when the flush was submitted.
+    /// Writes that this operation makes durable, if it is a flush: each cached block, with the number of its writes
+    /// that had completed when the flush was submitted.
     covers: Vec<(u64, usize)>,
 }
 
@@ -393,8 +394,8 @@ impl MemoryDevice {
         }
     }
 
-    /// Applies a completed flush: makes the last covered write of each block in `covers` durable. Later writes stay in
-    /// the cache.
+    /// Applies a completed flush: for each block in `covers`, makes durable the last write that had completed when the
+    /// flush was submitted. Later writes stay in the cache.
     fn apply_flush(&mut self, covers: &[(u64, usize)]) {
         self.changes += u64::from(!covers.is_empty());
         for &(at, count) in covers {

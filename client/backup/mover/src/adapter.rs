@@ -71,7 +71,8 @@ impl<'a> VolumeAdapter<'a> {
             Ok(Err(error)) => (Code::JobFailed, error.to_string()),
             Err(_) => (
                 Code::JobFailed,
-                "too few replicas of the volume are responding: run `cairn status` to see which devices are down".to_string(),
+                "too few replicas of the volume are responding: run `cairn status` to see which devices are down"
+                    .to_string(),
             ),
         };
         Err(self.fail(JobError::new(code, format!("`{}`: {why}", self.volume.name()))))
@@ -83,9 +84,9 @@ impl<'a> VolumeAdapter<'a> {
         Ok(all.find(|it| it.id == id).map(|it| it.name))
     }
 
-    /// Returns the handle for listing the blocks changed since `snapshot`. Returns `None` if neither the snapshot nor
-    /// its bookmark (the record kept of a deleted snapshot) exists, or if it is on another branch of the volume's
-    /// history.
+    /// Returns a handle that lists the volume's blocks changed since `snapshot`, for an incremental backup. Returns
+    /// `None` if the snapshot was deleted without leaving a change-tracking bookmark, or if it is on another branch of
+    /// the volume's history.
     async fn changes_since(&self, snapshot: Uuid) -> Result<Option<Arc<Changes<'a>>>, JobError> {
         if let Some(known) = lock(&self.bases).get(&snapshot.0) {
             return Ok(Some(known.clone()));

@@ -47,7 +47,10 @@ async fn back_up_volume(job: &Job, store: &Store, report: &mut FinishJobRequest)
     let volume = meta.get_volume(VolumeSelector::id(order.volume_id).into()).await?;
     let (snapshot, opened) = open_snapshot(job).await?;
     if let Some(why) = &snapshot.freeze_failure {
-        append_note(report, format_args!("warning: the guest's file systems were not frozen: {why}"));
+        append_note(
+            report,
+            format_args!("warning: the guest's file systems were not frozen: {why}"),
+        );
     }
     let info = VolumeInfo {
         size_bytes: snapshot.size_bytes,
@@ -149,8 +152,10 @@ pub(crate) async fn compare(job: &Job, store: &Store, report: &mut FinishJobRequ
     let (_, opened) = open_snapshot(job).await?;
     let disk = VolumeAdapter::new(&job.mover.meta, &opened);
     if !disk.has_base(since).await.map_err(|error| disk.root_cause(error))? {
-        let message = format!("can't compare volume `{volume}` with backup `{name}`, because it has no usable bookmark \
-             (change-tracking point) for it: create a new backup and verify that one");
+        let message = format!(
+            "can't compare volume `{volume}` with backup `{name}`, because it has no usable bookmark \
+             (change-tracking point) for it: create a new backup and verify that one"
+        );
         return Err(JobError::new(Code::MarkUnusable, message));
     }
     let compared = reader.compare(&disk, Some(since), &job.progress).await;
@@ -161,7 +166,8 @@ pub(crate) async fn compare(job: &Job, store: &Store, report: &mut FinishJobRequ
     if differing.bytes == 0 {
         return Ok(());
     }
-    let message = format!("backup {volume}@{name} differs from the volume ({differing}): create a new backup with --full");
+    let message =
+        format!("backup {volume}@{name} differs from the volume ({differing}): create a new backup with --full");
     add_damage(&mut report.damage, catalog.series, volume, &message);
     Err(JobError::new(Code::BackupDamaged, message))
 }

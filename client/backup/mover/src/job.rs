@@ -99,7 +99,11 @@ impl Job {
                     .for_each(|place| place.close());
                 report.failure = Some(fault.into());
                 if let Err(refusal) = self.send(&report).await {
-                    tracing::warn!(job = self.order.id, "can't report the job's failure to the metadata servers: {}", refusal.message);
+                    tracing::warn!(
+                        job = self.order.id,
+                        "can't report the job's failure to the metadata servers: {}",
+                        refusal.message
+                    );
                     sleep(ATTEMPT_PAUSE).await;
                 }
                 return "failed";
@@ -140,8 +144,8 @@ impl Job {
         self.send(report).await
     }
 
-    /// Returns all backup series (one series is all backups of one volume) that the cluster expects to be in the store.
-    /// Empty if the job covers only one series.
+    /// Fetches from the metadata servers the list of volumes whose backups should be in the store, so that a store-wide
+    /// job can detect missing ones. Empty if the job covers only one volume's backups.
     async fn known_series(&self) -> Result<Vec<KnownSeries>, JobError> {
         let mut known = Vec::new();
         let mut next = self.order.series.is_empty().then_some(0);
@@ -158,8 +162,8 @@ impl Job {
         Ok(known)
     }
 
-    /// Sends the job's report, retrying for as long as there is no leader: the work is done, and no other mover can be
-    /// given the job in the meantime.
+    /// Sends the job's final report to the metadata leader, retrying for as long as there is no leader. Waiting is
+    /// harmless: the work is done, and without a leader the job cannot be reassigned to another worker.
     pub(crate) async fn send(&self, report: &FinishJobRequest) -> Result<(), JobError> {
         self.mover.stores.count_traffic();
         loop {
@@ -189,7 +193,8 @@ impl Job {
         })
     }
 
-    /// Returns the description under which the metadata servers show this job as the holder of a volume.
+    /// Returns the text that identifies this job to users as the client that has a volume attached: job id, worker name
+    /// and process id.
     pub(crate) fn description(&self) -> String {
         format!(
             "job {} of mover {:.64} (process {})",
@@ -216,7 +221,8 @@ impl Job {
     }
 }
 
-/// Runs `attempt` and converts a panic into a job failure. Otherwise the leader would keep reassigning the job forever.
+/// Runs `attempt` and converts a panic into a job failure. Otherwise the failure would never be reported, and the
+/// metadata leader would keep reassigning the job forever.
 async fn catch_panic(attempt: impl Future<Output = Result<(), JobError>>) -> Result<(), JobError> {
     let mut attempt = Box::pin(attempt);
     let bug = |_| {

@@ -39,13 +39,13 @@ pub use stores::Stores;
 /// connections and stores.
 #[derive(Clone)]
 pub struct Mover {
-    /// Client for the metadata servers. Its credential must have the role `mover`.
+    /// Client for the metadata servers. Its credential must have the role `mover`, the role of backup workers.
     pub meta: MetaClient,
-    /// Human-readable name of this mover.
+    /// Human-readable name of this backup worker.
     pub name: String,
     /// Key-encryption keys for opening backup stores and encrypted volumes.
     pub keys: Keks,
-    /// The backup stores that this mover can access.
+    /// The backup stores that this worker can access.
     pub stores: Stores,
     /// Interval at which a long backup records its progress in the store, so that it can resume after an interruption
     /// (BK7). `None` uses the default of 5 minutes.

@@ -6,7 +6,8 @@ use std::time::Duration;
 pub(crate) const CALL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Delay before polling the metadata leader again after a failed request.
 pub(crate) const CALL_PAUSE: Duration = Duration::from_millis(500);
-/// Maximum time that a stopping mover waits for its jobs to exit, and again for the leader to acknowledge the shutdown.
+/// Maximum time that a backup worker waits at shutdown for its jobs to exit, and again for the metadata leader to
+/// acknowledge the shutdown.
 pub(crate) const LEAVE_BOUND: Duration = Duration::from_secs(2);
 /// Maximum number of attempts of a job after transient failures, such as unreachable metadata servers or a conflict
 /// with another mover.
@@ -30,5 +31,5 @@ pub(crate) const PAGE_BACKUPS: usize = 1000;
 pub(crate) const PAGE_TIME: Duration = Duration::from_secs(2);
 /// Timeout for listing the backups in a store.
 pub(crate) const QUERY_BOUND: Duration = Duration::from_secs(20);
-/// Number of backup series (one per volume) that a listing or a garbage collection of the store processes concurrently.
+/// Number of volumes whose backups are processed concurrently when a store is listed or garbage-collected.
 pub(crate) const SERIES_AT_ONCE: usize = 8;

@@ -86,9 +86,9 @@ pub(crate) async fn delete(store: &Store, order: &MoverJob, report: &mut FinishJ
     }
 }
 
-/// Returns the backup series (one per backed-up volume) that a job covers, each with its volume's name if the cluster
-/// knows it. A job for the entire store also covers the series in `known`, the cluster's list, so that it detects any
-/// that have vanished from the store (BK9).
+/// Returns the volumes whose backups a maintenance job must process, each as a `Series` with the volume's name if the
+/// cluster knows it. A store-wide job also includes those in `known`, the cluster's own list, so that it detects
+/// backups that have vanished from the store (BK9).
 async fn targets<'a>(store: &Store, order: &MoverJob, known: &'a [KnownSeries]) -> Result<Vec<(Series, &'a str)>> {
     let listed = select(store, &order.series).await?.into_iter();
     let mut all = BTreeMap::from_iter(listed.map(|id| (id, (with_last_run(order, id), ""))));
@@ -264,6 +264,11 @@ pub(crate) fn with_last_run(order: &MoverJob, id: SeriesId) -> Series {
 }
 
 pub(crate) async fn catalog_of(store: &Store, series: Series) -> Result<Catalog> {
-    let missing = || Error::new(ErrorKind::NotFound, format!("backup series {} contains no backups", series.id));
+    let missing = || {
+        Error::new(
+            ErrorKind::NotFound,
+            format!("backup series {} contains no backups", series.id),
+        )
+    };
     store.catalog(series).await?.ok_or_else(missing)
 }

@@ -103,14 +103,19 @@ async fn create(
         let profile = std::mem::take(&mut request.profile);
         append_note(
             report,
-            format_args!("profile `{profile}` does not exist in this cluster, so the volume was restored without a profile"),
+            format_args!(
+                "profile `{profile}` does not exist in this cluster, so the volume was restored without a profile"
+            ),
         );
     }
     request.replicas = setting("replicas").parse().unwrap_or_default();
     request.write_quorum = setting("write_quorum").parse().unwrap_or_default();
     request.set_failure_domain(admin::FailureDomain::from_str_name(setting("failure_domain")).unwrap_or_default());
     meta.create_volume(request).await.map_err(|error| match error.code {
-        Code::NotEnoughDevices => JobError::new(error.code, format!("{}. Alternatively, restore with --profile.", error.message)),
+        Code::NotEnoughDevices => JobError::new(
+            error.code,
+            format!("{}. Alternatively, restore with --profile.", error.message),
+        ),
         // A concurrent attempt of this job has just created the volume.
         Code::NameTaken => JobError::new(Code::Busy, error.message),
         _ => error.into(),
@@ -136,7 +141,12 @@ async fn begin_import(job: &Job, created: &admin::Volume) -> Result<Volume, JobE
         volume: VolumeSelector::id(created.id),
         ..Default::default()
     };
-    let disturbed = || JobError::new(Code::Busy, format!("another client took over volume `{}` during the restore", created.name));
+    let disturbed = || {
+        JobError::new(
+            Code::Busy,
+            format!("another client took over volume `{}` during the restore", created.name),
+        )
+    };
     let failed = |error: cairn_api::ClientError| match error.code {
         Code::VolumeNotFound | Code::StaleGeneration => disturbed(),
         _ => error.into(),

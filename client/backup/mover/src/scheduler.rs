@@ -19,8 +19,8 @@ use crate::limits::{CALL_INTERVAL_MIN, CALL_PAUSE, LEAVE_BOUND, QUERIES_MAX, QUE
 use crate::{Mover, maintenance};
 
 impl Mover {
-    /// Runs jobs until `stop` completes, then stops them so that other movers can take them over. Requires a
-    /// multi-threaded tokio runtime.
+    /// Runs backup and restore jobs until `stop` completes, then stops them so that other workers can take them over.
+    /// Requires a multi-threaded tokio runtime.
     pub async fn run(self, stop: impl Future<Output = ()>) {
         let meta = self.meta.clone();
         let mut work = JobScheduler {
@@ -196,8 +196,8 @@ impl RunningJob {
     }
 }
 
-/// Runs `work` on a dedicated thread. Jobs do CPU-heavy compression and encryption; on the tokio worker threads this
-/// would delay the progress reports that keep the jobs assigned to this mover.
+/// Runs `work` on a dedicated thread. Jobs do CPU-heavy compression and encryption; on the tokio threads this would
+/// delay the heartbeats to the metadata leader, which would then reassign the jobs.
 fn spawn(work: impl AsyncFnOnce() + Send + 'static) -> Option<JoinHandle<()>> {
     let runtime = tokio::runtime::Handle::current();
     let thread = std::thread::Builder::new().name("cairn-job".into());

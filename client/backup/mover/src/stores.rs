@@ -10,7 +10,8 @@ use cairn_stores::{Remote, Settings};
 
 use crate::job_error::JobError;
 
-/// The backup stores of a mover, by name. Copies made with `clone` share the same stores.
+/// The object stores that a backup worker is configured to use, by name. Copies made with `clone` share the same
+/// stores.
 #[derive(Clone, Default)]
 pub struct Stores(Arc<Mutex<BTreeMap<String, Arc<StoreEntry>>>>);
 
@@ -58,7 +59,11 @@ impl Stores {
     }
 
     pub(crate) fn get(&self, name: &str) -> Result<Arc<StoreEntry>, JobError> {
-        let message = || format!("backup store `{name}` is no longer configured on the mover: add [stores.{name}] to its configuration");
+        let message = || {
+            format!(
+                "backup store `{name}` is no longer configured on the mover: add [stores.{name}] to its configuration"
+            )
+        };
         lock(&self.0)
             .get(name)
             .cloned()

@@ -19,8 +19,8 @@ use crate::snapshot::{ReadAhead, Scan};
 use crate::window::Window;
 use crate::{Catalog, Phase, Result};
 
-/// Copies a backup's data to the store until the next commit. Handles one 64 GiB section of the volume at a time, so
-/// its memory use does not depend on the volume's size.
+/// Copies blocks from a snapshot to the backup store until the backup is complete or must save its progress. Handles
+/// one 64 GiB section of the volume at a time, so its memory use does not depend on the volume's size.
 pub(super) struct Copier<'a> {
     job: Job<'a>,
     catalog: &'a Catalog,
@@ -30,7 +30,8 @@ pub(super) struct Copier<'a> {
     map: Map,
     is_map_changed: bool,
     pack: Option<PackWriter<'a>>,
-    /// Number by which `map` refers to the pack (data object) that was most recently opened for writing.
+    /// Number that identifies the most recently started data object in the block map `map`. Blocks added to that object
+    /// are recorded under this number.
     location: BlockLocation,
     packs_put: u32,
     uploaded_bytes: u64,
@@ -54,8 +55,8 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// Copies data for the backup in progress, `draft`, until it is complete or a periodic commit is due, and returns
-    /// whether it is complete. On return, every object that `draft` references is in the store.
+    /// Uploads blocks for the backup in progress, `draft`, until it is complete or it is time to save its progress.
+    /// Returns whether it is complete. On return, every object that `draft` references is in the store.
     pub(super) async fn copy(mut self, draft: &mut Draft) -> Result<bool> {
         let end = draft.manifest.volume.sections() * SECTION_CHUNKS;
         while draft.state.cursor < end {
@@ -119,8 +120,8 @@ impl<'a> Copier<'a> {
         Ok(Some(Planner::new(self.job, self.catalog, &self.map, changes, bytes)))
     }
 
-    /// Copies one 64 GiB section of the volume. Returns the next chunk to copy if it stopped early because a periodic
-    /// commit is due, or `None` if the section is done.
+    /// Backs up one 64 GiB section of the volume. Returns `None` if the section is done, or the index of the chunk to
+    /// resume at if it stopped early so that the backup can save its progress.
     async fn copy_section(&mut self, mut planner: Planner<'a>, phase: Phase) -> Result<Option<u32>> {
         let size = self.job.request.volume.size_bytes;
         loop {

@@ -24,7 +24,8 @@ use crate::{
 pub struct BackupRequest {
     /// The series (all backups of one volume in the store) to add the backup to.
     pub series: Series,
-    /// The volume being backed up. It must own the series, unless the series is new.
+    /// The volume being backed up. If `series` already exists, this must be the volume recorded as its owner, because
+    /// no other may add backups to it.
     pub owner: Owner,
     /// Name of the backup and identity of its snapshot.
     pub label: Label,
@@ -37,7 +38,7 @@ pub struct BackupRequest {
     pub retention: Option<Retention>,
 }
 
-/// Result of a backup that has completed and been confirmed in the store.
+/// Result of a backup that has completed and is durably recorded in the store.
 #[derive(Clone, Debug)]
 pub struct BackupOutcome {
     /// The new catalog (the list of all backups of the volume), which includes this backup.
@@ -52,7 +53,8 @@ pub struct BackupOutcome {
 }
 
 impl Store {
-    /// Backs up a snapshot. Repeating the same request resumes an interrupted backup, or confirms a complete one again.
+    /// Backs up a snapshot. Idempotent: repeating the same request resumes an interrupted backup, or succeeds again for
+    /// a complete one.
     ///
     /// # Errors
     /// [`ErrorKind::TakenOver`], [`ErrorKind::StoreBehind`], [`ErrorKind::Superseded`]; [`ErrorKind::Exists`] if a
@@ -112,7 +114,9 @@ impl BackupRequest {
             owner, label, volume, ..
         } = self;
         if volume.size_bytes > VOLUME_BYTES_MAX || volume.settings.len() > SETTINGS_MAX {
-            let what = format!("a backup supports at most {VOLUME_BYTES_MAX} bytes of volume size and {SETTINGS_MAX} volume settings");
+            let what = format!(
+                "a backup supports at most {VOLUME_BYTES_MAX} bytes of volume size and {SETTINGS_MAX} volume settings"
+            );
             return Err(Error::new(ErrorKind::Usage, what));
         }
         check_texts(volume.settings.keys().chain(volume.settings.values()))?;
@@ -131,7 +135,7 @@ impl BackupRequest {
     }
 }
 
-/// Parameters and handles shared by all steps of one backup, including across its periodic commits.
+/// Parameters and handles shared by all steps of one backup, from start to completion.
 #[derive(Clone, Copy)]
 struct Job<'a> {
     folder: SeriesFolder<'a>,
@@ -145,14 +149,14 @@ struct Job<'a> {
 struct Draft {
     manifest: Manifest,
     state: UnfinishedBackup,
-    /// Whether the manifest may still reference objects that are known to be damaged.
+    /// Whether this backup may still reference objects, inherited from an older backup, that are known to be damaged.
     is_suspect: bool,
 }
 
 impl Job<'_> {
-    /// Checks that this backup may build on `parent`, the latest catalog (list of backups) of the volume. `own`
-    /// identifies this job's previous commit, if any; if `parent` is a different commit, another job has superseded
-    /// this one.
+    /// Checks that this backup may be added to `parent`, the volume's latest list of backups. If this job has already
+    /// saved progress, `own` is the id of that commit, and `parent` must still have this id; otherwise another job has
+    /// superseded this one.
     fn check_parent(self, parent: Option<&Catalog>, own: Option<RunId>) -> Result<()> {
         let request = self.request;
         let mut catalog = parent.cloned().unwrap_or_default();
@@ -185,9 +189,9 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Chooses the backup to build on incrementally. Only backups in `catalog` qualify, because garbage collection may
-    /// delete any others (BK4). The result identifies that backup's manifest and the snapshots that its content
-    /// reflects. `None` means start from scratch.
+    /// Chooses the starting point of an incremental backup: an earlier or interrupted backup, together with the
+    /// snapshot that its content matches. Only backups listed in `catalog` qualify, because garbage collection may
+    /// delete any others (BK4). `None` means start from scratch.
     fn origin(self, catalog: &Catalog, fresh: UnfinishedBackup) -> Option<UnfinishedBackup> {
         let resumes = |unfinished: &UnfinishedBackup| {
             let is_same = unfinished.snapshot == fresh.snapshot;
@@ -251,8 +255,8 @@ impl Job<'_> {
         Ok(draft)
     }
 
-    /// Returns the id of the backup run that wrote the first manifest found in the store, even if no catalog references
-    /// it. Used only by a deliberately planted bug in tests.
+    /// Returns the id of an arbitrary backup whose top-level index object is in the store, even if that backup is not
+    /// listed. Used only by a deliberately planted bug in tests.
     async fn any_manifest(self) -> Result<Option<RunId>> {
         let mut listing = Lister::new(&*self.folder.store.objects, "", None);
         while let Some(object) = listing.next().await? {

@@ -24,8 +24,8 @@ pub(super) enum Action {
     /// Reads the blocks from the snapshot, and uploads those whose hashes differ from the hashes stored with the older
     /// backup.
     Compare,
-    /// Uploads unchanged blocks again, so that the old pack (data object) that holds them can be deleted. A block that
-    /// the cluster cannot read stays in its old pack.
+    /// Uploads unchanged blocks again, so that the old data object that holds them can be deleted. A block that the
+    /// cluster cannot read stays in its old object.
     Renew,
 }
 
@@ -40,8 +40,8 @@ pub(super) struct Plan {
     pub(super) chunk: u32,
     pub(super) page: Page,
     pub(super) steps: Vec<(Piece, Action)>,
-    /// The older backup's hash of each block whose action is `Compare`, in block order. `None` if the hash is
-    /// unavailable because the index of the block's pack (data object) is damaged.
+    /// For each block that is uploaded only if it differs from the older backup (`Action::Compare`), its hash in that
+    /// backup, in block order. `None` if the stored hash is unreadable.
     pub(super) hashes: Vec<Option<u64>>,
 }
 
@@ -177,14 +177,14 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Returns whether a set of packs (data objects) is less than half used, given that they hold `stored` blocks of which
-/// `live` are still referenced.
+/// Returns whether data objects that hold `stored` blocks, of which the backup still references `live`, are less than
+/// half used and so worth compacting.
 pub(super) fn is_sparse(stored: u64, live: u64) -> bool {
     stored > 2 * live
 }
 
-/// Selects the packs (data objects) in `map` whose referenced blocks should be uploaded again, so that these packs can
-/// be deleted. Takes the emptiest first, until the packs would be at least half used overall.
+/// Selects the data objects in `map` to compact: their live blocks are uploaded again, so that the objects can be
+/// deleted. Takes the emptiest first, until the backup's data objects would be at least half used overall.
 fn sparse_packs(map: &Map) -> BTreeSet<BlockLocation> {
     let (mut stored, live) = map.stored_and_live();
     let mut packs: Vec<(&BlockLocation, &Pack)> = map.packs.iter().collect();
@@ -199,8 +199,8 @@ fn sparse_packs(map: &Map) -> BTreeSet<BlockLocation> {
     renewed
 }
 
-/// Limits the fragmentation of a chunk. If its blocks are spread over too many packs (data objects), returns the half
-/// of these packs that hold the fewest of its blocks; the backup uploads those blocks again.
+/// Selects data objects to consolidate, to limit the fragmentation of one chunk. If its blocks are spread over too many
+/// objects, returns the half of these that hold the fewest of its blocks; the backup uploads those blocks again.
 fn crowded_packs(page: &Page) -> BTreeSet<BlockLocation> {
     let mut packs: Vec<(BlockLocation, u32)> = page.counts().into_iter().filter(|(place, _)| place.is_pack()).collect();
     if packs.len() < CHUNK_PACKS_RENEWED_AT {
@@ -210,7 +210,7 @@ fn crowded_packs(page: &Page) -> BTreeSet<BlockLocation> {
     packs[..packs.len() / 2].iter().map(|(place, _)| *place).collect()
 }
 
-/// Builds the error for a map that decrypts correctly but is internally inconsistent.
+/// Builds the error for a backup's block map that decrypts correctly but is internally inconsistent.
 pub(super) fn inconsistent_map(error: FormatError) -> Error {
     Error::new(
         ErrorKind::Damaged,

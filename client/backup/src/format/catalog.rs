@@ -17,7 +17,7 @@ use crate::limits::{BACKUPS_MAX, DAMAGED_OBJECTS_MAX, FIRST_FORMAT};
 pub struct Catalog {
     /// Id of the backup series (all backups of one volume in the store) that this catalog describes.
     pub series: SeriesId,
-    /// Id of the run (one change to the volume's backups, such as a backup or a deletion) that wrote this catalog.
+    /// Id of the commit, such as a backup or a deletion, that wrote this version of the volume's list of backups.
     pub run: RunId,
     /// The only volume that is allowed to add backups to this catalog (BK14).
     pub owner: Owner,
@@ -76,8 +76,7 @@ pub struct Label {
 pub struct Backup {
     /// Name of the backup and identity of its snapshot.
     pub label: Label,
-    /// Id of the run (the committed step of a backup job) that wrote the backup's manifest, its top-level index. The
-    /// manifest's object name is derived from this id.
+    /// Id of the commit that completed this backup. The name of the backup's top-level index object is derived from it.
     pub run: RunId,
     /// Size of the volume in bytes.
     pub size_bytes: u64,
@@ -99,21 +98,21 @@ pub struct Backup {
 /// Saved progress of an incomplete backup, from which it can resume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct UnfinishedBackup {
-    /// Id of the snapshot being backed up. Chunks before `cursor` already match it.
+    /// Id of the snapshot being backed up. The volume's chunks before `cursor` have already been copied from it.
     pub snapshot: Uuid,
     pub(crate) run: RunId,
     /// Index of the first chunk that has not been backed up yet.
     pub(crate) cursor: u32,
-    /// Id of the older snapshot whose content the unfinished backup still has for the chunks from `cursor` on. `None`
-    /// if those chunks match no single snapshot.
+    /// Id of the snapshot that this incremental backup started from. The backup's chunks from `cursor` on still hold
+    /// that snapshot's data. `None` if they match no single snapshot.
     pub(crate) base: Option<Uuid>,
     pub(crate) full: bool,
     pub(crate) uploaded_bytes: u64,
 }
 
-/// Record left when another volume takes over a backup history, so that its first backup can be incremental. States
-/// that the existing backup identified by `run` has the same content as the new owner's `bookmark` (a change-tracking
-/// point).
+/// Record that lets a volume continue another volume's backups incrementally after taking them over. States that the
+/// existing backup `run` has the same content as the new volume had at `bookmark`, so only blocks changed since then
+/// need uploading.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Adoption {
     pub(crate) run: RunId,
@@ -128,8 +127,8 @@ impl Catalog {
     }
 }
 
-/// The `series` and `run` fields are not encoded: they are part of the catalog object's name, from which its encryption
-/// key is derived.
+/// Binary encoding of a volume's list of backups. Omits the `series` and `run` fields: they are part of the stored
+/// object's name, and are authenticated because the object's encryption key is derived from that name.
 impl Record for Catalog {
     fn format(&self) -> u32 {
         self.level.0.max(FIRST_FORMAT)

@@ -29,10 +29,11 @@ pub(crate) fn decode_marker(bytes: &[u8]) -> Result<Uuid> {
     match (json["format"].as_u64(), json["id"].as_str().map(str::parse)) {
         (Some(format), _) if format > u64::from(FORMAT) => Err(Error::newer_format("the backup store", format)),
         (Some(1), Some(Ok(id))) => Ok(id),
-        _ => Err(
-            Error::new(ErrorKind::Damaged, format!("the backup store's marker object {MARKER} is damaged"))
-                .hint("If the bucket has versioning enabled, restore with `--as-of`."),
-        ),
+        _ => Err(Error::new(
+            ErrorKind::Damaged,
+            format!("the backup store's marker object {MARKER} is damaged"),
+        )
+        .hint("If the bucket has versioning enabled, restore with `--as-of`.")),
     }
 }
 

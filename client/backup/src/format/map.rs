@@ -54,8 +54,8 @@ impl Record for Pack {
     }
 }
 
-/// The index at the end of a block map object. Lists the packs (data objects) that the map references, and the map's
-/// pages (per-chunk tables of block locations).
+/// The index at the end of a backup's block map object. Lists the data objects that the map references, and the offset
+/// of each chunk's table of block locations.
 pub(crate) struct MapIndex {
     pub(crate) packs: BTreeMap<BlockLocation, Pack>,
     /// Byte offset of each chunk's page (its table of block locations) within the block map object, keyed by chunk
@@ -152,8 +152,8 @@ impl Map {
             .map_or_else(|| Ok(Page::zero()), |page| Page::decode(&decompress(page)?))
     }
 
-    /// Replaces the table of block locations for `chunk`, `old`, with `new`. Updates the counts of referenced blocks in
-    /// each pack, and of lost (unreadable) blocks.
+    /// Replaces the table of block locations for `chunk`, `old`, with `new`. Updates the number of live blocks in each
+    /// data object, and the number of blocks that were unreadable at backup time.
     pub(crate) fn replace(&mut self, chunk: u32, old: &Page, new: &Page) -> FormatResult<()> {
         assert_eq!(new.end(), BLOCKS_PER_CHUNK, "the page of chunk {chunk}");
         for (page, sign) in [(old, -1), (new, 1)] {
@@ -187,8 +187,9 @@ impl Map {
         Ok(())
     }
 
-    /// Checks that the map's stored block counts (per pack, and of lost blocks) match its per-chunk location tables,
-    /// for a volume of `size` bytes. A restore relies on these counts, and would miss blocks if they were wrong.
+    /// Checks that the block map's counters, of live blocks per data object and of unreadable blocks, match its
+    /// per-chunk location tables, for a volume of `size` bytes. A restore relies on these counters, and would miss
+    /// blocks if they were wrong.
     pub(crate) fn check(&self, size: u64) -> FormatResult<()> {
         let mut left: BTreeMap<BlockLocation, i64> =
             self.packs.iter().map(|(at, pack)| (*at, pack.live.into())).collect();

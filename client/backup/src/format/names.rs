@@ -69,8 +69,8 @@ impl FromStr for SeriesId {
     }
 }
 
-/// Id of a run, which is one change to a volume's backups in a store, such as a backup or a deletion. Ids sort in the
-/// same order as their text form.
+/// Id of one change to a volume's backups in a store, such as a backup or a deletion. Part of the name of every object
+/// that the change writes. Ids sort in the same order as their text form.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct RunId {
     /// Sequence number of this change to a volume's backups: one more than the highest number known when the change
@@ -129,7 +129,7 @@ impl Record for RunId {
     }
 }
 
-/// Identifies an object among those that one backup run (the uploads up to one commit) has written.
+/// Kind and number of a stored object. Distinguishes the objects that a backup uploads for one commit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Item {
     Manifest,
@@ -138,7 +138,8 @@ pub(crate) enum Item {
     Pack(u32),
 }
 
-/// Identifies a manifest, block map or pack (data object) in the `data/` folder of one volume's backups.
+/// Identifies one of the objects that backups consist of: a top-level index, a block map or a data object. These are
+/// stored in the `data/` folder of a volume's backups.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ObjectId {
     pub(crate) run: RunId,

@@ -53,8 +53,8 @@ impl Record for Frame {
     }
 }
 
-/// The index at the end of a pack (the object that holds block data). Lists the block hashes and the offsets of the
-/// compressed frames. Blocks are identified by their index in the volume.
+/// The index at the end of a backup's data object. Lists the hash of each block and the byte offset of each compressed
+/// group of blocks. Blocks are identified by their index in the volume.
 #[derive(PartialEq, Eq, Default)]
 pub(crate) struct PackIndex {
     /// For each block in the pack (data object), its index in the volume and its hash, in ascending block order.
@@ -91,8 +91,8 @@ impl Record for PackIndex {
     }
 }
 
-/// Verifies a complete pack (data object): decrypts every frame of blocks, and checks the blocks against the hashes in
-/// the pack's index.
+/// Verifies a complete data object of a backup: decrypts all its blocks, and checks them against the hashes in the
+/// object's index.
 pub(crate) fn check(pack: &SealedBytes, key: &StoreKey) -> FormatResult<()> {
     let index = pack.decode_last::<PackIndex>(Kind::PackIndex)?;
     let mut found = PackIndex::default();
@@ -102,8 +102,8 @@ pub(crate) fn check(pack: &SealedBytes, key: &StoreKey) -> FormatResult<()> {
     ensure(found == index, "hashes")
 }
 
-/// Returns the byte offsets of all frames (compressed groups of blocks) in a complete pack object. If the pack's index
-/// is damaged, finds them by following each frame's length field.
+/// Returns the byte offset of every compressed group of blocks in a complete data object. If the object's index is
+/// damaged, finds the groups by following their length fields.
 pub(crate) fn frame_offsets(pack: &SealedBytes, shape: ObjectShape) -> Vec<u32> {
     match pack.decode_last::<PackIndex>(Kind::PackIndex) {
         Ok(index) => index.frames.iter().map(|(_, offset)| *offset).collect(),

@@ -8,8 +8,8 @@ use cairn_proto::limits::BLOCKS_PER_CHUNK;
 
 use super::{FormatResult, Record, ensure};
 
-/// Location of a block in a backup: `ZERO`, `LOST` (unreadable at backup time), or a number that identifies, within the
-/// block map, the pack (data object) that holds the block.
+/// Location of a block in a backup: the number of the data object that holds it, `ZERO` for an all-zero block, or
+/// `LOST` for a block that was unreadable at backup time. Object numbers are local to one block map.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct BlockLocation(pub(crate) u32);
 
@@ -33,8 +33,8 @@ impl Record for BlockLocation {
     }
 }
 
-/// The locations of one chunk's blocks, as extents of consecutive blocks with the same `BlockLocation`. A finished page covers
-/// the entire chunk.
+/// Run-length encoded table of where a backup stores each block of one 64 MiB chunk. Once fully built, it covers the
+/// entire chunk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Page {
     pub(crate) extents: Vec<(Range<u32>, BlockLocation)>,
@@ -47,8 +47,8 @@ impl Page {
         }
     }
 
-    /// Appends the blocks from the page's current end up to block `end` (exclusive), recording `place` as their
-    /// location in the backup.
+    /// Extends this table of block locations up to block `end` (exclusive), recording that the added blocks are stored
+    /// at `place`.
     pub(crate) fn extend_to(&mut self, end: u32, place: BlockLocation) {
         match self.extents.last_mut() {
             Some(last) if last.1 == place => last.0.end = end,
@@ -64,7 +64,8 @@ impl Page {
         self.extents[self.extents.partition_point(|extent| extent.0.end <= block)].1
     }
 
-    /// Returns the number of the chunk's blocks at each location: zero, lost, or a particular pack (data object).
+    /// Returns how many of the chunk's blocks are in each data object, how many are all zeroes, and how many were
+    /// unreadable at backup time.
     pub(crate) fn counts(&self) -> BTreeMap<BlockLocation, u32> {
         let mut counts = BTreeMap::new();
         for (blocks, place) in &self.extents {

@@ -25,8 +25,8 @@ const RUN: RunId = RunId {
     random: [7; 16],
 };
 
-/// Returns well-formed seed inputs for the fuzz target [`jobs`]: one encoded record of each kind (catalog, manifest and
-/// so on).
+/// Returns well-formed seed inputs for the fuzz target [`jobs`]: one encoded metadata record of each kind that the
+/// backup format has.
 pub fn parts() -> Vec<Vec<u8>> {
     Forger::new(&[]).parts
 }
@@ -146,8 +146,8 @@ impl Record for RawRecord {
     }
 }
 
-/// Builds a backup store by hand for fuzzing. One record (such as the catalog or the manifest), selected by the first
-/// byte of the fuzz input, is replaced by the rest of the input.
+/// Builds a backup store with one corrupted metadata record, for fuzzing. The first byte of the fuzz input selects the
+/// record, and the rest of the input replaces its content.
 struct Forger<'a> {
     input: &'a [u8],
     store: Store,

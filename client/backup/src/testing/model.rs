@@ -24,7 +24,7 @@ const HOUR_MS: u64 = 3_600_000;
 /// than one block map is exercised.
 const BLOCKS: [u64; 5] = [0, 1, 20_000, 20_002, SECTION_BYTES / BLOCK];
 
-/// An invariant violation found by one seeded execution (a walk) of the randomized backup test.
+/// An invariant violation found by the randomized backup test for one seed.
 #[derive(Debug)]
 pub struct Violation {
     /// Description of the violation.
@@ -89,8 +89,8 @@ struct History {
     volumes: BTreeMap<u64, Volume>,
     snapshots: BTreeMap<Uuid, Volume>,
     last_request: Option<BackupRequest>,
-    /// Ids of the volumes that have become owner of the backup history, and thus allowed to add backups. `deposed`
-    /// holds the ids of those that a later owner has replaced.
+    /// Ids of all volumes that have at some point been granted the exclusive right to add backups to the tested backup
+    /// history. `deposed` holds those that have since lost this right to another volume.
     owners: BTreeSet<u64>,
     deposed: BTreeSet<u64>,
     /// Names of backups that were reported as complete. `delete_requested` holds those whose deletion was requested.

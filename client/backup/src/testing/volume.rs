@@ -16,8 +16,8 @@ use crate::{
     Source, Store, Uuid, VolumeInfo,
 };
 
-/// The written blocks of a test volume, by block index. Each has a number from which its bytes are generated, and the
-/// version of the write that set it.
+/// The written blocks of a test volume, by block index. Each value holds the seed from which the block's bytes are
+/// generated, and the sequence number of the write that set it.
 type Blocks = Arc<BTreeMap<u64, (u64, u64)>>;
 
 /// An in-memory volume for tests. Calling `clone` takes a snapshot.
@@ -27,8 +27,8 @@ pub struct Volume {
     pub id: u64,
     /// Size of the volume in bytes.
     pub size: u64,
-    /// The volume's only bookmark (the point since which changed blocks can be listed), if any: a snapshot id and the
-    /// blocks at that time.
+    /// Id and blocks of the one earlier snapshot, if any, against which this test volume can list its changed blocks
+    /// for an incremental backup.
     pub bookmark: Option<(Uuid, Blocks)>,
     /// Indexes of the blocks whose reads fail as if they were damaged in the cluster.
     pub unreadable: BTreeSet<u64>,
@@ -61,8 +61,8 @@ impl Volume {
         (self.size, self.blocks) = (snapshot.size, snapshot.blocks.clone());
     }
 
-    /// Makes `snapshot` the volume's only bookmark (the point since which changed blocks can be listed), under the id
-    /// `id`.
+    /// Makes `snapshot`, under the id `id`, the one snapshot against which this test volume can list its changed blocks
+    /// for an incremental backup.
     pub fn mark(&mut self, id: Uuid, snapshot: &Volume) {
         self.bookmark = Some((id, snapshot.blocks.clone()));
     }

@@ -115,9 +115,9 @@ impl ObjectStore for Directory {
         Ok(Some(bytes))
     }
 
-    /// Lists objects, repeating the directory walk until two walks agree. Directories are not read in name order, so a
-    /// single walk can miss both a new catalog (list of backups) and the old one that garbage collection deletes
-    /// concurrently. Data objects are never replaced in this way, so one walk suffices under `data/`.
+    /// Lists objects, repeating the directory walk until two walks agree. Directories are not read in name order, so if
+    /// a volume's list of backups is replaced during a walk, the walk can miss both the new file and the deleted old
+    /// one. Data objects are never replaced in this way, so one walk suffices under `data/`.
     async fn list(&self, prefix: &str, after: Option<&str>) -> Result<Listing> {
         self.link.begin(Transfer::None).await;
         let mut last = self.walk(prefix, after).await?;
@@ -136,7 +136,11 @@ impl ObjectStore for Directory {
             }
             last = next;
         }
-        Err(failed(&self.root, format!("the contents of `{prefix}` kept changing while being listed")).hint("Try again."))
+        Err(failed(
+            &self.root,
+            format!("the contents of `{prefix}` kept changing while being listed"),
+        )
+        .hint("Try again."))
     }
 
     async fn folders(&self) -> Result<Vec<String>> {

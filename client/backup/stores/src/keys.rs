@@ -5,7 +5,8 @@ use cairn_client::keys::{Kek, Keks};
 
 pub(crate) struct HostKeys<'a> {
     pub(crate) keks: &'a Keks,
-    /// If set, always unwrap with the key of this name, regardless of the key name recorded in the store.
+    /// If set, the name of the only key-encryption key used to decrypt the store's key, regardless of the key name
+    /// recorded in the store.
     pub(crate) only: Option<&'a str>,
 }
 

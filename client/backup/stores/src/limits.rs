@@ -47,8 +47,8 @@ pub(crate) const LEFTOVER_AGE: Duration = Duration::from_secs(DAY_S);
 
 /// Interval at which the retention locks on a store's objects are extended.
 pub(crate) const LOCK_PERIOD: Duration = Duration::from_secs(7 * DAY_S);
-/// Extra time added to each object's retention lock, because the garbage collection job that extends the locks may run
-/// up to this much later than the start of a `LOCK_PERIOD`.
+/// Safety margin added to each object's S3 Object Lock retention, so that the lock does not run short if the weekly job
+/// that extends it is late by up to this much.
 pub(crate) const LOCK_MARGIN: Duration = Duration::from_secs(DAY_S);
 /// Maximum expected time between an object's upload and the commit of the backup that references it. Until that commit,
 /// the weekly extension of retention locks misses the object, so its initial lock allows for this delay.

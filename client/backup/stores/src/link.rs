@@ -92,12 +92,17 @@ impl Link {
                     self.state().has_succeeded |= result.is_ok();
                     return result;
                 }
-                Err(_) => Error::new(ErrorKind::Unreachable, format!("{url} did not respond within {limit:.0?}")),
+                Err(_) => Error::new(
+                    ErrorKind::Unreachable,
+                    format!("{url} did not respond within {limit:.0?}"),
+                ),
             };
             tries += 1;
             let allowed = if self.state().has_succeeded { TRIES } else { FIRST_TRIES };
             if tries >= allowed {
-                return Err(error.hint("Check the endpoint, the network and the server. If the server uses a private CA, set `ca_file`."));
+                return Err(error.hint(
+                    "Check the endpoint, the network and the server. If the server uses a private CA, set `ca_file`.",
+                ));
             }
             tracing::info!("{}; retrying", error.what);
             sleep(PAUSE_MAX.min(PAUSE_MIN * (1 << (tries - 1)))).await;

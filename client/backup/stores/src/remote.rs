@@ -145,10 +145,11 @@ async fn check_never_used(objects: &dyn ObjectStore) -> Result<()> {
         _ => return Ok(()),
     };
     if objects.get(MARKER, 0..1).await?.is_none() && oldest.get(MARKER, 0..1).await?.is_some() {
-        return Err(
-            Error::new(ErrorKind::Exists, "the bucket still contains object versions of a deleted backup store")
-                .hint("Use `--as-of` to read the deleted store's backups. For a new store, choose another prefix."),
-        );
+        return Err(Error::new(
+            ErrorKind::Exists,
+            "the bucket still contains object versions of a deleted backup store",
+        )
+        .hint("Use `--as-of` to read the deleted store's backups. For a new store, choose another prefix."));
     }
     Ok(())
 }

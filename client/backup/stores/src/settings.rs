@@ -73,8 +73,10 @@ impl Settings {
         }
         let path = self.url.strip_prefix("s3://").unwrap_or_default().trim_end_matches('/');
         if !path.split('/').all(is_plain) {
-            return wrong("the URL must be file:///PATH or s3://BUCKET/PREFIX (BUCKET and PREFIX may contain letters, \
-                 digits and . _ - /)");
+            return wrong(
+                "the URL must be file:///PATH or s3://BUCKET/PREFIX (BUCKET and PREFIX may contain letters, \
+                 digits and . _ - /)",
+            );
         }
         let region = self.region.as_deref().unwrap_or("us-east-1");
         if !is_plain(region) {

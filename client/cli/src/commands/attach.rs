@@ -81,7 +81,7 @@ fn target(text: &str) -> Result<String, String> {
 }
 
 const DEFAULT_DIR: &str = "/run/cairn";
-/// Libvirt XML that a domain needs so that QEMU shares the guest's memory with the export process.
+/// Libvirt XML that a VM needs so that QEMU shares the guest's memory with Cairn's vhost-user disk backend.
 const MEMORY_XML: &str = "<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>";
 
 pub(crate) fn attach(global: &Global, args: &Attach) -> Result<(), Failure> {
@@ -110,9 +110,9 @@ pub(crate) fn attach(global: &Global, args: &Attach) -> Result<(), Failure> {
     })
 }
 
-/// Requests this host's export process to create the vhost-user socket for the newly created `volume` immediately, so
-/// that the user's next command can hot-plug the disk into a VM. Does nothing unless the export is configured for
-/// libvirt.
+/// Requests this host's export daemon, which serves volumes to VMs, to create the vhost-user socket for the new
+/// `volume` immediately, so that the user's next command can hot-plug the disk. Does nothing unless the daemon is
+/// configured for libvirt.
 pub(super) async fn create_socket_now(global: &Global, volume: &str) {
     let export = command_config(global).ok().and_then(|config| config.export);
     if let Some(dir) = export.filter(|export| export.libvirt).and_then(|export| export.dir) {

@@ -104,8 +104,8 @@ pub(super) fn add_rows(table: &mut Table, pools: &[Pool], if_balanced_too: bool)
     }
 }
 
-/// Warns about thin provisioning: prints a message to stderr if `volume`'s share of the cluster's capacity would be
-/// less than its size once all volumes are fully written. Prints nothing with `--json`.
+/// Warns on stderr if the cluster is so thinly provisioned that only part of `volume` would fit if all volumes were
+/// fully written. Prints nothing with `--json`.
 pub(crate) fn print_coverage(global: &Global, volume: &Volume) {
     let Some(coverage) = volume
         .coverage

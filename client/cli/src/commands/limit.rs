@@ -85,8 +85,8 @@ pub(super) fn text(limits: Option<Limits>) -> String {
     Qos::from(limits.unwrap_or_default()).to_string()
 }
 
-/// Formats the effective QoS limits of `volume`. If some of them are defaults inherited from the volume's profile or
-/// tenant, also shows the limits set on the volume itself.
+/// Formats the effective QoS limits of `volume`. If some of them are inherited defaults, such as those of its tenant,
+/// also shows the limits set on the volume itself.
 pub(super) fn of_volume(volume: &Volume) -> String {
     match volume.limits == volume.own_limits {
         true => text(volume.limits),

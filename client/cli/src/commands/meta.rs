@@ -87,7 +87,7 @@ pub(crate) struct RemoveMeta {
     pub(crate) yes: bool,
 }
 
-/// The first metadata server of a new or a recovered cluster.
+/// Id, data directory and address of the first metadata server of a new or recovered cluster.
 pub(super) struct Server {
     pub(super) id: u64,
     pub(super) dir: PathBuf,

@@ -1,9 +1,10 @@
 //! Splits the free-text descriptions of clients and guests into a name and a host, for tables.
 
-/// Placeholder for a host that the description does not name.
+/// Placeholder shown in a table's host column when a client's free-text description does not name its host.
 const NO_HOST: &str = "-";
 
-/// Returns the name and host of a client described as `PROGRAM on HOST …` or `PROGRAM on node HOST`.
+/// Splits a client's free-text description, `PROGRAM on HOST …` or `PROGRAM on node HOST`, into a name and a host for
+/// display in a table.
 pub(super) fn client(description: &str) -> (String, String) {
     let Some((program, rest)) = description.split_once(" on ") else {
         return (description.to_string(), NO_HOST.to_string());
@@ -15,7 +16,8 @@ pub(super) fn client(description: &str) -> (String, String) {
     (format!("{program}{details}"), host.to_string())
 }
 
-/// Returns the name and host of a guest described as `GUEST at CLIENT`. The host is that of the client.
+/// Splits the free-text description of a VM or tool that uses a volume, `GUEST at CLIENT`, into a name and a host for
+/// display in a table. The host is that of `CLIENT`, the process that serves the volume to it.
 pub(super) fn guest(description: &str) -> (String, String) {
     match description.rsplit_once(" at ") {
         Some((name, served_by)) if served_by.contains(" on ") => (name.to_string(), client(served_by).1),

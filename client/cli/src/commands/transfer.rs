@@ -236,8 +236,8 @@ pub(super) async fn export(global: &Global, ops: &Ops, args: &ExportVolume) -> R
     print_exported(global, &job, &done, serde_json::json!({}))
 }
 
-/// Prints the result of an image export, to stderr if the image itself goes to stdout. `more` holds extra keys for the
-/// JSON output.
+/// Prints the result of exporting a volume to a disk image. Prints to stderr if the image itself goes to stdout. `more`
+/// holds extra keys for the JSON output.
 pub(super) fn print_exported(
     global: &Global,
     args: &Export,

@@ -165,8 +165,8 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
     output::show(global.json, &Json(&volume), || text)
 }
 
-/// Returns the time (Unix ms) at which the metadata leader will purge the trashed `volume`, or `None` if no purge is
-/// scheduled. A snapshot lock postpones the purge.
+/// Returns the time (Unix ms) at which the metadata leader will permanently delete the trashed `volume`, or `None` if
+/// that is not scheduled. A snapshot that is locked against deletion postpones this time.
 fn purge_time(volume: &admin::Volume) -> Option<u64> {
     Some(volume.purge_unix_ms?.max(volume.locked_until_unix_ms()))
 }

@@ -31,7 +31,9 @@ impl std::str::FromStr for WriteCache {
         match text {
             "volatile" => Ok(WriteCache::Volatile),
             "none" => Ok(WriteCache::None),
-            _ => Err(format!("`{text}` is not a valid write cache mode: use `volatile` or `none`")),
+            _ => Err(format!(
+                "`{text}` is not a valid write cache mode: use `volatile` or `none`"
+            )),
         }
     }
 }

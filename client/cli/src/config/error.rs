@@ -79,7 +79,9 @@ impl ConfigError {
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ConfigError::Read { path, source } => write!(f, "can't read the configuration file {}: {source}", path.display()),
+            ConfigError::Read { path, source } => {
+                write!(f, "can't read the configuration file {}: {source}", path.display())
+            }
             ConfigError::TooLong { path, length } => {
                 write!(
                     f,

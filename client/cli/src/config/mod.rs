@@ -121,8 +121,7 @@ impl Config {
         // Commands find a configuration in the working directory, where another user may have put it.
         let is_own = [0, rustix::process::geteuid().as_raw()].contains(&found.uid()) && found.mode() & 0o002 == 0;
         if !is_own && !config.keys.is_empty() {
-            let message =
-                "the file is writable by another user, which is unsafe because [keys] can specify commands to run: \
+            let message = "the file is writable by another user, which is unsafe because [keys] can specify commands to run: \
                  fix this with chown or chmod o-w";
             return Err(read(std::io::Error::other(message)));
         }

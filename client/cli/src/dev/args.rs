@@ -73,12 +73,11 @@ pub(crate) struct Dev {
     pub(crate) socket: Socket,
 }
 
-/// A volume that `cairn dev` is to have, written `demo:1GiB`.
+/// A volume for `cairn dev` to create if it does not exist, given on the command line as `NAME:SIZE`, such as
+/// `demo:1GiB`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct VolumeSpec {
-    /// Its name.
     pub(crate) name: String,
-    /// Its size.
     pub(crate) size: ByteSize,
 }
 
@@ -100,7 +99,8 @@ impl std::str::FromStr for VolumeSpec {
     }
 }
 
-/// A majority of an even number is no smaller than that of the next odd one, and fails sooner.
+/// Parses the number of metadata servers, which must be odd and at most `DEV_METAS_MAX`. An even number would tolerate
+/// no more failures than one server fewer.
 fn parse_odd_count(text: &str) -> Result<u32, String> {
     let number: u32 = text.parse().map_err(|_| "expected a number".to_string())?;
     if number % 2 == 1 && number <= DEV_METAS_MAX {
@@ -110,7 +110,8 @@ fn parse_odd_count(text: &str) -> Result<u32, String> {
     }
 }
 
-/// A tiny device has no room for data, so the cluster would never get its first volume.
+/// Parses the size of a device file, which must be at least 32 MiB. A smaller device has no space for data, so the
+/// cluster could never create its first volume.
 fn device_size(text: &str) -> Result<ByteSize, String> {
     const LEAST: ByteSize = ByteSize(32 << 20);
     match text.parse::<ByteSize>().map_err(|error| error.to_string())? {

@@ -40,13 +40,13 @@ pub(crate) struct ChildSettings {
     pub(crate) device_size: ByteSize,
     /// Memory budget of each storage node, written as its `memory` setting.
     pub(crate) node_memory: ByteSize,
-    /// TCP address on which the export serves NBD, or `None` for no TCP listener.
+    /// TCP address on which volumes are served over NBD, or `None` for no TCP listener.
     pub(crate) nbd_tcp: Option<SocketAddr>,
     /// Whether NBD clients may connect over TCP without TLS.
     pub(crate) plain_tcp: bool,
-    /// Group and file mode of the export's Unix socket, which determine who can connect.
+    /// Group and file mode of the Unix socket on which volumes are served, which determine who can connect.
     pub(crate) socket: Socket,
-    /// Number of export threads, or `None` for the default.
+    /// Number of threads of the export process, which serves volumes to VMs. `None` for the default.
     pub(crate) export_threads: Option<usize>,
     /// Log filter for the child processes, such as `info`. `None` for the default.
     pub(crate) log: Option<String>,
@@ -267,9 +267,9 @@ impl ChildProcesses {
         }
     }
 
-    /// Gracefully stops all processes of this cluster, including any restarted by hand. Stops the mover and export
-    /// first, so that they can detach their volumes, then the storage nodes, then the metadata servers. Returns the
-    /// processes that did not exit in time and were killed.
+    /// Gracefully stops all processes of this cluster, including any restarted by hand. Stops the backup worker and the
+    /// NBD/vhost-user server first, so that they can detach their volumes, then the storage nodes, then the metadata
+    /// servers. Returns the processes that did not exit in time and were killed.
     pub(crate) async fn stop(&self) -> Vec<ChildId> {
         let mut killed = Vec::new();
         for command in ["mover", "export", "node", "meta"] {

@@ -45,7 +45,10 @@ pub(crate) fn prepare(layout: &Layout, memory: &DevState, recover: bool) -> Resu
     } else if used.is_empty() || !(memory.was_ready() || layout.credential(OPERATOR).exists()) {
         create_cluster(layout, &addresses)?;
     } else if metas == 0 || (memory.was_ready() && 2 * metas < addresses.len()) {
-        let what = format!("{} contains devices, but the cluster's metadata is missing", layout.dir().display());
+        let what = format!(
+            "{} contains devices, but the cluster's metadata is missing",
+            layout.dir().display()
+        );
         return Err(Failure::new(FailureKind::Refused, what)
             .hint("Nothing was changed. Run `cairn dev --recover` to rebuild the metadata from the devices."));
     }

@@ -30,8 +30,8 @@ struct Request {
     node_memory_bytes: u64,
 }
 
-/// Requests more storage nodes from the `cairn dev` that is already running, and waits until they are up. Returns the
-/// error `occupied` if there are no nodes to add.
+/// Requests more storage nodes from the `cairn dev` that is already running, and waits until they are up. If there are
+/// no nodes to add, returns `occupied`, the caller's error saying that the cluster's directory is in use.
 pub(super) fn request(layout: &Layout, args: &Dev, occupied: Failure) -> Result<(), Failure> {
     let memory = DevState::load(&layout.state())?;
     let before = memory.counts().1;
@@ -66,7 +66,11 @@ pub(super) fn request(layout: &Layout, args: &Dev, occupied: Failure) -> Result<
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         withdraw(layout);
-        let what = format!("{} did not come up within {} s", missing.join(", "), START_BOUND.as_secs());
+        let what = format!(
+            "{} did not come up within {} s",
+            missing.join(", "),
+            START_BOUND.as_secs()
+        );
         Err(Failure::failed(what).hint("Check the output and the logs of the running `cairn dev`."))
     })
 }

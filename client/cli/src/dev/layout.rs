@@ -23,7 +23,7 @@ pub(crate) enum ChildId {
     Meta(u32),
     /// A storage node, numbered from 1.
     Node(u32),
-    /// The export process, which serves all volumes to guests.
+    /// The export process, which serves all volumes to VMs and other clients over NBD and vhost-user.
     Export,
     /// The mover: the worker process that runs backup and restore jobs.
     Mover,
@@ -153,7 +153,7 @@ impl Layout {
         })
     }
 
-    /// Returns the export's directory, which contains the NBD, control and vhost-user sockets.
+    /// Returns the directory that contains the cluster's NBD, control and vhost-user sockets.
     pub(crate) fn socket_dir(&self) -> &Path {
         &self.socket_dir
     }
@@ -174,7 +174,7 @@ impl Layout {
         self.sub("cairn.toml")
     }
 
-    /// Returns the path of the export's NBD socket.
+    /// Returns the path of the Unix socket on which the cluster serves its volumes over NBD.
     pub(crate) fn socket(&self) -> PathBuf {
         self.socket_dir.join("nbd.sock")
     }
@@ -284,7 +284,10 @@ fn check_private(dir: &Path) -> Result<(), Failure> {
         .map_err(|error| Failure::failed(format!("can't access the directory {}: {error}", dir.display())))?;
     let user = rustix::process::geteuid().as_raw();
     let (message, hint) = if !found.is_dir() {
-        ("is a symbolic link, not a directory", "Specify the real directory instead of the link.".to_string())
+        (
+            "is a symbolic link, not a directory",
+            "Specify the real directory instead of the link.".to_string(),
+        )
     } else if found.uid() != user {
         let message = "is owned by another user, who could read and modify the cluster's data";
         (

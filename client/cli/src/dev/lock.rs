@@ -54,7 +54,10 @@ impl DirLock {
             };
             return Err(Failure::new(
                 FailureKind::Occupied,
-                format!("another cairn dev{owner} is already running in {}", layout.dir().display()),
+                format!(
+                    "another cairn dev{owner} is already running in {}",
+                    layout.dir().display()
+                ),
             )
             .hint("Use the running cluster, stop it with Ctrl-C, or choose another directory with --dir."));
         }

@@ -63,8 +63,8 @@ macro_rules! say {
 }
 use say;
 
-/// Returns whether `credential` is the path of the operator credential file inside the directory of a `cairn dev`
-/// cluster. Such a file needs no protection from that cluster's server processes, because they can all read it anyway.
+/// Returns whether `credential` is the path of the operator credential file of a `cairn dev` cluster. Servers may then
+/// use the file although it holds the root signing key, because all processes of such a cluster can read it anyway.
 pub(crate) fn owns(credential: &std::path::Path) -> bool {
     let path = std::path::absolute(credential).unwrap_or_default();
     Layout::new(path.parent()).is_ok_and(|it| it.credential(credentials::OPERATOR) == path && it.lock().exists())

@@ -26,11 +26,11 @@ const REPLY_BYTES_MAX: u32 = 64 << 10;
 /// Reason why the test read of a volume over NBD failed.
 #[derive(Debug)]
 pub(crate) enum ProbeError {
-    /// Connecting to the export failed, or the connection was lost.
+    /// Connecting to the NBD server failed, or the connection was lost.
     Io(io::Error),
     /// The peer's response is not valid NBD.
     Protocol(&'static str),
-    /// The export refused to open the volume. Holds the export's error message.
+    /// The NBD server refused to open the volume. Holds the server's error message.
     Refused(String),
     /// The read failed with this NBD error number.
     Read(u32),

@@ -152,7 +152,11 @@ impl Startup<'_> {
                     if status.leader_id.is_some()
                         && (!(self.is_new || self.is_recovered) || self.have_joined(&status)) =>
                 {
-                    say!("metadata servers are up, meta-{} is the leader ({})", status.leader_id(), self.elapsed());
+                    say!(
+                        "metadata servers are up, meta-{} is the leader ({})",
+                        status.leader_id(),
+                        self.elapsed()
+                    );
                     return;
                 }
                 Ok(_) => (),

@@ -22,7 +22,12 @@ use crate::serve::meta::failure;
 pub(super) fn begin(layout: &Layout, memory: &DevState) -> Result<(), Failure> {
     let operator = Credential::load(layout.credential(OPERATOR))?;
     let key = operator.cluster_key.clone();
-    let key = key.ok_or_else(|| Failure::new(FailureKind::Denied, "the credential file operator.cairn does not contain the cluster key"))?;
+    let key = key.ok_or_else(|| {
+        Failure::new(
+            FailureKind::Denied,
+            "the credential file operator.cairn does not contain the cluster key",
+        )
+    })?;
     let old: Vec<ChildId> = (1..=memory.counts().0)
         .map(ChildId::Meta)
         .filter(|part| layout.data(*part).exists())
@@ -40,8 +45,10 @@ pub(super) fn begin(layout: &Layout, memory: &DevState) -> Result<(), Failure> {
         .into_iter()
         .max_by_key(|old| (old.state.incarnation(), old.state.last_event()));
     if newest.is_none() {
-        say!("the old metadata is unreadable: volumes that have been used, and their snapshots, will be recovered \
-             from the devices");
+        say!(
+            "the old metadata is unreadable: volumes that have been used, and their snapshots, will be recovered \
+             from the devices"
+        );
         say!("not recoverable: volumes that were never used, snapshot names and dates, schedules, settings and events");
         say!("recreate your credentials with `cairn access create`, and your schedules with `cairn schedule set`");
     }
@@ -89,7 +96,10 @@ pub(super) async fn finish(layout: &Layout, meta: &MetaClient, nodes: u32, progr
         match meta.get_recovery(admin::GetRecoveryRequest {}).await {
             Ok(now) if !now.recovering && now.volumes.is_empty() => return,
             Ok(now) if !now.recovering => {
-                return say!("recovery needs an operator decision for {}: run `{command}`", count(now.volume_count, "volume"));
+                return say!(
+                    "recovery needs an operator decision for {}: run `{command}`",
+                    count(now.volume_count, "volume")
+                );
             }
             Ok(now) if now.missing_devices.is_empty() && now.nodes_heard.len() >= nodes as usize => {
                 let finished = meta.finish_recovery(admin::FinishRecoveryRequest::default()).await;

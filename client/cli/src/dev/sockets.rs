@@ -14,7 +14,8 @@ use super::layout::Layout;
 use super::say;
 use crate::limits::{SOCKETS_PAUSE, SOCKETS_PAUSE_FACTOR};
 
-/// Tracks the vhost-user sockets that `cairn dev` has requested from the export.
+/// Keeps one vhost-user socket available for each volume of a development cluster, and tracks the sockets already
+/// requested from the server process that provides them.
 pub(super) struct Sockets<'a> {
     dir: &'a Path,
     credential: PathBuf,

@@ -59,8 +59,9 @@ impl DevState {
             Err(error) => return Err(Failure::failed(format!("can't read {}: {error}", path.display()))),
         };
         let memory: DevState = toml::from_str(&text).map_err(|error| {
-            Failure::failed(format!("{} is damaged: {}", path.display(), error.message()))
-                .hint("This file records the ports of the cluster's processes. Restore it, or choose another directory.")
+            Failure::failed(format!("{} is damaged: {}", path.display(), error.message())).hint(
+                "This file records the ports of the cluster's processes. Restore it, or choose another directory.",
+            )
         })?;
         if memory.version != VERSION {
             return Err(Failure::failed(format!(

@@ -19,7 +19,8 @@ fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// The files with this extension below a directory of the repository, without what builds and clusters leave.
+/// Returns all files with `extension` under the repository directory `dir`, skipping build output, `.git` and
+/// development cluster data.
 fn files(dir: &str, extension: &str) -> Vec<PathBuf> {
     let mut paths = vec![repository().join(dir)];
     let mut found = Vec::new();
@@ -33,12 +34,12 @@ fn files(dir: &str, extension: &str) -> Vec<PathBuf> {
     found
 }
 
-/// A page without its blocks of code.
+/// Returns the Markdown `page` with its fenced code blocks removed.
 fn prose(page: &str) -> String {
     String::from_iter(page.split("```").step_by(2))
 }
 
-/// The anchors of a page's headings, as GitHub makes them.
+/// Returns the link anchors that GitHub generates for the headings of the Markdown `page`.
 fn anchors(page: &str) -> BTreeSet<String> {
     let anchor = |line: &str| {
         let title = line.strip_prefix('#')?.trim_start_matches('#').trim().to_lowercase();
@@ -124,7 +125,7 @@ fn each_problem_has_a_section_an_alert_and_tests_of_both() {
     }
 }
 
-/// The names of metrics that follow this quotation mark.
+/// Returns the `cairn_…` metric names that appear in `text` between two `quote` characters.
 fn metrics_in(text: &str, quote: char) -> Vec<String> {
     let name = |rest: &str| {
         let end = rest.find(|c: char| !c.is_ascii_lowercase() && c != '_')?;

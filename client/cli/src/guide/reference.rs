@@ -45,7 +45,8 @@ fn table<const N: usize>(headings: [&str; N], rows: impl IntoIterator<Item = [St
     }
 }
 
-/// The members of the item that begins with `head`: the line of each, and its doc comment.
+/// Finds the struct or enum whose declaration begins with `head` in the Rust `source`. Returns the source line and doc
+/// comment of each field or variant.
 fn members<'a>(source: &'a str, head: &str) -> Vec<(&'a str, String)> {
     let (_, body) = source.split_once(head).unwrap_or_else(|| panic!("no {head}"));
     let mut members = Vec::new();
@@ -241,14 +242,13 @@ fn events() -> String {
         [format!("`{}`", kind.unwrap()), comment]
     };
     let rows = members(&source, "pub enum EventKind {").into_iter().map(row);
-    "# Events\n\n`cairn events` shows the event log. Each [Event](api.md#event) has one of these kinds.\n"
-        .to_string()
+    "# Events\n\n`cairn events` shows the event log. Each [Event](api.md#event) has one of these kinds.\n".to_string()
         + &table(["kind", "meaning"], rows)
 }
 
 fn metrics() -> String {
-    let mut page = "# Metrics\n\n[Monitoring](../operate/monitoring.md) explains metric collection and alerting.\n"
-        .to_string();
+    let mut page =
+        "# Metrics\n\n[Monitoring](../operate/monitoring.md) explains metric collection and alerting.\n".to_string();
     for (who, metrics) in catalog::ALL {
         let (title, more) = who.split_once('.').unwrap();
         page += format!("\n## {title}\n\n{}", more.trim()).trim_end();

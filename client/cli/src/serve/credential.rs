@@ -51,9 +51,10 @@ pub(super) fn follow(found: LoadedCredential, meta: MetaClient, service: &'stati
 
 /// Keeps a metadata client and its credential file in sync. Re-reads the file on SIGHUP and every few seconds.
 ///
-/// Relying on SIGHUP alone would allow this failure: 1. A storage node and an export share a credential file. 2. The
-/// operator rotates its key and signals only the node. 3. An hour later the old key, which the export still uses, is
-/// revoked, and the export's guests get I/O errors.
+/// Relying on SIGHUP alone would allow this failure:
+/// 1. A storage node and an export process, which serves volumes to VMs, share a credential file.
+/// 2. The operator rotates its key and signals only the node.
+/// 3. An hour later the old key, which the export process still uses, is revoked, and its VMs get I/O errors.
 pub(super) struct CredentialWatcher {
     /// The credential as last read from its file.
     loaded: LoadedCredential,
@@ -133,7 +134,10 @@ impl CredentialWatcher {
     /// Passes the metadata server addresses in `credential` to the client, if the operator has changed them.
     fn take_addresses(&mut self, credential: &Credential) {
         if credential.meta != self.loaded.credential.meta && !credential.meta.is_empty() {
-            tracing::info!("metadata server addresses in the credential file: {}", credential.meta.join(", "));
+            tracing::info!(
+                "metadata server addresses in the credential file: {}",
+                credential.meta.join(", ")
+            );
             self.client.set_configured_endpoints(credential.meta.clone());
             self.last_addresses.clone_from(&credential.meta);
         }

@@ -104,9 +104,8 @@ fn listen(path: &Path) -> Result<UnixListener, Failure> {
     listener.map_err(|error| {
         let what = format!("can't listen on {}: {error}", path.display());
         match error.kind() {
-            ErrorKind::AddrInUse => {
-                Failure::new(FailureKind::Occupied, what).hint("Stop the process that is using the socket, or choose another path.")
-            }
+            ErrorKind::AddrInUse => Failure::new(FailureKind::Occupied, what)
+                .hint("Stop the process that is using the socket, or choose another path."),
             _ => Failure::failed(what).hint("Choose a short path in a directory that this user can write to."),
         }
     })

@@ -11,6 +11,8 @@ pub(super) fn raise_limit() {
     let count = |limit: Option<u64>| limit.map_or("unlimited".to_string(), |limit| limit.to_string());
     match setrlimit(Resource::Nofile, limit) {
         Ok(()) => tracing::info!("open file limit (RLIMIT_NOFILE): {}", count(limit.maximum)),
-        Err(error) => tracing::warn!(%error, "can't raise the open file limit (RLIMIT_NOFILE), it remains {}", count(given)),
+        Err(error) => {
+            tracing::warn!(%error, "can't raise the open file limit (RLIMIT_NOFILE), it remains {}", count(given))
+        }
     }
 }

@@ -116,7 +116,9 @@ async fn serve(
         match &taken {
             Ok(()) if takes_over => tracing::info!("took over from the previous export process"),
             Ok(()) => {}
-            Err(error) => tracing::warn!("takeover failed, clients of the previous export process must reconnect: {error}"),
+            Err(error) => {
+                tracing::warn!("takeover failed, clients of the previous export process must reconnect: {error}")
+            }
         }
         replace::report_outcome(taken.is_ok());
         tokio::select! {
@@ -162,7 +164,10 @@ async fn report(meta: MetaClient, server: &ExportServer) -> Infallible {
                 request.first = false;
                 name.send_replace(format!("export/{}", response.name));
             }
-            Err(error) if !has_failed => tracing::warn!("can't send the export's status report to the metadata servers: {}", error.message),
+            Err(error) if !has_failed => tracing::warn!(
+                "can't send the export's status report to the metadata servers: {}",
+                error.message
+            ),
             Err(_) => {}
         }
         has_failed = response.is_err();
@@ -225,15 +230,16 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         .unwrap_or_default();
     let access = access(args, &section)?;
     if section.nbd_connections == Some(0) {
-        return Err(
-            Failure::usage("`nbd_connections` under [export] must not be 0").hint("Set it to 1 or more, or remove the setting.")
-        );
+        return Err(Failure::usage("`nbd_connections` under [export] must not be 0")
+            .hint("Set it to 1 or more, or remove the setting."));
     }
     let dir = args.dir.clone().or(section.dir).map(std::path::absolute).transpose();
     let dir = dir.map_err(|error| Failure::usage(format!("the export's directory is not a valid path: {error}")))?;
     let block_devices = args.block_devices || args.block_service || section.block_devices;
     if block_devices && dir.is_none() {
-        return Err(Failure::usage("serving block devices requires a runtime directory for the export").hint("Pass --dir DIR."));
+        return Err(
+            Failure::usage("serving block devices requires a runtime directory for the export").hint("Pass --dir DIR."),
+        );
     }
     let unix = args.nbd_unix.clone().or(section.nbd_unix);
     let unix = unix
@@ -241,7 +247,10 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         .map(ListenAddress::Unix);
     let takes_over = args.take_over || args.replace.is_some();
     if args.take_over && unix.is_none() {
-        return Err(Failure::usage("taking over from a running export process requires a Unix socket").hint("Start both export processes with --dir DIR."));
+        return Err(
+            Failure::usage("taking over from a running export process requires a Unix socket")
+                .hint("Start both export processes with --dir DIR."),
+        );
     }
     let tcp = args.nbd_tcp.or(section.nbd_tcp).map(ListenAddress::Tcp);
     let listen: Vec<ListenAddress> = unix.into_iter().chain(tcp).collect();

@@ -44,15 +44,22 @@ pub(crate) fn run(global: &Global, args: &Linger) -> Result<(), Failure> {
     };
     let waited = block_on(async { tokio::time::timeout(args.timeout.0, wait(&meta, request)).await });
     let Ok(response) = waited else {
-        let what = format!("timed out after {}: running guests may still depend on this host", args.timeout);
-        return Err(Failure::new(FailureKind::Refused, what).hint("If this host shuts down, their I/O blocks until it is back online."));
+        let what = format!(
+            "timed out after {}: running guests may still depend on this host",
+            args.timeout
+        );
+        return Err(Failure::new(FailureKind::Refused, what)
+            .hint("If this host shuts down, their I/O blocks until it is back online."));
     };
-    let message = match response.map_err(|error| Failure::of_meta("check which guests depend on this host", &meta.endpoints(), &error))
+    let message = match response
+        .map_err(|error| Failure::of_meta("check which guests depend on this host", &meta.endpoints(), &error))
     {
         Ok(()) => "no running guest depends on this host",
         // A majority of the metadata servers stays up until the last guest has stopped, so having no leader means that
         // no guest is left.
-        Err(failure) if failure.kind == FailureKind::Unreachable => "no metadata leader is responding: assuming that the cluster has shut down",
+        Err(failure) if failure.kind == FailureKind::Unreachable => {
+            "no metadata leader is responding: assuming that the cluster has shut down"
+        }
         Err(failure) => return Err(failure),
     };
     output::show(global.json, &serde_json::json!({ "message": message }), || {

@@ -25,9 +25,10 @@ static FILE: OnceLock<(PathBuf, Mutex<File>)> = OnceLock::new();
 /// Parses a log filter such as `info,cairn_meta=debug`.
 pub(super) fn parse_filter(filter: &str) -> Result<Targets, Failure> {
     filter.parse().map_err(|error| {
-        Failure::usage(format!("`{filter}` is not a valid log filter: {error}"))
-            .hint("Use a level (off, error, warn, info, debug, trace), or per-target levels such as \
-                 `info,cairn_meta=debug`.")
+        Failure::usage(format!("`{filter}` is not a valid log filter: {error}")).hint(
+            "Use a level (off, error, warn, info, debug, trace), or per-target levels such as \
+                 `info,cairn_meta=debug`.",
+        )
     })
 }
 

@@ -54,7 +54,10 @@ pub(crate) fn run(global: &'static Global, args: &'static args::Mover) -> Result
 /// block the use of the others.
 fn stores_of(config: &Config) -> Result<BTreeMap<String, cairn_stores::Settings>, Failure> {
     if config.stores.len() > STORES_MAX {
-        return Err(Failure::usage(format!("too many backup stores are configured: a mover supports at most {STORES_MAX}")).hint("Remove some [stores.NAME] sections from the configuration."));
+        return Err(Failure::usage(format!(
+            "too many backup stores are configured: a mover supports at most {STORES_MAX}"
+        ))
+        .hint("Remove some [stores.NAME] sections from the configuration."));
     }
     config
         .stores

@@ -30,7 +30,9 @@ pub(crate) fn die_with_parent() -> Result<(), Failure> {
     let mut ends = [PollFd::new(&stdin, PollFlags::IN)];
     poll(&mut ends, Some(&Timespec::default())).map_err(what)?;
     if ends[0].revents().contains(PollFlags::HUP) {
-        return Err(Failure::failed("the `cairn dev` process that started this process has exited"));
+        return Err(Failure::failed(
+            "the `cairn dev` process that started this process has exited",
+        ));
     }
     Ok(())
 }

@@ -22,7 +22,10 @@ impl PidFile {
             if command.is_some() && command == command_line(own) {
                 return Err(Failure::new(
                     FailureKind::Occupied,
-                    format!("this service is already running as process {other}, according to the PID file {}", path.display()),
+                    format!(
+                        "this service is already running as process {other}, according to the PID file {}",
+                        path.display()
+                    ),
                 )
                 .hint(format!("Stop it first: kill {other}")));
             }
@@ -40,9 +43,10 @@ impl PidFile {
             .open(path);
         file.and_then(|mut file| file.write_all(format!("{own}\n").as_bytes()))
             .map_err(|error| {
-                Failure::failed(format!("can't write the PID file {}: {error}", path.display()))
-                    .hint("Check that the directory exists and is writable by this user, and that the file is not a \
-                         link.")
+                Failure::failed(format!("can't write the PID file {}: {error}", path.display())).hint(
+                    "Check that the directory exists and is writable by this user, and that the file is not a \
+                         link.",
+                )
             })?;
         Ok(PidFile {
             path: path.to_path_buf(),

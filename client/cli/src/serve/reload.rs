@@ -76,7 +76,10 @@ impl Reloader {
         if is_hangup {
             // Reopen the log first, so that log rotation works even if the configuration is invalid.
             if let Err(failure) = logging::reopen() {
-                tracing::error!("SIGHUP: can't reopen the log file, still logging to the old one: {}", failure.message);
+                tracing::error!(
+                    "SIGHUP: can't reopen the log file, still logging to the old one: {}",
+                    failure.message
+                );
             }
             match self.reload() {
                 Ok(()) => tracing::info!("SIGHUP: configuration reloaded"),
@@ -103,7 +106,8 @@ impl Reloader {
         let http = settings.http_port()?;
         let found = context::credential(self.global, &live)?;
         for address in &found.credential.meta {
-            host_port(address).map_err(|message| Failure::usage(format!("invalid address `{address}` in `meta`: {message}")))?;
+            host_port(address)
+                .map_err(|message| Failure::usage(format!("invalid address `{address}` in `meta`: {message}")))?;
         }
         (self.reload_fn)(&live, &settings)?;
 
@@ -115,7 +119,10 @@ impl Reloader {
         self.credential.reconfigure(found);
         let waiting = needing_restart(self.section, &self.started, &config);
         if !waiting.is_empty() {
-            tracing::warn!("these changed settings take effect only after a restart: {}", Vec::from_iter(waiting).join(", "));
+            tracing::warn!(
+                "these changed settings take effect only after a restart: {}",
+                Vec::from_iter(waiting).join(", ")
+            );
         }
         Ok(())
     }

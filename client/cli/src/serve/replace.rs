@@ -40,8 +40,9 @@ pub(super) fn note_program() {
     }
 }
 
-/// Reports whether this export process has taken over all volumes from the old one (`is_complete`) to the process that
-/// started it and waits in [`run`]. Does nothing unless this process was started by `--replace`.
+/// Notifies the `cairn serve export --replace` command that started this process, and that waits in [`run`], whether
+/// this process has taken over all volumes from the old one (`is_complete`). Does nothing if this process was started
+/// in another way.
 pub(super) fn report_outcome(is_complete: bool) {
     if is_child() {
         // The waiting process may already have timed out and exited.
@@ -51,8 +52,9 @@ pub(super) fn report_outcome(is_complete: bool) {
     }
 }
 
-/// Runs this command line again as a long-lived background export, and waits until that has taken over from process
-/// `old`. Does nothing if `old` already runs the current binary.
+/// Replaces the process `old`, which serves volumes to VMs, for a live upgrade: runs this command line again in the
+/// background, and waits until the new process has taken over the volumes. Does nothing if `old` already runs the
+/// current binary.
 pub(super) fn run(old: u32) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::failed(format!("can't replace export process {old}: {error}"));
     if program_note(old).is_some_and(|(file, text)| fs::read_to_string(file).is_ok_and(|it| it == text)) {

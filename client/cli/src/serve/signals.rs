@@ -15,7 +15,8 @@ pub(crate) struct StopSignals {
 impl StopSignals {
     /// Installs the signal handlers. Must be called within a Tokio runtime.
     pub(crate) fn listen() -> Result<StopSignals, Failure> {
-        let listen = |kind| signal(kind).map_err(|error| Failure::failed(format!("can't install signal handlers: {error}")));
+        let listen =
+            |kind| signal(kind).map_err(|error| Failure::failed(format!("can't install signal handlers: {error}")));
         Ok(StopSignals {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,

@@ -24,13 +24,17 @@ pub(super) async fn check(dir: &Path, has_systemd: bool, report: &mut Report) {
     });
     let has_rule = |dir: &&str| Path::new(dir).join("udev/rules.d/55-cairn.rules").exists();
     if has_systemd && !UDEV_DIRS.iter().any(has_rule) {
-        let what = "the udev rule 55-cairn.rules is missing, so the host's LVM and mdadm may claim Cairn's block devices";
+        let what =
+            "the udev rule 55-cairn.rules is missing, so the host's LVM and mdadm may claim Cairn's block devices";
         add(failed_check(what, "Install the Cairn package."));
     }
     let swaps = fs::read_to_string("/proc/swaps").unwrap_or_default();
     match listed {
         Ok(devices) => devices.iter().for_each(|it| add(device(it, &swaps))),
-        Err(error) => add(failed_check(format!("{}: {error}", dir.display()), "Start the export service.")),
+        Err(error) => add(failed_check(
+            format!("{}: {error}", dir.display()),
+            "Start the export service.",
+        )),
     }
 }
 

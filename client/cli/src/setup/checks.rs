@@ -108,7 +108,10 @@ pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> R
         if paths.len() > DEVICES_MAX {
             report.add(
                 "device",
-                failed_check(format!("a node supports at most {DEVICES_MAX} devices"), "Specify fewer devices."),
+                failed_check(
+                    format!("a node supports at most {DEVICES_MAX} devices"),
+                    "Specify fewer devices.",
+                ),
             );
         }
         let indexes = node.memory.unwrap_or_else(|| memory::default_budget(paths.len()));
@@ -147,7 +150,9 @@ fn io_engine(setting: IoEngineSetting) -> Finding {
     Ok(match (choice.engine, choice.fallback) {
         (IoEngine::IoUring, _) => "io_uring is available".to_string(),
         (IoEngine::Threads, None) => "using the thread pool, as configured".to_string(),
-        (IoEngine::Threads, Some(reason)) => format!("using the thread pool, which is slower than io_uring, because {reason}"),
+        (IoEngine::Threads, Some(reason)) => {
+            format!("using the thread pool, which is slower than io_uring, because {reason}")
+        }
     })
 }
 
@@ -221,8 +226,14 @@ fn files(plan: &Plan, service: Service, should_run: bool) -> Finding {
     }
     let has_key = plan.host.staged_credential(service).exists() || plan.host.credential(service).exists();
     if service == Service::Meta && plan.has_metadata() && !has_key && plan.before.meta.is_none() {
-        let what = format!("{} contains data from a previous metadata server", plan.meta_dir().display());
-        return failed_check(what, "Restore that server's files to /etc/cairn, or move the directory elsewhere.");
+        let what = format!(
+            "{} contains data from a previous metadata server",
+            plan.meta_dir().display()
+        );
+        return failed_check(
+            what,
+            "Restore that server's files to /etc/cairn, or move the directory elsewhere.",
+        );
     }
     Ok(String::new())
 }
@@ -291,7 +302,10 @@ fn device(plan: &Plan, path: &Path) -> Finding {
             return match is_listed {
                 true => failed_check(
                     what,
-                    format!("If the disk was removed, delete its entry from {}.", plan.host.config().display()),
+                    format!(
+                        "If the disk was removed, delete its entry from {}.",
+                        plan.host.config().display()
+                    ),
                 ),
                 false => failed_check(what, "Run `lsblk` to list the disks and see what is using them."),
             };
@@ -335,7 +349,10 @@ fn enough_memory(sizes: &[u64], indexes: ByteSize, host: Option<ByteSize>) -> Fi
             format!("the devices need {least} of memory for their indexes, but the memory budget is only {indexes}"),
             cure,
         ),
-        Some(host) if host.0 < all.0 => failed_check(format!("the storage node needs {all} of memory, but this host has {host}"), cure),
+        Some(host) if host.0 < all.0 => failed_check(
+            format!("the storage node needs {all} of memory, but this host has {host}"),
+            cure,
+        ),
         _ => Ok(format!("the storage node will use up to {all} of memory")),
     }
 }
@@ -344,7 +361,8 @@ fn space(dir: &Path) -> Finding {
     let found = dir
         .ancestors()
         .find_map(|dir| Some((dir.display(), rustix::fs::statvfs(dir).ok()?)));
-    let (dir, found) = found.ok_or_else(|| Failure::failed(format!("can't determine the free space in {}", dir.display())))?;
+    let (dir, found) =
+        found.ok_or_else(|| Failure::failed(format!("can't determine the free space in {}", dir.display())))?;
     let free = ByteSize(found.f_bavail.saturating_mul(found.f_frsize));
     match free.0 < STATE_FREE_MIN.0 {
         true => failed_check(
@@ -375,7 +393,10 @@ fn listen(plan: &Plan, Port { service, address, .. }: &Port, keep: Option<&mut V
         _ if is_own() => Ok(format!("cairn-{service} is listening on {address}")),
         _ => failed_check(
             format!("{address} is already in use"),
-            format!("Find the process with `ss -ltnp sport = {}`, and stop it.", address.port()),
+            format!(
+                "Find the process with `ss -ltnp sport = {}`, and stop it.",
+                address.port()
+            ),
         ),
     }
 }

@@ -17,9 +17,10 @@ use crate::limits::{CLOCK_OFF_MS_MAX, CLUSTER_POLL_INTERVAL, META_DEADLINE, SETU
 
 pub(super) fn failed(meta: &MetaClient) -> impl Fn(ClientError) -> Failure {
     |error| match Failure::of_meta("query the cluster", &meta.endpoints(), &error) {
-        failure if failure.kind == FailureKind::Unreachable => failure
-            .hint("Check that a majority of the metadata servers are running, and that their firewalls allow \
-                 connections from this host."),
+        failure if failure.kind == FailureKind::Unreachable => failure.hint(
+            "Check that a majority of the metadata servers are running, and that their firewalls allow \
+                 connections from this host.",
+        ),
         failure => failure,
     }
 }
@@ -81,13 +82,17 @@ pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool
         report.add("cluster", presence(&meta, plan).await);
     } else if is_new_member {
         if let Some(Member { id, address, .. }) = member(&meta, plan).await? {
-            let what = format!("metadata server {id} at {address} is already a cluster member, but its data directory \
-                 on this host is empty");
+            let what = format!(
+                "metadata server {id} at {address} is already a cluster member, but its data directory \
+                 on this host is empty"
+            );
             report.add(
                 "cluster",
                 failed_check(
                     what,
-                    format!("Mount the disk with that data directory, or run `cairn meta remove {id}` on another host."),
+                    format!(
+                        "Mount the disk with that data directory, or run `cairn meta remove {id}` on another host."
+                    ),
                 ),
             );
         }
@@ -124,7 +129,10 @@ async fn credential(meta: &MetaClient, plan: &Plan, service: Service) -> Finding
                 "If that credential was this host's, run `cairn access rotate {name}` and pass the resulting file \
                  too. Otherwise choose another name."
             );
-            return failed_check(format!("a credential named `{name}` already exists in the cluster"), cure);
+            return failed_check(
+                format!("a credential named `{name}` already exists in the cluster"),
+                cure,
+            );
         }
         return Ok(format!("the credential name `{name}` is available for cairn-{service}"));
     };

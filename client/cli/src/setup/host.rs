@@ -53,8 +53,10 @@ pub(super) struct Host {
 impl Host {
     pub(super) fn new(global: &Global, prefix: Option<&Path>) -> Result<Host, Failure> {
         if global.config.is_some() || global.credential.is_some() {
-            return Err(Failure::usage("this command always uses the configuration and credentials in /etc/cairn")
-                .hint("Omit --config and --credential."));
+            return Err(
+                Failure::usage("this command always uses the configuration and credentials in /etc/cairn")
+                    .hint("Omit --config and --credential."),
+            );
         }
         if prefix.is_none() && !rustix::process::geteuid().is_root() {
             return Err(Failure::new(FailureKind::Denied, "this command must be run as root").hint("Run it with sudo."));
@@ -140,9 +142,8 @@ pub(super) fn systemctl(args: &[&str], service: Service) -> Result<String, Failu
         Ok(ran) => String::from_utf8_lossy(&ran.stderr).trim().to_string(),
         Err(error) => error.to_string(),
     };
-    Err(Failure::failed(format!(
-        "`systemctl {} cairn-{service}` failed: {said}",
-        args.join(" ")
-    ))
-    .hint(service.see_log()))
+    Err(
+        Failure::failed(format!("`systemctl {} cairn-{service}` failed: {said}", args.join(" ")))
+            .hint(service.see_log()),
+    )
 }

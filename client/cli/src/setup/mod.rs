@@ -182,8 +182,11 @@ fn closing_message(plan: &Plan, command: &SetupCommand) -> String {
                 .iter()
                 .filter(|file| !file.canonicalize().is_ok_and(|it| it.starts_with(host.etc())));
             copies.fold(text, |text, file| {
-                format!("{text}\nNow delete the credential file {}, both on this host and on the host where you \
-                     created it.\n", file.display())
+                format!(
+                    "{text}\nNow delete the credential file {}, both on this host and on the host where you \
+                     created it.\n",
+                    file.display()
+                )
             })
         }
     }

@@ -111,8 +111,10 @@ impl Plan {
         for role in roles.iter().chain(&[Role::Meta]) {
             let service = Service::ALL.into_iter().find(|service| service.role() == *role);
             let wrong = || {
-                Failure::usage(format!("role {role} does not correspond to a service that a host can run"))
-                    .hint("Choose from meta, node, hypervisor and mover.")
+                Failure::usage(format!(
+                    "role {role} does not correspond to a service that a host can run"
+                ))
+                .hint("Choose from meta, node, hypervisor and mover.")
             };
             self.wanted.insert(service.ok_or_else(wrong)?);
         }
@@ -143,9 +145,10 @@ impl Plan {
         // Each service gets the least privileged credential that has its role.
         given.sort_by_key(|file| roles_of(file).iter().count());
         if given.is_empty() && self.wanted.is_empty() {
-            return Err(Failure::usage("no credential file is specified")
-                .hint("Create one on an existing cluster host with `cairn access create NAME --role \
-                     meta,node,hypervisor`."));
+            return Err(Failure::usage("no credential file is specified").hint(
+                "Create one on an existing cluster host with `cairn access create NAME --role \
+                     meta,node,hypervisor`.",
+            ));
         }
         for mut file in given {
             let name = file.name.clone();
@@ -164,10 +167,10 @@ impl Plan {
             }
             let services = Vec::from_iter(Service::ALL.into_iter().filter(|service| roles.has(service.role())));
             if services.is_empty() {
-                return Err(
-                    Failure::usage(format!("credential `{name}` has role {roles}, which does not allow running any service"))
-                        .hint("Create a credential with the roles meta, node, hypervisor or mover."),
-                );
+                return Err(Failure::usage(format!(
+                    "credential `{name}` has role {roles}, which does not allow running any service"
+                ))
+                .hint("Create a credential with the roles meta, node, hypervisor or mover."));
             }
             for service in services {
                 self.wanted.insert(service);
@@ -236,9 +239,8 @@ impl Plan {
     fn add_devices(&mut self, paths: &[PathBuf]) -> Result<(), Failure> {
         for path in paths {
             let Some(node) = &mut self.config.node else {
-                return Err(
-                    Failure::usage("--device requires this host to have the role `node`").hint("Omit --device, or give this host the role `node`.")
-                );
+                return Err(Failure::usage("--device requires this host to have the role `node`")
+                    .hint("Omit --device, or give this host the role `node`."));
             };
             let path = stable_path(path, &self.host.root.join("dev/disk/by-id"));
             if !node
@@ -250,7 +252,10 @@ impl Plan {
             }
         }
         if self.config.node.as_ref().is_some_and(|node| node.devices.is_empty()) {
-            return Err(Failure::usage("a host with the role `node` needs at least one storage device").hint("Pass --device PATH. Run `lsblk` to list the disks."));
+            return Err(
+                Failure::usage("a host with the role `node` needs at least one storage device")
+                    .hint("Pass --device PATH. Run `lsblk` to list the disks."),
+            );
         }
         Ok(())
     }
@@ -278,10 +283,8 @@ impl Plan {
     }
 
     fn is_fixed(&self, option: &str, value: &str) -> Failure {
-        Failure::usage(format!("this host is already configured with the {option} {value}")).hint(format!(
-            "Omit --{option}, or edit {}.",
-            self.host.config().display()
-        ))
+        Failure::usage(format!("this host is already configured with the {option} {value}"))
+            .hint(format!("Omit --{option}, or edit {}.", self.host.config().display()))
     }
 
     fn address(&self, given: Option<IpAddr>) -> Result<IpAddr, Failure> {

@@ -90,7 +90,10 @@ impl Step {
             Step::Credential(service) => format!("write {}", plan.host.credential(*service).display()),
             Step::Token(path) => format!("write {}", path.display()),
             Step::Config if config.exists() => {
-                format!("rewrite {0} (comments are dropped; the original is saved as {0}.old)", config.display())
+                format!(
+                    "rewrite {0} (comments are dropped; the original is saved as {0}.old)",
+                    config.display()
+                )
             }
             Step::Config => format!("write {}", config.display()),
             Step::Start(service) => format!("enable and start cairn-{service}"),
@@ -131,10 +134,11 @@ impl Step {
     }
 }
 
-/// Creates a new cluster: first writes the credentials to temporary files, then stores the initial metadata. A later
-/// step installs the credentials. This order guarantees that stored metadata always has its cluster key on disk, and
-/// that an installed credential without metadata means lost metadata rather than an interrupted setup, so setup can
-/// refuse to create a new cluster over it.
+/// Creates a new cluster: writes the credentials to temporary files, then stores the initial metadata. A later step
+/// installs the credentials. This order is crash-safe for two reasons:
+/// - Metadata never exists without the cluster's root signing key being on disk.
+/// - An installed credential without metadata always means that the metadata was lost, not that setup was interrupted,
+///   so setup can refuse to create a new cluster over it.
 fn create_cluster(plan: &mut Plan) -> Result<(), Failure> {
     let id = plan.config.meta.as_ref().and_then(|meta| meta.id).unwrap_or(1);
     let mut bootstrap = Bootstrap::new(id, &plan.advertised(Service::Meta).unwrap_or_default()).map_err(failure)?;

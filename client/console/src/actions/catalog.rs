@@ -11,7 +11,8 @@ pub(super) struct Action {
     pub(super) id: &'static str,
     pub(super) label: &'static str,
     pub(super) about: &'static str,
-    /// Name of the admin API call that the credential must be allowed to make for this action.
+    /// Name of the admin API call that this action makes. The console offers the action only if its credential is
+    /// allowed to make that call.
     pub(super) call: &'static str,
     /// Template of the command's arguments. `{on}` stands for the action's subject (such as a volume or node), and
     /// `{KEY}` for a form field. An option whose field is empty is omitted.

@@ -94,7 +94,8 @@ async fn preview(visit: &PageContext<'_>, action: &Action, on: &str) -> Result<M
     // Bypass the cache: an operator may power off a host based on this response.
     let meta = visit.console.config.meta.clone().with_deadline(LONG_WAIT);
     let response = meta.explain_stop(request).await;
-    let response = response.map_err(|error| Failure::of_meta("determine the impact of this action", &meta.endpoints(), &error))?;
+    let response =
+        response.map_err(|error| Failure::of_meta("determine the impact of this action", &meta.endpoints(), &error))?;
     let names = response
         .guests
         .iter()

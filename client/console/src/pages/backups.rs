@@ -85,11 +85,7 @@ fn jobs(visit: &PageContext<'_>, open: &[Job], recent: &[Job]) -> Markup {
         .chain(with(JobState::Queued).take(GLANCE_MAX));
     let shown = shown.chain(recent.iter().filter(has_ended).take(GLANCE_MAX));
     let headings = [">Job", "Operation", "Store", "Queued", "State", "Details", ""];
-    table(
-        &headings,
-        "No jobs.",
-        html! { @for it in shown { (job(visit, it)) } },
-    )
+    table(&headings, "No jobs.", html! { @for it in shown { (job(visit, it)) } })
 }
 
 fn job(visit: &PageContext<'_>, it: &Job) -> Markup {

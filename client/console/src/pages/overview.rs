@@ -74,8 +74,9 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Overview", "Overview", body))
 }
 
-/// Returns the unmuted `tenant-full` notices, which report tenants that have used up their space quota. These are not
-/// cluster faults, but the overview shows them as problems because the tenants' VMs cannot write.
+/// Returns the `tenant-full` notices that the operator has not muted. These report tenants that have used up their
+/// space quota. That is not a cluster fault, but the overview shows it as a problem because the tenants' VMs cannot
+/// write.
 fn full_tenants(status: &ClusterStatus) -> impl Iterator<Item = &Problem> {
     status
         .notices
@@ -99,8 +100,14 @@ fn verdict(status: &ClusterStatus, volumes: Option<&[Row]>, slow: u64) -> (&'sta
         _ if status.groups_unavailable > 0 => ("bad", "Some volumes are unavailable.".to_string()),
         (_, some @ 1..) => ("warn", format!("{least}{} degraded.", are(some))),
         _ if status.groups_degraded > 0 => ("warn", "Some volumes are degraded.".to_string()),
-        _ if status.state() == Health::Unknown => ("calm", "Not all nodes have reported to the metadata leader yet.".to_string()),
-        _ if in_state(Health::Unknown) > 0 => ("calm", "Some replicas have not been checked for consistency yet.".to_string()),
+        _ if status.state() == Health::Unknown => (
+            "calm",
+            "Not all nodes have reported to the metadata leader yet.".to_string(),
+        ),
+        _ if in_state(Health::Unknown) > 0 => (
+            "calm",
+            "Some replicas have not been checked for consistency yet.".to_string(),
+        ),
         _ if full_tenants(status).next().is_some() => ("warn", "A tenant has used up its quota.".to_string()),
         _ if slow > 0 => ("warn", "Some I/O is slow.".to_string()),
         _ if !status.problems.is_empty() => ("warn", String::new()),
@@ -115,7 +122,10 @@ fn verdict(status: &ClusterStatus, volumes: Option<&[Row]>, slow: u64) -> (&'sta
         (1, _) => "1 problem needs attention.".to_string(),
         (some @ 2.., _) => format!("{some} problems need attention."),
         (_, Some(0)) if status.members.len() >= 3 => "The cluster can tolerate the failure of one host.".to_string(),
-        (_, Some(some @ 1..)) => format!("{} may become unavailable if a host fails.", count(some as u64, "volume")),
+        (_, Some(some @ 1..)) => format!(
+            "{} may become unavailable if a host fails.",
+            count(some as u64, "volume")
+        ),
         _ => String::new(),
     };
     let is_critical = status.problems.iter().any(|it| it.severity() == Severity::Critical);

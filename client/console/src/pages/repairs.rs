@@ -27,7 +27,10 @@ fn of_volume(volume: &VolumeHealth) -> Markup {
     let node = first.node();
     let percent = text::percent(copied, copied.saturating_add(sum(|it| it.remaining_bytes)));
     let (doing, percent) = match first.state() {
-        RepairState::AwaitingReturn => (format!("waiting for {node} to come back online; otherwise needs a spare device"), None),
+        RepairState::AwaitingReturn => (
+            format!("waiting for {node} to come back online; otherwise needs a spare device"),
+            None,
+        ),
         RepairState::NoSpare => ("no device is available for a new replica".to_string(), None),
         RepairState::Comparing => (format!("comparing replica data on {node}"), Some(percent)),
         RepairState::Copying => (format!("copying to {node}"), Some(percent)),

@@ -51,8 +51,11 @@ impl Controller {
             for _ in 0..ATTEMPTS_MAX {
                 if let Some(volume) = this.find_or_create(call, &turn, &wanted).await? {
                     if let Err(error) = this.bound_origins(&volume).await {
-                        tracing::warn!("can't flatten the clone chain of volume `{}`, so it still depends on its \
-                             parent snapshots: {error}", volume.name);
+                        tracing::warn!(
+                            "can't flatten the clone chain of volume `{}`, so it still depends on its \
+                             parent snapshots: {error}",
+                            volume.name
+                        );
                     }
                     return Ok(this.describe(&volume));
                 }
@@ -193,9 +196,9 @@ impl Controller {
             .await
     }
 
-    /// Starts flattening `clone` (copying the data it inherits, so that it no longer depends on its source snapshot) if
-    /// it ends a chain of `FLATTEN_AT_ORIGINS` or more clones of clones. Each restore from a snapshot of a restored
-    /// volume lengthens the chain, the metadata servers limit its length, and CSI has no call to flatten.
+    /// Starts copying the inherited data into `clone`, making it independent of its source snapshot, if it is at least
+    /// `FLATTEN_AT_ORIGINS` levels deep in a chain of clones of clones. This must be automatic: repeated snapshots and
+    /// restores lengthen the chain, the metadata servers limit its length, and CSI has no call to flatten a clone.
     async fn bound_origins(&self, clone: &admin::Volume) -> Result<(), ClientError> {
         let mut origin = clone.origin.clone();
         for _ in 1..FLATTEN_AT_ORIGINS {
@@ -248,7 +251,9 @@ impl VolumeSpec {
     fn clone_of(&self, source: &str, size_bytes: u64) -> Result<admin::CreateVolumeRequest, Status> {
         // The clone would inherit the source's tenant, so a retried call would not find it under the expected name.
         if let Some((tenant, _)) = source.split_once('/').filter(|_| self.volume.tenant.is_empty()) {
-            let message = format!("the source volume belongs to tenant `{tenant}`: use a storage class that sets the parameter `tenant`");
+            let message = format!(
+                "the source volume belongs to tenant `{tenant}`: use a storage class that sets the parameter `tenant`"
+            );
             return Err(Status::invalid_argument(message));
         }
         self.sizes.admitting(size_bytes, "the source")?;

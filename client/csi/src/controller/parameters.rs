@@ -26,7 +26,11 @@ pub(super) fn of_volume(parameters: &StringMap, mutable: &StringMap) -> Result<a
         ..Default::default()
     };
     for (key, value) in parameters.iter().filter(|(key, _)| !key.starts_with(KUBERNETES)) {
-        let wrong = |say: &str| Status::invalid_argument(format!("invalid value `{value:.64}` for parameter `{key}`: expected {say}"));
+        let wrong = |say: &str| {
+            Status::invalid_argument(format!(
+                "invalid value `{value:.64}` for parameter `{key}`: expected {say}"
+            ))
+        };
         match (key.as_str(), value.as_str()) {
             // Reject empty names: an empty `kek` from a template must not silently disable encryption.
             ("profile" | "tenant" | "kek", "") => return Err(wrong("a name (or omit the parameter)")),

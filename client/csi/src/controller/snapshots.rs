@@ -85,9 +85,9 @@ impl Controller {
         taken.await
     }
 
-    /// Creates the snapshots in `request` and waits up to `SNAPSHOT_WAIT` for them to complete. Meanwhile records the
-    /// reason for the wait in each of the volume locks `turns`, so that a CSI call that reaches its deadline can report
-    /// it.
+    /// Creates the snapshots in `request` and waits up to `SNAPSHOT_WAIT` for them to complete. `turns` holds the locks
+    /// of the volumes involved; the reason for the wait is recorded in each, so that a CSI call that reaches its
+    /// deadline can report it.
     pub(super) async fn take(
         &self,
         turns: &[VolumeGuard],

@@ -167,9 +167,14 @@ impl Controller {
         let class = parameters::of_volume(&request.parameters, &request.mutable_parameters);
         let message = match (floor, class.map(|class| parameters::difference(&class, &volume))) {
             (Err(why), _) => why,
-            (Ok(floor), _) if volume.size_bytes < floor => format!("XFS needs a volume of at least {floor} bytes: expand the volume"),
+            (Ok(floor), _) if volume.size_bytes < floor => {
+                format!("XFS needs a volume of at least {floor} bytes: expand the volume")
+            }
             (_, Err(status)) => status.message().to_string(),
-            (_, Ok(Some(key))) => format!("the `{key}` setting of volume `{}` differs from the request", volume.name),
+            (_, Ok(Some(key))) => format!(
+                "the `{key}` setting of volume `{}` differs from the request",
+                volume.name
+            ),
             (_, Ok(None)) => String::new(),
         };
         let confirmed = message

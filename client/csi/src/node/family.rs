@@ -26,7 +26,8 @@ const LABEL: &str = "kubevirt.io/created-by";
 type Fallible<T> = Result<T, Box<dyn Error>>;
 
 /// Returns the id of the KubeVirt VM instance that runs in the pod named in a CSI publish call's `context`, or `None`
-/// if the pod is not a VM. This id (the *family*) lets the source and target pods of a live migration share the volume.
+/// if the pod is not a VM. The source and target pods of a live migration have the same id, which allows them to share
+/// the volume.
 ///
 /// A failed lookup is an error and not `None`, because without the id the VM would start but never be able to migrate.
 pub(super) async fn of_pod(context: &BTreeMap<String, String>) -> Result<Option<String>, Status> {

@@ -43,7 +43,9 @@ pub(super) fn prepare(
         return format::format(volume, device, &file, file_system, is_unfinished).map(|()| file_system);
     }
     let Some(found) = recognise(&first) else {
-        return refuse("contains data that is neither ext4 nor XFS, and will not be formatted: use it as a raw block volume");
+        return refuse(
+            "contains data that is neither ext4 nor XFS, and will not be formatted: use it as a raw block volume",
+        );
     };
     if let Some(wanted) = wanted.filter(|it| *it != found) {
         let found = found.name();

@@ -98,7 +98,8 @@ fn make_image(volume: &Volume, size: u64, file_system: FileSystem) -> Result<Ima
     let _place = volume.runtime.block_on(PLACES.acquire());
     let file = rustix::fs::memfd_create("mkfs", MemfdFlags::CLOEXEC).map(File::from);
     let file = file.map_err(internal_error("create a temporary file for mkfs"))?;
-    file.set_len(size).map_err(internal_error("create a temporary file for mkfs"))?;
+    file.set_len(size)
+        .map_err(internal_error("create a temporary file for mkfs"))?;
     let (tool, options, if_large) = match file_system {
         FileSystem::Ext4 => (
             "mke2fs",

@@ -22,8 +22,8 @@ use crate::locks::{Call, VolumeGuard, VolumeLocks};
 use crate::v1::node_service_capability::{Rpc, Type, rpc};
 use crate::v1::*;
 
-/// The CSI Node service, which mounts volumes on one host. It obtains block devices from the host's export process over
-/// a local socket, so it needs no cluster credential.
+/// The CSI Node service, which mounts volumes on one host. It obtains block devices over a local socket from the host's
+/// export daemon, which does the cluster I/O, so it needs no cluster credential itself.
 pub struct Node {
     name: String,
     export_dir: PathBuf,

@@ -22,9 +22,9 @@ use crate::locks::VolumeGuard;
 use crate::v1::volume_usage::Unit;
 use crate::v1::{CapacityRange, NodeExpandVolumeResponse, NodeGetVolumeStatsResponse, VolumeCondition, VolumeUsage};
 
-/// Label with which the plugin tags, in the export process, the block devices that it attaches for file systems. `RAW`
-/// is the label for raw block volumes. The plugin ignores devices with other labels. Using two labels keeps the two
-/// uses from sharing a device, which would give a pod raw write access underneath a mounted file system.
+/// Label of the block devices that the plugin attaches in order to mount a file system; raw block volumes get the label
+/// `RAW`. Devices with different labels are never shared, so a pod cannot get raw write access underneath a mounted
+/// file system. The plugin ignores devices with any other label.
 const MOUNTED: &str = "csi";
 const RAW: &str = "csi-raw";
 
@@ -148,8 +148,10 @@ impl Volume {
         if entry.file_system.is_some() {
             let table = Table::read()?;
             let Some(writable) = table.of(&device.path).find(|it| !it.is_read_only) else {
-                let why = format!("volume `{name}` is staged read-only: its file system will be expanded when it is \
-                     next staged read-write");
+                let why = format!(
+                    "volume `{name}` is staged read-only: its file system will be expanded when it is \
+                     next staged read-write"
+                );
                 return Err(Status::failed_precondition(why));
             };
             file_system::grow(&self.guard, writable)?;
@@ -164,7 +166,10 @@ impl Volume {
             MountState::ThisVolume(entry, device) => {
                 let trouble = match device.state {
                     State::Waiting => Some(format!("I/O is blocked: {}", device.reason)),
-                    State::Lost => Some(format!("the block device has failed permanently: {}. Recreate the pod", device.reason)),
+                    State::Lost => Some(format!(
+                        "the block device has failed permanently: {}. Recreate the pod",
+                        device.reason
+                    )),
                     _ if self.is_alive(&entry, &device) => None,
                     _ => Some("the file system has failed: see the kernel log. Recreate the pod".into()),
                 };
@@ -208,8 +213,11 @@ impl Volume {
             MountState::ThisVolume(entry, device) => {
                 // Old pods keep the failed file system. Retire its device so that it can never write alongside the new
                 // mount.
-                self.call_export("to disable the old device", block::retire(&self.export_dir, &device.path))
-                    .map_err(refusal)?;
+                self.call_export(
+                    "to disable the old device",
+                    block::retire(&self.export_dir, &device.path),
+                )
+                .map_err(refusal)?;
                 entry.unmount(UnmountFlags::DETACH)?;
             }
             MountState::Orphan(entry) => entry.unmount(UnmountFlags::DETACH)?,
@@ -221,7 +229,9 @@ impl Volume {
         self.guard.waits_for(format!("the kernel to mount {}", path.display()));
         options.mount(path, staging, file_system).map_err(|error| {
             let hint = match error.kind() {
-                ErrorKind::ReadOnlyFilesystem => "The journal must be replayed: mount the volume once with a read-write access mode",
+                ErrorKind::ReadOnlyFilesystem => {
+                    "The journal must be replayed: mount the volume once with a read-write access mode"
+                }
                 _ => "Check the mount options and the kernel log",
             };
             Status::failed_precondition(format!(
@@ -240,12 +250,16 @@ impl Volume {
         if !entry.is_read_only
             && let Err(status) = file_system::grow(&self.guard, entry)
         {
-            tracing::warn!("can't expand the file system of volume `{}`: {}", self.id, status.message());
+            tracing::warn!(
+                "can't expand the file system of volume `{}`: {}",
+                self.id,
+                status.message()
+            );
         }
     }
 
     /// Attaches the volume as a raw block device, read-only if `is_read_only` is set, and returns the device's path
-    /// (rules C5 and C6). Idempotent: the host's export process returns the same device for identical requests.
+    /// (rules C5 and C6). Idempotent: an identical request returns the same device.
     fn raw_device(
         &self,
         mode: Mode,
@@ -433,6 +447,8 @@ fn refusal(error: AttachError) -> Status {
         AttachError::NotFound(_) | AttachError::NotAttached => Status::not_found(message),
         AttachError::Held(_) | AttachError::InUse(_) | AttachError::Refused(_) => Status::failed_precondition(message),
         AttachError::Unavailable(_) => Status::unavailable(message),
-        AttachError::NoExport(_) => Status::unavailable(format!("{message}: see the log of the export process on this node")),
+        AttachError::NoExport(_) => {
+            Status::unavailable(format!("{message}: see the log of the export process on this node"))
+        }
     }
 }

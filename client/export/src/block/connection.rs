@@ -28,31 +28,32 @@ use crate::nbd::protocol::{
 use crate::shared::ExportState;
 use crate::takeover::{Client, Disk, Registration};
 
-/// Tag of an operation that the export submits itself, as opposed to a request from the kernel.
+/// Request tag that marks a volume operation issued by this server itself, as opposed to an I/O request from the
+/// kernel.
 const OWN_TAG: Tag = Tag(usize::MAX);
 const WAITS_FOR_META: &str = "waiting for a response from the metadata servers";
 
 type Reply = oneshot::Sender<Result<VolumeReply, VolumeError>>;
 
 pub(super) enum Command {
-    /// Opens a volume or snapshot without yet claiming ownership of it. The last field is its description if that is
-    /// already known, as when this process is taking over from an older export process.
+    /// Opens a volume or snapshot without yet claiming exclusive access to it. The fields are its name, its lookup key
+    /// and, if already known from a previous server process, its metadata.
     Open(String, Lookup, Option<Box<VolumeDescription>>),
-    /// Claims ownership of the volume for this block device, as soon as the volume is open.
+    /// Claims exclusive access to the volume for this block device, as soon as the volume is open.
     Claim(BlockDevice),
-    /// Serves a kernel socket. The fields are the socket, bytes already read from it, the read-only flag, and a channel
-    /// that fires once the socket has closed and all its operations have finished. The channel carries whether the
-    /// kernel removed the device.
+    /// Starts serving NBD requests from the kernel on a socket. The fields are the socket, bytes already read from it,
+    /// the read-only flag, and a channel that fires once the socket has closed and all its operations have finished.
+    /// The channel carries whether the kernel removed the device.
     Serve(UnixStream, Vec<u8>, bool, oneshot::Sender<bool>),
     Submit(VolumeOp, Reply),
     /// Fails all current and future I/O requests of the block device, and records the given reason.
     Fail(String),
-    /// Releases the volume; must follow [`Command::Fail`]. The channel fires once the metadata servers have recorded the
-    /// release.
+    /// Releases this block device's exclusive access to the volume; must follow [`Command::Fail`]. The channel fires
+    /// once the metadata servers have recorded the release.
     Release(VolumeId, GuestName, oneshot::Sender<()>),
 }
 
-/// Status that a block device's connection publishes to its `Handle`.
+/// Status of the connection that serves a kernel block device's I/O, as published to the tasks that manage the device.
 #[derive(Clone)]
 pub(super) struct Status {
     address: Option<Address>,
@@ -70,20 +71,20 @@ pub(super) struct Status {
     pub(super) is_progressing: bool,
 }
 
-/// Controls a block device's connection from the tokio runtime. Dropping the handle closes the connection without
-/// telling the metadata servers that the guest has left.
+/// Handle with which tokio tasks control the connection that serves a block device's I/O. Dropping it closes the
+/// connection, but the metadata servers continue to list the device as the volume's user.
 pub(super) struct Handle {
-    /// Sends commands to the block device's connection. The driver's own messaging is not used, because its messages
-    /// are lost while a connection moves to its volume's I/O thread. The channel can be unbounded because each control
-    /// request sends only a few commands.
+    /// Channel for commands to the connection that serves the block device. The I/O threads' own message queues are not
+    /// used, because they lose messages while a connection migrates between threads. The channel can be unbounded
+    /// because each control request sends only a few commands.
     commands: mpsc::UnboundedSender<Command>,
     pub(super) status: watch::Receiver<Status>,
 }
 
 impl Handle {
-    /// Starts the connection that serves one block device. For a device restored from its record file, `disk`
-    /// identifies its volume. It is registered at once, so that a new export process that takes over from this one
-    /// learns of the volume even if it was never opened.
+    /// Starts the connection that serves one block device. For a device restored from its state file, `disk` identifies
+    /// its volume. That volume is registered at once, so that a live restart hands it to the new server process even if
+    /// it was never opened.
     pub(super) fn start(export: &Arc<ExportState>, disk: Option<Disk>) -> Handle {
         let member = export.connections.add();
         if let Some(disk) = disk {
@@ -131,7 +132,8 @@ impl Handle {
     }
 }
 
-/// A frontend that receives new block device connections as messages and starts them on its I/O thread.
+/// An event handler on an I/O thread that receives new block device connections as messages, and starts serving them on
+/// that thread.
 pub(crate) struct Spawner(pub(crate) Arc<ExportState>);
 
 impl Frontend for Spawner {
@@ -375,8 +377,8 @@ impl Connection {
         }
     }
 
-    /// While the volume is being handed over to a new export process, reports that this connection is quiescent and
-    /// offers its kernel socket for transfer. Does nothing until the last in-flight request has been answered.
+    /// During a live restart, reports that this block device's connection is idle, and offers its kernel socket for
+    /// transfer to the new server process. Does nothing until the last in-flight request has been answered.
     fn report_quiescent(&mut self, cx: &Context<'_>) {
         let Some((link, guest)) = self.socket.as_mut().zip(self.guest.as_ref()) else {
             return self.registration.report_quiescent(cx);

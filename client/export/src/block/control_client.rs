@@ -35,12 +35,12 @@ async fn send<T: DeserializeOwned>(dir: &Path, call: BlockRequest) -> Result<T, 
     exchange(dir, json!({ "block": call }), "block", deadline).await
 }
 
-/// Creates a block device. Idempotent: if a device for an identical request exists and has not failed permanently,
-/// returns that device, grown to the volume's current size.
+/// Exposes a volume or snapshot as a block device of this host. Idempotent: if a device for an identical request exists
+/// and has not failed permanently, returns that device, grown to the volume's current size.
 ///
 /// # Errors
-/// Another guest is using the volume, the volume or snapshot does not exist, the cluster does not respond, or this host
-/// cannot create block devices. No new device is left behind.
+/// Another VM or client is using the volume, the volume or snapshot does not exist, the cluster does not respond, or
+/// this host cannot create block devices. No new device is left behind.
 pub async fn attach(dir: &Path, request: &AttachRequest) -> Result<AttachOutcome, AttachError> {
     let attached: AttachOutcome = send(dir, BlockRequest::Attach(request.clone())).await?;
     scan(&attached.device).await;
@@ -72,7 +72,8 @@ pub async fn grow(dir: &Path, device: &Path) -> Result<Device, AttachError> {
     Ok(device)
 }
 
-/// Releases the volume of a block device. The device remains until it is detached, and all its I/O fails.
+/// Disconnects a block device from its volume, so that other clients can use the volume. The device remains until it is
+/// detached, and all its I/O fails.
 ///
 /// # Errors
 /// The device does not exist, or the export does not respond.
@@ -121,8 +122,8 @@ async fn remove_without_export(dir: &Path, path: &Path, error: AttachError) -> R
 }
 
 /// Opens the block device once, because the first open after a resize makes the kernel read the partition table.
-/// Without udev, that first open could otherwise happen during a detach, whose reads would then hang if the cluster is
-/// unreachable.
+/// Without udev, that first open could otherwise happen during a detach, which would then hang on these reads if the
+/// cluster is unreachable.
 async fn scan(device: &Device) {
     let _ = run_detached(device, |it| {
         std::fs::File::open(&it.path).map(drop).map_err(AttachError::from)

@@ -45,7 +45,7 @@ struct Table {
 
 impl Devices {
     /// Loads the saved state of the block devices in `dir`, and resumes serving them. Each device keeps its previous
-    /// guest name, so the cluster treats it as the same user of its volume (B1).
+    /// identity, so the cluster treats it as the same user of its volume and does not fence it (B1).
     pub(crate) fn start(export: Arc<ExportState>, dir: &Path, cluster: ClusterId) -> io::Result<Arc<Devices>> {
         let records = RecordDir::of(dir);
         let found = create_private_dir(&records.0, 0o700).and_then(|()| records.load());
@@ -93,9 +93,9 @@ impl Devices {
         Ok(())
     }
 
-    /// Starts serving the block devices found in state files whose volume id satisfies `is_given`. When this process
-    /// takes over from an older export process, `parcels` holds the kernel sockets that the old process has passed, and
-    /// `prepared` the volume descriptions fetched in advance.
+    /// Resumes serving those block devices left by a previous server process whose volume id satisfies `is_given`. In a
+    /// live restart, `parcels` holds the kernel sockets that the old process has passed on, and `prepared` the volume
+    /// metadata fetched in advance.
     pub(crate) fn adopt(
         self: &Arc<Self>,
         is_given: impl Fn(u64) -> bool,
@@ -260,8 +260,8 @@ impl Devices {
         }
     }
 
-    /// Validates `request` as far as possible up front, so that a request that is going to fail does not take the
-    /// volume from another guest. Returns the name and lookup key of the volume.
+    /// Validates the attach `request` as far as possible up front, so that a request that is going to fail does not
+    /// fence the volume's current user. Returns the name and lookup key of the volume.
     async fn check(&self, request: &AttachRequest) -> Result<(String, Lookup), AttachError> {
         let is_bad = |family: &String| family.is_empty() || family.len() > BLOCK_LABEL_BYTES_MAX;
         if request.label.len() > BLOCK_LABEL_BYTES_MAX || request.family.as_ref().is_some_and(is_bad) {

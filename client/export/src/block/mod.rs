@@ -55,13 +55,15 @@ pub struct AttachRequest {
     pub disk: Disk,
     /// Kernel driver to use for the block device.
     pub driver: Driver,
-    /// Whether the block device is read-only. A read-only device never takes exclusive ownership of the volume, so it
-    /// does not fence a guest that is using it.
+    /// Whether the block device is read-only. A read-only device never takes exclusive access to the volume, so it does
+    /// not fence a VM or other client that is using it.
     pub read_only: bool,
-    /// Name of the family, an id that a VM keeps across its live migrations. If a running guest with this family name
-    /// owns the volume, the new block device may read alongside it, and takes ownership with its first write (rule D8).
+    /// Id that a VM keeps across its live migrations. If a running VM with the same id has exclusive access to the
+    /// volume, the new block device is a migration target: it may read alongside that VM, and takes over with its first
+    /// write (rule D8).
     pub family: Option<String>,
-    /// Whether to take the volume over even if another guest that is still running is using it.
+    /// Whether to take exclusive access to the volume even if a running VM or other client is using it, which fences
+    /// that user.
     pub force: bool,
     /// Caller-chosen label that distinguishes several block devices of the same volume.
     pub label: String,
@@ -89,8 +91,8 @@ pub enum State {
     Serving,
     /// I/O requests block until the export or the metadata servers are available.
     Waiting,
-    /// The block device is the target of a live migration: it serves reads while the migration source (a guest with the
-    /// same `family` name) still owns the volume. The device's first write takes ownership.
+    /// The block device is the target of a live migration: it serves reads while the source VM still has exclusive
+    /// access to the volume. The device's first write takes that access over.
     Following,
     /// All I/O requests fail, permanently.
     Lost,
@@ -101,8 +103,8 @@ pub enum State {
 pub struct Device {
     /// Path of the device node in `/dev`. After a detach the path may be reused for another device.
     pub path: PathBuf,
-    /// Generated name by which the cluster identifies this block device as a user (guest) of the volume. Unique: never
-    /// reused for another device.
+    /// Generated unique id by which the cluster identifies this block device as a user of the volume. Never reused for
+    /// another device.
     pub guest: String,
     /// Name of the volume or snapshot at the time of the most recent attach.
     pub name: String,
@@ -117,7 +119,7 @@ pub struct Device {
     pub driver: Driver,
     /// Whether the block device rejects writes.
     pub read_only: bool,
-    /// Family name (an id that a VM keeps across its live migrations) given in the attach request. See
+    /// Id that the VM using this device keeps across its live migrations, if the attach request gave one. See
     /// [`AttachRequest::family`].
     pub family: Option<String>,
     /// Caller-chosen label given in the attach request. See [`AttachRequest::label`].

@@ -15,8 +15,8 @@ pub(super) struct Record {
     /// Description of the block device. Its path is empty while the kernel has no device for it. Its `state` is stored
     /// only as `Waiting` or `Lost` (permanently failed).
     pub(super) device: Device,
-    /// Number of the layer that identifies, within its volume, the snapshot that the block device exposes. `None` if
-    /// the device exposes the live volume.
+    /// Number, within its volume, of the snapshot that the block device exposes. `None` if the device exposes the live
+    /// volume.
     pub(super) snapshot: Option<u32>,
     /// Whether a detach has started. The kernel still shows the device until its last user closes it.
     pub(super) is_removed: bool,
@@ -61,8 +61,8 @@ impl RecordDir {
         RecordDir(export_dir.join("block"))
     }
 
-    /// Reads the state files of all block devices. Each device's `/dev` path is looked up afresh in sysfs by its unique
-    /// guest name, because the kernel reuses paths (B2).
+    /// Reads the state files of all block devices. Each device's `/dev` path is looked up again in sysfs by the
+    /// device's unique id, because the kernel reuses paths (B2).
     pub(super) fn load(&self) -> io::Result<Vec<Record>> {
         let mut records = Vec::new();
         let mut paths = kernel::paths_by_guest()?;

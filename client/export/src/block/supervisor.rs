@@ -167,9 +167,9 @@ impl Supervisor {
         self.in_kernel(resize).await
     }
 
-    /// Makes all I/O of the block device fail permanently (`State::Lost`), and releases its volume. The state is saved
-    /// first: the release makes the metadata servers forget this device, so only its state file then stops a restarted
-    /// export from claiming the volume for it again.
+    /// Makes all I/O of the block device fail permanently, and releases its volume for other clients. The failure is
+    /// saved to the device's state file first, because after the release nothing else would stop a restarted server
+    /// from claiming the volume for this device again.
     pub(super) async fn retire(&self, why: &str) -> io::Result<()> {
         self.mark_lost(why)?;
         self.release_volume().await;

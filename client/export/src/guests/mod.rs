@@ -27,7 +27,7 @@ use crate::shared::ExportState;
 /// Settings for libvirt integration, in which the export creates vhost-user sockets for VMs automatically.
 #[derive(Clone, Debug)]
 pub struct Libvirt {
-    /// Directory in which the export persists its guests and their disk sizes across reboots. `None` disables
+    /// Directory in which the server remembers this host's VMs and their disk sizes across reboots. `None` disables
     /// persistence.
     pub state_dir: Option<PathBuf>,
     /// Path of the socket of the `cairn-libvirt` helper service.
@@ -90,8 +90,8 @@ async fn report(export: &Arc<ExportState>, meta: MetaClient, id: ExportId) {
     }
 }
 
-/// Periodically scans the host's processes for dead guests and for QEMUs that need a socket. Works without the metadata
-/// servers.
+/// Periodically scans the host's processes for VMs that have exited, and for new QEMU processes that need a vhost-user
+/// socket. Works without the metadata servers.
 async fn scan_processes(export: &Arc<ExportState>) {
     if export.config.libvirt.is_none() {
         return;

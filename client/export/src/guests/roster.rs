@@ -22,8 +22,9 @@ use crate::limits::{RECONNECT_PAUSE, REMEMBERED_MAX, SIZE_GUESSED_AFTER, START_R
 #[derive(Debug)]
 pub(crate) struct Roster {
     is_for_libvirt: bool,
-    /// File in which the known disk sizes, guests and socket users are persisted, as lines of `size NAME BYTES`, `guest
-    /// VOLUME GUEST PROCESS` and `link SOCKET GUEST PROCESS USER`.
+    /// File that preserves across restarts the known disk sizes, the VMs that use each volume, and the VM last
+    /// connected to each vhost-user socket. The line formats are, respectively, `size NAME BYTES`, `guest VOLUME GUEST
+    /// PROCESS` and `link SOCKET GUEST PROCESS USER`.
     file: Option<Mutex<PathBuf>>,
     state: Mutex<State>,
     /// Signalled when a disk is plugged into or unplugged from a guest, so that the change is reported to the metadata
@@ -200,9 +201,9 @@ impl Roster {
         state.is_unsaved = true;
     }
 
-    /// Returns a disk size to give QEMU while the metadata servers are unreachable, since QEMU, and libvirt with it,
-    /// blocks until it has one. `Ok(Some)` is the last known size in bytes, `Ok(None)` means keep waiting, and `Err` is
-    /// the reason for rejecting the VM.
+    /// Returns a disk size to give QEMU while the metadata servers are unreachable, because QEMU and libvirt block
+    /// until they get one. `Ok(Some)` is the last known size in bytes, `Ok(None)` means keep waiting, and `Err` is the
+    /// reason for rejecting the VM.
     pub(crate) fn guess_size(&self, disk: &str) -> Result<Option<u64>, String> {
         let state = self.state();
         let silence = state.last_response_at.elapsed();
@@ -242,8 +243,8 @@ impl Roster {
         .collect()
     }
 
-    /// Records that the metadata leader has responded to a guest report. Stops tracking the exited guests in
-    /// `forgotten`, which the leader no longer lists either.
+    /// Records that the metadata leader has responded to this host's periodic report of its VMs. Stops tracking the
+    /// exited VMs in `forgotten`, which the leader no longer lists as users of their volumes.
     pub(super) fn handle_response(&self, forgotten: &[DeadGuest]) {
         let mut state = self.state();
         state.last_response_at = Instant::now();

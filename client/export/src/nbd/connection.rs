@@ -33,8 +33,8 @@ use crate::limits::{HANDSHAKE_IDLE, PROBE_BYTES_MAX, PROBES_MAX};
 use crate::shared::{ExportState, GaugeGuard};
 use crate::takeover::{Registration, VolumeArrived};
 
-/// Tag of the one-byte read that the export submits for a connection inherited from an older export process. The read
-/// makes this process claim ownership of the volume for the connection's guest.
+/// Request tag of a dummy one-byte read, submitted for a connection inherited from the previous server process in a
+/// live restart. The read makes this process acquire exclusive access to the volume on the client's behalf.
 const CLAIM: Tag = Tag(usize::MAX);
 
 enum Stage {
@@ -58,8 +58,8 @@ pub(super) struct Connection {
     outbox: Outbox,
     /// Name of the volume or snapshot that the client requested most recently.
     name: String,
-    /// The `ID` of the most recently requested export name, if that had the form `VOLUME:ID`. Clients use this id to
-    /// identify their guest across connections.
+    /// The `ID` part of the most recently requested NBD export name, if that had the form `VOLUME:ID`. A client uses
+    /// this id to show that several connections belong to the same VM.
     id: Option<String>,
     /// Time at which to retry the volume lookup, because the metadata servers have not responded.
     describe_at: Option<Time>,
@@ -71,8 +71,8 @@ pub(super) struct Connection {
     bitmaps_of: Option<DiskId>,
     /// Whether the client's `NBD_CMD_DISC` has been received.
     received_disc: bool,
-    /// Number of further reads that may be served as probes, that is, without taking the volume from its current
-    /// holder. Any operation other than a probe or a flush resets it to 0.
+    /// Number of further reads that may be treated as disk format probes, which are served without fencing the volume's
+    /// current writer. Any operation other than such a read or a flush resets it to 0.
     probes: u32,
     /// Deadline for the client's next bytes during the handshake. An unauthenticated peer must have authenticated by
     /// this time.
@@ -308,8 +308,9 @@ impl Connection {
         }
     }
 
-    /// Returns whether `op` counts as a probe, which does not take the volume from its current holder, and updates the
-    /// remaining probe count. Probes are the first small reads with which a program detects the disk format.
+    /// Returns whether `op` is one of the first small reads with which a hypervisor detects the disk format, and
+    /// updates the number of such reads still allowed. These probes are served without fencing the volume's current
+    /// writer.
     fn count_as_probe(&mut self, op: &VolumeOp) -> bool {
         let left = match op {
             VolumeOp::Flush => return true,

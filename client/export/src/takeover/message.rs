@@ -10,7 +10,7 @@ use cairn_client::frontend::{DiskId, Lookup};
 use cairn_proto::ids::{GuestTurn, Layer, VolumeId};
 use serde::{Deserialize, Serialize};
 
-/// Take-over protocol versions that this build supports.
+/// Versions of the live restart protocol, between the old and the new server process, that this build supports.
 pub(super) const VERSIONS: RangeInclusive<u32> = 1..=1;
 
 /// A message of the take-over protocol, by which a new export process inherits the sockets and connections of the old
@@ -37,13 +37,14 @@ pub enum Message {
     },
     /// Tells the new process to start its threads without accepting connections yet.
     Start,
-    /// Tells the new process to look up these disks of one volume and fetch their keys. It also discards any
-    /// connections received since the last `Serve`.
+    /// Tells the new process to fetch the metadata and encryption keys of the listed disks, which are one volume or its
+    /// snapshots, ahead of serving them. The new process also discards any connections received since the last `Serve`.
     Prepare(Vec<Disk>),
-    /// Tells the new process to start accepting connections. Connections to the listed volume ids must wait for that
-    /// volume's `Serve`.
+    /// Tells the new process to start accepting connections. A connection to one of the listed volume ids must wait
+    /// until the old process hands that volume over with a `Serve` message.
     Accept(Vec<u64>),
-    /// Passes a client connection, with its socket attached. The new process must not use the socket before `Serve`.
+    /// Passes a client connection to the new process, with its socket attached. The new process must not use the socket
+    /// until it receives the `Serve` message for the connection's volume.
     Connection(Box<Connection>),
     /// Tells the new process to start serving the volume with this id, including the connections passed for it.
     Serve(u64),
@@ -72,8 +73,8 @@ pub struct Connection {
     pub(crate) client: Client,
     /// Bytes of upcoming requests that the old process has already read from the socket.
     pub(crate) unread: Vec<u8>,
-    /// Whether this connection's guest has been fenced off from the volume, so that all its operations are rejected.
-    /// This field, `has_disk` and `turn` mirror [`TakeoverState`].
+    /// Whether this connection's client has been fenced off from the volume, so that all its operations are rejected.
+    /// This and the next two fields carry the client's access rights, a [`TakeoverState`], to the new process.
     pub(crate) is_refused: bool,
     pub(crate) has_disk: bool,
     pub(crate) turn: Option<u64>,
@@ -85,7 +86,7 @@ pub struct Connection {
 pub enum Client {
     /// An NBD client without TLS.
     Nbd(NbdClient),
-    /// The kernel's NBD client, for the block device identified by this unique guest name.
+    /// The kernel's NBD client, for the block device with this unique id.
     Block([u8; 16]),
 }
 
@@ -96,12 +97,12 @@ pub struct NbdClient {
     pub(crate) export: String,
     pub(crate) size: u64,
     pub(crate) structured: bool,
-    /// The NBD metadata contexts that the client has selected. A dirty bitmap is given as the last write version that
-    /// its base snapshot includes, and `base:allocation` as `None`.
+    /// The NBD metadata contexts that the client has selected. `None` stands for `base:allocation`. `Some` stands for a
+    /// dirty bitmap, and holds the sequence number of the last write in the snapshot that the bitmap is relative to.
     pub(crate) contexts: Vec<Option<u64>>,
     pub(crate) probes: u32,
-    /// The 16-byte name that identifies the client's guest for fencing. It may be derived from the connecting process,
-    /// so it must be transferred: if that process has exited, the name cannot be derived again.
+    /// The 16-byte id by which the cluster recognizes the client's VM for fencing. Transferred rather than recomputed,
+    /// because it may be derived from the process that opened the connection, which may have exited since.
     pub(crate) guest: [u8; 16],
     pub(crate) process: Option<u32>,
     pub(crate) description: String,

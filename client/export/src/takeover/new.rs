@@ -25,7 +25,8 @@ use crate::shared::ExportState;
 
 type DescribeResult = Result<Box<VolumeDescription>, OpenError>;
 
-/// The new process's connection to the old one, and the sockets and state received from it so far.
+/// A new export process's connection to the running export process that it replaces in a live restart, with the sockets
+/// and state received so far.
 pub(crate) struct Predecessor {
     export: Arc<ExportState>,
     channel: Arc<Channel>,
@@ -35,8 +36,8 @@ pub(crate) struct Predecessor {
 }
 
 impl Predecessor {
-    /// Connects to the old process at `socket` and receives its listeners. Returns `None` if no export is running
-    /// there.
+    /// Connects to the running export process at `socket` and receives its listening sockets, as the first step of
+    /// replacing it. Returns `None` if no export is running there.
     pub(crate) async fn connect(
         export: &Arc<ExportState>,
         socket: &Path,
@@ -77,8 +78,8 @@ impl Predecessor {
         }
     }
 
-    /// Continues the take-over once the I/O threads are running, until this process accepts new connections. If this
-    /// fails, the old process has lost nothing.
+    /// Performs the steps of a live restart after which this new export process accepts client connections in place of
+    /// the old one. Call this once the I/O threads are running. If it fails, the old process has lost nothing.
     pub(crate) async fn begin(&mut self, devices: Option<&Arc<Devices>>) -> io::Result<()> {
         self.channel.respond(Ok(())).await?;
         let Message::Accept(kept) = self.next_step().await? else {
@@ -117,8 +118,8 @@ impl Predecessor {
         }
     }
 
-    /// Takes over the volumes one at a time. Calls `succeed` once it has all of them, before the old process shuts
-    /// down.
+    /// Takes over the volumes and their connections from the old export process, one volume at a time. Calls `succeed`
+    /// once this process has all of them, before the old process shuts down.
     pub(crate) async fn finish(mut self, devices: Option<&Arc<Devices>>, succeed: impl FnOnce()) -> io::Result<()> {
         let result = self.take_volumes(devices).await;
         if result.is_err() {
@@ -164,8 +165,9 @@ impl Predecessor {
         file.ok_or_else(|| "the new export process has too many open files".to_string())
     }
 
-    /// Looks up `disks` and fetches their keys, so that everything slow or fallible happens before connections are
-    /// paused. This also confirms that the metadata servers are reachable.
+    /// Looks up `disks` and fetches their encryption keys, so that everything slow or fallible happens before the old
+    /// export process pauses their connections for transfer. This also confirms that the metadata servers are
+    /// reachable.
     async fn prepare(&mut self, disks: Vec<Disk>) -> Response {
         self.connections.clear();
         self.prepared.clear();

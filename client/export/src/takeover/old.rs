@@ -156,9 +156,9 @@ impl TakeoverSender {
         Ok(tokio::task::spawn_blocking(move || roster.save()).await?)
     }
 
-    /// Pauses one volume's connections and hands them to the new export process (T2 and T3). If the new process refuses
-    /// or an error occurs, the connections resume in this process, unless it has already closed them and released the
-    /// volume.
+    /// Pauses one volume's connections and hands them to the new export process (rules T2 and T3). If the new process
+    /// refuses or an error occurs, the connections resume in this process, unless it has already closed them and
+    /// released the volume.
     async fn hand_over_volume(&self, channel: &Channel, volume: u64, disks: &BTreeSet<Disk>) -> io::Result<Response> {
         let group = self.export.connections.of(Some(volume));
         let disks = disks.iter().filter(|_| !group.is_empty()).cloned().collect();

@@ -20,8 +20,8 @@ pub(crate) struct PassedConnection {
     pub(crate) socket: OwnedFd,
 }
 
-/// Message to a connection that was waiting for a volume still served by the old process: the lookup can be retried
-/// now.
+/// Message that tells a waiting connection to retry opening its volume, because the old export process has now handed
+/// that volume over to this one.
 pub(crate) struct VolumeArrived;
 
 /// A connection's response to a request to pause for transfer to the new export process, sent once it has no requests
@@ -32,7 +32,8 @@ type PauseResponse = Result<Option<PassedConnection>, String>;
 enum TakeoverCommand {
     Pause(oneshot::Sender<PauseResponse>),
     Resume,
-    /// Closes the connection. The channel fires once the volume's attachment is released.
+    /// Closes the connection. The channel fires once this process has released its exclusive write access to the
+    /// volume.
     Close(oneshot::Sender<()>),
 }
 
@@ -41,14 +42,16 @@ pub(crate) struct ConnectionRegistry(Arc<Mutex<Table>>);
 
 #[derive(Default)]
 struct Table {
-    /// All connections, keyed by the order in which they were accepted. They are transferred in this order, so that an
-    /// older connection of a guest never counts as newer and fences its successor (rule D4).
+    /// All client connections, keyed by the order in which they were accepted. A live restart transfers them in this
+    /// order, because a guest's latest connection to arrive cuts off its earlier ones (rule D4), and a stale connection
+    /// must not cut off the current one.
     entries: BTreeMap<u64, Entry>,
     last_key: u64,
     /// Whether connections are barred from opening a disk. Set in the old export process during a take-over, because
     /// the new process may already serve that disk.
     is_sealed: bool,
-    /// In the new process, the ids of the volumes that the old process still serves.
+    /// Ids of the volumes that this process must not open yet, because the old export process that it is replacing
+    /// still serves them.
     withheld: BTreeSet<u64>,
     /// Connections waiting for a volume that the old export process still serves (see `withheld`). Maps each
     /// connection's key to the volume id and the address at which to wake the connection.
@@ -59,9 +62,9 @@ struct Table {
 struct Entry {
     disk: Option<Disk>,
     address: Option<Address>,
-    /// Sends pause, resume and close commands to the connection. The driver's own messaging is not used, because its
-    /// messages are lost while a connection moves to its volume's I/O thread. The channel can be unbounded because each
-    /// take-over attempt sends only two commands.
+    /// Channel for the commands that pause, resume or close the connection during a live restart. Messages to `address`
+    /// are not used for this, because they are lost while a connection moves between I/O threads. The channel can be
+    /// unbounded because each restart attempt sends only two commands.
     commands: mpsc::UnboundedSender<TakeoverCommand>,
 }
 
@@ -190,9 +193,9 @@ impl Registration {
         table.entries.get_mut(&self.key).expect("it goes with the member")
     }
 
-    /// Filters a volume lookup result in a new export process: yields `OpenError::Withheld` if the old process still
-    /// serves the volume, since only one process may (T1). The connection then waits as it would for unreachable
-    /// metadata servers, and receives [`VolumeArrived`] when the volume has moved.
+    /// Turns a volume lookup result into `OpenError::Withheld` if the old export process that this one is replacing
+    /// still serves the volume, since only one process may do so at a time (rule T1). The connection then waits, and
+    /// receives [`VolumeArrived`] when the volume has been handed over.
     pub(crate) fn filter_lookup(
         &self,
         cx: &Context<'_>,
@@ -207,8 +210,8 @@ impl Registration {
         Err(OpenError::Withheld)
     }
 
-    /// Registers the disk that the connection is about to open. Returns false if the connection must close instead,
-    /// because the new process may already serve the disk.
+    /// Records the disk that the connection is about to open. Returns false if the connection must close instead,
+    /// because this export process is being replaced and its successor may already serve the disk.
     pub(crate) fn register_disk(&self, disk: Disk) -> bool {
         let mut table = self.registry.table();
         let is_sealed = table.is_sealed;

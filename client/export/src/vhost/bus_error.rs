@@ -53,8 +53,8 @@ pub(super) fn install_handler() -> io::Result<usize> {
     Ok(unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize)
 }
 
-/// Runs `work`, catching SIGBUS within `region`, whose page size is `page_bytes`. A missing page sets `is_lost`, which
-/// makes this and all later accesses fail.
+/// Runs `work`, catching the SIGBUS raised if it touches a page of `region` that the shared file no longer backs. Such
+/// a fault sets `is_lost`, which makes this and all later accesses fail. `page_bytes` is the region's page size.
 #[inline]
 pub(super) fn guarded<T>(
     region: &MmapRegion,

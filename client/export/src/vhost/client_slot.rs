@@ -75,9 +75,9 @@ impl ClientSlot {
         Ok(SlotGuard { slot: seat, serial })
     }
 
-    /// Marks the vhost-user socket as removed. If its last guest disconnected uncleanly, that guest can no longer
-    /// return and counts as having left for good (D2); it is returned for the caller to report to the metadata servers.
-    /// Returns `None` while a connection is still registered; [`SlotGuard::release`] then returns the guest.
+    /// Marks the vhost-user socket as removed. If its last VM disconnected without a clean shutdown, returns that VM,
+    /// which can no longer reconnect, so that the caller reports it to the metadata servers as ended (rule D2). While a
+    /// connection is still registered, returns `None` and leaves that to [`SlotGuard::release`].
     pub(super) fn detach(&self) -> Option<AbsentGuest> {
         let mut state = self.state();
         state.is_detached = true;

@@ -34,8 +34,8 @@ use crate::takeover::{self, Registration, VolumeArrived};
 
 /// Key under which the control socket is polled. Each virtqueue's kick eventfd uses the virtqueue's index as its key.
 const SOCKET: usize = RINGS_MAX;
-/// Tag of the one-byte read that the export submits before the guest's first request. The read triggers the claim of
-/// exclusive ownership of the volume for the guest.
+/// Request tag of a dummy one-byte read that the export submits before the VM's first request, in order to acquire
+/// exclusive ownership of the volume for that VM.
 const CLAIM: Tag = Tag(usize::MAX);
 
 /// The eventfds of one virtqueue.
@@ -404,8 +404,8 @@ impl Connection {
         }
     }
 
-    /// Logs the end of the connection and ends the guest's session with the fencing layer. In-flight requests stay
-    /// marked in shared memory, so that they are replayed after the hypervisor reconnects.
+    /// Logs why the connection ended, and reports the disconnect to the code that tracks which VM owns the volume.
+    /// In-flight requests stay marked in shared memory, so that they are replayed after the hypervisor reconnects.
     fn end(&mut self, cx: &mut Context<'_>, over: &EndReason) {
         let socket = &self.name;
         let from = &self.guest.description;

@@ -63,7 +63,8 @@ impl Mapper {
         }
     }
 
-    /// Returns whether an access has hit a missing page. After that, all accesses to this connection's mappings fail.
+    /// Returns whether an access to guest memory has raised SIGBUS because the shared file no longer backs the page.
+    /// After that, all accesses to this connection's mappings fail.
     pub(super) fn is_lost(&self) -> bool {
         self.is_lost.load(Ordering::Relaxed)
     }

@@ -23,7 +23,8 @@ use crate::listen::{ListenAddress, Listener, PassedListener, create_private_dir}
 use crate::shared::{ExportState, split_name};
 
 const SUFFIX: &str = ".sock";
-/// Replaces the `/` of `TENANT/NAME` in a socket's file name.
+/// Character that stands for the `/` of a volume name `TENANT/NAME` in a socket's file name, which cannot contain a
+/// slash.
 const SLASH: &str = "+";
 
 /// The frontend (event handler on an I/O thread) that owns all vhost-user listening sockets of an export. Each socket
@@ -265,8 +266,8 @@ impl Sockets {
         }
     }
 
-    /// Removes the idle socket that has been unused for longest, to stay within the socket limit. Sockets whose name
-    /// has a guest `:ID` are kept, because removing one tells the metadata servers that its guest has ended for good.
+    /// Removes the least recently used idle socket, to stay within the socket limit. Sockets dedicated to one VM by an
+    /// `:ID` suffix are kept, because removing one would report that VM to the metadata servers as permanently gone.
     fn evict_idle(&mut self, cx: &mut Context<'_>) {
         let is_spare = |it: &&Socket| {
             it.last_used + SOCKET_KEPT <= cx.now() && !it.name.contains(':') && it.slot.client().is_none()

@@ -103,7 +103,9 @@ impl BlockImage {
             return Err(damaged("no valid VHDX header"));
         };
         if header[48..64] != [0; 16] {
-            return Err(damaged("the VHDX file was not closed cleanly, and its log must be replayed"));
+            return Err(damaged(
+                "the VHDX file was not closed cleanly, and its log must be replayed",
+            ));
         }
         let entry = |table: &[u8], count: u64, id: u64| {
             let mut entries = table.chunks_exact(32).take(count as usize);

@@ -54,7 +54,8 @@ pub(crate) struct Lineage {
     pub(crate) digest: Option<Digest>,
     /// Checksum of the base disk to which this incremental image must be applied.
     pub(crate) since_digest: Option<Digest>,
-    /// Modification time that the export set on the file, in seconds since the Unix epoch; 0 if none was set.
+    /// Modification time that Cairn set on the file when exporting it, in seconds since the Unix epoch; 0 if none was
+    /// set. A different modification time shows that the file may have changed since.
     pub(crate) stamp_s: u64,
 }
 

@@ -158,7 +158,8 @@ impl io::Seek for SequentialReader {
 }
 
 pub(super) fn needs_file() -> Failure {
-    Failure::usage("this image needs random access, so it can't be read from a pipe or a compressed stream").hint("Save or decompress the image to a file, and import that file.")
+    Failure::usage("this image needs random access, so it can't be read from a pipe or a compressed stream")
+        .hint("Save or decompress the image to a file, and import that file.")
 }
 
 pub(super) fn unreadable(error: io::Error) -> Failure {

@@ -50,10 +50,10 @@ impl Layout {
         self.push(full_clusters.clone(), content);
         self.push(full_clusters.end..bytes.end.div_ceil(cluster), Content::Data);
         if self.runs.len() > IMAGE_RUNS_MAX {
-            return Err(
-                Failure::failed(format!("the data is too fragmented: more than {IMAGE_RUNS_MAX} extents"))
-                    .hint("Copy it over NBD instead, with `qemu-img convert` or `nbdcopy`."),
-            );
+            return Err(Failure::failed(format!(
+                "the data is too fragmented: more than {IMAGE_RUNS_MAX} extents"
+            ))
+            .hint("Copy it over NBD instead, with `qemu-img convert` or `nbdcopy`."));
         }
         Ok(())
     }

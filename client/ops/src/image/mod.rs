@@ -125,7 +125,8 @@ pub(crate) fn split_zeroes(offset: u64, data: &Bytes) -> Vec<(u64, Bytes, Conten
 }
 
 fn damaged(what: &str) -> Failure {
-    Failure::failed(format!("the image is damaged: {what}")).hint("Download or copy the file again, or try `qemu-img check`.")
+    Failure::failed(format!("the image is damaged: {what}"))
+        .hint("Download or copy the file again, or try `qemu-img check`.")
 }
 
 fn truncated() -> Failure {
@@ -134,8 +135,9 @@ fn truncated() -> Failure {
 
 /// Returns the error for an image that Cairn can't import directly, although `qemu-img` may be able to convert it.
 fn unsupported(what: &str) -> Failure {
-    Failure::new(FailureKind::Refused, format!("the image {what}"))
-        .hint("If you trust the image, convert it to a single standalone file: qemu-img convert -O qcow2 IMAGE NEW.qcow2")
+    Failure::new(FailureKind::Refused, format!("the image {what}")).hint(
+        "If you trust the image, convert it to a single standalone file: qemu-img convert -O qcow2 IMAGE NEW.qcow2",
+    )
 }
 
 pub(crate) fn names_other_files() -> Failure {

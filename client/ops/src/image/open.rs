@@ -149,7 +149,9 @@ impl Image {
         if first.is_empty() {
             return Err(Failure::failed("the image is empty"));
         } else if packing.is_none() && plain != hints.name {
-            return Err(damaged("the file extension indicates compression, but the contents are not compressed"));
+            return Err(damaged(
+                "the file extension indicates compression, but the contents are not compressed",
+            ));
         }
         let packed = packing.zip(input.duplicate());
         if let Some(packing) = packing {
@@ -212,7 +214,10 @@ impl Image {
             Format::Qcow2 => {
                 let header = Header::read(&mut input)?;
                 if header.internal_snapshots > 0 {
-                    remarks.push("the image has internal snapshots, which are ignored: only its current state is used".to_string());
+                    remarks.push(
+                        "the image has internal snapshots, which are ignored: only its current state is used"
+                            .to_string(),
+                    );
                 }
                 ImageBody::Qcow2(header)
             }
@@ -264,9 +269,8 @@ impl Image {
         Ok(image)
     }
 
-    /// Opens a raw disk or a fixed VHD. `measured` holds the input's length and last sector. If these are unknown
-    /// because the input is a pipe, `stream` gives the expected size in bytes and the rule for recognizing the end of
-    /// the data.
+    /// Opens a raw disk image or a fixed VHD. `measured` holds the input's length and last sector, if known. For a pipe
+    /// they are not, and `stream` gives the expected size in bytes and how to detect truncated data.
     fn of_flat(
         input: Input,
         format: Option<Format>,
@@ -281,7 +285,9 @@ impl Image {
             (Some(Format::Vhd), None, Some(_)) => return Err(truncated()),
             (Some(Format::Vhd), None, None) => return Err(needs_file()),
             (None, _, Some((length, _))) if !length.is_multiple_of(SECTOR_BYTES as u64) => {
-                return Err(not_a_disk("of an unknown format, and its size is not a multiple of 512 bytes"));
+                return Err(not_a_disk(
+                    "of an unknown format, and its size is not a multiple of 512 bytes",
+                ));
             }
             (_, _, Some((length, _))) => (Format::Raw, (length, RawEnd::Known)),
             (_, _, None) => {
@@ -326,15 +332,18 @@ impl Image {
             let read = read_raw(&mut self.input, self.size_bytes, sink)?;
             let size = ByteSize(self.size_bytes);
             if end != RawEnd::Known && !self.input.read_up_to(read, 1)?.is_empty() {
-                return Err(Failure::usage(format!("the image is larger than {size}")).hint("Pass the image's exact size with --size."));
+                return Err(Failure::usage(format!("the image is larger than {size}"))
+                    .hint("Pass the image's exact size with --size."));
             }
             return match end {
                 RawEnd::Known if read < self.size_bytes => Err(truncated()),
                 RawEnd::Unchecked if read < self.size_bytes => Err(Failure::failed(format!(
                     "the input ended after {read} bytes of the expected {size}, so it may be truncated"
                 ))
-                .hint("Pass the exact --size, and grow the volume later. Or import from a file (which may be \
-                     compressed) instead of a pipe.")),
+                .hint(
+                    "Pass the exact --size, and grow the volume later. Or import from a file (which may be \
+                     compressed) instead of a pipe.",
+                )),
                 _ => self.input.finish(),
             };
         }

@@ -38,16 +38,22 @@ pub(super) fn disk(
         }
     }
     if disks.len() < described {
-        return Err(damaged("a disk listed in the OVF descriptor is missing from the archive"));
+        return Err(damaged(
+            "a disk listed in the OVF descriptor is missing from the archive",
+        ));
     }
     let names = Vec::from_iter(disks.iter().map(|(name, _)| format!("{name:?}"))).join(", ");
     if disks.is_empty() {
-        return Err(Failure::usage("the archive contains no disk image").hint("Unpack the archive, and import the disk file."));
+        return Err(
+            Failure::usage("the archive contains no disk image").hint("Unpack the archive, and import the disk file.")
+        );
     }
     disks.retain(|(name, _)| wanted.is_none_or(|wanted| name == Path::new(wanted)));
     let Ok([(name, input)]) = <[_; 1]>::try_from(disks) else {
-        return Err(Failure::usage(format!("select one of the disks in the archive: {names}"))
-            .hint("Choose one with --disk NAME. Each disk is imported as a separate volume."));
+        return Err(
+            Failure::usage(format!("select one of the disks in the archive: {names}"))
+                .hint("Choose one with --disk NAME. Each disk is imported as a separate volume."),
+        );
     };
     check(&manifest, &name, &input, reached)?;
     Ok((name, input))

@@ -64,7 +64,8 @@ pub(super) enum ExtentEncoding {
 pub(super) struct Reader<'a, S> {
     input: Input,
     pub(super) sink: &'a mut S,
-    /// The most recently added extent, kept so that an adjacent one can be merged into it.
+    /// The most recent extent queued for reading from the image file, kept so that an adjacent extent can be merged
+    /// into the same read.
     last: Option<ImageExtent>,
     waiting: BinaryHeap<Reverse<ImageExtent>>,
 }

@@ -23,7 +23,8 @@ pub async fn export(
 ) -> Result<(ExportResult, Ranges), Failure> {
     let format = format_of(args)?;
     if ![Format::Raw, Format::Qcow2].contains(&format) {
-        return Err(Failure::usage("a backup can only be exported as qcow2 or raw").hint("Use `qemu-img convert` to convert the result to other formats."));
+        return Err(Failure::usage("a backup can only be exported as qcow2 or raw")
+            .hint("Use `qemu-img convert` to convert the result to other formats."));
     }
     let path = args.output.clone();
     let force = args.force;

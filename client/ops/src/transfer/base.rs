@@ -70,9 +70,12 @@ impl BaseImage {
                 );
                 Err(Failure::usage(message).hint("Give --base as a path relative to the directory of the output file."))
             }
-            Some((path, _)) if shown.is_some_and(|it| it.snapshot != since) && (is_as_exported || !is_complete) => Err(
-                wrong_base(format!("{} was exported from a different snapshot than the one given with --since", path.display())),
-            ),
+            Some((path, _)) if shown.is_some_and(|it| it.snapshot != since) && (is_as_exported || !is_complete) => {
+                Err(wrong_base(format!(
+                    "{} was exported from a different snapshot than the one given with --since",
+                    path.display()
+                )))
+            }
             _ => Ok(BaseImage {
                 ops: ops.clone(),
                 backing,
@@ -215,7 +218,8 @@ fn intersect_ranges(ranges: &[Range<u64>], bounds: Range<u64>) -> impl Iterator<
 
 struct DigestSink<'a> {
     wanted: &'a [Range<u64>],
-    /// Ranges that the current file defines itself, and that therefore hide its backing file.
+    /// Disk ranges for which the image file being read has its own data or zeroes, and that must therefore not be read
+    /// from its backing file.
     seen: Vec<Range<u64>>,
     digest: &'a mut Digest,
     meter: Meter,

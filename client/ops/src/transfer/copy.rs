@@ -24,12 +24,12 @@ use crate::volumes::{label_of, look_up, look_up_optional, update};
 use crate::{Failure, FailureKind};
 
 const SUFFIX: &str = ".copying";
-/// Label of the partial volume (the unfinished copy) that records which content the source had, so that a resumed copy
-/// can detect a changed source; see [`state_of`].
+/// Label on the target volume of an unfinished copy that identifies the state of the source's content, so that a
+/// resumed copy can detect a changed source; see [`state_of`].
 const SOURCE_LABEL: &str = "cairn/copy-source";
-/// Label of the partial volume (the unfinished copy) that records its `guest_turn`, the number of times it has been
-/// granted to a guest, just after the copy attached it. If the count differs later, another client has used the volume
-/// and the copy can't resume.
+/// Label on the target volume of an unfinished copy that records its `guest_turn` counter when the copy opened it. The
+/// counter rises whenever a VM or tool is granted the volume, so a different value means that another client has used
+/// the target and the copy can't resume.
 const TURN_LABEL: &str = "cairn/copy-turn";
 /// Label that records the byte offset up to which the copy is complete.
 const DONE_LABEL: &str = "cairn/copy-done";
@@ -77,8 +77,8 @@ pub(crate) async fn run(
     Ok((update(&session.ops.meta, &held.name, rename).await?, written))
 }
 
-/// The starting point of a copy: the open source, the metadata of the partial target volume from before this process
-/// attaches it, and the byte offset from which to copy.
+/// The starting point of a volume copy: the open source, the target volume's metadata from before this process opens it
+/// for writing, and the byte offset from which to copy.
 type Start = (Source, admin::Volume, u64);
 
 async fn begin(
@@ -131,11 +131,11 @@ async fn resume(
     Ok((source, partial, done))
 }
 
-/// Returns a string that changes whenever the content of the copy's source may have changed.
+/// Returns a string that changes whenever the content of the copy's source may have changed, so that an interrupted
+/// copy can check whether it is safe to resume.
 ///
-/// For a volume, the string includes `guest_turn`, the number of times the volume has been granted to a guest. This
-/// command has displaced all earlier guests, so any later writer needs a new grant. It also includes the number of the
-/// writable `layer`, which a rollback changes.
+/// For a volume, the string includes two counters. `guest_turn` rises whenever a VM or tool is granted the volume,
+/// which any writer after this command needs. `layer` changes when the volume is rolled back to a snapshot.
 fn state_of(snapshot: Option<&admin::Snapshot>, volume: Option<&admin::Volume>) -> String {
     match (snapshot, volume) {
         (Some(it), _) => format!("{:016x}@{}:{:x}", it.volume_id, it.layer, it.cut),
@@ -157,8 +157,10 @@ fn progress_of(
     };
     let kek = partial.key.as_ref().map(|key| &key.kek);
     if former != source {
-        Err("the source is different, or it was used by a guest, snapshotted or rolled back after the copy was \
-             interrupted")
+        Err(
+            "the source is different, or it was used by a guest, snapshotted or rolled back after the copy was \
+             interrupted",
+        )
     } else if turn != partial.guest_turn {
         Err("a client used the target volume after the copy was interrupted")
     } else if (partial.size_bytes, kek) != (request.size_bytes, request.kek.as_ref()) {

@@ -33,7 +33,8 @@ impl Disk {
         }
     }
 
-    /// Forces the volume to be attached, by issuing a small `block_status` request.
+    /// Acquires access to the volume now rather than at its first read or write, by issuing a small `block_status`
+    /// request.
     pub(super) async fn touch(&self) -> Result<(), Failure> {
         self.with_timeout(self.volume.block_status(0, SECTOR_BYTES as u64))
             .await

@@ -78,8 +78,10 @@ pub async fn run(
 ) -> Result<ExportResult, Failure> {
     let format = format_of(args)?;
     if args.since.is_some() && (format != Format::Qcow2 || !args.source.contains('@')) {
-        return Err(Failure::usage("an incremental export (--since) requires a snapshot as the source and qcow2 as the format")
-            .hint("Usage: cairn volume export VOLUME@NEW --since OLD --base OLD.qcow2 -o NEW.qcow2"));
+        return Err(Failure::usage(
+            "an incremental export (--since) requires a snapshot as the source and qcow2 as the format",
+        )
+        .hint("Usage: cairn volume export VOLUME@NEW --since OLD --base OLD.qcow2 -o NEW.qcow2"));
     }
     let done = Session::run(ops, "export", async |session| {
         export(session, args, format, convert).await
@@ -107,20 +109,23 @@ pub(super) fn format_of(args: &Export) -> Result<Format, Failure> {
         .or(is_stdout(&args.output).then_some(Format::Qcow2))
     {
         _ if Compression::of_name(&args.output).is_some() => {
-            Err(Failure::usage("exporting to a compressed file is not supported").hint("Pass -o - and pipe the output to a compression program."))
+            Err(Failure::usage("exporting to a compressed file is not supported")
+                .hint("Pass -o - and pipe the output to a compression program."))
         }
-        Some(Format::Ova) => Err(
-            Failure::usage("can't export an OVA: it describes a whole VM, and Cairn stores only the disk")
-                .hint("Export a .vmdk file, and create the OVA with your hypervisor's tools."),
-        ),
+        Some(Format::Ova) => Err(Failure::usage(
+            "can't export an OVA: it describes a whole VM, and Cairn stores only the disk",
+        )
+        .hint("Export a .vmdk file, and create the OVA with your hypervisor's tools.")),
         Some(format) if named.is_some_and(|named| named != format) => Err(Failure::usage(format!(
             "the file extension of {name} does not match the format {}",
             format.name()
         ))
         .hint(format!("Use the file extension .{} or .img.", format.name()))),
         Some(format) => Ok(format),
-        None => Err(Failure::usage(format!("can't determine the image format from the file name {name}"))
-            .hint("Use the file extension .qcow2 or .raw, or pass --format.")),
+        None => Err(
+            Failure::usage(format!("can't determine the image format from the file name {name}"))
+                .hint("Use the file extension .qcow2 or .raw, or pass --format."),
+        ),
     }
 }
 
@@ -152,7 +157,8 @@ async fn export(
     };
     if lineage_of(&session.ops.meta, args).await? != lineage {
         return Err(
-            Failure::new(FailureKind::Refused, "a snapshot was replaced during the export").hint("Run the export again."),
+            Failure::new(FailureKind::Refused, "a snapshot was replaced during the export")
+                .hint("Run the export again."),
         );
     }
     let digests = match &base {

@@ -88,8 +88,11 @@ pub(super) fn open(ops: &Ops, input: Input, args: &Import) -> Result<Image, Fail
 fn volume_size(image: &Image, wanted: Option<ByteSize>) -> Result<ByteSize, Failure> {
     if let Some(header) = image.header().filter(|header| header.has_backing) {
         return Err(match header.lineage.and_then(|lineage| lineage.since) {
-            Some(_) => Failure::new(FailureKind::Refused, "the image is an incremental export, so it can't be imported as a new volume")
-                .hint("Import the full image first, then each incremental image with --onto VOLUME."),
+            Some(_) => Failure::new(
+                FailureKind::Refused,
+                "the image is an incremental export, so it can't be imported as a new volume",
+            )
+            .hint("Import the full image first, then each incremental image with --onto VOLUME."),
             None => names_other_files(),
         });
     }
@@ -164,14 +167,16 @@ async fn create(
         Err(taken) if taken.kind == FailureKind::Exists => {
             update(&session.ops.meta, &partial, finish).await?;
             session.leftover = Leftover::Nothing;
-            Err(taken.hint(format!("All data was imported. Give the volume another name with `cairn volume rename {partial} NAME`.")))
+            Err(taken.hint(format!(
+                "All data was imported. Give the volume another name with `cairn volume rename {partial} NAME`."
+            )))
         }
         volume => Ok((volume?, written.data_bytes)),
     }
 }
 
-/// Builds the request that begins an import into a volume attached by this session. `undo_layer` identifies the
-/// snapshot to roll back to if the import fails.
+/// Builds the metadata request that marks the start of an import into the volume `held`, which `session` has open for
+/// writing. `undo_layer` is the number of the snapshot to roll back to if the import fails.
 pub(super) fn begin(
     session: &Session,
     held: &admin::Volume,

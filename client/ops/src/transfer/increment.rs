@@ -18,9 +18,9 @@ use crate::{Failure, FailureKind, Meter, snapshots};
 
 const SNAPSHOT_LABEL: &str = "cairn/imported";
 const DIGEST_LABEL: &str = "cairn/imported-digest";
-/// Volume label that records the volume's `guest_turn` at the last import. That counter rises with each new guest and
-/// each rollback, so a different value means that the snapshot id and checksum in the other import labels may be out of
-/// date.
+/// Volume label that records the volume's `guest_turn` counter at the last import. The counter rises whenever a VM or
+/// tool is granted the volume, and at each rollback. A different value therefore means that the content may no longer
+/// match the snapshot id and checksum that the import recorded.
 const TURN_LABEL: &str = "cairn/imported-turn";
 
 /// The known identity and checksum of a volume's content, as recorded by the last import.
@@ -70,7 +70,10 @@ impl ContentIdentity {
         let is_applied = self.snapshot == Some(lineage.snapshot.to_string())
             || (compared == Some(false) && self.digest == lineage.digest);
         let (message, hint) = match compared.or(by_id) {
-            _ if is_applied => ("already contains this incremental image", "Continue with the next incremental image."),
+            _ if is_applied => (
+                "already contains this incremental image",
+                "Continue with the next incremental image.",
+            ),
             Some(true) => return Ok(true),
             // If the result can be verified by checksum, a forced attempt is safe.
             found if force && (found.is_none() || lineage.digest.is_some()) => return Ok(false),
@@ -147,16 +150,16 @@ pub(super) async fn apply(
         .map_or(is_untouched, |(has, needs)| has == needs);
     let is_verifiable = digest.is_some() && lineage.digest.is_some();
     if !is_snapshot && !follows && is_verifiable {
-        return Err(
-            Failure::failed("the imported data does not match the checksum recorded at export: the volume differs \
-                 from the base of this incremental image")
-                .hint("Import the full image first, then each incremental image in order."),
-        );
+        return Err(Failure::failed(
+            "the imported data does not match the checksum recorded at export: the volume differs \
+                 from the base of this incremental image",
+        )
+        .hint("Import the full image first, then each incremental image in order."));
     } else if !is_snapshot && !force {
-        return Err(
-            Failure::failed("the incremental image was modified after it was exported, according to its checksum or header")
-                .hint("Download or copy the file again. If you merged other incremental images into it, pass --force."),
-        );
+        return Err(Failure::failed(
+            "the incremental image was modified after it was exported, according to its checksum or header",
+        )
+        .hint("Download or copy the file again. If you merged other incremental images into it, pass --force."));
     }
     let held = look_up(&session.ops.meta, "import", name).await?;
     if size_bytes < held.size_bytes {
@@ -172,7 +175,9 @@ pub(super) async fn apply(
     ContentIdentity { snapshot, digest }.record(&held, &mut finish);
     session.leftover = Leftover::Nothing;
     let finished = update(&session.ops.meta, name, finish).await;
-    let unknown = |failure: Failure| failure.hint("The incremental image was applied either completely or not at all: import it again.");
+    let unknown = |failure: Failure| {
+        failure.hint("The incremental image was applied either completely or not at all: import it again.")
+    };
     Ok((finished.map_err(unknown)?, written.data_bytes))
 }
 

@@ -36,7 +36,8 @@ pub(crate) struct Session {
     client: Client,
     /// Name of the `cairn volume` subcommand being run, for messages.
     verb: &'static str,
-    /// Description of this process, which the metadata servers show as the holder of the volumes that it attaches.
+    /// Description of this process, which the metadata servers show to operators as the current user of the volumes
+    /// that it opens.
     description: String,
     leftover: Leftover,
 }
@@ -48,8 +49,8 @@ enum Leftover {
     Incomplete(Box<admin::Volume>),
     /// The name of an incomplete volume that rerunning the command can complete.
     Resumable(String),
-    /// A partial import, which the cluster rolls back. Holds the volume's metadata from when the import attached it,
-    /// and the snapshot id and checksum (if known) of the volume's content before the import.
+    /// An unfinished import, which the cluster rolls back. Holds the volume's metadata at the start of the import, and
+    /// the snapshot id and checksum, if known, of its content before the import.
     Import(Box<admin::Volume>, increment::ContentIdentity),
 }
 

@@ -38,8 +38,9 @@ impl Source {
         .await
     }
 
-    /// Opens a source like `open`, but registers this process as the volume's guest. Any later writer then needs a new
-    /// grant, which increments the volume's `guest_turn` counter and so makes the modification detectable.
+    /// Opens a source like `open`, but also registers this process with the metadata servers as the volume's exclusive
+    /// user. Any later writer must register in turn, which increments the volume's `guest_turn` counter, so a resumed
+    /// copy can detect that the source may have changed.
     pub(super) async fn claim(session: &Session, name: &str) -> Result<Source, Failure> {
         if name.contains('@') {
             return Source::open(session, name).await;
@@ -75,7 +76,8 @@ impl Source {
         })
     }
 
-    /// Returns the volume's record at the time it was attached; `None` for a snapshot.
+    /// Returns the source volume's metadata as of the time when this process opened it; `None` if the source is a
+    /// snapshot.
     pub(super) fn held(&self) -> Option<&admin::Volume> {
         self.held.as_ref()
     }

@@ -79,7 +79,8 @@ impl Target {
         };
         let (file, form) = opened.map_err(|error| Failure::unwritable(&path, &error))?;
         if file.is_terminal() {
-            return Err(Failure::usage("refusing to write a disk image to a terminal").hint("Pass -o FILE, or pipe the output to another program."));
+            return Err(Failure::usage("refusing to write a disk image to a terminal")
+                .hint("Pass -o FILE, or pipe the output to another program."));
         }
         Ok(Target {
             file,
@@ -113,9 +114,8 @@ impl Target {
             let length = ByteSize(length);
             let bytes = ByteSize(bytes);
             let message = format!("{name} is too small: its size is {length}, but the image needs {bytes}");
-            return Err(
-                Failure::new(FailureKind::Refused, message).hint("Choose a larger device. Nothing was written to this one.")
-            );
+            return Err(Failure::new(FailureKind::Refused, message)
+                .hint("Choose a larger device. Nothing was written to this one."));
         }
         Ok(())
     }

@@ -36,9 +36,9 @@ pub(super) struct SourceKey {
     /// A permanently lost origin counts as removed, because a metadata recovery may merely have lost the record of the
     /// flatten.
     pub(super) has_origin: bool,
-    /// Whether the capability (access token) for the snapshot was granted only because the snapshot is public, and so
-    /// expires if it is made private. Part of the key, because a clone must keep reading its origin even then, and so
-    /// must not share such a capability.
+    /// Whether the access token for the snapshot was granted only because the snapshot is public, and so expires if it
+    /// is made private. Such a token must not be shared with a clone, which has to keep reading its origin snapshot
+    /// even then, so this flag is part of the lookup key.
     pub(super) while_public: bool,
 }
 
@@ -63,7 +63,7 @@ pub(super) enum FetchKind {
     /// The content of blocks. `needed` lists the indices, within the fetched range, of the blocks that the caller
     /// requires. If one of them is damaged on a replica, the next replica is tried.
     Blocks { needed: Vec<usize> },
-    /// A list of the blocks whose version is higher than `above`.
+    /// A list of the blocks written after `above`, a position in the volume's sequence of writes.
     List { above: Version },
 }
 

@@ -79,9 +79,9 @@ impl ClientCore {
         self.with_resolver(handle, |it, reader| it.submit(reader, token, operation, is_attached));
     }
 
-    /// Delivers the result of an operation that the volume's replication coordinator or probe (reader without an
-    /// attachment) has completed. A clone's result goes to its resolver, which adds blocks from the origin snapshot;
-    /// any other goes directly to the volume layer.
+    /// Delivers the result of an operation on the volume's own replicas. A clone's result is first completed with
+    /// blocks from its origin snapshot; any other result goes straight back to the code that handles the guest's
+    /// request.
     pub(super) fn complete_op(&mut self, handle: VolumeHandle, token: OpToken, result: Result<Outcome, OpError>) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         match &mut volume.resolver {
@@ -90,8 +90,8 @@ impl ClientCore {
         }
     }
 
-    /// Reads `range` of a clone's origin snapshot on behalf of the clone's replication coordinator, which is flattening
-    /// the clone (copying the origin's data into it).
+    /// Reads `range` of a clone's origin snapshot, so that the data can be copied into the clone to make it independent
+    /// of the origin.
     pub(super) fn read_origin(&mut self, handle: VolumeHandle, read: OriginRead, range: BlockRange) {
         let volume = &self.volumes[&handle];
         if volume.resolver.is_none() || volume.layer.lacks_key() {
@@ -123,14 +123,14 @@ impl ClientCore {
         });
     }
 
-    /// Discards the pending work of the resolver, which routes a clone's or snapshot's reads to the snapshots that hold
-    /// the data. Called when the volume's operations have been dropped or are about to be restarted.
+    /// Discards the pending snapshot reads of an open clone or snapshot. Called when its operations have been dropped
+    /// or are about to be restarted.
     pub(super) fn reset_resolver(&mut self, handle: VolumeHandle) {
         self.with_resolver(handle, Resolver::reset);
     }
 
-    /// Removes the resolver (the state for reading through a chain of snapshots) of a volume that serves no more I/O,
-    /// and releases its references to those snapshots.
+    /// Frees the state for reading from snapshots of an open clone or snapshot that serves no more I/O, and releases
+    /// its references to those snapshots.
     pub(super) fn drop_resolver(&mut self, handle: VolumeHandle) {
         if let Some(resolver) = self.volumes.get_mut(&handle).and_then(|volume| volume.resolver.take()) {
             resolver.close(&mut self.snapshots.reader);
@@ -171,8 +171,8 @@ impl ClientCore {
         }
     }
 
-    /// Handles a metadata response that matches no attachment's request. Usually it answers a `Sources` request, which
-    /// fetches the chain of snapshots that an open clone or snapshot reads from.
+    /// Handles a metadata response that is not for a request about write access or replication. Usually it answers a
+    /// `Sources` request, which fetches the chain of snapshots that an open clone or snapshot reads from.
     pub(super) fn handle_sources_response(&mut self, response: MetaResponse) {
         let result = self.filter_stale_reply(response.result);
         let found = self.volumes.iter_mut().find_map(|(handle, volume)| {

@@ -32,28 +32,26 @@ pub(super) struct Level {
     pub(super) encryption: Encryption,
 }
 
-/// The volume and the pending operation that receive the result of a walk: a lookup of blocks in a chain of snapshots,
-/// nearest snapshot first.
+/// The volume and the pending operation that receive the result of a block lookup in a chain of snapshots.
 pub(super) type Owner = (VolumeHandle, Ticket);
 
-/// The kind of result that a walk (a lookup of blocks in a clone's chain of origin snapshots) produces, with the
-/// partial result so far.
+/// The kind of result wanted from a block lookup in a clone's chain of origin snapshots, with the partial result so
+/// far.
 pub(super) enum WalkGoal {
     /// The decrypted content of the blocks.
     Blocks(Vec<Block>),
     /// The allocation status of the blocks: data or hole.
     Status(Runs),
-    /// The list of blocks in the open snapshot (the first of its chain) that have changed since this write version.
+    /// The list of the open snapshot's blocks that have changed since this position in the volume's sequence of writes.
     Changes(Version),
 }
 
 /// The outcome of a walk: a lookup of blocks in a chain of snapshots, nearest snapshot first.
 pub(super) enum WalkOutcome {
     Done(Result<Outcome, OpError>),
-    /// The lookup can't finish until the metadata of the snapshot chain is fetched again. Either a snapshot has
-    /// encrypted data whose key is not known here (the key was created after the snapshot was opened, when its clone
-    /// was first attached and flattened), or an origin snapshot is missing after a metadata recovery and an operator
-    /// may still restore it.
+    /// The lookup can't finish until the metadata of the snapshot chain is fetched again. Either a snapshot has data
+    /// encrypted with a key that was created after the snapshot was opened, or an origin snapshot is missing after a
+    /// recovery of lost metadata and an operator may still restore it.
     NeedsSources,
 }
 
@@ -112,7 +110,7 @@ pub(super) struct Reader {
     last_walk: u64,
     uses: BTreeMap<FetchId, (SourceKey, BlockRange, FetchConsumer)>,
     /// Block ranges that were missing from the snapshot cache and are being fetched, each with the ids of the lookups
-    /// (walks) that wait for it.
+    /// that wait for it.
     misses: BTreeMap<MissKey, Vec<WalkId>>,
     /// Snapshots for which a bitmap of written blocks is being fetched; at most one fetch per snapshot.
     mapping: Vec<SourceKey>,
@@ -157,8 +155,8 @@ impl Reader {
         );
     }
 
-    /// Cancels all pending snapshot lookups (walks) of the open clone or snapshot `handle`, and the fetches that only
-    /// they were waiting for.
+    /// Cancels all pending block lookups of the open clone or snapshot `handle`, and the device reads that only they
+    /// were waiting for.
     pub(super) fn cancel(&mut self, handle: VolumeHandle) {
         self.walks.retain(|_, walk| walk.owner.0 != handle);
         self.results.retain(|(owner, _)| owner.0 != handle);
@@ -189,8 +187,8 @@ impl Reader {
         }
     }
 
-    /// Continues a walk (a lookup of blocks in a chain of snapshots) with the next older snapshots, until it must wait
-    /// for a fetch or is complete.
+    /// Continues a block lookup with the next older snapshots of the origin chain, until it must wait for a device read
+    /// or is complete.
     fn advance(&mut self, id: WalkId, mut walk: Walk) {
         while walk.awaited == 0 {
             let is_at_end = walk.depth == walk.chain.levels.len();

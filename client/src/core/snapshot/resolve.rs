@@ -26,23 +26,22 @@ const FILL_TOKENS: u64 = 1 << 62;
 /// Identifies a pending operation on a clone or snapshot, and the component that receives its result.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Ticket {
-    /// A guest operation, passed down by the volume layer with this token.
+    /// An I/O operation of the guest, identified by this token.
     Op(OpToken),
-    /// A read of the clone's origin snapshot, requested by the replication coordinator in order to copy that data into
-    /// the clone (flatten).
+    /// A read of the clone's origin snapshot, made in order to copy that data into the clone and so make it
+    /// independent.
     Origin(OriginRead),
 }
 
 /// An action that the resolver (which routes a clone's reads to the clone's own blocks or to its origin snapshots) asks
 /// the client core to perform.
 pub(in crate::core) enum ResolverAction {
-    /// Perform this operation on the clone's own blocks, through its replication coordinator or, without an attachment,
-    /// its probe reader.
+    /// Perform this operation on the clone's own replicas, as opposed to its origin snapshot.
     Head(OpToken, Operation),
-    /// Return this result, already decrypted, to the volume layer.
+    /// Complete the guest's operation with this result, which is already decrypted.
     Done(OpToken, Result<Outcome, OpError>),
-    /// Return the decrypted blocks of the clone's origin snapshot to the replication coordinator, which is copying them
-    /// into the clone. They may cover only a prefix of the range. `None` means that they could not be read.
+    /// Return decrypted blocks of the clone's origin snapshot, which were requested for copying into the clone. They
+    /// may cover only a prefix of the range. `None` means that they could not be read.
     Origin(OriginRead, BlockRange, Option<OriginBlocks>),
     /// Send this request to the metadata servers, and store its id in [`Resolver::meta_request`].
     QueryMeta(MetaCall),
@@ -209,7 +208,7 @@ impl Resolver {
     }
 
     /// Drops all pending operations, and the cached bitmaps of the blocks that the clone has written. The bitmaps are
-    /// valid only while the current attachment is the clone's sole writer.
+    /// valid only for as long as this client has uninterrupted exclusive write access to the clone.
     pub(super) fn reset(&mut self, reader: &mut Reader) {
         reader.cancel(self.handle);
         reader.maps.retain(|(of, _)| *of != MapOwner::Head(self.handle));
@@ -232,8 +231,8 @@ impl Resolver {
         self.begin(reader, Ticket::Op(token), operation, is_attached);
     }
 
-    /// Reads a prefix of `range` from the clone's origin snapshot, for the replication coordinator that copies the
-    /// origin's data into the clone (flatten).
+    /// Reads a prefix of `range` from the clone's origin snapshot, so that the data can be copied into the clone to
+    /// make it independent.
     pub(super) fn read_origin(&mut self, reader: &mut Reader, read: OriginRead, range: BlockRange) {
         self.begin(reader, Ticket::Origin(read), Operation::Read { range }, false);
     }

@@ -17,8 +17,7 @@ pub struct Changes<'a> {
     volume: &'a Volume,
     above: Version,
     /// The base snapshot of the comparison, opened only if the volume does not descend from it, as after a rollback.
-    /// `above` is then the write version at which the two histories diverged, and the blocks that the base wrote after
-    /// it also count as changed.
+    /// The blocks that the base wrote after the two histories diverged then also count as changed.
     other_branch: Option<Volume>,
 }
 
@@ -76,9 +75,9 @@ impl Volume {
 }
 
 impl Changes<'_> {
-    /// Returns extents from `offset` on, which may cover less than `length` bytes. An extent's `data` flag means that
-    /// it was written, zeroed or discarded. The list never omits a change. For a volume that another client holds,
-    /// everything is reported as changed.
+    /// Lists changed and unchanged extents from `offset` on, which may cover less than `length` bytes. An extent's
+    /// `data` flag means that it was written, zeroed or discarded. The list never omits a change. If another client has
+    /// the volume attached for writing, everything is reported as changed.
     ///
     /// # Errors
     /// See [`VolumeError`].

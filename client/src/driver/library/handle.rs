@@ -14,30 +14,32 @@ use crate::fencing::api::ClaimMode;
 use crate::frontend::{Address, Bases, Context, Departure, Event, Flow, Frontend, Lookup, Tag, Waiter};
 use crate::volume::api::{VolumeError, VolumeReply};
 
-/// The guest identity under which a library client uses its volumes.
+/// The identity under which the metadata servers record a library client as the user of its volumes.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum GuestIdentity {
-    /// An administrative command, which has no guest name and takes only volumes that are not in use.
+    /// An administrative command, which has no registered name and opens only volumes that are not in use.
     Command,
-    /// A random guest name that ends with the client. Leaving a volume in any way unregisters the guest.
+    /// A random name that lasts as long as this client. The program is unregistered as a volume's user whenever it
+    /// closes or drops the volume.
     Random(GuestName),
-    /// A stable guest name under which the program may restart. Only `close` unregisters the guest.
+    /// A stable name, which the program keeps across restarts. The program stays registered as a volume's user until it
+    /// calls `close`.
     Named(GuestName),
 }
 
 type OpenReply = oneshot::Sender<Result<(UsageGuard, VolumeDescription), OpenError>>;
 type BasesReply = oneshot::Sender<Result<Bases, MetaError>>;
 
-/// A message from a `Volume` to its frontend, other than an I/O operation.
+/// A control message from a library `Volume` to its handler on the I/O thread.
 pub(super) enum Message {
     ListBases(BasesReply),
-    /// Stop using the volume. Carries a sender if the program has called `close` and waits for the attachment's
-    /// release.
+    /// Stop using the volume. Carries a sender if the program has called `close` and is waiting for write access to be
+    /// given up.
     Leave(Option<oneshot::Sender<()>>),
 }
 
-/// A guard for the library's use of a volume. Dropping it leaves the volume, even if it is dropped inside an `open`
-/// result that is never received.
+/// A guard that ends the library's use of a volume when it is dropped. This also covers a caller that cancels `open`
+/// and never receives the result.
 #[derive(Debug)]
 pub(super) struct UsageGuard {
     pub(super) address: Address,
@@ -45,7 +47,7 @@ pub(super) struct UsageGuard {
 }
 
 impl UsageGuard {
-    /// Leaves the volume. The returned receiver completes when the attachment is released.
+    /// Stops using the volume. The returned receiver completes once the client has given up its write access.
     pub(super) fn end(mut self) -> oneshot::Receiver<()> {
         let (closer, result) = oneshot::channel();
         self.closer = Some(closer);

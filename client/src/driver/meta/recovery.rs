@@ -12,8 +12,8 @@ use cairn_proto::incarnation::IncarnationCard;
 use super::{Identity, failed, malformed, refresh};
 use crate::core::api::{HolderState, MetaError, MetaReply, SizedDescriptor};
 
-/// Passes the signed statement of the cluster incarnation (`card`) from a metadata response to `client`, which adopts
-/// it if it is newer. The incarnation rises with each recovery of lost metadata.
+/// Passes `card`, a signed statement of the cluster's incarnation number from a metadata response, to `client`, which
+/// adopts it if it is newer. The number rises each time lost metadata is recovered.
 pub(super) fn adopt_incarnation(client: &MetaClient, card: &[u8]) {
     if let Some(card) = IncarnationCard::from_bytes(card) {
         client.observe_incarnation(card);
@@ -24,7 +24,7 @@ pub(super) fn descriptor(bytes: &[u8]) -> Result<Descriptor, MetaError> {
     Descriptor::decode(&mut Reader::new(bytes)).map_err(|_| malformed("descriptor"))
 }
 
-/// Reports to recovering metadata servers that this client holds a volume.
+/// Reports that this client has write access to a volume, to metadata servers that are rebuilding lost metadata.
 pub(super) async fn report_holding(
     client: &MetaClient,
     identity: &Identity,
@@ -47,8 +47,9 @@ pub(super) async fn report_holding(
     }
 }
 
-/// Replaces the volume descriptor in an `Attached` reply with a fresh one that includes the encryption key that the
-/// holder has just stored. Devices keep the descriptor, so the key then survives a loss of the metadata (rule 63).
+/// Replaces the record of the volume's settings in an `Attached` reply with a fresh one that includes the encryption
+/// key that this client has just committed. Devices store that record, so the key then survives a loss of the metadata
+/// (rule 63).
 pub(super) async fn describe_key(
     client: &MetaClient,
     identity: &Identity,
@@ -91,9 +92,10 @@ pub(super) async fn describe_key(
     Ok(reply)
 }
 
-/// Fails for an encrypted volume whose key this client has but the metadata servers lack. Otherwise: (1) The first
-/// holder stores a key, and dies before any device has it. (2) This client opens the volume. (3) A recovery loses the
-/// key. (4) The guest writes with it.
+/// Fails for an encrypted volume whose key this client has but the metadata servers lack. Without this check, data
+/// could be written under a key that is stored nowhere: (1) The volume's first writer commits a key, and dies before
+/// any device has it. (2) This client opens the volume. (3) A recovery of lost metadata loses the key. (4) The guest
+/// writes with it.
 pub(super) fn check_key(volume: &admin::Volume) -> Result<(), MetaError> {
     if volume.key.as_ref().is_none_or(|key| !key.wrapped.is_empty()) {
         return Ok(());

@@ -16,14 +16,14 @@ use crate::keys::by_id;
 /// the blocks changed since that base are listed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BaseRelation {
-    /// The disk descends from the base snapshot, which was taken at this write version. Blocks with a higher version
-    /// have changed since.
+    /// The disk descends from the base snapshot, which was taken at this position in the volume's sequence of writes.
+    /// Blocks written after that position have changed since.
     Ancestor(Version),
-    /// The base is a snapshot from which the disk does not descend, as after a rollback. Holds the layer number that
-    /// identifies that snapshot, and the write version at which the two histories diverged.
+    /// The base is a snapshot from which the disk does not descend, as after a rollback. Holds that snapshot's number,
+    /// and the position in the volume's sequence of writes at which the two histories diverged.
     OtherBranch(Layer, Version),
-    /// The base is a bookmark (the marker left by a deleted snapshot) from which the disk does not descend. Changes
-    /// since it can't be listed, because that would need the deleted snapshot's block versions.
+    /// The base is a deleted snapshot, kept only as a bookmark, from which the disk does not descend. Changes since it
+    /// can't be listed, because that would need the deleted snapshot's record of which blocks it wrote.
     Unusable,
 }
 
@@ -114,8 +114,8 @@ pub(super) async fn catalogue(client: &MetaClient) -> Result<Vec<(String, Volume
         .collect())
 }
 
-/// Unwraps the key of a disk that is being opened. A host that lacks the key of a clone's origin fails here, before it
-/// can take the clone from a holder that is able to serve it.
+/// Decrypts the data key of a disk that is being opened. A host that lacks the key of a clone's origin snapshot fails
+/// here, before it can take write access from a client that is able to serve the clone.
 pub(super) async fn unlock(unlocker: &Unlocker<'_>, disk: VolumeDescription) -> Result<VolumeDescription, OpenError> {
     if disk.kind != DiskKind::Plain {
         sources(unlocker, (disk.id, None), true).await?;

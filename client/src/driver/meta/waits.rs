@@ -5,8 +5,8 @@ use cairn_api::{MetaClient, admin, internal};
 use super::Command;
 use crate::core::api::{WaitReason, WaitReport};
 
-/// Sends stall reports. Errors are only logged: reports are repeated, and the metadata servers expire a stall that is
-/// no longer reported.
+/// Reports guests whose I/O is stalled to the metadata servers. Errors are only logged: reports are repeated, and the
+/// servers expire a stall that is no longer reported.
 pub(super) async fn report(client: &MetaClient, waits: &[WaitReport]) -> Command {
     let request = internal::ReportAttachmentsRequest {
         reports: Vec::new(),

@@ -36,10 +36,11 @@ service! {
 }
 
 pub(super) fn public_key(bytes: &[u8]) -> Result<PublicKey, Status> {
-    bytes
-        .try_into()
-        .map(PublicKey)
-        .map_err(|_| refusal_status(invalid("invalid public key: an Ed25519 public key must be 32 bytes long")))
+    bytes.try_into().map(PublicKey).map_err(|_| {
+        refusal_status(invalid(
+            "invalid public key: an Ed25519 public key must be 32 bytes long",
+        ))
+    })
 }
 
 fn to_principal(name: &str, principal: &Principal) -> admin::Principal {
@@ -168,9 +169,10 @@ async fn finish_rotation(call: Call, request: FinishRotationRequest) -> Result<a
         let known = cluster.state.principal(&name)?;
         if known.is_host() && known.old_key.is_some() && !known.is_key_used && !cluster.leader.is_key_use_pending(&name)
         {
-            let message =
-                format!("`{name}` has not used its new key yet and would lose access to the cluster: install the new \
-                     credential file first");
+            let message = format!(
+                "`{name}` has not used its new key yet and would lose access to the cluster: install the new \
+                     credential file first"
+            );
             return Err(Refusal::new(Code::KeyNotUsed, message));
         }
         Ok(command::FinishRotation { name, key: known.key }.into())
@@ -235,7 +237,10 @@ async fn assign_device(call: Call, request: AssignDeviceRequest) -> Result<Assig
         {
             cluster.leader.check_known(id, cluster.now)?;
             if cluster.leader.is_served(id, cluster.now) {
-                let message = format!("device {device} is still served with credential `{}`: stop that storage node first", known.principal);
+                let message = format!(
+                    "device {device} is still served with credential `{}`: stop that storage node first",
+                    known.principal
+                );
                 return Err(Refusal::new(Code::DeviceElsewhere, message));
             }
         }

@@ -239,8 +239,8 @@ fn remote_of(extensions: &Extensions) -> Arc<RemotePeer> {
         .expect("every connection comes through the listener")
 }
 
-/// A handler's result with its type erased. The path to the driver and back is then compiled once, and not once for
-/// each closure of each handler.
+/// A gRPC handler's result with its type erased, so that the code that runs a closure on the Raft thread and returns
+/// its result is compiled once rather than for each closure.
 type AnyValue = Box<dyn Any + Send>;
 
 type PendingValue<'a> = Pin<Box<dyn Future<Output = Result<AnyValue, Status>> + Send + 'a>>;
@@ -482,9 +482,10 @@ impl Call {
                     .read(move |leader, cx| call.authorize(leader, cx))
                     .await;
                 again.err().unwrap_or_else(|| match code {
-                    Code::Unauthenticated => {
-                        refusal_status(Refusal::new(Code::Busy, "this metadata server had not caught up with the latest changes: try again"))
-                    }
+                    Code::Unauthenticated => refusal_status(Refusal::new(
+                        Code::Busy,
+                        "this metadata server had not caught up with the latest changes: try again",
+                    )),
                     _ => status,
                 })
             }

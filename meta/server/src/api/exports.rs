@@ -47,7 +47,9 @@ async fn remove_export(call: Call, request: RemoveExportRequest) -> Result<Remov
             match cluster.export_state(&name) {
                 State::Down => Ok(exports::RemoveExport { name }.into()),
                 State::Up => {
-                    let message = format!("export `{name}` is still up: stop it, and wait until `cairn export list` shows it as down");
+                    let message = format!(
+                        "export `{name}` is still up: stop it, and wait until `cairn export list` shows it as down"
+                    );
                     Err(Refusal::new(Code::ExportUp, message))
                 }
                 _ => Err(Refusal::new(

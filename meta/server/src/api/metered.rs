@@ -69,7 +69,8 @@ impl Service<Request<Body>> for MeteredService {
             status
         };
         if share.held() + REQUEST_BYTES_MAX > KEY_BYTES_MAX {
-            let message = "too many concurrent requests with this credential: wait for them to complete, then try again";
+            let message =
+                "too many concurrent requests with this credential: wait for them to complete, then try again";
             return Box::pin(std::future::ready(Ok(fail(Code::Busy, message).into_http())));
         }
         let deadline = Box::pin(tokio::time::sleep(Duration::from_millis(CALL_DEADLINE_MS)));
@@ -130,7 +131,9 @@ impl http_body::Body for MeteredBody {
         let bytes = frame.data_ref().map_or(0, Bytes::len);
         // A small response is covered by the memory reserved when the request was admitted.
         if bytes > REQUEST_BYTES_MAX && self.share.held() > 2 * KEY_BYTES_MAX {
-            return Poll::Ready(Some(Err(Status::unavailable("the client is not reading its responses"))));
+            return Poll::Ready(Some(Err(Status::unavailable(
+                "the client is not reading its responses",
+            ))));
         }
         let charged = |data| Bytes::from_owner(self.share.charge(bytes).attach(data));
         Poll::Ready(Some(Ok(frame.map_data(charged))))

@@ -45,8 +45,8 @@ use self::router::ServiceMethods;
 use cairn_meta::limits::{MEMBER_BYTES_MAX, PAGE_BYTES_MAX, REQUEST_BYTES_MAX};
 use cairn_meta::state::access::Rpc;
 
-/// Returns all gRPC services. Each comes with an RPC that the caller must be authorized for before the request body is
-/// read, and with the maximum request size in bytes.
+/// Returns all gRPC services, each with its least privileged RPC and its maximum request size in bytes. A caller that
+/// is not authorized for that RPC is rejected before its request body is read.
 fn services() -> Vec<(ServiceMethods, Rpc, usize)> {
     let for_all_roles = [
         volumes::service(),

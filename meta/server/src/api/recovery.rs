@@ -20,8 +20,12 @@ use crate::api::volumes::volume_of;
 
 pub(crate) async fn get_recovery(call: Call, _: GetRecoveryRequest) -> Result<Recovery, Status> {
     let place = call.calls.overviews.share(call.caller.key).try_charge(1);
-    let place =
-        place.ok_or_else(|| refusal_status(Refusal::new(Code::Busy, "earlier recovery requests are still in progress: try again")))?;
+    let place = place.ok_or_else(|| {
+        refusal_status(Refusal::new(
+            Code::Busy,
+            "earlier recovery requests are still in progress: try again",
+        ))
+    })?;
     overview(call.read(|cluster, _| Ok(capture_state(cluster))).await?, Some(place)).await
 }
 
@@ -38,7 +42,10 @@ pub(crate) async fn finish_recovery(call: Call, request: FinishRecoveryRequest) 
     };
     let finished = call.propose_and_update(
         |cluster, _| match awaits_clients(cluster) {
-            true => Err(Refusal::new(Code::Busy, "clients are still reporting their attachments to the recovered cluster: try again")),
+            true => Err(Refusal::new(
+                Code::Busy,
+                "clients are still reporting their attachments to the recovered cluster: try again",
+            )),
             false => Ok(finish.into()),
         },
         |_, leader, cx| {

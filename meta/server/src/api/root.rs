@@ -98,7 +98,9 @@ pub(super) async fn finish_root_rotation(
     request: FinishRootRotationRequest,
 ) -> Result<RootRotation, Status> {
     if request.without.len() > PAGE_MAX {
-        return Err(refusal_status(invalid(format!("at most {PAGE_MAX} credentials and nodes can be excluded from the root rotation"))));
+        return Err(refusal_status(invalid(format!(
+            "at most {PAGE_MAX} credentials and nodes can be excluded from the root rotation"
+        ))));
     }
     let without = request.without.clone();
     let read = call.read(move |cluster, _| {

@@ -28,7 +28,9 @@ service! {
 /// Parses a storage medium from `name`. Returns `None` if `name` equals the keyword given in `none`.
 pub(super) fn medium(name: &str, none: &str) -> Result<Option<Medium>, Refusal> {
     match Medium::from_name(name) {
-        None if name != none => Err(invalid(format!("invalid medium: expected nvme, ssd, hdd, file or {none}"))),
+        None if name != none => Err(invalid(format!(
+            "invalid medium: expected nvme, ssd, hdd, file or {none}"
+        ))),
         medium => Ok(medium),
     }
 }
@@ -100,7 +102,9 @@ fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command:
         qos: request.limits.unwrap_or_default().applied_to(old.qos),
     };
     if request.create && state.profile(&name).is_ok_and(|known| *known != new) {
-        let message = format!("profile `{name}` already exists with different settings: change it with `cairn profile set {name}`");
+        let message = format!(
+            "profile `{name}` already exists with different settings: change it with `cairn profile set {name}`"
+        );
         return Err(Refusal::new(Code::NameTaken, message));
     }
     let profile = Some(new);

@@ -135,7 +135,8 @@ fn created(outcome: Outcome, cluster: &ClusterView<'_>) -> Volume {
 /// Parses the `on_full` field of a request: true if writes wait for free space, false if they fail, `None` if
 /// unspecified.
 fn parse_on_full(on_full: i32) -> Result<Option<bool>, Refusal> {
-    let on_full = OnFull::try_from(on_full).map_err(|_| invalid("invalid value for `on_full`: expected `error` or `wait`"))?;
+    let on_full =
+        OnFull::try_from(on_full).map_err(|_| invalid("invalid value for `on_full`: expected `error` or `wait`"))?;
     Ok((on_full != OnFull::Unspecified).then_some(on_full == OnFull::Wait))
 }
 
@@ -402,7 +403,9 @@ async fn set_shared(mut call: Call, request: UpdateVolumeRequest, shared: bool) 
             ..Default::default()
         })
     {
-        return Err(refusal_status(invalid("`shared` can't be changed together with other settings: send a separate request")));
+        return Err(refusal_status(invalid(
+            "`shared` can't be changed together with other settings: send a separate request",
+        )));
     }
     let volume = call.target_volume(request.volume)?;
     change_volume(&call, command::SetVolume { volume, shared, force }).await
@@ -471,7 +474,8 @@ async fn change_schedules(call: Call, request: ChangeSchedulesRequest) -> Result
     for on in request.set {
         let label = on.label().split_once('=').filter(|(key, _)| !key.is_empty());
         let label = label.or((on.volume() == METADATA).then_some(("", "")));
-        let (key, value) = label.ok_or_else(|| refusal_status(invalid("the schedule's label must have the form KEY=VALUE")))?;
+        let (key, value) =
+            label.ok_or_else(|| refusal_status(invalid("the schedule's label must have the form KEY=VALUE")))?;
         let key = key.to_string();
         let value = value.to_string();
         let (name, schedule) = schedule(on);

@@ -128,7 +128,12 @@ impl SledLogStore {
             (Some(identity), Some((voter, vote))) if identity == voter => store.vote = vote,
             (Some(_), None) if store.is_untouched()? => {}
             (None, Some(_)) => return Err(store.damaged("the Raft log", "it existed before, but is now missing")),
-            (Some(_), _) => return Err(store.damaged("the Raft vote file", "it is missing, or belongs to a different data directory")),
+            (Some(_), _) => {
+                return Err(store.damaged(
+                    "the Raft vote file",
+                    "it is missing, or belongs to a different data directory",
+                ));
+            }
         }
         Ok(store)
     }
@@ -145,7 +150,8 @@ impl SledLogStore {
         let mut reader = Reader::new(&value);
         let read =
             |reader: &mut Reader<'_>| -> Result<_, DecodeError> { Ok((reader.u16()?, reader.u64()?, reader.u64()?)) };
-        let (format, id, directory) = read(&mut reader).map_err(|error| self.damaged("the server identity record", error))?;
+        let (format, id, directory) =
+            read(&mut reader).map_err(|error| self.damaged("the server identity record", error))?;
         if format != IDENTITY_FORMAT {
             let what = format!(
                 "{} has format version {format}, but this version of Cairn reads format {IDENTITY_FORMAT}: run the \
@@ -316,7 +322,10 @@ impl LogStore for SledLogStore {
         if index < truncated.0 {
             return Err(self.damaged(
                 "the Raft snapshot",
-                format!("it ends at index {index}, but the log starts after index {}", truncated.0),
+                format!(
+                    "it ends at index {index}, but the log starts after index {}",
+                    truncated.0
+                ),
             ));
         }
         let last = entries.last().map_or(truncated.0, |entry| entry.index);

@@ -14,7 +14,7 @@ use crate::state::history::RequestId;
 use crate::state::{Refusal, State};
 
 /// Summary of the queued and running backup jobs of each backup store, used to decide whether a schedule may add more.
-/// Covers only stores that a running mover (a process that executes the jobs) serves.
+/// Covers only stores that a running backup worker serves.
 #[derive(Debug, Default)]
 pub struct Queues(BTreeMap<String, Queue>);
 

@@ -69,7 +69,12 @@ impl Leader {
     pub fn assign_jobs(&mut self, cx: &Context<'_>, id: &MoverId) -> Result<AttendResponse, Refusal> {
         cx.check_leader()?;
         // Return an error, because an empty response would make the mover stop its jobs.
-        let unknown = || Refusal::new(cairn_api::Code::Busy, "the metadata leader changed: send the report again");
+        let unknown = || {
+            Refusal::new(
+                cairn_api::Code::Busy,
+                "the metadata leader changed: send the report again",
+            )
+        };
         let stores = self.backups.movers.get(id).ok_or_else(unknown)?.stores.clone();
         // Assign nothing if the state may be an old copy: it could contain a deletion that has since been cancelled.
         let is_sure = self.view(cx).check_ids_are_new().is_ok();
@@ -196,9 +201,9 @@ impl ClusterView<'_> {
     }
 }
 
-/// Whether the backup job may start. It may once the devices have confirmed the job's snapshot, so that the volume's
-/// client can no longer change the snapshot's content (rule T2). Also true if the snapshot no longer exists, in which
-/// case the mover reports the failure.
+/// Returns whether the backup job may start. It may once the devices have confirmed the job's snapshot, so that the
+/// volume's client can no longer change the snapshot's content (rule T2). Also true if the snapshot no longer exists,
+/// so that the backup worker starts the job and reports the failure.
 pub(crate) fn is_ready(cluster: &ClusterView<'_>, job: &backups::Job) -> bool {
     job.spec.owner.zip(job.snapshot).is_none_or(|(id, layer)| {
         let snapshot = cluster

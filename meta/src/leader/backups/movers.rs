@@ -34,8 +34,8 @@ pub(crate) struct Mover {
 #[derive(Debug, Default)]
 pub(crate) struct Movers {
     all: BTreeMap<MoverId, Mover>,
-    /// Time before which no backup jobs are assigned, because the running mover processes may not yet have told this
-    /// new leader which jobs they are already executing.
+    /// Time before which this new leader assigns no backup jobs, because the backup workers may not yet have reported
+    /// which jobs they are already executing.
     assign_from: Time,
     planted: Planted,
 }
@@ -130,9 +130,9 @@ impl Movers {
         self.all.remove(id);
     }
 
-    /// Records the `report` in which mover `id` lists its stores and the backup jobs that it is executing. The mover
-    /// keeps the lease on each reported job that no other mover has, even if the lease came from an earlier leader or
-    /// has expired.
+    /// Records the `report` in which the backup worker `id` lists its backup stores and the jobs that it is executing.
+    /// The worker keeps the lease on each reported job that no other worker has, even if the lease came from an earlier
+    /// leader or has expired.
     pub(crate) fn record_report(&mut self, state: &State, id: &MoverId, mut report: Mover) -> Result<(), Refusal> {
         self.expire(state, report.last_seen);
         let mut jobs = self.all.remove(id).unwrap_or_default().jobs;
@@ -161,9 +161,9 @@ impl Movers {
         Ok(())
     }
 
-    /// Assigns queued backup jobs to mover `id`, up to `JOBS_PER_MOVER_MAX`, and returns the ids of all its jobs.
-    /// Restores come first, then manually requested jobs, then scheduled backups of the volumes whose last backup is
-    /// oldest.
+    /// Assigns queued backup jobs to the backup worker `id`, up to `JOBS_PER_MOVER_MAX`, and returns the ids of all its
+    /// jobs. Restores come first, then manually requested jobs, then scheduled backups of the volumes whose last backup
+    /// is oldest.
     pub(crate) fn assign(
         &mut self,
         state: &State,

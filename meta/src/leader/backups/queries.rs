@@ -53,7 +53,10 @@ impl Queries {
         }
         if self.0.len() >= QUERIES_MAX.0 || self.0.values().filter(|it| it.by.name == by.name).count() >= QUERIES_MAX.1
         {
-            return Err(Refusal::new(Code::Busy, "too many backup list requests are in progress: try again"));
+            return Err(Refusal::new(
+                Code::Busy,
+                "too many backup list requests are in progress: try again",
+            ));
         }
         self.0.insert(
             new_id,
@@ -68,8 +71,8 @@ impl Queries {
         Ok(None)
     }
 
-    /// Assigns to `mover` the unanswered requests to list the backups in one of its `stores`, and returns them.
-    /// Includes requests taken over from an unresponsive mover.
+    /// Assigns to the backup worker `mover` the pending requests to list the backups in one of its `stores`, and
+    /// returns them. Includes requests taken over from an unresponsive worker.
     pub(crate) fn assign(&mut self, mover: &MoverId, stores: &BTreeSet<String>, now: Time) -> Vec<CatalogQuery> {
         let is_free = |(other, last_seen): &(MoverId, Time)| {
             other == mover || now.saturating_since(*last_seen) >= Duration::from_millis(MOVER_ATTENTIVE_MS)

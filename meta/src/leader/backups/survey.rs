@@ -36,8 +36,8 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// Checks the next batch of volumes for late or failing backups. Returns the volumes checked, and a command that
-    /// drops the backup records (series) found whose volume or store no longer exists.
+    /// Checks the next batch of volumes for late or failing backups. Returns the volumes checked and, if the batch has
+    /// backup records whose volume or store no longer exists, a command that deletes those records.
     pub(crate) fn step(
         &mut self,
         state: &State,

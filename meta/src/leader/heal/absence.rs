@@ -71,7 +71,9 @@ fn absence_update(
         cause: match served {
             _ if unresponsive == device.unresponsive => String::new(),
             Some(served) => format!("up continuously for {} s", served.as_secs()),
-            None if view.is_alive(device.node, now) => "the device's node is up, but is not serving the device".to_string(),
+            None if view.is_alive(device.node, now) => {
+                "the device's node is up, but is not serving the device".to_string()
+            }
             None => "the device's node is down".to_string(),
         },
     })

@@ -19,17 +19,17 @@ use crate::state::Refusal;
 
 use crate::state::model::{State, Volume};
 
-/// Highest priority in the queue of volumes that wait for a repair worker; lower ranks go first. Ordinary repairs rank
-/// between `URGENT` and `TABLE_SYNC_RANK`, by their number of reachable replicas.
+/// Highest priority in the queue of volumes that wait for a storage node to repair them; lower values go first. An
+/// ordinary repair gets a value between `URGENT` and `TABLE_SYNC_RANK`, according to its number of reachable replicas.
 const URGENT: usize = 0;
 const TABLE_SYNC_RANK: usize = usize::MAX - 1;
 const FLATTENING: usize = usize::MAX;
-/// Priority of balancing moves in the queue of volumes that wait for a repair worker. It is the lowest, at which only
-/// an idle node gets the task, so each node keeps capacity for a repair.
+/// Priority of a volume that waits for a storage node to move one of its replicas for capacity balancing. Tasks of this
+/// lowest priority go only to idle nodes, so that each node keeps capacity for a repair.
 pub(super) const BALANCING: usize = FLATTENING;
 
-/// Returns the per-node limit for repair worker tasks of priority `rank`: a node is assigned such a task only while it
-/// has fewer tasks than this in total.
+/// Returns the per-node concurrency limit for background tasks, such as repairs, of priority `rank`: a storage node is
+/// assigned such a task only while its total number of tasks is below the limit.
 pub(super) fn task_limit(rank: usize) -> usize {
     match rank {
         URGENT => URGENT_TASKS_PER_NODE_MAX,
@@ -38,13 +38,15 @@ pub(super) fn task_limit(rank: usize) -> usize {
     }
 }
 
-/// The leader's in-memory state for repair worker tasks that are not repairs, such as flattening clones.
+/// The leader's in-memory state for the work other than repairs that it assigns to storage nodes, such as copying the
+/// remaining data of a clone's parent snapshot into the clone.
 #[derive(Debug, Default)]
 pub(super) struct BackgroundTasks {
-    /// Volumes that a pending request (such as a snapshot) needs a holder for, so that a repair worker should attach
-    /// them urgently. The value is the time at which the entry expires.
+    /// Volumes that a storage node should attach urgently, because a pending request, such as a snapshot, can only be
+    /// executed by an attached client. The value is the time at which the entry expires.
     requested: BTreeMap<VolumeId, Time>,
-    /// Volumes whose last repair worker made no progress, with the time at which each backoff ends.
+    /// Volumes on which the last assigned storage node made no progress, each with the time before which its task is
+    /// not retried.
     backoff: BTreeMap<VolumeId, Time>,
     /// For each clone that is being flattened (filled with its origin's data): the number of bytes done, and the time
     /// at which that number last changed.
@@ -69,8 +71,9 @@ impl BackgroundTasks {
         self.flattened.get(volume).map_or(Time::ZERO, |(_, moved)| *moved)
     }
 
-    /// Adds to `needy` each of `volumes` that needs a repair worker for a task other than a repair, such as flattening
-    /// a clone. The value in `needy` is the volume's priority; lower goes first.
+    /// Adds to `needy` each of `volumes` that a storage node must attach for background work other than a repair, such
+    /// as copying a clone's parent data into the clone. The value in `needy` is the volume's priority; lower goes
+    /// first.
     pub(super) fn add_to(
         &mut self,
         needy: &mut BTreeMap<VolumeId, usize>,
@@ -122,12 +125,12 @@ impl BackgroundTasks {
 }
 
 impl Observations {
-    /// Checks that `principal` may attach `volume` as a repair worker. The check matters because a repair worker may
-    /// also access volumes in the trash (rule T4).
+    /// Checks that `principal` may attach `volume` in the role of a repair worker, a storage node that repairs a volume
+    /// that no client is using. The check matters because that role may also access volumes in the trash (rule T4).
     ///
     /// # Errors
     /// `denied`, unless the leader has assigned the volume's repair to one of the principal's nodes, or the principal
-    /// already holds the volume as a repair worker.
+    /// has already attached the volume in that role.
     pub fn check_repair_worker(&self, state: &State, volume: VolumeId, principal: &str) -> Result<(), Refusal> {
         let node = self.tasks.get(&volume).and_then(|task| state.nodes().get(&task.node));
         let holder = state.volumes().get(&volume).and_then(|volume| volume.holder.as_ref());
@@ -137,12 +140,13 @@ impl Observations {
         {
             return Ok(());
         }
-        let message = format!("`{principal}` was not assigned to repair volume {volume}: attach the volume as a regular client");
+        let message =
+            format!("`{principal}` was not assigned to repair volume {volume}: attach the volume as a regular client");
         Err(Refusal::new(Code::Denied, message))
     }
 
-    /// Records that a pending request, such as a snapshot, needs `volume` to be attached by a live holder. If it has
-    /// none, the leader assigns a repair worker with top priority.
+    /// Records that a pending request, such as a snapshot, needs a live client to have `volume` attached. If there is
+    /// none, the leader assigns a storage node to attach the volume, with top priority.
     pub(crate) fn request_holder(&mut self, volume: VolumeId, now: Time) {
         self.background_tasks
             .requested
@@ -150,8 +154,8 @@ impl Observations {
     }
 
     /// Records that a client wants to read a snapshot of `volume`. If the volume's devices do not yet have its latest
-    /// list of snapshots, requests a holder to send it, because a replica serves a snapshot only after a holder has
-    /// confirmed that the replica has all of its data.
+    /// list of snapshots, arranges for the volume to be attached. Only the attached client sends that list and confirms
+    /// that a replica has all of a snapshot's data, and until then the replica does not serve the snapshot.
     pub fn record_reader(&mut self, state: &State, volume: VolumeId, now: Time) {
         if state
             .volumes()
@@ -162,8 +166,8 @@ impl Observations {
         }
     }
 
-    /// Records the progress that the holder of the clone `volume` reports for flattening (copying the origin's data
-    /// into the clone): `bytes` is the number of bytes done.
+    /// Records a client's progress in flattening the clone `volume`, that is, copying the data of its parent snapshot
+    /// into it. `bytes` is the number of bytes done.
     pub fn record_flatten_progress(&mut self, volume: VolumeId, bytes: u64, now: Time) {
         if self.flattened_bytes(volume) != bytes {
             self.background_tasks.flattened.insert(volume, (bytes, now));

@@ -27,7 +27,7 @@ pub(super) struct Backlog {
     /// The most urgent groups that the leader can repair, as pairs of the number of reachable replicas and the group.
     /// The next healing round inspects them if there are too many unhealthy groups to inspect all.
     urgent: BTreeSet<(usize, GroupId)>,
-    /// Volumes that need a repair worker but for which no node had spare capacity, in priority order.
+    /// Volumes that need a storage node to repair them but for which no node had spare capacity, in priority order.
     pub(super) waiting: Vec<VolumeId>,
     /// The incremental scan of unhealthy volumes that is in progress, if any: the volume at which it resumes, the
     /// number of searches for a spare device that it may still make, and its results so far.
@@ -56,8 +56,9 @@ fn merged<'a, K: Ord + Copy>(mut lists: Vec<Keys<'a, K>>) -> impl Iterator<Item 
 }
 
 impl AvailabilityMap {
-    /// Iterates, starting at `from`, over the groups that may need healing: those that are not healthy, have a member
-    /// on an unhealthy device, or have a replica that refuses to be compared.
+    /// Iterates, starting at `from`, over the replica groups that may need repair: those that are not healthy, have a
+    /// member on an unhealthy device, or have a replica that rejects requests to compare its contents with the other
+    /// replicas.
     pub(super) fn troubled_from<'a>(&'a self, state: &'a State, from: GroupId) -> impl Iterator<Item = GroupId> + 'a {
         let mut lists: Vec<Keys<'a, GroupId>> = vec![
             Box::new(state.unhealthy_groups().range(from..).copied()),
@@ -126,8 +127,8 @@ impl Observations {
         }
     }
 
-    /// Selects the volumes that this round of the leader's once-a-second healing checks for the need of a repair
-    /// worker, in addition to the volumes whose groups `next_groups` has selected.
+    /// Selects the volumes for which this round of the leader's periodic repair loop checks whether a storage node must
+    /// be assigned to repair them. These are in addition to the volumes whose groups `next_groups` has selected.
     pub(super) fn next_volumes(&mut self, state: &State, now: Time) -> BTreeSet<VolumeId> {
         let mut volumes = BTreeSet::from_iter(self.next_unconfirmed(state, now));
         volumes.extend(self.backlog.unsettled.next_of(&state.watchlist().unsettled));

@@ -19,8 +19,8 @@ pub struct GroupCondition {
     pub index: GroupIndex,
     /// Number of replicas that the group should have.
     pub desired: usize,
-    /// Number of the group's in-sync members that lack no blocks, excluding any whose device rejects the holder's
-    /// requests to compare replicas.
+    /// Number of the group's in-sync members that lack no blocks. Excludes members that reject the attached client's
+    /// requests to compare their contents with the other replicas.
     pub in_sync: usize,
     /// Number of the members counted in `in_sync` that are reachable, as far as the leader knows.
     pub reachable: usize,
@@ -28,15 +28,16 @@ pub struct GroupCondition {
     pub in_maintenance: usize,
     /// Number of joining members, to which data is being copied.
     pub joining: usize,
-    /// Number of stale members, which are waiting to be resynced or to be filled for the first time.
+    /// Number of the group's replicas that are out of date and waiting to be resynced, or new and waiting for their
+    /// first copy of the data.
     pub stale: usize,
     /// Whether fewer members are reachable than the write quorum requires.
     pub below_quorum: bool,
-    /// The group's phase (such as sealing or serving I/O) as last reported by the volume's holder, or `None` if there
-    /// is no report.
+    /// The group's replication phase, such as fencing earlier clients or serving I/O, as last reported by the client
+    /// that has attached the volume. `None` if there is no report.
     pub phase: Option<GroupPhase>,
-    /// Progress, in percent, of the comparison with which the volume's holder finds blocks that differ between the
-    /// group's replicas. `None` if no comparison is pending.
+    /// Progress, in percent, of the attached client's scan for blocks that differ between the group's replicas. `None`
+    /// if no scan is pending.
     pub compared_percent: Option<u8>,
 }
 
@@ -109,9 +110,10 @@ pub struct VolumeCondition {
     pub repairs: Vec<Repair>,
     /// Whether a device has reported damaged blocks of the volume that are not yet repaired.
     pub damaged: bool,
-    /// Whether the volume is currently attached by a repair worker.
+    /// Whether a storage node has currently attached the volume in order to repair it.
     pub repair_worker: bool,
-    /// Number of damaged blocks found during the current attachment, and the number of those that were repaired.
+    /// Number of damaged blocks found since the current client attached the volume, and the number of those that were
+    /// repaired.
     pub damaged_blocks: (u64, u64),
 }
 
@@ -387,7 +389,7 @@ pub struct Totals {
     pub no_spare: u64,
     /// Number of volumes with known, unrepaired damage.
     pub damaged_volumes: u64,
-    /// Number of volumes that are attached by a repair worker.
+    /// Number of volumes that a storage node has attached in order to repair them.
     pub repair_workers: u64,
     /// Number of volumes that are not fully healthy.
     pub unhealthy_volumes: u64,

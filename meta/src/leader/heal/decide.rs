@@ -77,8 +77,8 @@ pub(crate) struct AvailabilityMap {
     pub(super) unhealthy: BTreeMap<DeviceId, Availability>,
     /// The groups that the current round of the leader's once-a-second healing inspects.
     visited: BTreeSet<GroupId>,
-    /// In-sync replicas that keep rejecting the holder's requests to compare their contents with the other replicas,
-    /// even though their device may be healthy. Their group serves no I/O until that comparison is done.
+    /// In-sync replicas that keep rejecting the attached client's requests to compare their contents with the other
+    /// replicas, even though their device may be healthy. Their group serves no I/O until that comparison is done.
     pub(super) refusing: BTreeSet<(GroupId, DeviceId)>,
     /// Old replicas on devices that returned after being replaced. They may have good copies of blocks that are damaged
     /// on the group's current members, so they are kept even on a draining or full device.
@@ -232,12 +232,12 @@ fn is_full(state: &State, standings: &AvailabilityMap, device: &DeviceId) -> boo
     standings.is_up(device) && state.devices()[device].fullness() == Fullness::Full
 }
 
-/// Returns a lost in-sync member of a group that has its full number of replicas but may not shrink its in-sync set.
-/// That happens in volumes whose write quorum is all replicas: the holder cannot eject the member, so writes are
-/// blocked until another device replaces it.
+/// Returns an in-sync member of the group whose device is lost but which the attached client cannot remove from the
+/// in-sync set, although the group has its full number of replicas. That happens in volumes whose write quorum is all
+/// replicas, where writes are then blocked until another device replaces the member.
 ///
-/// A replica that keeps rejecting the holder's requests to compare replicas counts as lost if all other replicas are
-/// up.
+/// A replica that keeps rejecting the client's requests to compare its contents counts as lost if all other replicas
+/// are up.
 pub(super) fn unejectable_lost_member(
     id: GroupId,
     volume: &Volume,
@@ -435,8 +435,8 @@ fn is_actionable(volume: &Volume, group: &Group, standings: &AvailabilityMap) ->
     group.in_sync.len() > volume.quorums().in_sync_min() && group.in_sync.iter().any(|device| standings.is_lost(device))
 }
 
-/// Returns the number of reachable replicas of group `id` (fewer is more urgent), or `None` unless the group is waiting
-/// for a spare or a repair worker.
+/// Returns the repair urgency of group `id` as its number of reachable replicas; fewer is more urgent. `None` unless
+/// the group is waiting for a spare device or for a storage node to be assigned to repair it.
 pub(super) fn urgency(
     state: &State,
     view: &Observations,
@@ -457,8 +457,8 @@ pub(super) fn urgency(
         .filter(|_| needed_change(state, id, volume, group, standings).is_some() || needs_worker())
 }
 
-/// Assigns storage nodes as repair workers, which attach a volume in order to repair it, to the volumes that need one
-/// and that no live guest holds. Volumes with the fewest replicas come first.
+/// Assigns a storage node to attach and repair each volume that needs it and that no live VM is using. Volumes with the
+/// fewest replicas come first.
 fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, now: Time) {
     let volumes = view.next_volumes(state, now);
     let mut needy = volumes_needing_worker(state, view, standings, &volumes, now);
@@ -526,12 +526,12 @@ fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, n
     view.tasks_by_node = view.tasks.iter().map(|(id, task)| (task.node, *id)).collect();
 }
 
-/// Returns the number of reachable in-sync members of `group`, or `None` if they are fewer than the quorum that a new
-/// holder must seal (fence against earlier holders) before it can serve or repair the group.
+/// Returns the number of reachable in-sync members of `group`, or `None` if they are too few for a repair. A client
+/// that attaches the volume must first fence earlier clients on a quorum of these members.
 ///
-/// That quorum overlaps every write quorum. So if a client is cut off from meta together with the members that it
-/// writes to, the remaining members are too few, and no repair worker is assigned to its volume, however long the
-/// partition lasts.
+/// That quorum overlaps every write quorum. So if a client is cut off from the metadata servers together with the
+/// members that it writes to, the remaining members are too few, and no node is assigned to repair its volume, however
+/// long the partition lasts.
 ///
 /// Groups for which this returns `None` do not count towards the limits on concurrent rebuilds. Otherwise: 1. Many
 /// groups permanently lose all replicas but one. 2. They have the fewest replicas, so they get all the spares, which
@@ -541,8 +541,8 @@ pub(super) fn reachable_replicas(volume: &Volume, group: &Group, standings: &Ava
     (copies >= volume.quorums().seal(group.in_sync.len())).then_some(copies)
 }
 
-/// Returns the volumes for which a repair worker has work, among `volumes` and the volumes of the groups that this
-/// healing round inspects. Each comes with its priority from [`repair_rank`]; lower is more urgent.
+/// Returns the volumes that a storage node should attach and repair, among `volumes` and the volumes of the groups that
+/// this healing round inspects. Each comes with its priority from [`repair_rank`]; lower is more urgent.
 fn volumes_needing_worker(
     state: &State,
     view: &Observations,
@@ -559,8 +559,9 @@ fn volumes_needing_worker(
         .collect()
 }
 
-/// Returns the priority rank of volume `id` for a repair worker (lower is more urgent): the number of reachable
-/// replicas in its worst repairable group. Balancing moves rank last. `None` if there is no work.
+/// Returns the priority with which volume `id` should be repaired: the number of reachable replicas in its worst
+/// repairable group, so lower is more urgent. A volume with only balancing moves ranks last. `None` if there is no
+/// work.
 fn repair_rank(
     state: &State,
     view: &Observations,
@@ -587,9 +588,9 @@ fn repair_rank(
         .min()
 }
 
-/// Whether a repair worker may attach `volume`: it has no holder, or its holder counts as dead, or its holder is a
-/// repair worker known to this leader. A new leader learns of workers that an earlier leader assigned from their
-/// reports.
+/// Whether a storage node may attach `volume` to repair it without displacing a live user. True if no client has the
+/// volume attached, if that client counts as dead, or if that client is itself a repairing node known to this leader. A
+/// new leader learns of repairs that an earlier leader assigned from the nodes' reports.
 fn may_be_repaired(state: &State, view: &Observations, volume: VolumeId, now: Time) -> bool {
     let Some(holder) = &state.volumes()[&volume].holder else {
         return !state.volumes()[&volume].unclaimed || view.displaceable(volume, state, now).is_some();
@@ -627,15 +628,14 @@ fn end_tasks(view: &mut Observations, needy: &BTreeMap<VolumeId, usize>, now: Ti
         .retain(|volume, task| needy.contains_key(volume) && alive.contains(&task.node));
 }
 
-/// Reissues the repair tasks that are still needed but that their repair worker considers done.
+/// Reissues the repair tasks that are still needed but that the assigned storage node considers done.
 ///
-/// A repair worker runs each task once, and identifies it by the volume's latest generation at the time of assignment.
-/// Attaching the volume gives the worker the next generation. Updating the task's generation therefore makes it a new
-/// task. Two cases need that:
-/// - The volume is detached, and its generation is beyond the worker's. 1. A guest attaches the volume, so the worker
-///   ends its task. 2. The guest releases the volume, or a forced rollback takes it from the guest, before this
-///   function runs again.
-/// - The worker has released the volume, but work remains that it did not know about, such as a replica move that was
+/// A node runs each task once. It identifies the task by the volume's generation, a counter that grows each time a
+/// client attaches the volume, as of the assignment. Updating that number therefore makes it a new task. Two cases need
+/// that:
+/// - Another client has attached the volume since, and has left again. 1. A VM attaches the volume, so the node ends
+///   its task. 2. The VM detaches, or a forced rollback takes the volume from it, before this function runs again.
+/// - The node has detached the volume, but work remains that it did not know about, such as a replica move that was
 ///   decided a moment ago.
 fn renew_tasks(state: &State, view: &mut Observations, now: Time) {
     for (volume, task) in &mut view.tasks {

@@ -15,7 +15,8 @@ use crate::limits::{COMMAND_SILENCE_MS, SWEEP_MAX};
 use crate::state::State;
 use crate::state::watchlist::Client;
 
-/// Compact summary that the leader stores for a healthy volume instead of the per-group details of its holder's report.
+/// Compact summary that the leader stores for a healthy volume, instead of the per-group details in the attached
+/// client's status report.
 #[derive(Clone, Debug)]
 pub(super) struct HealthySummary {
     epochs: Vec<Epoch>,
@@ -37,9 +38,9 @@ pub(super) struct ClientDigest {
 }
 
 impl HealthySummary {
-    /// Whether the holder of volume `id` is a guest's client that has reported the current epoch of every group and the
-    /// current revision of the volume's metadata, and no member's key is being rotated. The leader then has no update
-    /// to send it.
+    /// Whether the leader has no update to send to the client that has attached volume `id` for a VM. That is so if the
+    /// client has reported the current configuration epoch of every replica group and the current revision of the
+    /// volume's metadata, and no replica's node is rotating its key.
     fn is_current(&self, id: VolumeId, state: &State) -> bool {
         let volume = state.volumes().get(&id);
         volume.is_some_and(|it| it.is_held_for_guest() && !it.unclaimed && it.revision <= self.revision)
@@ -52,9 +53,9 @@ impl HealthySummary {
 }
 
 impl Observations {
-    /// Records a holder's `report` of volume `id`, with the report's hash `mark` and the `revision` of the volume's
-    /// metadata that the holder knows. If the volume is healthy and the holder is up to date, adds `mark` to the
-    /// client's digest, the sum of hashes that the client can then send instead of repeating the report.
+    /// Records the attached client's status `report` on volume `id`, with the report's hash `mark` and the `revision`
+    /// of the volume's metadata that the client knows. If the volume is healthy and the client is up to date, adds
+    /// `mark` to the client's digest, a sum of hashes that the client can then send instead of repeating the report.
     pub fn record_marked_report(
         &mut self,
         id: VolumeId,
@@ -95,16 +96,16 @@ impl Observations {
         sum.marks
     }
 
-    /// Returns the time at which the holder of volume `id` last reported it, either individually or through a matching
-    /// digest (one checksum that stands for the reports of all the client's healthy volumes).
+    /// Returns the time at which the attached client last reported on volume `id`, either individually or by sending a
+    /// matching checksum that stands for the reports of all its healthy volumes.
     pub(super) fn reported_at(&self, id: VolumeId) -> Option<Time> {
         let known = self.attachments.get(&id)?;
         let mark = known.healthy.as_ref().and_then(|healthy| healthy.mark.as_ref());
         Some(known.last_seen).max(mark.and_then(|(client, _)| self.sums[client].confirmed))
     }
 
-    /// Returns the epoch at which the holder's last report showed group `id` as healthy. `None` unless that report
-    /// showed the whole volume as healthy, and so was stored as a `HealthySummary`.
+    /// Returns the configuration epoch at which the attached client's last report showed replica group `id` as healthy.
+    /// `None` unless that report showed the whole volume as healthy.
     pub(super) fn healthy_in(&self, id: GroupId) -> Option<Epoch> {
         let healthy = self.attachments.get(&id.volume)?.healthy.as_ref()?;
         healthy.epochs.get(usize::from(id.index.0)).copied()
@@ -127,9 +128,9 @@ impl Observations {
         }
     }
 
-    /// Makes the holder of volume `id` report it individually again if the holder's configuration is now out of date,
-    /// by removing the volume from the digest that stands for the client's healthy volumes. Called when the volume or
-    /// one of its groups changes.
+    /// Makes the client that has attached volume `id` send a full report on it if the client's configuration is now out
+    /// of date, so that the response can update the client. Does so by removing the volume from the checksum that the
+    /// client sends in place of reports on healthy volumes. Called when the volume or one of its groups changes.
     pub(super) fn recheck_mark(&mut self, id: VolumeId, state: &State) {
         let healthy = self.attachments.get(&id).and_then(|known| known.healthy.as_ref());
         if healthy.is_some_and(|healthy| !healthy.is_current(id, state)) {
@@ -137,8 +138,9 @@ impl Observations {
         }
     }
 
-    /// Self-check of the digests that clients send instead of individual reports of healthy volumes. Panics if a digest
-    /// covers a volume whose holder is out of date, or if the digests do not add up to the sum of the report hashes.
+    /// Self-check of the digests that clients send instead of individual reports on healthy volumes. Panics if a digest
+    /// covers a volume whose client has an outdated configuration, or if the digests do not add up to the sum of the
+    /// report hashes.
     pub(super) fn check_marks(&self, state: &State) {
         let mut total = 0u64;
         for (id, healthy) in self
@@ -160,8 +162,8 @@ impl Observations {
         );
     }
 
-    /// Returns the next batch of attached volumes to check for a dead guest. Skips clients that have recently shown
-    /// that they are alive by sending a matching digest (a checksum of their reports) that covers all their volumes.
+    /// Returns the next batch of attached volumes to check for a dead VM. Skips clients that have recently shown that
+    /// they are alive by sending a matching checksum of the status reports of all their volumes.
     pub(super) fn next_unconfirmed(&mut self, state: &State, now: Time) -> Vec<VolumeId> {
         let (first, from) = self.unconfirmed_from.take().unwrap_or_default();
         let earliest_death = Duration::from_millis(COMMAND_SILENCE_MS.min(state.settings().dead_after_ms));

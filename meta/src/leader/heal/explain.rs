@@ -59,7 +59,7 @@ enum ReplicaProblem {
     Repair(Repair),
     Drained,
     Misplaced,
-    /// The volume's holder is still comparing the contents of the group's replicas to find differences. The value is
+    /// The attached client is still comparing the contents of the group's replicas to find differences. The value is
     /// the progress in percent.
     Uncompared(u8),
     Damaged,
@@ -257,9 +257,10 @@ impl Explainer<'_> {
             self.now,
         );
         match *want {
-            MembershipChange::Remove(member) if member == device => {
-                Some(diagnosis("surplus", "the replica is no longer needed and is being removed from its group"))
-            }
+            MembershipChange::Remove(member) if member == device => Some(diagnosis(
+                "surplus",
+                "the replica is no longer needed and is being removed from its group",
+            )),
             MembershipChange::Replace(member) | MembershipChange::Move(member) if member == device => {
                 let turn = format!(
                     "the replica is number {} in the queue for a new device. {} rebuilds are running; the limit is \
@@ -278,7 +279,10 @@ impl Explainer<'_> {
     fn explain_move(&mut self, id: GroupId, device: DeviceId, cause: &str, turn: Diagnosis) -> Diagnosis {
         match healthy_groups(self.state, self.availability, [&id]).next() {
             Some(_) => self.explain_search(id, device, cause, turn),
-            None => diagnosis("queued", format!("{cause}; another replica of the same group is handled first")),
+            None => diagnosis(
+                "queued",
+                format!("{cause}; another replica of the same group is handled first"),
+            ),
         }
     }
 
@@ -415,9 +419,13 @@ impl Explainer<'_> {
         let message = match (&volume.holder, worker) {
             (Some(holder), _) if holder.repair_worker || view.is_held(id, self.state, now) => return None,
             (_, Some(node)) => format!("node `{}` is about to attach the volume to repair it", node.name),
-            (Some(_), None) => "the volume's client is not responding. A storage node takes over the repair after a minute".to_string(),
-            (None, None) => format!("the volume is waiting for a storage node to repair it. Each node runs at most \
-                 {REPAIRS_PER_NODE_MAX} repairs at a time"),
+            (Some(_), None) => {
+                "the volume's client is not responding. A storage node takes over the repair after a minute".to_string()
+            }
+            (None, None) => format!(
+                "the volume is waiting for a storage node to repair it. Each node runs at most \
+                 {REPAIRS_PER_NODE_MAX} repairs at a time"
+            ),
         };
         Some(diagnosis("awaits-repair-worker", message))
     }

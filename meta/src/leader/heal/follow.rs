@@ -7,8 +7,8 @@ use cairn_proto::time::Time;
 use super::observations::Observations;
 use crate::state::model::{State, Volume};
 
-/// Returns the fields that identify the volume's current attachment. When they change, the timeout for a dead holder
-/// restarts.
+/// Returns the fields of `volume` that change when a client attaches or detaches it. The leader compares them to know
+/// when to restart the timeout after which an unresponsive client counts as dead.
 fn grant_of(volume: &Volume) -> impl Eq + use<> {
     let is_held = volume.holder.is_some();
     (
@@ -19,9 +19,9 @@ fn grant_of(volume: &Volume) -> impl Eq + use<> {
     )
 }
 
-/// Returns the fields that identify the guest that currently owns the volume, or `None` if no guest does. When they
-/// change, the timeout for declaring the guest dead restarts, because a new claim on the volume shows that the guest is
-/// alive, and a successor (such as a migrated VM) must get the full timeout after the previous guest leaves.
+/// Returns the fields that identify the VM that currently owns the volume, or `None` if no VM does. When they change,
+/// the timeout for declaring the VM dead restarts, because a new request for the volume shows that the VM is alive, and
+/// a successor, such as a migrated VM, must get the full timeout after the previous VM leaves.
 fn guest_of(volume: &Volume) -> Option<(GuestTurn, bool, bool)> {
     let guests = &volume.guests;
     guests
@@ -30,9 +30,9 @@ fn guest_of(volume: &Volume) -> Option<(GuestTurn, bool, bool)> {
 }
 
 impl Observations {
-    /// Updates these observations from the changes to `state` since the last call. Records the time at which each
-    /// volume was newly attached or released, and drops reports of older attachments and entries for volumes, devices
-    /// and nodes that no longer exist.
+    /// Updates the leader's in-memory observations from the changes to `state` since the last call. Records the time at
+    /// which each volume was newly attached or detached. Drops reports from clients that had a volume attached earlier,
+    /// and entries for volumes, devices and nodes that no longer exist.
     pub(crate) fn follow(&mut self, state: &State, now: Time) {
         let (old, since) = self.followed.take().unwrap_or_else(|| (state.clone(), now));
         self.followed = Some((state.clone(), since));
@@ -132,15 +132,15 @@ impl Observations {
             .is_some_and(|(state, _)| state.volumes().contains_key(&id))
     }
 
-    /// Returns the time at which this leader first saw the latest attachment or release of the volume, from which the
-    /// timeout for a dead holder runs. `None` if `follow` has not processed that change yet.
+    /// Returns the time at which this leader first saw that the volume was last attached or detached. The timeout for
+    /// declaring its client dead runs from then. `None` if `follow` has not processed that change yet.
     pub(super) fn known_since(&self, id: VolumeId, volume: &Volume) -> Option<Time> {
         let (followed, since) = self.followed.as_ref()?;
         (grant_of(followed.volumes().get(&id)?) == grant_of(volume)).then(|| *self.grants.get(&id).unwrap_or(since))
     }
 
-    /// Returns the time at which this leader first saw the latest change to the volume's guest, from which the timeout
-    /// for a dead guest runs. `None` if `follow` has not processed that change yet.
+    /// Returns the time at which this leader first saw the latest change in which VM owns the volume. The timeout for
+    /// declaring that VM dead runs from then. `None` if `follow` has not processed that change yet.
     pub(super) fn guest_known_since(&self, id: VolumeId, volume: &Volume) -> Option<Time> {
         let (followed, since) = self.followed.as_ref()?;
         (guest_of(followed.volumes().get(&id)?) == guest_of(volume)).then(|| *self.guests.get(&id).unwrap_or(since))

@@ -19,10 +19,12 @@ use super::observations::Observations;
 use crate::limits::{HELD_VOLUMES_MAX, HOLDER_SILENCE_MS, NODE_SILENCE_MS};
 use crate::state::State;
 
-/// The leader's copy of one node's list of attachments with a live client connection.
+/// The leader's copy of one storage node's list of the volumes whose attached client is connected to that node. Used as
+/// evidence that those clients are alive.
 #[derive(Debug, Default)]
 pub(super) struct HeldList {
-    /// The attachments (volume and generation), sorted for binary search.
+    /// The clients that are connected to the node, each identified by its volume and the fencing number (generation)
+    /// under which it attached that volume. Sorted for binary search.
     held: Vec<Holder>,
     digest: u64,
     last_seen: Time,
@@ -36,7 +38,8 @@ impl HeldList {
         self.held.binary_search(holder).is_ok()
     }
 
-    /// Applies a heartbeat's `changes` to the list, up to `len_max` entries. Returns the attachments that were removed.
+    /// Applies a heartbeat's `changes` to this list of the clients connected to a storage node, up to `len_max`
+    /// entries. Returns the entries that were removed.
     fn apply(&mut self, changes: &HeldChanges, len_max: usize) -> Vec<Holder> {
         let removed = sorted(&changes.removed);
         let stays = |holder: &&Holder| changes.base != 0 && removed.binary_search(holder).is_err();
@@ -68,8 +71,8 @@ fn sorted(reported: &[HeldVolume]) -> Vec<Holder> {
 }
 
 impl Observations {
-    /// Applies a heartbeat's `changes` to the leader's copy of the list of attachments whose client is connected to
-    /// `node`. Returns the digest of that copy, from which the node can tell whether it must send its full list.
+    /// Applies a heartbeat's `changes` to the leader's copy of the list of clients connected to `node`. Returns the
+    /// digest of that copy, from which the node can tell whether it must send its full list.
     pub fn record_held(&mut self, node: NodeId, changes: &HeldChanges, state: &State, now: Time) -> u64 {
         let list = self.held.entry(node).or_default();
         if list.digest != changes.digest && [0, list.digest].contains(&changes.base) {
@@ -97,14 +100,15 @@ impl Observations {
         doubted.is_some_and(|at| now.saturating_since(at) < Duration::from_millis(within_ms))
     }
 
-    /// Whether this leader is certain that `node` has no live connection for the attachment `holder`.
+    /// Whether this leader is certain, from the heartbeats of `node`, that the client identified by `holder` is not
+    /// connected to that node.
     pub fn rules_out(&self, node: NodeId, holder: &Holder, now: Time) -> bool {
         !self.has_recent_mismatch(node, HOLDER_SILENCE_MS, now)
             && !self.held.get(&node).is_some_and(|list| list.has(holder))
     }
 
-    /// Whether any node of `volume` had a live connection from the holder of its latest generation within the last
-    /// `within_ms`.
+    /// Whether the client that attached `volume` most recently was connected to any of the volume's storage nodes
+    /// within the last `within_ms` milliseconds.
     pub(super) fn was_held(&self, volume: VolumeId, within_ms: u64, state: &State, now: Time) -> bool {
         let Some(generation) = state.generation_of(volume) else {
             return false;
@@ -129,7 +133,8 @@ impl Observations {
                 .is_some_and(|(shown, at)| *shown == generation && is_recent(*at))
     }
 
-    /// Whether a node has recently reported that a client with the volume's latest generation is connected.
+    /// Whether a storage node has recently reported a live connection from the client that attached `volume` most
+    /// recently.
     pub fn is_held(&self, volume: VolumeId, state: &State, now: Time) -> bool {
         self.was_held(volume, NODE_SILENCE_MS, state, now)
     }

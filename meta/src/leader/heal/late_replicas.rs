@@ -36,11 +36,11 @@ impl Observations {
 
     /// Whether a write quorum of members is known to have the current configuration of group `id`. Until then a former
     /// member must not drop its replica, because this could happen:
-    /// 1. A write `v` is on devices a and c. The move from c to d is committed, and the holder dies before it notifies
-    ///    the members.
+    /// 1. A write `v` is on devices a and c. The move from c to d is committed, and the attached client dies before it
+    ///    notifies the members.
     /// 2. c drops its replica. All metadata is lost, and its recovery from the devices finds the old configuration {a,
     ///    b, c}.
-    /// 3. The next holder reaches only b and the empty c, so `v` is lost.
+    /// 3. The next client reaches only b and the empty c, so `v` is lost.
     fn quorum_has_config(&self, state: &State, id: GroupId) -> bool {
         let volume = &state.volumes()[&id.volume];
         let group = &state.groups()[&id];

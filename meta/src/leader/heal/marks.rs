@@ -64,9 +64,9 @@ struct MarkQuery {
 struct Admission {
     since: Time,
     needed_at: Time,
-    /// Range of write versions over which the joining replica and the members each compute a digest of their blocks, to
-    /// verify the joiner's snapshots. Stays fixed while new snapshots are taken, because otherwise the computation
-    /// might never finish.
+    /// Range of write sequence numbers over which a joining replica and the in-sync members each hash their blocks, to
+    /// verify that the joining replica has the same snapshot data. Stays fixed while new snapshots are taken, because
+    /// otherwise the computation might never finish.
     walk: Option<DigestRange>,
     /// Whether the warning that the joining replica's snapshot digest differs from the members' has already been
     /// logged.
@@ -111,8 +111,8 @@ fn members_of(state: &State, volume: VolumeId) -> impl Iterator<Item = Key> {
 }
 
 impl Observations {
-    /// Returns the cut (the last write version included) of the newest snapshot of volume `id` that a write quorum of
-    /// every group has reported as frozen, that is, stored completely and immutable (rule T2).
+    /// Returns the sequence number of the last write in the newest snapshot of volume `id` that a write quorum of every
+    /// replica group has reported as completely stored and immutable (rule T2).
     pub fn frozen_cut(&self, state: &State, id: VolumeId) -> Version {
         let volume = &state.volumes()[&id];
         let quorum = if self.planted.is(Planted::ConfirmedByOne) {
@@ -185,11 +185,11 @@ impl Observations {
     }
 
     /// Keeps joining members out of the in-sync set until the devices have confirmed that they have the same snapshots
-    /// as the other members (rule T3). Rewrites each change in the holder's `command` that would admit an unconfirmed
-    /// joiner, so that it keeps the current membership and only raises the epoch.
+    /// as the other members (rule T3). Rewrites each change in the client's `command` that would admit an unconfirmed
+    /// joiner, so that it keeps the current membership and only raises the group's configuration epoch.
     ///
-    /// Rejecting the change instead would be unsafe: 1. The holder sends the request twice. 2. One copy is rejected, so
-    /// the holder stops waiting for the joiner's writes. 3. The other copy arrives late and succeeds, although the
+    /// Rejecting the change instead would be unsafe: 1. The client sends the request twice. 2. One copy is rejected, so
+    /// the client stops waiting for the joiner's writes. 3. The other copy arrives late and succeeds, although the
     /// joiner now lacks writes. Raising the epoch makes the late copy fail.
     ///
     /// # Errors

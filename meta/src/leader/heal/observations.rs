@@ -24,44 +24,43 @@ use crate::limits::{
 use crate::state::model::{Device, Group, State, Volume};
 use crate::state::watchlist::Client;
 
-/// Sync status of one group member, as reported by the volume's holder. Blocks are 4096 bytes.
+/// Sync status of one replica, as reported by the client that has attached the volume. Blocks are 4096 bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
-    /// Whether the volume's holder is connected to this group member's device.
+    /// Whether the client that has attached the volume is connected to this replica's device.
     pub connected: bool,
     /// Whether the member has all the data that the other members have.
     pub complete: bool,
     /// Upper bound on the number of blocks that the member is known to lack.
     pub lacking_blocks: u64,
-    /// Number of blocks copied to this group member since the holder began to resync it by comparing it with the other
-    /// replicas.
+    /// Number of blocks copied to this replica since the attached client began to resync it.
     pub copied_blocks: u64,
-    /// Whether the holder is still comparing this member's contents with the other replicas to find the blocks that it
-    /// lacks.
+    /// Whether the attached client is still comparing this replica's contents with the other replicas to find the
+    /// blocks that it lacks.
     pub comparing: bool,
-    /// Whether the group serves no I/O because this in-sync member keeps rejecting the requests with which the holder
-    /// compares the replicas' contents.
+    /// Whether the group serves no I/O because this in-sync replica keeps rejecting the attached client's requests to
+    /// compare its contents with the other replicas.
     pub refuses: bool,
     /// Whether the member is outside the in-sync set, that is, joining or stale.
     pub is_outside: bool,
 }
 
-/// Status of one replica group, as reported by the volume's holder.
+/// Status of one replica group, as reported by the client that has attached the volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupReport {
-    /// Epoch of the group configuration that the volume's holder is using.
+    /// Epoch of the replica group's configuration that the reporting client is using.
     pub epoch: Epoch,
-    /// The holder's current phase for this group, such as reconciling the replicas or serving I/O.
+    /// The reporting client's current replication phase for this group, such as reconciling the replicas or serving
+    /// I/O.
     pub phase: GroupPhase,
-    /// Progress, in percent, of the comparison with which the holder finds blocks that differ between the group's
-    /// replicas.
+    /// Progress, in percent, of the reporting client's scan for blocks that differ between the group's replicas.
     pub compared_percent: u8,
     /// Sync status of each member, by device.
     pub members: BTreeMap<DeviceId, Progress>,
 }
 
 impl GroupReport {
-    /// Whether the holder has yet to finish comparing the contents of the group's replicas, which it does after
+    /// Whether the client has yet to finish comparing the contents of the group's replicas, which it does after
     /// attaching the volume in order to make them identical.
     pub(super) fn is_comparing(&self) -> bool {
         !matches!(self.phase, GroupPhase::Serving | GroupPhase::Fenced)
@@ -77,16 +76,17 @@ impl GroupReport {
     }
 }
 
-/// Status of an attached volume, as reported by its holder.
+/// Status of a volume's replicas, as reported to the leader by the client that has attached the volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AttachmentReport {
-    /// Generation under which the holder attached the volume.
+    /// Fencing number that the reporting client got when it attached the volume. Each later client gets a higher one.
     pub generation: Generation,
-    /// The node on which the holder runs if it is a repair worker, otherwise `None`.
+    /// The reporting storage node, if a node has attached the volume in order to repair it. `None` for any other
+    /// client.
     pub repair_worker: Option<NodeId>,
     /// Status of each group. Healthy groups may be omitted.
     pub groups: BTreeMap<GroupIndex, GroupReport>,
-    /// Number of damaged blocks found since the attachment began.
+    /// Number of damaged blocks found since the reporting client attached the volume.
     pub damaged_blocks: u64,
     /// Number of the `damaged_blocks` that were repaired.
     pub repaired_blocks: u64,
@@ -100,7 +100,8 @@ pub(super) struct Rate {
     blocks_per_second: Option<u64>,
 }
 
-/// The latest report from a volume's holder, with the timestamps and copy rates derived from it.
+/// The latest status report from the client that has attached a volume, with the timestamps and copy rates derived from
+/// it.
 #[derive(Clone, Debug)]
 pub(super) struct Attachment {
     pub(super) report: AttachmentReport,
@@ -111,14 +112,14 @@ pub(super) struct Attachment {
     pub(super) healthy: Option<HealthySummary>,
 }
 
-/// The assignment of a node as the repair worker of a volume.
+/// The assignment of a storage node to attach and repair a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Task {
     pub(crate) node: NodeId,
     pub(crate) generation_seen: Generation,
     /// Time at which the task was assigned.
     pub(crate) since: Time,
-    /// Time at which this leader noticed that the repair worker had released the volume.
+    /// Time at which this leader noticed that the storage node assigned to repair the volume had detached it.
     pub(crate) released_at: Option<Time>,
 }
 
@@ -175,31 +176,32 @@ pub struct Observations {
     /// Copy of the replicated state at the last call to `follow`, which compares it with the current state to find
     /// changes. Paired with the time of this leader's first call to `follow`.
     pub(super) followed: Option<(State, Time)>,
-    /// Volumes that a holder has reported but that were created after the `followed` copy of the state was taken. The
-    /// next `follow` checks them explicitly, because comparing the states would miss a volume that has since been
-    /// deleted.
+    /// Volumes on which a client has reported but that are missing from `followed`, the leader's previous copy of the
+    /// replicated state. The next search for state changes checks them explicitly, because comparing the two states
+    /// would miss a volume that was both created and deleted in between.
     pub(super) unfollowed: BTreeSet<VolumeId>,
-    /// Time at which this leader saw each volume's latest attachment or release, from which the timeout for a dead
-    /// holder runs. Has no entry for a volume that has not changed since this leader's first call to `follow`.
+    /// Time at which this leader saw that each volume was last attached or detached. The timeout for declaring the
+    /// volume's client dead runs from then. Has no entry for a volume that has not changed since this leader began to
+    /// track the state.
     pub(super) grants: BTreeMap<VolumeId, Time>,
-    /// Time at which this leader last saw a change in each volume's guest, or in whether a client holds the volume for
-    /// that guest. The timeout for a dead guest runs from then. Has no entry for a volume that has not changed since
-    /// this leader's first call to `follow`.
+    /// Time at which this leader last saw a change in which VM owns each volume, or in whether a client has the volume
+    /// attached for that VM. The timeout for declaring the VM dead runs from then. Has no entry for a volume that has
+    /// not changed since this leader began to track the state.
     pub(super) guests: BTreeMap<VolumeId, Time>,
     pub(super) removal_counts: BTreeMap<DeviceId, u64>,
     pub(super) attachments: BTreeMap<VolumeId, Attachment>,
     /// Volumes whose latest report shows a member that lacks data or is unreachable, or a pending comparison.
     pub(super) with_trouble: BTreeSet<VolumeId>,
-    /// Volumes whose latest report shows an in-sync member that keeps rejecting the holder's requests to compare
-    /// replicas, which blocks I/O. A subset of `with_trouble`.
+    /// Volumes whose latest report shows an in-sync replica that blocks I/O by rejecting the attached client's requests
+    /// to compare its contents with the other replicas. A subset of `with_trouble`.
     with_refusal: BTreeSet<VolumeId>,
     pub(super) sums: BTreeMap<Client, ClientDigest>,
-    /// Client and volume at which the incremental scan of attached volumes for dead guests resumes. `None` restarts it
-    /// from the beginning.
+    /// Client and volume at which the incremental scan of attached volumes for dead VMs resumes. `None` restarts the
+    /// scan from the beginning.
     pub(super) unconfirmed_from: Option<(Client, VolumeId)>,
     pub(super) held: BTreeMap<NodeId, HeldList>,
-    /// For each volume whose client a node no longer lists as connected: the generation of that attachment, and the
-    /// time of the last heartbeat that listed it. Used to tell how long the client has been gone.
+    /// For each volume whose client a storage node no longer lists as connected: the fencing number that identifies
+    /// that client, and the time of the last heartbeat that listed it. Used to tell how long the client has been gone.
     pub(super) held_until: BTreeMap<VolumeId, (Generation, Time)>,
     damaged: BTreeMap<NodeId, BTreeSet<VolumeId>>,
     /// For each volume with damaged blocks, the nodes that report the damage. The inverse of `damaged`.
@@ -207,7 +209,8 @@ pub struct Observations {
     pub(super) backlog: Backlog,
     /// Total number of volumes and groups that healing has inspected, as a measure of its work.
     pub(crate) visits: u64,
-    /// Index of the keys of `tasks` by the assigned node.
+    /// The assigned repair tasks as pairs of storage node and volume, for looking up the tasks of one node. An index of
+    /// `tasks`.
     pub(super) tasks_by_node: BTreeSet<(NodeId, VolumeId)>,
     /// Old replicas on devices that returned after being replaced, kept because they may have good copies of blocks
     /// that their group has lost. The value is true until the replica has been compared with its group.
@@ -310,8 +313,8 @@ impl Observations {
         }
     }
 
-    /// Records a `report` from the holder of `volume`. Returns false and ignores the report if it is from an older
-    /// attachment.
+    /// Records a status `report` from the client that has attached `volume`. Returns false and ignores the report if
+    /// another client has attached the volume since.
     pub fn record_attachment(&mut self, volume: VolumeId, report: AttachmentReport, state: &State, now: Time) -> bool {
         let known = state.volumes().get(&volume);
         let known = known.filter(|known| known.generation == report.generation);
@@ -431,7 +434,8 @@ impl Observations {
         self.devices.contains_key(device)
     }
 
-    /// Whether the holder's latest report says that the in-sync replica of group `id` on `device` lacks blocks.
+    /// Whether the attached client's latest report says that the in-sync replica of group `id` on `device` lacks
+    /// blocks.
     pub fn lacks(&self, state: &State, id: GroupId, device: &DeviceId) -> bool {
         let said = self
             .attachment(id.volume)
@@ -444,8 +448,8 @@ impl Observations {
                 .is_some_and(|volume| !volume.replicas_equal)
     }
 
-    /// Returns the in-sync members that block their group's I/O by rejecting the holder's requests to compare replicas,
-    /// according to recent reports from holders.
+    /// Returns the in-sync replicas that, according to recent client reports, block their group's I/O by rejecting the
+    /// client's requests to compare their contents with the other replicas.
     pub(super) fn refusing(&self, now: Time) -> BTreeSet<(GroupId, DeviceId)> {
         let is_fresh = |known: &Attachment| now.saturating_since(known.last_seen) < ms(HOLDER_SILENCE_MS);
         let mut refusing = BTreeSet::new();
@@ -468,7 +472,7 @@ impl Observations {
         Some(now.saturating_since(*times).as_millis() as u64)
     }
 
-    /// Returns the latest report from the holder of `volume`.
+    /// Returns the latest status report from the client that has attached `volume`.
     pub fn attachment(&self, volume: VolumeId) -> Option<&AttachmentReport> {
         self.attachments.get(&volume).map(|known| &known.report)
     }
@@ -490,17 +494,19 @@ impl Observations {
         self.damaged.iter().map(|(node, volumes)| (*node, volumes))
     }
 
-    /// Returns the generation of the holder of `volume` if that holder counts as dead, so that a repair worker may
-    /// fence it and take over. `None` if the volume has no holder, or its holder may be alive.
+    /// Returns the fencing number (generation) of the client that has attached `volume` if that client counts as dead,
+    /// so that a storage node may fence it and repair the volume. `None` if no client has the volume attached, or the
+    /// client may be alive.
     ///
-    /// A repair worker or a CLI command counts as dead once it has not reported for a timeout. Any other client counts
+    /// A repairing node or a CLI command counts as dead once it has not reported for a timeout. Any other client counts
     /// as dead when all of these hold:
-    /// - This leader has known of its attachment for a minute. A client that has just attached has not reported yet,
-    ///   and a new leader has received no reports at all.
-    /// - For a minute it has sent no report, and no node has listed its generation as having a live connection.
-    /// - It cannot be writing to devices that are cut off from this leader (`may_be_partitioned`).
+    /// - This leader has known for a minute that the client has the volume attached. A client that has just attached
+    ///   has not reported yet, and a new leader has received no reports at all.
+    /// - For a minute the client has sent no report, and no node has listed it as connected.
+    /// - The client cannot be writing to devices that are cut off from this leader, as `may_be_partitioned` decides.
     ///
-    /// The minute is the setting `dead-after`. A live client may be displaced only if its guest was evicted.
+    /// The minute is the setting `dead-after`. A live client may be displaced only if the volume was taken from its VM
+    /// by force.
     pub fn displaceable(&self, volume: VolumeId, state: &State, now: Time) -> Option<Generation> {
         let known = state.volumes().get(&volume)?;
         if known.is_evicted() {
@@ -527,9 +533,9 @@ impl Observations {
         is_dead.then_some(generation)
     }
 
-    /// If the guest that owns `volume` counts as dead, returns its turn (the sequence number that identifies this
-    /// guest's ownership), so that another guest may take the volume (rule D7). A guest counts as dead if its holder
-    /// does, or if it has had no holder for the `dead-after` timeout.
+    /// If the VM that owns `volume` counts as dead, returns the sequence number of its ownership, so that another VM
+    /// may take the volume (rule D7). A VM counts as dead if the client that attached the volume for it does, or if it
+    /// has had no such client for the `dead-after` timeout.
     pub fn dead_guest(&self, volume: VolumeId, state: &State, now: Time) -> Option<GuestTurn> {
         let known = state.volumes().get(&volume).filter(|known| known.guests.is_taken())?;
         let since = self.guest_known_since(volume, known);
@@ -557,8 +563,8 @@ impl Observations {
         unheard.clone().count() >= quorum && unheard.filter(is_lost).count() < quorum
     }
 
-    /// Whether a guest holds the volume and has reported recently. Call this after [`follow`](Self::follow), which
-    /// drops the reports of earlier holders.
+    /// Whether a client has the volume attached for a VM and has reported recently. Call this after
+    /// [`follow`](Self::follow), which drops the reports of earlier clients.
     pub(super) fn has_reporting_guest(&self, id: VolumeId, volume: &Volume, now: Time) -> bool {
         volume.is_held_for_guest()
             && self
@@ -566,9 +572,9 @@ impl Observations {
                 .is_some_and(|at| now.saturating_since(at) < ms(HOLDER_SILENCE_MS))
     }
 
-    /// Whether the replicas of `volume` may differ and only a repair worker can reconcile them. That is the case if the
-    /// volume has stayed detached for `UNEQUAL_REPLICAS_PAUSE_MS`, its holder has died, or a repair worker already
-    /// holds it.
+    /// Whether the replicas of `volume` may differ and no ordinary client will reconcile them, so that a storage node
+    /// must. That is the case if the volume has stayed detached for `UNEQUAL_REPLICAS_PAUSE_MS`, its client has died,
+    /// or a node has already attached it for repair.
     pub(crate) fn needs_equal_replicas(&self, volume: VolumeId, state: &State, now: Time) -> bool {
         let Some(known) = state.volumes().get(&volume).filter(|known| !known.replicas_equal) else {
             return false;
@@ -596,7 +602,8 @@ impl Observations {
         Some((known.progress_at, known.report.groups.values().any(compares)))
     }
 
-    /// Returns the volumes that `node` is assigned to repair, each with its generation at the time of assignment.
+    /// Returns the volumes that `node` is assigned to repair. Each comes with the volume's fencing number (generation)
+    /// at the time of assignment, by which the node tells a new task from one that it has already run.
     pub fn tasks_of(&self, node: NodeId) -> Vec<(VolumeId, Generation)> {
         let listed = self
             .tasks_by_node

@@ -27,7 +27,7 @@ pub(crate) struct Sums {
 }
 
 impl Sums {
-    /// Adds `sample`, scaled by the factor `part`.
+    /// Adds the fraction `part` of the I/O statistics in `sample` to these sums.
     pub(crate) fn add(&mut self, sample: Option<IoSample>, part: f32) {
         let sample = sample.unwrap_or_default();
         let operations = sample.operations as f32 * part;

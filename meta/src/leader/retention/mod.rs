@@ -71,8 +71,8 @@ pub struct Retention {
     /// Monotonic time up to which elapsed time has been added to the lock clock, the replicated counter by which
     /// snapshot locks (protection against deletion) expire.
     counted: Time,
-    /// The lists that the leader sends to each storage node to enforce: volumes whose tenant is over quota, and
-    /// snapshots that are public.
+    /// Each storage node's list of volumes whose tenant is over quota and list of public snapshots. The leader sends
+    /// them to the node, which enforces them.
     pub(crate) policies: policy::Policies,
     /// Id of the nearly full device at which the next search for trashed volumes and snapshots to delete early resumes.
     full_from: DeviceId,

@@ -29,9 +29,9 @@ impl TenantMeter {
             .map_or(0, |sum| (*sum).try_into().unwrap_or(u64::MAX))
     }
 
-    /// Records that the existing group `id` uses `bytes` bytes of its tenant's quota. Caps the reported value at the
-    /// most that the group can hold: its size times the number of the volume's views (its snapshots and its current
-    /// state).
+    /// Records that the existing replica group `id` uses `bytes` bytes of its tenant's quota. Caps the reported value
+    /// at the most that the group can store: its full size once for the volume's current contents and once for each
+    /// snapshot.
     pub(super) fn record(&mut self, state: &State, id: GroupId, bytes: u64) {
         let volume = &state.volumes()[&id.volume];
         if volume.tenant.is_empty() {

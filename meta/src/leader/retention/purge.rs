@@ -12,8 +12,8 @@ use crate::state::command::{Command, DeleteSnapshots, EndLocks, PurgeVolume, Und
 use crate::state::history::{Snapshot, SnapshotKind};
 use crate::state::model::{Device, DeviceState};
 
-/// A candidate for automatic deletion: the volume's snapshot with this layer number, or the whole volume (which is in
-/// the trash) if the layer is `None`.
+/// A candidate for automatic deletion: a volume id and the number of one of its snapshots. Without a snapshot number,
+/// the candidate is the whole volume, which is in the trash.
 type Victim = (VolumeId, Option<Layer>);
 
 impl PlanInputs<'_> {
@@ -55,7 +55,8 @@ impl PlanInputs<'_> {
                 return Vec::from_iter(is_due.then(|| self.delete((*id, None), "the trash retention period expired")));
             }
             let expired = self.deletable(*id).filter(|(_, snapshot)| is_over(snapshot.expires_ms));
-            let mut outdated = BTreeMap::from_iter(expired.map(|(layer, _)| (layer, "the snapshot expired".to_string())));
+            let mut outdated =
+                BTreeMap::from_iter(expired.map(|(layer, _)| (layer, "the snapshot expired".to_string())));
             for (name, schedule) in self.state.snapshot_schedules(volume) {
                 let surplus = self.by_priority(*id, name).skip(schedule.keep as usize);
                 let cause = || format!("schedule `{name}` keeps only the newest {}", schedule.keep);
@@ -100,7 +101,8 @@ impl PlanInputs<'_> {
             visited += self.state.groups_on(id).len();
             let mut lacking = lacking(device);
             let message = self.state.describe_device(id);
-            let cause = format!("{message} had less than {ROOM_FREE_PERCENT} % free space, and purge-when-full is enabled");
+            let cause =
+                format!("{message} had less than {ROOM_FREE_PERCENT} % free space, and purge-when-full is enabled");
             for (victim, bytes) in self
                 .victims_on(id)
                 .filter(|((volume, _), _)| is_confirmed(*volume, device))
@@ -156,8 +158,8 @@ impl PlanInputs<'_> {
     }
 
     /// Iterates over the snapshots of volume `id` that the leader may consider for automatic deletion, oldest first.
-    /// Skips those that may still be in use unknown to the leader, because a metadata recovery may have missed their
-    /// clones or the volume's holder.
+    /// Skips those that may be in use without the leader's knowledge, because a recovery of lost metadata may have
+    /// missed their clones or the client that has attached the volume.
     fn deletable(&self, id: VolumeId) -> impl DoubleEndedIterator<Item = (Layer, &Snapshot)> {
         let volume = &self.state.volumes()[&id];
         let all = volume.history.snapshots.iter().map(|(layer, it)| (*layer, it));

@@ -9,14 +9,14 @@ use crate::limits::{GROWTH_HALF_LIFE_MS, LEAVING_REPLICAS_MAX};
 use crate::state::State;
 use crate::state::watchlist::SweepCursor;
 
-/// Space used by one view (a snapshot or the volume's head) in one replica.
+/// Space that one snapshot, or the volume's current contents, uses in one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ViewBytes {
-    /// Bytes of the blocks written between the previous snapshot and this view (a snapshot, or the volume's current
-    /// state). The sum over all views is the total space used.
+    /// Bytes of the blocks written between the previous snapshot and this one, or since the newest snapshot if this
+    /// entry describes the volume's current contents. The sum over all entries of a replica is its total space used.
     pub new: u64,
-    /// Bytes of the blocks that only this view (a snapshot, or the volume's current state) references, and that
-    /// deleting it would free.
+    /// Bytes of the blocks that only this snapshot references, and that deleting it would free. The volume's current
+    /// contents are counted like a snapshot.
     pub exclusive: u64,
 }
 
@@ -71,9 +71,9 @@ impl Usage {
         }
     }
 
-    /// Records the space that each view (a snapshot, or the volume's current state) uses in the replica of group `id`
-    /// on `device`. The sizes count as the group's usage only if the replica is in sync and reports at most one view
-    /// more than the volume is known to have.
+    /// Records the space that each snapshot and the volume's current contents use in the replica of group `id` on
+    /// `device`. The sizes in `views` count as the group's usage only if the replica is in sync and reports at most one
+    /// snapshot more than the volume is known to have.
     pub fn record(&mut self, state: &State, device: &DeviceId, id: GroupId, views: Vec<(Layer, ViewBytes)>, now: Time) {
         let Some(group) = state.groups().get(&id) else { return };
         let is_in_sync = group.in_sync.contains(device);
@@ -175,15 +175,15 @@ impl Usage {
         Some(self.of_group(id)?.min(bounds.max()?))
     }
 
-    /// Returns the space used by one view (snapshot or head) of `volume`, or `None` if one of its groups has not been
-    /// reported yet.
+    /// Returns the space used by `view`, which is a snapshot of `volume` or its current contents. `None` if one of the
+    /// volume's replica groups has not been reported yet.
     pub fn of_view(&self, state: &State, volume: VolumeId, view: Layer) -> Option<ViewBytes> {
         self.sum(state, volume, Some(view), None)
     }
 
-    /// Sums the space used by `view`, a snapshot or the volume's current state (all of them if `None`), over the
-    /// volume's groups on device `on` (all groups if `None`). Returns `None` if one of those groups has not been
-    /// reported yet.
+    /// Sums the reported space usage over the volume's replica groups. If given, `view` restricts the sum to one
+    /// snapshot or to the volume's current contents, and `on` restricts it to the groups on one device. Returns `None`
+    /// if one of the groups has not been reported yet.
     pub(super) fn sum(
         &self,
         state: &State,

@@ -18,14 +18,15 @@ use crate::state::history::{ClosedHead, NewSnapshot};
 pub(super) struct Attempt {
     parts: Vec<Part>,
     phase: Phase,
-    /// Time at which the current step of the snapshot is resent to the holders that have not responded.
+    /// Time at which the instruction for the current step of the snapshot is resent to the clients that have not
+    /// responded.
     repeat_at: Time,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// First phase of a multi-volume snapshot: the holders that will have to pause writes confirm that they are alive,
-    /// so that the others do not pause while waiting for a dead one.
+    /// First phase of a multi-volume snapshot: the clients that will have to pause writes confirm that they are alive,
+    /// so that none of them pauses while waiting for a dead one.
     Preparing,
     Closing,
     Resuming,
@@ -42,8 +43,8 @@ struct Part {
     size_bytes: u64,
     hold: Option<Duration>,
     number: Option<Layer>,
-    /// The furthest stage of this snapshot attempt that the volume's holder has reported. Responses may arrive out of
-    /// order, so an earlier stage never replaces it.
+    /// The furthest stage of this snapshot attempt that the client writing the volume has reported. Responses may
+    /// arrive out of order, so an earlier stage never replaces it.
     reply: Option<Reply>,
 }
 
@@ -52,16 +53,17 @@ pub(super) enum NextStep {
     Wait,
     Number(NumberLayers),
     Commit(Vec<NewSnapshot>),
-    /// A volume's holder has changed or has abandoned the snapshot attempt, so a new attempt is needed.
+    /// One of the volumes was attached or detached, or its client has abandoned the snapshot attempt, so a new attempt
+    /// is needed.
     Restart,
-    /// A holder resumed writes before it was told to, so the snapshots would not be of a single point in time.
+    /// A client resumed writes before it was told to, so the snapshots would not be of a single point in time.
     ResumedEarly,
     GroupBlocked(VolumeId, GroupIndex),
 }
 
 impl Attempt {
     /// Starts an attempt to snapshot the volumes in `names` at one point in time, pausing writes for at most `hold`.
-    /// Each volume must have a holder, or be detached with all its replicas known to be identical.
+    /// Each volume must be attached by a client, or be detached with all its replicas known to be identical.
     pub(super) fn new(state: &State, names: &[(VolumeId, String)], hold: Duration) -> Attempt {
         // Only guests write. With just one, its cut defines the point in time, so no pause is needed.
         let guests = names
@@ -93,8 +95,8 @@ impl Attempt {
         self.parts.iter().map(|part| part.volume)
     }
 
-    /// Returns a volume whose holder has not yet responded in the current phase of the snapshot attempt, or `None` if
-    /// all have.
+    /// Returns a volume whose attached client has not yet responded in the current phase of the snapshot attempt, or
+    /// `None` if all have.
     pub(super) fn awaited(&self) -> Option<VolumeId> {
         self.parts
             .iter()
@@ -156,7 +158,8 @@ impl Attempt {
         NextStep::Wait
     }
 
-    /// Aborts the attempt, so that the holders abandon it now instead of at their timeout.
+    /// Aborts the snapshot attempt by proposing `EndAttempt` for its volumes, so that their clients abandon it now
+    /// instead of at their timeout.
     pub(super) fn end(self, turn: &mut StepContext<'_>) {
         for part in self.parts {
             if let Some(number) = part.number.filter(|_| part.is_current(turn.state)) {
@@ -174,7 +177,8 @@ impl Attempt {
 }
 
 impl Part {
-    /// Returns the step that this volume's holder has yet to complete in `phase` of the snapshot attempt, if any.
+    /// Returns the step that the client writing this volume has yet to complete in `phase` of the snapshot attempt, if
+    /// any.
     fn step(&self, phase: Phase) -> Option<Step> {
         match (phase, self.reply) {
             _ if !self.is_held => None,
@@ -224,7 +228,7 @@ impl Part {
     }
 }
 
-/// Returns a rank that orders a holder's responses by how far the snapshot attempt has progressed, because they may
+/// Returns a rank that orders a client's responses by how far the snapshot attempt has progressed, because they may
 /// arrive out of order.
 fn rank(reply: Reply) -> u8 {
     match reply {
@@ -235,9 +239,8 @@ fn rank(reply: Reply) -> u8 {
     }
 }
 
-/// Implements a deliberately injected bug for tests: returns the layer numbers (snapshot sequence numbers) of an
-/// earlier, uncommitted snapshot attempt for reuse, although each attempt needs new ones. Returns `None` unless that
-/// bug is enabled.
+/// Implements a deliberately injected bug for tests: returns the snapshot numbers of an earlier, uncommitted snapshot
+/// attempt for reuse, although each attempt needs new ones. Returns `None` unless that bug is enabled.
 fn reused_numbers(turn: &StepContext<'_>, held: &[(VolumeId, Generation)]) -> Option<BTreeMap<VolumeId, Layer>> {
     let unused = |(id, _): &(VolumeId, Generation)| {
         let volume = &turn.state.volumes()[id];

@@ -33,7 +33,8 @@ pub(crate) struct FreezeOrder {
     /// Unique id of this order to freeze a guest's file systems. A new leader generates a different id for the same
     /// snapshot request, so responses to the old leader's order are ignored.
     pub(crate) id: String,
-    /// Principal of the volume's holder. Only this principal receives the order or may respond to it.
+    /// Authenticated name of the client that has attached the VM's volume. Only this principal receives the order to
+    /// freeze the VM's file systems, or may respond to it.
     pub(crate) principal: String,
     pub(crate) guest: Guest,
     pub(crate) thaws: bool,
@@ -139,7 +140,10 @@ impl Freeze {
                 if let Some(FreezeResponse::Failed(why)) = &order.response {
                     unfrozen.insert(*id, why.clone());
                 } else if state.volumes().get(id).is_none_or(|volume| volume.guests.turn != *turn) {
-                    unfrozen.insert(*id, "a guest attached the volume while the snapshot was being taken".to_string());
+                    unfrozen.insert(
+                        *id,
+                        "a guest attached the volume while the snapshot was being taken".to_string(),
+                    );
                 }
             }
         }

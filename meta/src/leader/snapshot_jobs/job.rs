@@ -33,11 +33,11 @@ pub(super) struct Job {
     due: Time,
     attempt: Option<Attempt>,
     pub(super) freeze: Option<Freeze>,
-    /// Number of attempts at a multi-volume snapshot that have failed because a holder's write pause timed out before
-    /// all the others had paused. Selects the next, longer pause from `HOLD_BACK_MS`.
+    /// Number of attempts at a multi-volume snapshot that have failed because one client's write pause timed out before
+    /// all the other clients had paused. Selects the next, longer pause from `HOLD_BACK_MS`.
     early_resumes: usize,
-    /// A volume that blocks this snapshot or rollback job until it gets a live holder, or is released with all its
-    /// replicas known to be identical.
+    /// A volume that blocks this snapshot or rollback job until a live client has it attached, or until it is detached
+    /// with all its replicas known to be identical.
     awaited: Option<VolumeId>,
     end: Option<Result<(), Refusal>>,
 }
@@ -75,10 +75,10 @@ impl Job {
         }
         let awaited = self.attempt.as_ref().map_or(self.awaited, Attempt::awaited);
         let Some(volume) = awaited.and_then(|id| state.volumes().get(&id)) else {
-            let what = self
-                .freeze
-                .as_ref()
-                .map_or("earlier snapshot operations to finish", |_| "the hosts to freeze the guests' file systems");
+            let what = self.freeze.as_ref().map_or(
+                "earlier snapshot operations to finish",
+                |_| "the hosts to freeze the guests' file systems",
+            );
             return Progress::Waiting(what.to_string());
         };
         Progress::Waiting(match volume.holder.as_ref().filter(|_| !volume.is_evicted()) {
@@ -203,8 +203,10 @@ impl Job {
             }
             NextStep::GroupBlocked(id, group) => {
                 let name = &turn.state.volumes()[&id].name;
-                let message = format!("group {group} of volume `{name}` is waiting for its replicas to become available: see `cairn \
-                     status`");
+                let message = format!(
+                    "group {group} of volume `{name}` is waiting for its replicas to become available: see `cairn \
+                     status`"
+                );
                 return Err(Refusal::new(Code::GroupWaits, message));
             }
         }

@@ -78,58 +78,58 @@ pub enum Action {
         /// The command to propose to Raft.
         command: Command,
     },
-    /// Send a task (a step of taking a snapshot, or a change notification) to a volume's holder. Delivery is best
-    /// effort.
+    /// Send the client that has attached a volume an instruction for taking a snapshot, or a notification that the
+    /// volume has changed. Delivery is best effort.
     SendTask {
-        /// Client id of the holder's process.
+        /// Id of the client process that receives the task.
         client: ClientId,
-        /// Name of the holder's principal.
+        /// Authenticated name of the client that receives the task.
         principal: String,
-        /// The instruction for the volume's holder: a step of taking a snapshot, or a notification that the volume has
-        /// changed.
+        /// The message for the client that has attached the volume: a step of taking a snapshot, or a notification that
+        /// the volume has changed.
         task: Task,
     },
     /// Wake the callers that are waiting for the request with this id, which has ended.
     Ended(RequestId),
 }
 
-/// The leader's scheduler for snapshot and rollback requests.
+/// The leader's scheduler for snapshot and rollback requests. It coordinates the clients that have attached the
+/// volumes.
 ///
-/// It owns one `Job` for each request in progress, and the pending change notifications for holders. It does no I/O,
+/// It owns one `Job` for each request in progress, and the pending change notifications for clients. It does no I/O,
 /// reads no clock and keeps nothing durable: after a leader change, callers repeat their requests.
 ///
 /// Inputs:
 /// - `submit`: a caller submits or polls a request.
-/// - `handle_response`: a holder responds to a task.
+/// - `handle_response`: a client responds to a task.
 /// - `applied`: a proposed command has an outcome.
-/// - `freeze_orders`: an export fetches its orders to freeze guests' file systems, and records its responses.
+/// - `freeze_orders`: a VM host fetches its orders to freeze guest file systems, and records its responses.
 /// - `reset`: the leader has changed.
 ///
 /// The driver calls `step` after inputs and on each tick, and carries out the returned actions: propose a command, send
-/// a task to a holder, or wake the waiting callers. Tasks may be lost, so they are resent until the holder responds.
+/// a task to a client, or wake the waiting callers. Tasks may be lost, so they are resent until the client responds.
 ///
-/// Example, one snapshot of two volumes that guests are writing:
+/// Example, one snapshot of two volumes that VMs are writing:
 /// 1. `submit` creates the job and returns `Progress::Waiting`.
-/// 2. `step` sends `Step::Prepare` to both holders, to check that they are alive.
-/// 3. When both have responded, it proposes `NumberLayers`, which allocates for each volume the layer number that will
-///    label its writes after the snapshot.
-/// 4. It sends `Step::Close`. Each holder pauses writes and closes its volume's head (the writable state), which
-///    becomes the snapshot.
-/// 5. When both have closed, it sends `Step::Resume`. The holders resume writes and respond `Ready` with their cuts,
-///    the last write versions that the snapshots include.
+/// 2. `step` sends `Step::Prepare` to both clients, to check that they are alive.
+/// 3. When both have responded, it proposes `NumberLayers`, which allocates for each volume the number that will label
+///    its writes after the snapshot.
+/// 4. It sends `Step::Close`. Each client pauses writes and turns its volume's current contents into the snapshot.
+/// 5. When both have done so, it sends `Step::Resume`. The clients resume writes and respond `Ready` with the sequence
+///    number of the last write that each snapshot includes.
 /// 6. It proposes `CreateSnapshots`. Once that is applied, it emits `Action::Ended`, and the next `submit` returns
 ///    `Progress::Done`.
 ///
-/// If one of the volumes is attached or released in between, the attempt is aborted and a new one starts.
+/// If one of the volumes is attached or detached in between, the attempt is aborted and a new one starts.
 #[derive(Debug, Default)]
 pub struct SnapshotJobs {
     jobs: BTreeMap<RequestId, Job>,
     last_proposal: Proposal,
     /// Id of the last cluster event that the scheduler has checked for volume changes, such as a new or deleted
-    /// snapshot, of which the volume's holder must be notified.
+    /// snapshot, of which the attached client must be notified.
     last_event: u64,
-    /// Volumes whose holder must be notified of a change, with the time of the next notification and the number sent so
-    /// far.
+    /// Volumes whose attached client must be notified of a change, such as a deleted snapshot, with the time of the
+    /// next notification and the number sent so far.
     refreshes: BTreeMap<VolumeId, (Time, u8)>,
 }
 
@@ -138,8 +138,8 @@ struct StepContext<'a> {
     state: &'a State,
     observations: &'a mut Observations,
     now: Time,
-    /// Volumes with a snapshot attempt in progress. No second attempt may start on them, because the new layer number
-    /// (snapshot sequence number) that it would allocate would abort the first.
+    /// Volumes with a snapshot attempt in progress. No second attempt may start on them, because allocating a new
+    /// snapshot number for it would abort the first.
     busy: BTreeSet<VolumeId>,
     last_proposal: &'a mut Proposal,
     actions: Vec<Action>,
@@ -186,7 +186,10 @@ impl SnapshotJobs {
                 .values()
                 .filter(|job| job.by.as_ref().map(|by| &by.name) == name);
             if self.jobs.len() >= JOB_REQUESTS_MAX.0 || own.count() >= JOB_REQUESTS_MAX.1 {
-                return Progress::Refused(Refusal::new(Code::Busy, "too many snapshots are in progress: try again"));
+                return Progress::Refused(Refusal::new(
+                    Code::Busy,
+                    "too many snapshots are in progress: try again",
+                ));
             }
         }
         let job = self
@@ -207,13 +210,14 @@ impl SnapshotJobs {
         progress
     }
 
-    /// Processes a holder's response to a step of taking a snapshot. The caller must have checked that it comes from
-    /// the principal that holds the volume.
+    /// Processes a client's response to a step of taking a snapshot. The caller must have checked that it comes from
+    /// the principal that has attached the volume.
     pub fn handle_response(&mut self, response: TaskResponse) {
         self.jobs.values_mut().for_each(|job| job.handle_response(&response));
     }
 
-    /// Iterates over the pending orders for `export` to freeze or thaw its guests' file systems.
+    /// Iterates over the pending orders to freeze or thaw the file systems of the VMs whose volumes the process
+    /// `export` serves.
     pub(crate) fn freeze_orders(
         &mut self,
         principal: &str,
@@ -272,7 +276,8 @@ impl SnapshotJobs {
     }
 
     /// Scans new cluster events for volume changes, such as a snapshot taken or deleted, and schedules a notification
-    /// to each affected volume's holder. This also covers changes that the scheduler did not propose.
+    /// to the client that has attached each affected volume. This also covers changes that the scheduler did not
+    /// propose.
     fn follow(&mut self, state: &State) {
         for (_, event) in state.events_after(self.last_event) {
             let changed = event.volume.and_then(|id| match event.kind {
@@ -302,7 +307,7 @@ impl StepContext<'_> {
         *self.last_proposal
     }
 
-    /// Sends the snapshot task `step` to the holder of volume `id`, if it has one.
+    /// Sends the snapshot instruction `step` to the client that has attached volume `id`, if there is one.
     fn send_task(&mut self, id: VolumeId, step: Step) {
         if let Some(volume) = self.state.volumes().get(&id)
             && let Some(holder) = &volume.holder

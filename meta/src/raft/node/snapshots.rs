@@ -83,7 +83,9 @@ impl<L: LogStore> MetaNode<L> {
             return Ok(());
         }
         if !metadata.get_conf_state().voters.contains(&self.config.id) {
-            return Err(StepError::Contradiction("its snapshot does not list this server as a member"));
+            return Err(StepError::Contradiction(
+                "its snapshot does not list this server as a member",
+            ));
         }
         let state = match state.take() {
             Some(state) => state,

@@ -29,8 +29,8 @@ record! {
         pub store_id: String,
         /// Id of the backup series (one volume's backups in the store) that the job worked on.
         pub series: String,
-        /// Id of the run (one change to the backup series, such as adding or deleting a backup) that the job completed
-        /// in the store; empty for none.
+        /// Id of the change that the job made to the volume's backups in the store, such as adding or deleting a
+        /// backup. Empty if it made none.
         pub run: String,
         /// Damaged backups that the job found, keyed by the id of the backup series (one volume's backups).
         pub damage: BTreeMap<String, Damage>,
@@ -56,8 +56,8 @@ record! {
 }
 
 record! {
-    /// Command that removes the records of backup series (one volume's backups in one store) whose volume was deleted
-    /// or whose store was removed. Also removes the bookmarks that they kept as the base for incremental backups.
+    /// Command that removes the backup records of volumes that were deleted, or of stores that were removed. Also
+    /// removes the bookmarks that those records kept as the base for the next incremental backup.
     pub struct DropSeries {
         /// Keys (volume id and store number) of the backup series to remove.
         pub keys: Vec<SeriesKey>,
@@ -162,12 +162,12 @@ impl State {
         Ok(())
     }
 
-    /// Gives a restored volume its final name, and marks the import of its data as finished. The mover (the process
-    /// that executes the restore) must not do this itself, because:
+    /// Gives a restored volume its final name, and marks the import of its data as finished. The backup worker that
+    /// executes the restore must not do this itself, because:
     ///
-    /// 1. The mover renames the volume, and dies.
-    /// 2. A guest starts using the volume.
-    /// 3. The next mover finds the name taken, and the job fails although it is complete.
+    /// 1. The worker renames the volume, and dies.
+    /// 2. A VM starts using the volume.
+    /// 3. The next worker finds the name taken, and the job fails although it is complete.
     fn name_restored(&mut self, time_ms: u64, target: &str, id: VolumeId) -> Result<(), Refusal> {
         let volume = self.partial_volume(target).filter(|partial| *partial == id);
         let Some(import) = volume.and_then(|id| self.volumes[&id].history.import) else {
@@ -397,7 +397,7 @@ impl State {
 
     /// Cancels all open backup jobs at the start of a metadata recovery, because jobs in an old copy of the metadata
     /// may have finished or been cancelled since. Their snapshots are only marked as expired: deleting them now would
-    /// change the volumes' snapshot tables, of which the devices may have newer revisions.
+    /// change the volumes' snapshot lists, of which the devices may have newer revisions.
     pub(in crate::state) fn abandon_jobs(&mut self, time_ms: u64, first_id: u64) {
         for (id, job) in &std::mem::take(&mut self.backups.open) {
             if let Some((owner, layer)) = job.spec.owner.zip(job.snapshot) {

@@ -31,7 +31,7 @@ use super::history::RequestId;
 use super::map::Map;
 use super::model::{State, Volume};
 
-/// Pseudo volume id that denotes the cluster's metadata in backup jobs and series. No real volume has this id.
+/// Pseudo volume id that denotes the cluster's metadata in backup jobs and backup records. No real volume has this id.
 pub const METADATA_ID: VolumeId = VolumeId(0);
 
 /// Key of a backup series (the backups of one volume in one store): the volume id, and the [`Store::number`] of the
@@ -41,8 +41,8 @@ pub type SeriesKey = (VolumeId, u64);
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct BackupState {
     pub stores: Map<String, Store>,
-    /// Backup series by volume and store. Series of deleted volumes and removed stores remain until the leader cleans
-    /// them up.
+    /// Record of each volume's backups in each store. Records of deleted volumes and removed stores remain until the
+    /// leader cleans them up.
     pub series: Map<SeriesKey, Series>,
     pub(crate) last_job: u64,
     pub open: Map<u64, Job>,
@@ -53,8 +53,8 @@ record! {
     /// Record of an external backup store, created with the store's first job.
     #[derive(Default)]
     pub struct Store {
-        /// Unique number of the backup store: the id of its first job. Backup series are keyed by this number instead
-        /// of the store's name, so a store that reuses the name of a removed one inherits none of its series.
+        /// Unique number of the backup store: the id of its first job. Backup records are keyed by this number instead
+        /// of the store's name, so a store that reuses the name of a removed one inherits none of its records.
         pub number: u64,
         /// Id that is written in the backup store itself, as read by the first successful job; empty until then. Later
         /// jobs must find the same id, so that a wrong or empty store is detected (rule BK9).
@@ -65,15 +65,14 @@ record! {
         pub is_written: bool,
         /// Result of the store's last sweep (garbage collection), if any.
         pub sweep: Option<JobResult>,
-        /// Damaged backups that movers (the processes that execute backup jobs) have found in the store, keyed by the
-        /// id of the backup series (one volume's backups).
+        /// Damaged backups that jobs have found in the store, keyed by the id under which the store keeps the affected
+        /// volume's backups.
         pub damaged: BTreeMap<String, Damage>,
     }
 }
 
 record! {
-    /// Corrupt or missing data that a mover (a process that executes backup jobs) has found in a backup series, the
-    /// backups of one volume in one store.
+    /// Corrupt or missing data that a backup-store job has found in the backups of one volume.
     pub struct Damage {
         /// Name of the volume whose backups are damaged; empty if the catalog that lists those backups cannot be read.
         pub volume: String,
@@ -88,17 +87,18 @@ record! {
     pub struct Series {
         /// Id under which the backup store keeps this volume's backups; empty before the first successful backup.
         pub id: String,
-        /// Id of the last run (one change to this series in the store, such as adding or deleting a backup) that the
-        /// cluster knows to have completed. Later jobs require the store to contain that run, which detects a store
-        /// that has lost recent changes (rule BK9).
+        /// Id of the last change to this volume's backups in the store, such as adding or deleting a backup, that the
+        /// cluster knows to have completed. Later jobs require the store to contain that change, which detects a store
+        /// that has lost recent updates (rule BK9).
         pub run: String,
-        /// Unix time in milliseconds at which the series' first job was queued.
+        /// Unix time in milliseconds at which the first job for this volume and backup store was queued.
         pub since_ms: u64,
         /// Timestamp in the name of the most recently queued backup, as Unix time in milliseconds. Backups are named by
         /// timestamp, so the next one must use a later second.
         pub named_ms: u64,
-        /// Layer number of the bookmark left by the last successful backup. A bookmark marks the position of a deleted
-        /// snapshot, so that the next incremental backup can list the blocks changed since.
+        /// Number of the snapshot from which the last successful backup was made. The snapshot's position in the
+        /// volume's history is kept as a bookmark after its data is deleted, so that the next incremental backup can
+        /// list the blocks changed since.
         pub bookmark: Option<Layer>,
         /// The last successful backup, unless it has been deleted.
         pub last: Option<BackupRecord>,
@@ -176,7 +176,7 @@ record! {
     pub struct RestoreOptions {
         /// Name of the volume to create.
         pub target: String,
-        /// Whether the new volume takes over the original volume's backup series, so that its next backup is an
+        /// Whether the new volume continues the original volume's chain of backups, so that its next backup is an
         /// increment on the restored one.
         pub take_over: bool,
         /// If set, the restore reads the backup store as it was at this Unix time in milliseconds, using the store's
@@ -195,7 +195,8 @@ record! {
 }
 
 record! {
-    /// A backup-store job (backup, restore, delete, verify or sweep), executed by a mover process.
+    /// A job on an external backup store: a backup, restore, deletion, verification or garbage collection. Executed by
+    /// a backup worker process.
     pub struct Job {
         /// The job's kind and parameters.
         pub spec: JobSpec,
@@ -203,8 +204,8 @@ record! {
         pub request: RequestId,
         /// Number of jobs created by the same request, one per volume.
         pub group_volumes: u32,
-        /// Layer number that identifies the snapshot taken for this job, within the volume `spec.owner`. `None` if the
-        /// job needs no snapshot.
+        /// Number of the snapshot that was taken of the volume `spec.owner` for this backup job. `None` if the job
+        /// needs no snapshot.
         pub snapshot: Option<Layer>,
         /// For a restore job: the temporary volume that the backup is being restored into. If the job was retried, this
         /// is the most recently created one.

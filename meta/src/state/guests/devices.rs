@@ -13,16 +13,18 @@ use crate::state::events::{Event, EventDetails};
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
-/// Description of a follower (a migration target that waits for the volume) in user-facing messages.
+/// Text by which user-facing messages refer to a VM that is the target of a live migration and waits to take over the
+/// volume.
 pub(super) const FOLLOWER: &str = "the target of a live migration";
 
 record! {
-    /// Command that takes a volume away from its guest, and lets a repair worker fence the holder.
+    /// Command that forcibly takes a volume away from the VM that uses it. A storage node may then attach the volume,
+    /// which fences the client that was writing for that VM.
     pub struct EvictVolume {
         /// The volume whose guest is evicted.
         pub volume: VolumeRef,
-        /// Turn (count of grants to guests) of the guest to evict. The command is refused if another guest has got the
-        /// volume since.
+        /// Ownership sequence number that identifies the VM to evict. The command is refused if another VM has been
+        /// granted the volume since.
         pub turn: GuestTurn,
     }
 }
@@ -82,9 +84,9 @@ impl Guests {
 }
 
 impl Volume {
-    /// Returns whether the volume's holder is the export process that serves its current guest, or may be that process
-    /// as far as is known after a metadata recovery. Only such a holder is evidence that the guest is alive; one that
-    /// merely reads the volume, for example for a backup, is not.
+    /// Returns whether the volume is attached by the export process that serves its current VM, or may be as far as is
+    /// known after a metadata recovery. Only that process is evidence that the VM is alive; a client that merely reads
+    /// the volume, for example for a backup, is not.
     pub(crate) fn is_guest_held(&self) -> bool {
         let holder = self.holder.as_ref().filter(|holder| !holder.repair_worker);
         self.guests.guest.as_ref().is_some_and(|owner| {
@@ -95,8 +97,8 @@ impl Volume {
         })
     }
 
-    /// Evicts the current guest: records it as having lost the volume, and allows a repair worker (a storage node) to
-    /// attach the volume, which fences the guest's holder.
+    /// Takes the volume from the VM that uses it and records that VM as having lost it. Also allows a storage node to
+    /// attach the volume, which fences the client that was writing for the VM.
     pub(crate) fn evict(&mut self, by: &str, time_ms: u64) {
         self.guests.take_disk(by, time_ms);
         self.history.evicted = Some(self.guests.turn);

@@ -15,16 +15,16 @@ record! {
     pub struct Changes {
         /// Counter that increases whenever the contents may have changed. Equal counts imply equal contents.
         pub count: u64,
-        /// Set while a guest may have made writes that `count` does not reflect yet: the generation of the guest's
-        /// attachment, and the sequence number of its last write that `count` covers.
+        /// Set while a client may have made writes that the change counter `count` does not reflect yet: that client's
+        /// fencing number, and the sequence number of its last write that `count` covers.
         pub open: Option<(Generation, u64)>,
     }
 }
 
 impl Changes {
-    /// Returns the change-tracking state to use after a metadata recovery, with a `count` above that of every earlier
-    /// snapshot, so that the volume is not mistaken as unchanged. The count is derived from `last_number`, which must
-    /// be above the layer numbers of those snapshots.
+    /// Returns the change-tracking state to use after a metadata recovery. Its change count is above that of every
+    /// earlier snapshot, so that the volume is not mistaken as unchanged. The count is derived from `last_number`,
+    /// which must be above the numbers of those snapshots.
     pub(in crate::state) fn after_recovery(last_number: Layer) -> Changes {
         Changes {
             count: u64::from(last_number.0) << 32,
@@ -32,23 +32,24 @@ impl Changes {
         }
     }
 
-    /// Records the start of a new attachment. If the previous guest's attachment ended without a clean release,
-    /// increments the change count, because its writes are unknown.
+    /// Records that a client has attached the volume. If the previous writer did not detach cleanly, increments the
+    /// volume's change count, because it is unknown whether that writer changed anything.
     pub(super) fn begin(&mut self, generation: Generation, is_repair_worker: bool) {
         self.count += u64::from(self.open.is_some());
         self.open = (!is_repair_worker).then_some((generation, 0));
     }
 
-    /// Records that a guest's holder has taken a snapshot, which used the write sequence number `number`. Increments
-    /// the change count unless that number shows that nothing was written since the previous snapshot or the attach.
+    /// Records that the client writing the volume has taken a snapshot, which used up the write sequence number
+    /// `number`. Increments the volume's change count, unless that number shows that nothing was written since the
+    /// previous snapshot or since the client attached.
     pub(super) fn cut(&mut self, generation: Generation, number: u64) {
         self.end(generation, Some(number));
         self.open = Some((generation, number));
     }
 
-    /// Records that a guest's holder has released the volume. Increments the change count, unless `next_write`, the
-    /// sequence number that its next write would have had, proves that nothing was written since the last snapshot or
-    /// the attach.
+    /// Records that the client writing the volume has detached. Increments the volume's change count, unless
+    /// `next_write`, the sequence number that the client's next write would have had, proves that nothing was written
+    /// since the last snapshot or since the client attached.
     pub(in crate::state) fn end(&mut self, generation: Generation, next_write: Option<u64>) {
         let last = next_write.and_then(|next| Some((generation, next.checked_sub(1)?)));
         let open = self.open.take();

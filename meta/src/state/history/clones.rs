@@ -19,7 +19,7 @@ use crate::state::{Outcome, Refusal};
 record! {
     /// Command that creates a volume as a clone of a snapshot. Idempotent.
     pub struct CloneVolume {
-        /// The snapshot to clone, as (volume id, layer number of the snapshot).
+        /// The snapshot to clone, as (volume id, snapshot number).
         pub source: (VolumeId, Layer),
         /// Parameters of the new volume. The clone of an encrypted volume is encrypted too, by default under the same
         /// key-encryption key.
@@ -33,8 +33,8 @@ record! {
     pub struct CloneHead {
         /// The volume to clone.
         pub source: VolumeId,
-        /// Layer number of a snapshot that was just taken to serve as the source of this clone, if any. That snapshot
-        /// becomes hidden from users, or is deleted if a hidden one with identical contents exists.
+        /// Number of a snapshot that was just taken to serve as the source of this clone, if any. That snapshot becomes
+        /// hidden from users, or is deleted if a hidden one with identical contents exists.
         pub taken: Option<Layer>,
         /// Parameters of the new volume, as in [`CloneVolume`].
         pub volume: CreateVolume,
@@ -42,8 +42,8 @@ record! {
 }
 
 record! {
-    /// Command that starts flattening a clone: its holders copy the origin snapshot's data into it. Does nothing for a
-    /// volume that is not a clone.
+    /// Command that starts flattening a clone: whichever client has the clone attached copies the source snapshot's
+    /// data into it. Does nothing for a volume that is not a clone.
     pub struct FlattenVolume {
         /// The clone to flatten.
         pub volume: VolumeRef,
@@ -51,14 +51,16 @@ record! {
 }
 
 record! {
-    /// Command with which a holder finishes flattening a clone, once every replica has all data of the origin snapshot.
-    /// Idempotent.
+    /// Command with which a client makes a clone independent of its source snapshot, once every replica of the clone
+    /// has a copy of all that snapshot's data. Idempotent.
     pub struct EndOrigin {
         /// The clone that has been flattened.
         pub volume: VolumeRef,
-        /// Generation of the requesting holder's attachment.
+        /// Fencing number that the requesting client got when it attached the clone. The command is refused if another
+        /// client has attached it since.
         pub generation: Generation,
-        /// Epoch of each group configuration whose members the holder has checked, ordered by group index.
+        /// For each replica group, in index order: the epoch of the configuration in which the client verified that all
+        /// members have the source snapshot's data.
         pub epochs: Vec<Epoch>,
     }
 }
@@ -81,7 +83,7 @@ impl State {
 
     /// Returns whether clone `id` depends on a snapshot that is permanently lost: whether the chain of source snapshots
     /// from [`origins_of`](Self::origins_of) ends at a missing one that cannot reappear. That is so if the snapshot's
-    /// volume is deleted, or if that volume lacks the snapshot after a metadata recovery and no holder or device can
+    /// volume is deleted, or if that volume lacks the snapshot after a metadata recovery and no client or device can
     /// still report a newer list of snapshots.
     pub fn is_origin_gone(&self, id: VolumeId) -> bool {
         let last = self.origins_of(id).last().map_or(id, |origin| origin.volume);
@@ -151,7 +153,8 @@ impl State {
         Ok(outcome)
     }
 
-    /// Creates a clone of the snapshot at `layer` of `volume`. The snapshot must exist and still have its data.
+    /// Creates a clone of the snapshot of `volume` whose number is `layer`. The snapshot must exist and still have its
+    /// data.
     fn add_clone(
         &mut self,
         time_ms: u64,
@@ -221,7 +224,7 @@ impl State {
         Ok(self.outcome_of(id))
     }
 
-    /// Checks that a user has requested flattening (copying the source snapshot's data into the clone) before a holder
+    /// Checks that a user has requested flattening (copying the source snapshot's data into the clone) before a client
     /// may remove the clone's link to that snapshot. Removing the link affects the clone's own snapshots too, because
     /// they also read through it.
     pub(in crate::state) fn check_flattens(&self, volume: &VolumeRef) -> Result<(), Refusal> {
@@ -257,7 +260,7 @@ impl State {
     }
 
     /// Applies `change` to the snapshot that a clone's `origin` refers to, then updates that snapshot's "has clones"
-    /// flag in its volume's view table (the snapshot tree that is sent to the devices).
+    /// flag in the snapshot tree that is sent to the devices.
     pub(in crate::state) fn change_source(&mut self, origin: &CloneOrigin, change: impl FnOnce(&mut Snapshot)) {
         if self.source_of(origin).is_none() {
             return;
@@ -358,7 +361,7 @@ impl Volume {
     }
 
     /// Returns whether this volume could be the result of the same clone request, making `create` a retry. A clone that
-    /// a guest has attached no longer qualifies.
+    /// has already been attached for use no longer qualifies.
     fn is_clone_like(&self, origin: CloneOrigin, create: &CreateVolume) -> bool {
         (self.history.origin, self.history.guest_generation) == (Some(origin), Generation::NONE)
             && (&self.tenant, self.size_bytes, self.replicas) == (&create.tenant, create.size_bytes, create.replicas)

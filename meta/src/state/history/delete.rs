@@ -19,10 +19,10 @@ record! {
     /// gone are ignored.
     #[derive(Default)]
     pub struct DeleteSnapshots {
-        /// The snapshots and bookmarks to delete, as (volume id, layer number of the snapshot).
+        /// The snapshots, and bookmarks left by deleted snapshots, to delete, as (volume id, snapshot number).
         pub snapshots: Vec<(VolumeId, Layer)>,
-        /// Whether to keep a bookmark of each deleted snapshot: its name and last write version, for listing the blocks
-        /// changed since.
+        /// Whether to keep a bookmark of each deleted snapshot: its name and its position in the volume's sequence of
+        /// writes, for listing the blocks changed since.
         pub keep_bookmark: bool,
         /// Whether a snapshot that has clones is hidden and deleted after its last clone, instead of failing the
         /// command.
@@ -35,16 +35,17 @@ record! {
 }
 
 record! {
-    /// Command that reassigns the layer numbers of deleted snapshot branches to the volume's writable head. These
-    /// layers belong to no snapshot until all replicas have removed their index pages, after which the holder sends
-    /// this command (rule V15).
+    /// Command that finishes the cleanup of deleted snapshot branches, such as those that a rollback abandoned. Until
+    /// all replicas have removed the data of such a branch, reads must exclude its range of writes. The attached client
+    /// then sends this command, which merges those now empty ranges into the volume's current state (rule V15).
     pub struct CloseSpans {
         /// The volume whose deleted snapshot branches have been cleaned up.
         pub volume: VolumeRef,
-        /// Generation of the requesting holder's attachment.
+        /// Fencing number that the requesting client got when it attached the volume. The command is refused if another
+        /// client has attached it since.
         pub generation: Generation,
-        /// Revision of the volume's view table (its tree of snapshots) under which the holder verified that no replica
-        /// still has index pages of deleted snapshots. Must be the current revision.
+        /// Revision of the volume's snapshot tree under which the client verified that no replica still has index pages
+        /// of deleted snapshots. Must be the current revision.
         pub table_revision: TableRevision,
     }
 }

@@ -28,7 +28,7 @@ record! {
     pub struct Import {
         /// The client that performs the import.
         pub client: ClientId,
-        /// Layer number of the snapshot to roll back to if the import fails. `None` if the import created the volume.
+        /// Number of the snapshot to roll back to if the import fails. `None` if the import created the volume.
         pub undo: Option<Layer>,
     }
 }

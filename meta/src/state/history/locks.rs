@@ -38,13 +38,13 @@ record! {
 }
 
 record! {
-    /// A range of snapshots, by layer number, that are locked against deletion. This is the compact form in which locks
-    /// are stored in the volume descriptor on the devices, so that they survive a loss of the metadata.
+    /// A range of snapshots that are locked against deletion. Locks are stored on the volume's devices in this compact
+    /// form, so that they survive a loss of the metadata.
     #[derive(Copy)]
     pub struct LockSpan {
-        /// Layer number of the first locked snapshot in the range.
+        /// Number of the first locked snapshot in the range.
         pub first: Layer,
-        /// Layer number of the last locked snapshot in the range, inclusive.
+        /// Number of the last locked snapshot in the range, inclusive.
         pub last: Layer,
         /// The latest [`Lock::until_ms`] of the snapshots in the range.
         pub until_ms: u64,
@@ -54,7 +54,7 @@ record! {
 record! {
     /// Command that locks a snapshot against deletion, or extends its lock.
     pub struct LockSnapshot {
-        /// The snapshot to lock, as (volume id, layer number of the snapshot).
+        /// The snapshot to lock against deletion, as (volume id, snapshot number).
         pub snapshot: (VolumeId, Layer),
         /// Duration of the lock in milliseconds, counted from now.
         pub length_ms: u64,

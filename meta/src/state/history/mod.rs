@@ -55,41 +55,42 @@ record! {
     /// was cloned from, its last rollback, and any import in progress.
     #[derive(Default)]
     pub struct History {
-        /// The volume's view table: the tree of its snapshots and its writable head, with the range of writes that
-        /// belongs to each.
+        /// The tree of the volume's snapshots and its current writable state, with the range of writes that belongs to
+        /// each.
         pub table: ViewTable,
-        /// Highest layer number allocated so far. A layer holds the writes between two snapshots; each snapshot attempt
-        /// or rollback takes a new number.
+        /// Highest snapshot number allocated so far. Each snapshot attempt or rollback takes a new number, which labels
+        /// the writes made after it.
         pub last_number: Layer,
         /// Whether every in-sync replica has fully applied the snapshot tree in `table`: it has stored the table, has
         /// all writes that belong to each snapshot, and has removed the index pages of deleted snapshots.
         pub table_applied: bool,
-        /// The volume's snapshots and bookmarks (markers of deleted snapshots), keyed by layer number, which increases
-        /// with each snapshot.
+        /// The volume's snapshots and bookmarks (markers of deleted snapshots), keyed by snapshot number, which
+        /// increases with each snapshot.
         pub snapshots: BTreeMap<Layer, Snapshot>,
-        /// Compact summary of which snapshots are locked against deletion. Set only in a record that comes from a
-        /// volume descriptor (the copy of the volume's settings on its devices), which is too small to hold
-        /// `snapshots`.
+        /// Compact summary of which snapshots are locked against deletion. Set only in a record that was recovered from
+        /// the volume's devices, whose copy of the volume's settings is too small to include `snapshots`.
         pub described_locks: Vec<LockSpan>,
         /// The snapshot that this volume was cloned from. `None` if it is not a clone, or has been flattened.
         pub origin: Option<CloneOrigin>,
-        /// Whether this clone is to be flattened: its holders must copy the origin snapshot's data into it.
+        /// Whether this clone is to become independent of its source snapshot: any client that attaches the clone must
+        /// copy that snapshot's data into it.
         pub flatten: bool,
         /// Largest size in bytes that the volume had before a rollback shrank it.
         pub largest_bytes: u64,
-        /// The last generation that was granted to an ordinary client, as opposed to a repair worker (a storage node
-        /// that attaches the volume only to repair it).
+        /// Fencing number of the last ordinary client that attached the volume. Storage nodes that attached it only to
+        /// repair it do not count.
         pub guest_generation: Generation,
         /// Record of the volume's most recent rollback, if any.
         pub rollback: Option<LastRollback>,
-        /// The volume's turn (count of grants to guests) just after an eviction or forced rollback took the volume from
-        /// its guest. While this is set, a repair worker must attach the volume to fence the old holder.
+        /// The volume's ownership sequence number just after an eviction or forced rollback took the volume from its
+        /// VM. While this is set, a storage node must attach the volume in order to fence the client that was writing
+        /// for that VM.
         pub evicted: Option<GuestTurn>,
-        /// Revision of the volume's view table (its tree of snapshots) that the last metadata recovery found.
+        /// Revision of the volume's snapshot tree that the last recovery of lost metadata found.
         pub found_revision: TableRevision,
-        /// Latest generation in which blocks may have changed without getting a newer write version, as when a clone is
-        /// flattened. A replica that was offline then cannot catch up by fetching only newer versions. See
-        /// [`VolumeViews::rewritten`].
+        /// Fencing number of the latest client under which blocks may have changed without getting a newer write
+        /// sequence number, as when a clone's source data is copied into it. A replica that was offline then cannot
+        /// catch up by fetching only newer writes. See [`VolumeViews::rewritten`].
         pub rewritten: Generation,
         /// Tracks whether the volume may have been written between snapshots.
         pub changes: Changes,
@@ -108,8 +109,8 @@ numbered! {
         Live = 1,
         /// A deleted snapshot whose data is kept until its last clone is gone. Its name can be reused.
         Hidden = 2,
-        /// A bookmark: only the name and last write version of a deleted snapshot, kept for listing the blocks changed
-        /// since.
+        /// A bookmark: only the name of a deleted snapshot and its position in the volume's sequence of writes, kept
+        /// for listing the blocks changed since.
         Bookmark = 3,
     }
 }
@@ -131,12 +132,12 @@ record! {
         pub is_frozen: bool,
         /// Reason why the guest's file systems were not frozen, if a freeze was requested.
         pub freeze_failure: Option<String>,
-        /// Layer number of the view (a snapshot or the writable head) that now contains this snapshot's writes: the
-        /// snapshot itself or, after its deletion, the view that they were merged into. `None` for a bookmark on a
-        /// deleted branch of the history.
+        /// Number of the snapshot, or of the volume's current state, that now contains this snapshot's writes. That is
+        /// the snapshot itself until it is deleted, and afterwards the successor into which its writes were merged.
+        /// `None` if only a bookmark remains and its branch of the history was deleted.
         pub view: Option<Layer>,
-        /// The last write version that the snapshot includes. The snapshot shows the newest version of each block up to
-        /// this one.
+        /// Sequence number of the last write that the snapshot includes. For each block, the snapshot shows the newest
+        /// write up to this one.
         pub cut: Version,
         /// Size of the volume in bytes when the snapshot was taken.
         pub size_bytes: u64,
@@ -148,7 +149,7 @@ record! {
         pub lock: Option<Lock>,
         /// Whether all tenants may read and clone the snapshot.
         pub public: bool,
-        /// Whether the devices have confirmed that they have frozen the snapshot, and so accept no new content for it
+        /// Whether the devices have confirmed that they have stored all of the snapshot's writes and made it immutable
         /// (rule T2).
         pub confirmed: bool,
         /// The schedule that created the snapshot; empty for none.
@@ -195,8 +196,9 @@ impl Snapshot {
         }
     }
 
-    /// Returns the snapshot's unique id, derived from its request id, its `volume` and its `layer` number. Layer
-    /// numbers are never reused, so a later snapshot gets a different id even if it has the same name and request id.
+    /// Returns the snapshot's unique id, derived from its request id, its `volume` and its snapshot number `layer`.
+    /// Snapshot numbers are never reused, so a later snapshot gets a different id even if it has the same name and
+    /// request id.
     pub fn id(&self, volume: VolumeId, layer: Layer) -> [u8; 16] {
         (u128::from_be_bytes(self.request.0) ^ ((u128::from(volume.0) << 64) | u128::from(layer.0))).to_be_bytes()
     }
@@ -206,8 +208,8 @@ impl Snapshot {
         self.changes.is_some() && (self.changes, self.size_bytes) == (other.changes, other.size_bytes)
     }
 
-    /// Returns whether the snapshot has data, and the devices have not yet confirmed that they have frozen it, that is,
-    /// have all its writes and accept no new content for it.
+    /// Returns whether the snapshot has data, and the devices have not yet confirmed that they have stored all its
+    /// writes and made it immutable.
     pub fn is_unconfirmed(&self) -> bool {
         !self.confirmed && self.kind != SnapshotKind::Bookmark
     }
@@ -232,8 +234,8 @@ impl History {
         all.find(|(_, snapshot)| snapshot.name == name && snapshot.kind != SnapshotKind::Hidden)
     }
 
-    /// Returns whether the volume's devices may not have fully applied its current view table (the tree of its
-    /// snapshots). The volume must then be attached, because only a holder sends the table to the devices.
+    /// Returns whether the volume's devices may not have fully applied the current tree of its snapshots. A client must
+    /// then attach the volume, because only an attached client sends the tree to the devices.
     pub fn is_table_pending(&self) -> bool {
         !self.table_applied && !self.table.is_first()
     }
@@ -263,8 +265,8 @@ impl History {
 }
 
 impl Volume {
-    /// Returns the view table (the tree of the volume's snapshots and its writable head) and the related snapshot state
-    /// that the volume's holder needs.
+    /// Returns the tree of the volume's snapshots and the related snapshot state, in the form sent to the client that
+    /// attaches the volume.
     pub fn views(&self) -> VolumeViews {
         VolumeViews {
             table: self.history.table.clone(),
@@ -285,9 +287,10 @@ impl Volume {
         }
     }
 
-    /// Records that the contents of blocks have changed without the blocks getting a newer write version, as when a
-    /// clone is flattened. The change is attributed to the current generation, or to the highest one that a metadata
-    /// recovery may have missed if that is later.
+    /// Records that the contents of blocks have changed without the blocks getting a newer write sequence number, as
+    /// when a clone's source data is copied into it. A replica that missed the change then cannot catch up by fetching
+    /// only newer writes. Stores the volume's current fencing number, or the highest one that a metadata recovery may
+    /// have missed if that is later.
     pub(in crate::state) fn note_rewritten(&mut self) {
         let unseen = Generation::new(self.generation_floor).unwrap_or(Generation::MAX);
         self.history.rewritten = self.generation.max(unseen);
@@ -299,8 +302,8 @@ impl Volume {
         self.size_bytes.max(self.history.largest_bytes)
     }
 
-    /// Returns whether the volume has no holder and all its in-sync replicas are known to have identical contents. Only
-    /// then can the metadata service take a snapshot without a holder's help.
+    /// Returns whether no client has the volume attached and all its in-sync replicas are known to have identical
+    /// contents. Only then can the metadata service take a snapshot without a client's help.
     pub fn is_at_rest(&self) -> bool {
         self.holder.is_none() && self.replicas_equal
     }
@@ -312,8 +315,8 @@ impl Volume {
         open.is_some() || snapshot.changes != Some(count) || self.size_bytes != snapshot.size_bytes
     }
 
-    /// Returns the live snapshot with the layer number `layer`. Deleted snapshots that remain as hidden records or
-    /// bookmarks do not count.
+    /// Returns the live snapshot whose number is `layer`. Deleted snapshots that remain as hidden records or bookmarks
+    /// do not count.
     ///
     /// # Errors
     /// `snapshot-not-found`.
@@ -348,8 +351,8 @@ impl Volume {
         self.revise();
     }
 
-    /// Checks that the volume is still held under `generation`. Only the current holder may report on the state of the
-    /// devices (rule V10).
+    /// Checks that the client with the fencing number `generation` still has the volume attached. Only the currently
+    /// attached client may report on the state of the devices (rule V10).
     fn check_held_under(&self, generation: Generation) -> Result<(), Refusal> {
         if self.holder.is_some() && self.generation == generation {
             return Ok(());
@@ -373,7 +376,8 @@ impl Volume {
 }
 
 impl State {
-    /// Returns the volume mutably, after checking that it is still held under the generation `grant`.
+    /// Returns the volume mutably, after checking that the client with the fencing number `grant` still has it
+    /// attached.
     fn held_mut(&mut self, selector: &VolumeRef, grant: Generation) -> Result<(VolumeId, &mut Volume), Refusal> {
         self.find_for_holder(selector, grant)?.1.check_held_under(grant)?;
         self.find_mut(selector)

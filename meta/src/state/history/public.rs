@@ -16,7 +16,7 @@ use crate::state::{Outcome, Refusal};
 record! {
     /// Command that makes a snapshot public (readable by all tenants) or private again.
     pub struct PublishSnapshot {
-        /// The snapshot to change, as (volume id, layer number of the snapshot).
+        /// The snapshot to make public or private, as (volume id, snapshot number).
         pub snapshot: (VolumeId, Layer),
         /// `true` to make the snapshot public, `false` to make it private.
         pub public: bool,
@@ -24,7 +24,7 @@ record! {
 }
 
 impl Volume {
-    /// Iterates over the layer numbers of the volume's public snapshots. A volume in the trash has none, unless it was
+    /// Iterates over the numbers of the volume's public snapshots. A volume in the trash has none, unless it was
     /// deleted with the option that keeps its snapshots usable.
     pub(crate) fn public_layers(&self) -> impl Iterator<Item = Layer> {
         let snapshots = self.history.snapshots.iter();

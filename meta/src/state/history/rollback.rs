@@ -21,18 +21,19 @@ record! {
     pub struct RollbackTarget {
         /// The volume to roll back.
         pub volume: VolumeId,
-        /// Layer number that identifies the snapshot to roll back to.
+        /// Number of the snapshot to roll back to.
         pub snapshot: Layer,
-        /// The volume's latest generation as the caller read it. The rollback is refused if a guest has attached since.
+        /// The volume's fencing number, which grows each time a client attaches it, as the caller read it. The rollback
+        /// is refused if a VM has attached the volume since.
         pub generation: Generation,
-        /// Layer number of the volume's writable head as the caller read it. Each rollback opens a head with a higher
-        /// number, so this lets the command be refused if another rollback has happened since.
+        /// Number that identifies the volume's current writable state, as the caller read it. Each rollback starts a
+        /// state with a higher number, so the command can be refused if another rollback has happened since.
         pub head: Layer,
     }
 }
 
 record! {
-    /// Command that atomically rolls back one or more volumes to snapshots. Each volume must have no holder, and its
+    /// Command that atomically rolls back one or more volumes to snapshots. Each volume must be detached, and its
     /// in-sync replicas must be known to have identical contents.
     pub struct RollBack {
         /// Request id, used to recognise retries.
@@ -47,8 +48,8 @@ record! {
 }
 
 record! {
-    /// Command that prepares a forced rollback: takes the volumes from their guests, and lets repair workers fence the
-    /// holders.
+    /// Command that prepares a forced rollback: takes the volumes from the VMs that use them, and lets storage nodes
+    /// attach the volumes in order to fence the clients that were writing for those VMs.
     pub struct EvictGuests {
         /// The forced rollback that will follow. If it would be refused, no guest is evicted.
         pub rollback: RollBack,
@@ -60,14 +61,15 @@ record! {
     pub struct LastRollback {
         /// Id of the rollback request.
         pub request: RequestId,
-        /// Layer number that identifies the snapshot that the volume was rolled back to.
+        /// Number of the snapshot that the volume was rolled back to.
         pub snapshot: Layer,
-        /// Layer number of the writable head before the rollback, which holds the most recent writes that the rollback
-        /// undid.
+        /// Number that identified the volume's writable state before the rollback. That state has the most recent
+        /// writes that the rollback undid.
         pub undone: Layer,
-        /// Layer number of the writable head that the rollback opened for new writes.
+        /// Number that identifies the new writable state that the rollback started, and that labels the writes made
+        /// after it.
         pub head: Layer,
-        /// The volume's latest generation at the time of the rollback.
+        /// Fencing number of the last client that had attached the volume before the rollback.
         pub generation: Generation,
     }
 }
@@ -84,8 +86,8 @@ impl State {
         })
     }
 
-    /// Checks all preconditions of a rollback except one, which is checked when it is applied: that each volume has no
-    /// holder and identical in-sync replicas.
+    /// Checks all preconditions of a rollback except one, which is checked when it is applied: that each volume is
+    /// detached and has identical in-sync replicas.
     pub fn check_rollback(&self, command: &RollBack) -> Result<(), Refusal> {
         check_distinct(command.targets.iter().map(|target| target.volume))?;
         for target in &command.targets {
@@ -197,14 +199,14 @@ impl State {
 }
 
 impl Volume {
-    /// Returns whether the volume is held by an ordinary client, as opposed to a repair worker (a storage node that
-    /// attaches it only to repair it).
+    /// Returns whether an ordinary client has the volume attached, as opposed to a storage node that attached it only
+    /// to repair it.
     pub(crate) fn is_held_for_guest(&self) -> bool {
         self.holder.as_ref().is_some_and(|holder| !holder.repair_worker)
     }
 
-    /// Returns whether the volume is still attached by the holder of an evicted guest: an eviction or forced rollback
-    /// has taken the volume from the guest, and no guest has been granted it since.
+    /// Returns whether an eviction or forced rollback has taken the volume from its VM, but that VM's client still has
+    /// the volume attached and so has yet to be fenced. False once another VM has been granted the volume.
     pub(crate) fn is_evicted(&self) -> bool {
         self.is_held_for_guest() && self.history.evicted == Some(self.guests.turn)
     }

@@ -22,24 +22,25 @@ use crate::state::volumes::check_size;
 use crate::state::{Outcome, Refusal};
 
 record! {
-    /// Command that starts an attempt to take a snapshot, by allocating for each volume the number of the layer that
-    /// will hold its writes after the snapshot. Only the latest number can be committed, so this invalidates all
-    /// earlier attempts.
+    /// Command that starts an attempt to take a snapshot, by allocating for each volume a new number that will label
+    /// its writes after the snapshot. Only the latest number can be committed, so this invalidates all earlier
+    /// attempts.
     pub struct NumberLayers {
-        /// The volumes to snapshot, each with the generation of its current holder, which will carry out the attempt.
+        /// The volumes to snapshot, each with the fencing number of the client that has it attached and will take the
+        /// snapshot.
         pub volumes: Vec<(VolumeId, Generation)>,
     }
 }
 
 record! {
-    /// Command with which a holder ends an attempt to take a snapshot whose outcome it does not know. Afterwards the
+    /// Command with which a client ends an attempt to take a snapshot whose outcome it does not know. Afterwards the
     /// snapshot is either already committed, or never will be (rule V17).
     pub struct EndAttempt {
         /// The volume that the snapshot attempt was for.
         pub volume: VolumeRef,
-        /// Generation of the requesting holder's attachment.
+        /// Fencing number of the client that had the volume attached for this snapshot attempt.
         pub generation: Generation,
-        /// Layer number that was allocated for the snapshot attempt, and that identifies it.
+        /// Number that was allocated for the snapshot attempt, and that identifies it.
         pub number: Layer,
     }
 }
@@ -68,13 +69,14 @@ record! {
 }
 
 record! {
-    /// The point in a volume's sequence of writes at which a snapshot or rollback closed its writable state (the head)
-    /// and opened a new one.
+    /// The point in a volume's sequence of writes at which a snapshot or rollback ended the volume's writable state and
+    /// started a new one.
     #[derive(Copy)]
     pub struct ClosedHead {
-        /// Number of the new layer, which holds the writes after the snapshot or rollback.
+        /// Number that labels the volume's writes after the snapshot or rollback.
         pub number: Layer,
-        /// The last write version that belongs to the closed state. Later writes go to the new layer.
+        /// Sequence number of the last write before the snapshot or rollback. Later writes belong to the volume's new
+        /// writable state.
         pub cut: Version,
         /// Size of the volume in bytes at the moment of the snapshot or rollback.
         pub size_bytes: u64,
@@ -88,13 +90,13 @@ record! {
         pub volume: VolumeId,
         /// The snapshot's name.
         pub name: String,
-        /// The volume's latest generation when the snapshot attempt began.
+        /// Fencing number of the last client that had attached the volume when the snapshot attempt began.
         pub generation: Generation,
-        /// Layer number of the volume's writable head when the snapshot attempt began. A different number at commit
-        /// time shows that another snapshot or a rollback came in between.
+        /// Number that identified the volume's writable state when the snapshot attempt began. A different number at
+        /// commit time shows that another snapshot or a rollback came in between.
         pub head: Layer,
-        /// The holder's report of the point in its sequence of writes at which it took the snapshot. `None` if the
-        /// volume has no holder, in which case the snapshot includes all writes so far.
+        /// The point in its sequence of writes at which the attached client took the snapshot. `None` if the volume is
+        /// detached, in which case the snapshot includes all writes so far.
         pub closed: Option<ClosedHead>,
     }
 }
@@ -110,9 +112,10 @@ record! {
 }
 
 record! {
-    /// Command that records that devices have frozen snapshots, and so accept no new content for them (rule T2).
+    /// Command that records that the devices have stored snapshots completely and made them immutable (rule T2).
     pub struct ConfirmSnapshots {
-        /// For each volume, a write version: all snapshots that end at or before this version are confirmed.
+        /// For each volume, a write sequence number: all snapshots whose last write is at or before it are confirmed as
+        /// completely stored on the devices.
         pub cuts: Vec<(VolumeId, Version)>,
     }
 }
@@ -172,8 +175,8 @@ impl State {
         !names.is_empty() && names.iter().all(exists)
     }
 
-    /// Checks all preconditions of a snapshot request that do not depend on the volumes' holders, so that no holder is
-    /// asked to prepare a snapshot for a request that will fail.
+    /// Checks all preconditions of a snapshot request that do not depend on the clients that have attached the volumes,
+    /// so that no client is asked to prepare a snapshot for a request that will fail.
     pub(crate) fn check_snapshots(
         &self,
         names: &[(VolumeId, String)],
@@ -333,13 +336,13 @@ impl Volume {
         Err(Refusal::new(Code::TooMany, message))
     }
 
-    /// Returns the point at which to snapshot a volume that has no holder: after all writes of its last generation.
+    /// Returns the point at which to snapshot a detached volume: after all writes of the last client that attached it.
     ///
     /// All in-sync replicas must be known to have identical contents, because otherwise:
     ///
-    /// 1. Write w reaches only replica a, and its holder dies.
+    /// 1. Write w reaches only replica a, and the client dies.
     /// 2. The snapshot is committed, and a reader finds w on a.
-    /// 3. A repair worker reaches only b and c, and ejects a.
+    /// 3. A node that repairs the volume reaches only b and c, and removes a from the in-sync set.
     /// 4. The snapshot has lost w.
     pub(super) fn closed_at_rest(&self) -> Result<ClosedHead, Refusal> {
         if !self.is_at_rest() {

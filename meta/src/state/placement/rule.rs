@@ -54,7 +54,8 @@ impl Obstacle {
         }
     }
 
-    /// Returns `Err(self)` if `is_there` is true, and `Ok(())` otherwise.
+    /// Turns a condition into the result of a device eligibility check: `Err` with this rejection reason if `is_there`
+    /// is true, and `Ok(())` otherwise.
     pub(crate) fn when(self, is_there: bool) -> Result<(), Obstacle> {
         if is_there { Err(self) } else { Ok(()) }
     }
@@ -69,7 +70,8 @@ pub(crate) struct Obstacles {
 }
 
 impl Obstacles {
-    /// Counts the result of checking one device, and returns its `Ok` value, if any.
+    /// Tallies the result of checking whether one device can take a replica, as eligible or under its rejection reason.
+    /// Returns the `Ok` value of `verdict`, if any.
     pub(crate) fn count<T>(&mut self, verdict: Result<T, Obstacle>) -> Option<T> {
         match &verdict {
             Ok(_) => self.fitting += 1,
@@ -105,7 +107,8 @@ pub(crate) struct PlacementRule<'a> {
 }
 
 impl<'a> PlacementRule<'a> {
-    /// Returns the placement rule of the existing volume `id`.
+    /// Returns the requirements that the existing volume `id` places on its devices: failure domain separation, storage
+    /// medium and node labels.
     pub(crate) fn of(state: &'a State, id: VolumeId) -> PlacementRule<'a> {
         PlacementRule::on(state, &state.volumes[&id], state.medium_of(id))
     }

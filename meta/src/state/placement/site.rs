@@ -83,7 +83,8 @@ impl<'a> Site<'a> {
         (1..=3).any(|level| sharing(self, level) > sharing(old, level))
     }
 
-    /// Returns the highest `closeness` between this location and any of `others`; 0 if `others` is empty.
+    /// Returns the largest number of failure domain levels (room, rack, host) that this location shares with any of
+    /// `others`; 0 if `others` is empty.
     pub(crate) fn nearest(&self, others: &[Site<'_>]) -> usize {
         others.iter().map(|other| self.closeness(other)).max().unwrap_or(0)
     }

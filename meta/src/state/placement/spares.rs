@@ -30,16 +30,16 @@ struct IncomingBytes {
     filling_bytes: u64,
     /// Bytes of the replicas that this `SpareSelector` has just assigned to the device.
     reserved_bytes: u64,
-    /// Bytes that the just-assigned replicas would take if their volumes were completely written.
+    /// Bytes that the replicas just assigned to the device would take if their volumes were completely written.
     promised_bytes: u128,
 }
 
-/// An open place in a group: the requirements for the device (spare) that replaces a member.
+/// The requirements for a spare device that is to replace one member of a replica group.
 pub(crate) struct Vacancy<'a> {
     rule: PlacementRule<'a>,
     /// The in-sync and joining members that remain in the group.
     members: Vec<DeviceId>,
-    /// Locations of the remaining members.
+    /// Locations (room, rack, host) of the devices that stay in the replica group when one member is replaced.
     sites: Vec<Site<'a>>,
     /// All devices that the group currently lists, in any role.
     listed: Vec<DeviceId>,
@@ -52,8 +52,8 @@ pub(crate) struct Vacancy<'a> {
     promised_bytes: u64,
     /// Upper bound on the replica's current size in bytes.
     pub(crate) bytes: u64,
-    /// Bytes that this replica adds to the space reserved on the chosen device. Less than `bytes` if it is one of
-    /// several replicas whose total size is known to be below the sum of their upper bounds.
+    /// Bytes to reserve for this replica on the replacement device. Less than the size estimate `bytes` if several
+    /// replicas are being placed whose total size is known to be below the sum of their estimates.
     share_bytes: u64,
     /// Fill level, in percent of capacity, that the spare must stay below after taking the replica.
     level: u64,
@@ -197,23 +197,24 @@ impl<'a> SpareSelector<'a> {
             .any(|id| vacancy.is_new(id))
     }
 
-    /// Reserves space on `spare` for the replica of `vacancy`, so that later choices account for it.
+    /// Reserves space on the device `spare` for the replica that it will take over, as described by `vacancy`, so that
+    /// later choices of replacement devices account for it.
     pub(crate) fn reserve(&mut self, vacancy: &Vacancy<'a>, spare: DeviceId) {
         let incoming = self.incoming.entry(spare).or_default();
         incoming.reserved_bytes = incoming.reserved_bytes.saturating_add(vacancy.share_bytes);
         incoming.promised_bytes += u128::from(vacancy.promised_bytes);
     }
 
-    /// Returns whether some existing group already uses exactly the set of devices formed by `spare` and the remaining
-    /// members of `vacancy`.
+    /// Returns whether choosing `spare` as the replacement device for `vacancy` reuses a copyset: some existing replica
+    /// group is on exactly `spare` and the members that stay.
     pub(crate) fn is_known_set(&self, vacancy: &Vacancy<'a>, spare: &DeviceId) -> bool {
         let mut set = [&vacancy.members[..], &[*spare]].concat();
         set.sort_unstable();
         self.state.device_entry(spare).copysets.contains_key(&set)
     }
 
-    /// Searches for devices that fit `vacancy` like `search`, but caches failed searches. After the loss of a rack,
-    /// this avoids scanning all devices for every group.
+    /// Searches for replacement devices that meet the requirements in `vacancy`, and caches failed searches. After the
+    /// loss of a rack, the cache avoids scanning all devices for every replica group.
     fn search_once(&mut self, vacancy: &Vacancy<'a>, may: &dyn Fn(&DeviceId) -> bool) -> Vec<DeviceId> {
         let key = (vacancy.rule, vacancy.taken.clone(), vacancy.level);
         if self
@@ -313,9 +314,10 @@ impl<'a> Vacancy<'a> {
         }
     }
 
-    /// Marks this replica as one of several whose individual sizes are unknown, but which total at most `rest` bytes.
-    /// Limits the space reserved for it to `rest`, and subtracts that amount from `rest`. The replicas together then
-    /// reserve no more than their total, although each still needs a device with space for its own upper bound.
+    /// Limits the space reserved for this replica on its replacement device to the budget `rest`, in bytes, and
+    /// subtracts the reservation from `rest`. Used when only the total size of several replicas is known, so that
+    /// together they reserve no more than that total. Each still needs a device with space for its own estimated
+    /// maximum size.
     pub(crate) fn within(mut self, rest: &mut u64) -> Vacancy<'a> {
         self.share_bytes = self.bytes.min(*rest);
         *rest -= self.share_bytes;

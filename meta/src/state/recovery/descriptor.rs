@@ -16,22 +16,24 @@ use crate::state::tenants::check_volume_name;
 use crate::state::volumes::{check_copies, check_size};
 
 record! {
-    /// The part of a volume's guest record that is stored in its descriptor: the summary of the volume that devices
-    /// keep for recovering lost metadata.
+    /// Record of which VM may use a volume, in the reduced form that devices store so that it can be recovered if the
+    /// metadata is lost.
     pub struct DescriptorGuests {
-        /// Whether all guests of one export may write. See [`Guests::shared`].
+        /// Whether the volume is shared: all VMs served by one exporting process may write to it. See
+        /// [`Guests::shared`].
         pub shared: bool,
-        /// Name of the guest that has the volume, if any.
+        /// Name of the VM or tool that currently has the right to use the volume, if any.
         pub name: Option<GuestName>,
-        /// Id of the export that serves the guest. A second guest on the same export may read alongside the first. If
-        /// this id were lost in a metadata recovery, such a reader would take the volume over instead (D5).
+        /// Id of the export, the process that serves the volume to the VM. A second VM that connects to the same export
+        /// may read alongside the first. If this id were lost in a metadata recovery, such a reader would take the
+        /// volume over instead (rule D5).
         pub export: ExportId,
-        /// Process id of the guest on the export's host, if known.
+        /// Process id of the VM that uses the volume, on the host that serves the volume to it; `None` if unknown.
         pub process: Option<u32>,
-        /// Family of the guest: an id that a running VM keeps across its live migrations. Needed to recognise the VM's
-        /// migration target after a metadata recovery (D8).
+        /// Id that the VM using the volume keeps across its live migrations. Needed to recognise the VM's migration
+        /// target after a metadata recovery (rule D8).
         pub family: Option<Family>,
-        /// Names of the guests that have lost the volume.
+        /// Names of the VMs and tools that used the volume earlier and have lost the right to use it.
         pub lost: Vec<GuestName>,
     }
 }
@@ -73,8 +75,8 @@ impl State {
 }
 
 impl Volume {
-    /// Builds the volume's signed descriptor, which devices store for metadata recovery: its record without the
-    /// attachment state, labels, description, schedules and snapshots.
+    /// Builds the signed summary of the volume that devices store so that lost metadata can be recovered. It is the
+    /// volume's record without its current writer, labels, description, schedules and snapshots.
     pub fn descriptor(
         &self,
         id: VolumeId,
@@ -101,8 +103,8 @@ impl Volume {
         Descriptor::sign(root, cluster, id, (incarnation, self.revision), &body)
     }
 
-    /// Decodes the volume record in a descriptor; `None` if it is malformed or has invalid values. Does not check the
-    /// signature, which may be from a lost root key.
+    /// Decodes the volume record from `descriptor`, the copy that a device stored for metadata recovery. Returns `None`
+    /// if it is malformed or has invalid values. Does not check the signature, which may be from a lost root key.
     pub(super) fn from_descriptor(descriptor: &Descriptor) -> Option<Volume> {
         let mut reader = Reader::new(descriptor.body());
         let (volume, guests) = <(Volume, DescriptorGuests)>::decode(&mut reader).ok()?;
@@ -123,14 +125,15 @@ impl Volume {
     }
 
     /// Raises the revision of the volume's descriptor (the summary of its record that devices store) after a change.
-    /// The current or next holder delivers the new descriptor to the devices.
+    /// The client that has the volume attached, or the next one to attach it, delivers the new descriptor to the
+    /// devices.
     pub(crate) fn revise(&mut self) {
         self.revision = Revision(self.revision.0.saturating_add(1));
     }
 
     /// Raises the revision of the volume's descriptor (the summary of its record that devices store) after an urgent
-    /// change, such as of name, size or key. Also clears `replicas_equal`, so that a repair worker attaches the volume
-    /// and delivers the descriptor if no client does.
+    /// change, such as of name, size or key. Also marks the volume as needing repair, so that a storage node attaches
+    /// it and delivers the descriptor if no client does.
     pub(crate) fn revise_urgently(&mut self) {
         self.revise();
         self.revision_needed = self.revision;

@@ -18,7 +18,8 @@ record! {
     /// Everything that a metadata recovery has learned about a volume that is not back in service.
     #[derive(Default)]
     pub struct DiscoveredVolume {
-        /// The newest known record of the volume (M6). Its `generation` and `holder` fields are ignored.
+        /// The newest metadata record of the volume that the recovery has found, if any (rule M6). Its `generation` and
+        /// `holder` fields are ignored.
         pub record: Option<Volume>,
         /// Incarnation of the cluster's metadata (it increases with each recovery) in which `record` was written. Used
         /// with the revision to pick the newest record.
@@ -28,10 +29,11 @@ record! {
         pub revision: Revision,
         /// Devices that have reported the volume, and so have served it at some time.
         pub sealed_on: BTreeSet<DeviceId>,
-        /// Highest attachment generation of the volume in any device's or holder's report to the recovery. Future
-        /// generations must exceed it (M4).
+        /// Highest fencing token for the volume that any device or client has reported to the metadata recovery. Tokens
+        /// granted to future writers must exceed it (rule M4).
         pub generation: Generation,
-        /// The client that has reported holding the volume under the highest known generation, if any.
+        /// The client that has reported having the volume attached for writing with the highest known fencing token, if
+        /// any.
         pub holder: Option<Holder>,
         /// The volume's snapshot tree and snapshot records, as far as the recovery has found them.
         pub history: DiscoveredHistory,
@@ -44,9 +46,10 @@ record! {
     /// Everything that a metadata recovery has learned about one group of a volume that is not back in service.
     #[derive(Default)]
     pub struct DiscoveredGroup {
-        /// The newest known configuration of the group (M5).
+        /// The newest membership configuration of the replica group that the metadata recovery has found (rule M5).
         pub config: GroupConfig,
-        /// Highest epoch of the group in any device's or holder's report to the recovery.
+        /// Highest configuration epoch of the replica group that any device or client has reported to the metadata
+        /// recovery.
         pub epoch: Epoch,
         /// The devices that have reported a replica of the group, each with the last configuration that it knows.
         pub copies: BTreeMap<DeviceId, ReportedConfig>,
@@ -82,9 +85,9 @@ impl ReportedConfig {
         }
     }
 
-    /// Returns whether the replica that reported this configuration may have writes that the recovered group lacks
-    /// (M5). `origin` describes how the group was recovered. That is so if the replica missed the recovery, and either
-    /// has a higher epoch than the recovery found, or the recovery accepted data loss.
+    /// Returns whether a replica that last knew this configuration may have writes that its group lost in a metadata
+    /// recovery (rule M5). That is so if the replica did not take part in the recovery, and either has a higher epoch
+    /// than the recovery found, or the recovery accepted data loss. `origin` describes how the group was recovered.
     pub(super) fn may_be_newer_than(&self, origin: &Provenance) -> bool {
         let missed_recovery = origin.is_recovered() && self.incarnation < origin.incarnation;
         missed_recovery && (self.epoch > origin.found || origin.loss_accepted)
@@ -117,7 +120,8 @@ impl DiscoveredVolume {
         }
     }
 
-    /// Merges a report about the volume. It comes from `device`, or from a holder if `device` is `None`.
+    /// Adds `report` to the information that the metadata recovery has about the volume. The report comes from `device`
+    /// or, if that is `None`, from a client that has the volume attached.
     pub(super) fn merge_report(&mut self, report: &VolumeReport, device: Option<DeviceId>) {
         if report.sealed > self.generation {
             (self.generation, self.holder) = (report.sealed, None);

@@ -42,8 +42,8 @@ record! {
 
 record! {
     /// Command that deletes a volume which a metadata recovery found but did not put into service. If the volume is in
-    /// service, the command instead discards the replicas that were reported too late, and were kept because they may
-    /// be newer than the served data.
+    /// service, the command instead discards the replicas that devices reported after the recovery had finished, and
+    /// that were kept because they may be newer than the served data.
     pub struct DiscardFound {
         /// The volume whose replicas are discarded.
         pub volume: VolumeId,
@@ -52,7 +52,7 @@ record! {
 
 impl State {
     /// Returns the devices that must report their replicas, or be declared lost by the operator, before the metadata
-    /// recovery can finish or a remaining volume can be put back into service (M8).
+    /// recovery can finish or a remaining volume can be put back into service (rule M8).
     pub fn missing_devices(&self) -> BTreeSet<DeviceId> {
         let registered = self.devices.keys().copied().filter(|_| self.is_recovering());
         self.missing_of(

@@ -19,17 +19,17 @@ record! {
     /// Everything that a metadata recovery has learned about the snapshots of a volume that is not back in service.
     #[derive(Default)]
     pub struct DiscoveredHistory {
-        /// The newest view table (tree of the volume's snapshots) known to the recovery. It may contain a snapshot that
-        /// was attempted but never committed.
+        /// The newest tree of the volume's snapshots that the metadata recovery has found. It may contain a snapshot
+        /// that was attempted but never committed.
         pub table: ViewTable,
-        /// Generation of the attachment under which the snapshot tree in `table` was valid. Used to pick the newest of
-        /// the reported tables.
+        /// Fencing token of the volume's writer at the time when the snapshot tree in `table` was valid. Tokens
+        /// increase with each attach, so the recovery uses it to pick the newest of the reported trees.
         pub generation: Generation,
-        /// Highest layer number in any report to the recovery. Each snapshot attempt takes a new layer number, and none
-        /// may be allocated twice.
+        /// Highest snapshot number of the volume in any report to the metadata recovery. Each snapshot attempt takes a
+        /// new number, and none may be allocated twice.
         pub last_number: Layer,
         /// The records of snapshots and bookmarks (markers of deleted snapshots) from the metadata backup, keyed by
-        /// layer number.
+        /// snapshot number.
         pub snapshots: BTreeMap<Layer, Snapshot>,
     }
 }
@@ -133,8 +133,8 @@ impl State {
             .unwrap_or(before)
     }
 
-    /// Adopts the snapshot tree `table` from a holder that reports after the metadata recovery has finished, if it is
-    /// newer than the one that the recovery found on the devices.
+    /// Adopts the snapshot tree `table` from a client that has volume `id` attached but reports only after the metadata
+    /// recovery has finished. Does so only if the tree is newer than the one that the recovery found on the devices.
     pub(super) fn note_late_table(&mut self, time_ms: u64, id: VolumeId, table: &ViewTable) {
         let mut volume = self.volumes[&id].clone();
         if table.revision() > volume.history.found_revision {

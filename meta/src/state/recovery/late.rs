@@ -42,9 +42,9 @@ impl State {
         }
     }
 
-    /// Accepts a volume's holder that reports only after the metadata recovery has put the volume back into service.
-    /// Adopts the volume size and encryption key that the holder reports: they may not have reached any device yet, but
-    /// the holder's guest is already using them.
+    /// Accepts a client that attached a volume before a metadata recovery, but reports this only after the volume is
+    /// back in service. Adopts the volume size and encryption key that the client reports: they may not have reached
+    /// any device yet, but the client's VM is already using them.
     pub(super) fn note_late_holder(&mut self, holder: Holder, report: &VolumeReport) {
         self.raise_counters_above(report);
         let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
@@ -79,9 +79,9 @@ impl State {
         added.for_each(|index| self.put_group(id(index), group.clone()));
     }
 
-    /// Raises the volume's next generation, next snapshot layer number and group epochs above the values in `report`,
-    /// so that no number is used twice. A late report may contain higher values from an earlier metadata recovery that
-    /// the latest one did not know of.
+    /// Raises the volume's next fencing token, next snapshot number and group epochs above the values in `report`, so
+    /// that no number is used twice. A report that arrives after a metadata recovery may contain higher values, from an
+    /// earlier recovery that the latest one did not know of.
     fn raise_counters_above(&mut self, report: &VolumeReport) {
         let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
         // The bounds keep a compromised node from exhausting the generations and epochs of a volume.

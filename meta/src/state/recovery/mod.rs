@@ -63,29 +63,31 @@ pub struct Recovery {
     /// Former root keys of the cluster, which may have signed records that the restored metadata does not contain.
     /// Devices may still report such records to the recovery, which needs these keys to verify them.
     pub former_roots: Vec<PublicKey>,
-    /// Credential keys that were accepted again during a recovery on the strength of their certificate alone, each with
-    /// its principal's name. Roles other than node and hypervisor stay suspended until the owner of the cluster key
-    /// confirms the key (M9).
+    /// Credential keys that a metadata recovery has accepted only because they had a valid certificate, each with its
+    /// owner's name. Their roles other than node and hypervisor stay suspended until the owner of the cluster key
+    /// confirms them (rule M9).
     pub unconfirmed: Map<Fingerprint, String>,
     /// Unix time in milliseconds at which the old metadata that the recovery started from (a backup, or a surviving
     /// server's state) was current; 0 if there was none. See [`RecoveryParams::source_ms`].
     pub source_ms: u64,
-    /// Amount by which each recovered volume's next generation exceeds its highest known one. The gap ensures that no
-    /// generation granted by the lost metadata is granted again (M4).
+    /// Amount by which a metadata recovery raises each volume's next fencing token above the highest known one. The gap
+    /// ensures that no token granted before the metadata was lost is granted again (rule M4).
     pub generation_step: u32,
     /// Volume ids that the lost metadata may have allocated, and of which nothing is known. They count neither as
     /// deleted nor as free (M3).
     pub unknown: UnknownIds,
     /// Volumes that a recovery knows of, but that are not back in service.
     pub discovered: Map<VolumeId, DiscoveredVolume>,
-    /// For each volume that a guest's client held: the last attachment recorded in the old metadata that the recovery
-    /// started from. Lets that client keep the volume even if it never received the response to that grant (M4).
+    /// For each volume that was attached for a VM: the last grant of write access recorded in the old metadata that the
+    /// recovery started from. Lets the client keep the volume even if it never received the response to that grant
+    /// (rule M4).
     pub last_grants: Map<VolumeId, LastGrant>,
     /// Devices that have finished reporting their replicas to the recovery.
     pub reported: BTreeSet<DeviceId>,
     /// Devices that the operator has declared lost, so that the recovery does not wait for them.
     pub lost: BTreeSet<DeviceId>,
-    /// For each served volume, the devices whose replicas may be newer than the data being served (M5).
+    /// For each volume that a metadata recovery has put back into service, the devices whose replicas may contain newer
+    /// writes than the data now being served (rule M5).
     pub newer: Map<VolumeId, BTreeSet<DeviceId>>,
     /// Names of the principals (hosts, people and tools) that a recovery has registered again from their certificates
     /// (M9).
@@ -167,8 +169,8 @@ impl State {
         Ok(())
     }
 
-    /// Collects the last attachment granted to a guest's client for each volume, at the start of a metadata recovery. A
-    /// volume whose holder has not reported since an earlier recovery keeps the entry collected then.
+    /// Collects, at the start of a metadata recovery, the last grant of write access for each volume that is attached
+    /// for a VM. A volume whose client has not reported since an earlier recovery keeps the entry collected then.
     fn last_grants(&self) -> Map<VolumeId, LastGrant> {
         let served = self.volumes.iter().map(|(id, it)| (id, &it.holder, it.unclaimed));
         let found = self.discovered().iter().map(|(id, it)| (id, &it.holder, true));
@@ -232,9 +234,9 @@ impl State {
         self.recovery.has_begun && !self.recovery.reported.contains(device)
     }
 
-    /// Returns whether a client attached under `generation` may be the holder of volume `id` from before a metadata
-    /// recovery. Such a client is not treated as fenced: it must report its attachment to the recovered metadata
-    /// service, or wait.
+    /// Returns whether a client with the fencing token `generation` may be the legitimate writer of volume `id` from
+    /// before a metadata recovery. Such a client is not treated as fenced: it must report to the recovered metadata
+    /// service that it has the volume attached, or wait.
     pub fn awaits_holder(&self, id: VolumeId, generation: Generation) -> bool {
         match self.volumes.get(&id) {
             Some(volume) => volume.unclaimed && generation >= volume.generation,
@@ -242,7 +244,8 @@ impl State {
         }
     }
 
-    /// Returns the highest known generation of volume `id`, whether it is in service or only found by a recovery.
+    /// Returns the highest known fencing token granted to a writer of volume `id`, whether the volume is in service or
+    /// was only found by a metadata recovery.
     pub fn generation_of(&self, id: VolumeId) -> Option<Generation> {
         let served = self.volumes.get(&id).map(|volume| volume.generation);
         served.or_else(|| Some(self.discovered().get(&id)?.generation))
@@ -307,8 +310,8 @@ impl State {
         }
     }
 
-    /// Builds the error for a volume that is not in service. `volume-not-found` ends a guest's I/O, so it is used only
-    /// if the volume certainly does not exist.
+    /// Builds the error for a request on a volume that is not in service. A client that receives `volume-not-found`
+    /// fails its VM's I/O for good, so that code is used only if the volume certainly does not exist.
     pub(super) fn not_served(&self, selector: &VolumeRef) -> Refusal {
         let may_exist = match selector {
             VolumeRef::Id(id) => self.is_undecided(*id),
@@ -327,8 +330,8 @@ impl State {
     }
 }
 
-/// Builds the error that a volume's holder gets for its requests after a metadata recovery, until it has reported its
-/// attachment to the recovered metadata service.
+/// Builds the error for requests from a client that attached a volume before a metadata recovery, and has not yet
+/// reported this to the recovered metadata service.
 pub fn holder_unknown() -> Refusal {
     Refusal::new(
         Code::Recovering,

@@ -24,8 +24,9 @@ record! {
     pub struct NoteFound {
         /// The reporting device.
         pub device: DeviceId,
-        /// Incarnation of the cluster's metadata (it increases with each recovery) that the device knew before it began
-        /// listing its replicas. Must be the current one, which shows that the listing was made for this recovery.
+        /// Number that identifies the latest metadata recovery that the device knew of before it began listing its
+        /// replicas. Must equal the cluster's current incarnation, which shows that the listing was made for this
+        /// recovery.
         pub incarnation: ClusterIncarnation,
         /// The volumes on this page, with the device's information about each.
         pub volumes: Vec<VolumeReport>,
@@ -35,8 +36,8 @@ record! {
 }
 
 record! {
-    /// Command that records that a client holds a volume under a generation granted before the metadata recovery. The
-    /// proposer has verified the client's capability.
+    /// Command that records a client's report that it attached a volume for writing before the metadata recovery, and
+    /// still has it attached. The proposer has verified the client's signed access token.
     pub struct NoteHolding {
         /// Id of the client. A client process gets a new id each time it starts.
         pub client: ClientId,
@@ -46,28 +47,28 @@ record! {
         pub level: Level,
         /// Whether the client is a repair worker: a storage node that has attached the volume only to repair it.
         pub repair_worker: bool,
-        /// The client's information about the volume: its generation, its signed descriptor, its group configurations
-        /// and its snapshot tree.
+        /// The client's information about the volume: its fencing token, the signed summary of the volume's record, the
+        /// replica group configurations and the snapshot tree.
         pub volume: VolumeReport,
     }
 }
 
 record! {
-    /// The last attachment granted to a guest's client before a metadata recovery. The client may never have received
-    /// the response.
+    /// The last grant of write access to a volume before a metadata recovery, made to a client that serves a VM. The
+    /// client may never have received the response.
     pub struct LastGrant {
         /// Id of the client. A client process gets a new id each time it starts.
         pub client: ClientId,
         /// Name of the principal that the client authenticated as.
         pub principal: String,
-        /// The generation that was granted.
+        /// The fencing token that the client was granted when it attached the volume.
         pub generation: Generation,
     }
 }
 
 impl LastGrant {
-    /// Returns the record of the attachment granted to `holder`, or `None` if that is a repair worker (a storage node
-    /// that attaches only to repair), which serves no guest.
+    /// Returns the record of the write access granted to the client `holder`. Returns `None` if the client is a storage
+    /// node that attached the volume only to repair it, and so serves no VM.
     pub(super) fn of(holder: &Holder) -> Option<LastGrant> {
         (!holder.repair_worker).then(|| LastGrant {
             client: holder.client,
@@ -159,9 +160,10 @@ impl State {
         self.recovery.discovered.get_mut(&id)
     }
 
-    /// Returns the holder's report with its generation raised to the last one granted to that client. Otherwise:
+    /// Returns a client's report to a metadata recovery, with its generation (fencing token) raised to the last one
+    /// granted to that client. Otherwise:
     ///
-    /// 1. Holder H has generation 1, and renews its attachment.
+    /// 1. Client H has the volume attached with generation 1, and attaches it again.
     /// 2. The metadata service grants generation 2, and the response is lost.
     /// 3. The metadata is recovered from a state that knows of generation 2.
     /// 4. H reports generation 1, and is fenced by its own grant.

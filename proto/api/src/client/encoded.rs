@@ -10,8 +10,8 @@ use tonic::{Request, Response, Status};
 use super::{Boxed, ClientError, MESSAGE_BYTES_MAX, MetaClient};
 use crate::Code;
 
-/// Path of the `GetIncarnation` RPC. Every metadata server serves this RPC itself, without redirecting to the leader,
-/// and for callers of any role.
+/// Path of the `GetIncarnation` RPC, which identifies the latest disaster recovery of the cluster's metadata. Every
+/// metadata server serves this RPC itself, without redirecting to the leader, and for callers of any role.
 pub(super) const GET_INCARNATION: &str = "/cairn.internal.v1.Clients/GetIncarnation";
 
 impl MetaClient {

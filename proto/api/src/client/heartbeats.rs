@@ -13,8 +13,8 @@ use crate::limits::{RELAY_FALLBACK_MS, RELAY_SHUNNED_HEARTBEATS, RELAY_TIMEOUT_M
 /// Sends the heartbeats of one node.
 #[derive(Debug, Default)]
 pub struct Heartbeats {
-    /// Tracks the volume attachments that are live on this node, so that each heartbeat carries only the changes to
-    /// that list.
+    /// Tracks which clients currently have volumes attached on this storage node, so that each heartbeat carries only
+    /// the changes to that list.
     pub held: HeldSender,
     relay: Option<String>,
     /// Number of upcoming heartbeats to send directly to the leader, because the relay (the metadata server that
@@ -23,9 +23,9 @@ pub struct Heartbeats {
 }
 
 impl Heartbeats {
-    /// Fills in `request.held` with the changes to the node's attachments, and sends the heartbeat. If the relay (the
-    /// metadata server assigned to forward heartbeats) does not respond, immediately resends the heartbeat to the
-    /// leader.
+    /// Sends a storage node's heartbeat, after filling in `request.held` with the changes to the list of clients that
+    /// have volumes attached on the node. If the metadata server assigned to relay the heartbeat does not respond,
+    /// immediately resends it to the leader.
     pub async fn send(
         &mut self,
         client: &MetaClient,

@@ -61,7 +61,8 @@ impl MetaClient {
     }
 
     all_pages! {
-        /// Lists all jobs, newest first; only unfinished ones if `open` is set.
+        /// Lists all background jobs, such as backups and restores, newest first; only unfinished ones if `open` is
+        /// set.
         all_jobs(open: bool) -> ListJobsResponse = list_jobs.jobs, |last| ListJobsRequest {
             before: last.map_or(0, |it: &Job| it.id),
             open,
@@ -78,7 +79,7 @@ impl MetaClient {
     }
 
     all_pages! {
-        /// Lists all exports, ordered by name.
+        /// Lists all exports (processes that serve volumes to VMs), ordered by name.
         all_exports() -> ListExportsResponse = list_exports.exports, |last| ListExportsRequest {
             after: last.map_or(String::new(), |it: &Export| it.name.clone()),
         }

@@ -29,8 +29,8 @@ impl MetaClient {
         Box::pin(self.keep_listening(Vec::new(), None))
     }
 
-    /// Like [`watch`](Self::watch), but also forwards to `tasks` the leader's tasks for the volumes that `client` has
-    /// attached.
+    /// Keeps the lists of revoked keys and metadata servers up to date, like [`watch`](Self::watch). Also forwards to
+    /// `tasks` the work that the leader assigns to `client` for the volumes that it has attached.
     #[inline(never)]
     pub fn watch_as(&self, client: ClientId, tasks: mpsc::Sender<Vec<Task>>) -> Boxed<'_, Infallible> {
         Box::pin(self.keep_listening(client.0.to_vec(), Some(tasks)))
@@ -83,8 +83,8 @@ impl MetaClient {
         }
     }
 
-    /// Opens one `Watch` stream and processes its notices until it ends. Returns an error if the stream can't be opened
-    /// or a credential refresh fails.
+    /// Opens one `Watch` stream, on which the leader pushes updates such as revoked keys, and processes them until the
+    /// stream ends. Returns an error if the stream can't be opened or a credential refresh fails.
     async fn listen(
         &self,
         known: &mut WatchRequest,

@@ -20,7 +20,8 @@ impl From<Guest> for admin::Guest {
 }
 
 impl admin::Guest {
-    /// Converts this protobuf message to a `Guest`. `None` if a field is invalid.
+    /// Converts this protobuf message to a `Guest`, the identity of a VM or tool that uses a volume. `None` if a field
+    /// is invalid.
     pub fn to_guest(self) -> Option<Guest> {
         Some(Guest {
             name: self.id.parse().ok()?,
@@ -33,7 +34,7 @@ impl admin::Guest {
 }
 
 impl internal::ClaimVolumeRequest {
-    /// Builds the protobuf request for `claim`, by which an export asks meta to let a guest use `volume`.
+    /// Builds the protobuf request for `claim`, which asks the metadata service to let a VM or tool use `volume`.
     pub fn of(volume: Option<admin::VolumeSelector>, claim: Claim) -> internal::ClaimVolumeRequest {
         internal::ClaimVolumeRequest {
             volume,
@@ -49,8 +50,8 @@ impl internal::ClaimVolumeRequest {
         }
     }
 
-    /// Converts this protobuf request to a `Claim` (an export's request to let a guest use a volume). `None` if a field
-    /// is missing or invalid.
+    /// Converts this protobuf request to a `Claim`, a request to let a VM or tool use a volume. `None` if a field is
+    /// missing or invalid.
     pub fn to_claim(self) -> Option<Claim> {
         Some(Claim {
             run: ClientId(self.client_id.try_into().ok()?),
@@ -88,8 +89,8 @@ impl From<Ruling> for internal::ClaimVolumeResponse {
 }
 
 impl internal::ClaimVolumeResponse {
-    /// Converts this protobuf response to a `Ruling` (meta's decision on whether a guest may use a volume). `None` if
-    /// the verdict is unknown to this version.
+    /// Converts this protobuf response to a `Ruling`, the metadata service's decision on whether a VM or tool may use a
+    /// volume. `None` if the verdict is unknown to this version.
     pub fn to_ruling(self) -> Option<Ruling> {
         Some(Ruling {
             verdict: match self.verdict.as_str() {

@@ -104,8 +104,8 @@ impl internal::GroupConfig {
 }
 
 impl internal::Mark {
-    /// Converts a `Mark` to its protobuf message. A `Mark` is meta's query, or the response of `device`, about which
-    /// snapshots a replica holds completely and has made immutable.
+    /// Converts a `Mark` to its protobuf message. A `Mark` is the metadata service's query, or the response of
+    /// `device`, about which snapshots a replica holds completely and has made immutable.
     pub fn new(device: DeviceId, mark: &Mark) -> internal::Mark {
         internal::Mark {
             device: Some(device.into()),
@@ -197,7 +197,8 @@ impl From<GroupPhase> for admin::GroupPhase {
 }
 
 impl admin::GroupPhase {
-    /// Converts to the coordinator's `GroupPhase`. `None` if the value is unspecified.
+    /// Converts this protobuf enum to a `GroupPhase`, the state of a replica group as seen by the client that writes to
+    /// it. `None` if the value is unspecified.
     pub fn to_phase(self) -> Option<GroupPhase> {
         match self {
             admin::GroupPhase::Unspecified => None,

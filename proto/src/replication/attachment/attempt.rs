@@ -19,21 +19,21 @@ use crate::time::Time;
 use crate::units::ByteSize;
 use crate::views::ViewTable;
 
-/// State of an attachment's snapshot attempts: the one in progress and the last one that ended.
+/// State of the client's attempts to snapshot an attached volume: the one in progress and the last one that ended.
 #[derive(Default)]
 pub(super) struct Attempts {
     open: Option<Attempt>,
-    /// Number and outcome of the last snapshot attempt that ended. An attempt is identified by the layer number it
-    /// gives to later writes; no new attempt may use this number or a lower one.
+    /// Snapshot number and outcome of the last snapshot attempt that ended. No new attempt may use this number or a
+    /// lower one.
     ended: Option<(Layer, Reply)>,
-    /// Identifying layer number of a snapshot request that is waiting for all groups to finish comparing their
-    /// replicas, and the time at which it started waiting.
+    /// Snapshot number of a request that is waiting for all replica groups to finish comparing their replicas, and the
+    /// time at which it started waiting.
     waiting: Option<(Layer, Time)>,
 }
 
 #[derive(Clone, Copy)]
 struct Attempt {
-    /// Layer number given to the writes that follow this snapshot. Also identifies the snapshot attempt.
+    /// Snapshot number that identifies this attempt. The writes that follow the snapshot are stored under this number.
     number: Layer,
     cut: Version,
     /// Size of the volume at the instant of the snapshot.
@@ -50,16 +50,16 @@ enum Stage {
     Holding,
     /// Waiting for the in-flight writes that belong to the snapshot to finish.
     Writing,
-    /// The holder has reported the snapshot as complete, so meta may commit it at any moment.
+    /// The client has reported the snapshot as complete, so the metadata service may commit it at any moment.
     Ready,
 }
 
-/// Reply that aborts a snapshot attempt and makes the meta leader start another one.
+/// Reply that aborts a snapshot attempt and makes the metadata leader start another one.
 const TRY_AGAIN: Reply = Reply::Aborted { group: None };
 
 impl Attempts {
-    /// Forbids snapshot attempts that would give later writes a layer number up to `number`, because an earlier holder
-    /// may already have written under these numbers (rule V11).
+    /// Forbids snapshot attempts with a snapshot number up to `number`. An attempt stores later writes under its
+    /// number, and an earlier client of the volume may already have written under these (rule V11).
     pub(super) fn forbid(&mut self, number: Layer) {
         self.ended = Some((number, TRY_AGAIN));
     }
@@ -68,8 +68,8 @@ impl Attempts {
         self.open.is_some()
     }
 
-    /// Returns the identifying layer number of the snapshot attempt in progress, if it was reported as ready and meta
-    /// has not committed it in time.
+    /// Returns the snapshot number of the attempt in progress, if it was reported as ready and the metadata service has
+    /// not committed it in time.
     pub(super) fn overdue(&self, now: Time) -> Option<Layer> {
         let overdue = self
             .open
@@ -79,7 +79,7 @@ impl Attempts {
 }
 
 impl Coordinator {
-    /// Executes a task from the meta leader: one step of taking a snapshot, or an update of the volume's list of
+    /// Executes a task from the metadata leader: one step of taking a snapshot, or an update of the volume's list of
     /// snapshots. `size` is the volume size; no write has gone beyond it.
     pub(super) fn handle_task(&mut self, task: Task, size: ByteSize) {
         if task.generation != self.cx.holder.generation || !self.cx.is_active() {
@@ -139,9 +139,9 @@ impl Coordinator {
             .find(|g| !self.groups[*g].has_ended_writes(cut.seq()))
     }
 
-    /// Returns the write sequence number that would be the cut (upper bound of the included writes) of a snapshot taken
-    /// now; `None` if the numbers are exhausted. It is one above the cut of this attachment's last snapshot (or 1) only
-    /// if nothing was written since.
+    /// Returns the write sequence number that would be the boundary of a snapshot taken now, which would include all
+    /// writes up to it; `None` if the numbers are exhausted. The result is one above the boundary of this client's last
+    /// snapshot (or 1, if there was none) only if nothing was written since.
     pub fn next_cut(&self) -> Option<Seq> {
         let last = self.groups.values().map(|group| group.lowest_cut()).max();
         last.filter(|last| *last < self.cx.limits.writes_max).and_then(Seq::new)
@@ -201,8 +201,8 @@ impl Coordinator {
         }
     }
 
-    /// Reports the snapshot in progress to meta as ready to commit, once every write that belongs to it has finished
-    /// (rule V9).
+    /// Reports the snapshot in progress to the metadata service as ready to commit, once every write that belongs to it
+    /// has finished (rule V9).
     pub(super) fn check_ready(&mut self) {
         if let Some(attempt) = self.attempts.open
             && attempt.stage == Stage::Writing
@@ -215,7 +215,7 @@ impl Coordinator {
     }
 
     /// Handles the timeout of a snapshot attempt's current stage: aborts the attempt or, if it was already reported as
-    /// ready to commit, arranges for meta to end it.
+    /// ready to commit, arranges for the metadata service to end it.
     pub(super) fn attempt_timeout(&mut self) {
         let Some(attempt) = self.attempts.open else { return };
         match attempt.stage {
@@ -228,8 +228,8 @@ impl Coordinator {
         }
     }
 
-    /// Aborts the snapshot in progress because the volume is being released, unless it was already reported to meta as
-    /// ready to commit.
+    /// Aborts the snapshot in progress because the client is detaching from the volume, unless the snapshot was already
+    /// reported to the metadata service as ready to commit.
     pub(super) fn abandon_attempt(&mut self) {
         if let Some(attempt) = self.attempts.open.filter(|attempt| attempt.stage != Stage::Ready)
             && self.cx.fenced.is_none()
@@ -252,8 +252,8 @@ impl Coordinator {
         self.release_held_acks();
     }
 
-    /// Returns meta's table of the volume's snapshots, extended by the snapshot in progress. Ends that snapshot attempt
-    /// if meta has committed or superseded it (rule V17).
+    /// Returns the metadata service's table of the volume's snapshots, extended by the snapshot in progress. Ends that
+    /// snapshot attempt if the metadata service has committed or superseded it (rule V17).
     pub(super) fn table_with_attempt(&mut self) -> ViewTable {
         let views = self.cx.views.lineage.views.clone();
         match self.attempts.open {

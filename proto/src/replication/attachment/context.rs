@@ -21,16 +21,17 @@ use crate::replication::limits::ReplicationLimits;
 use crate::time::Time;
 use crate::timers::Timers;
 
-/// Attachment-wide state that a group borrows while it handles an event. It gives no access to other groups.
+/// State shared by all replica groups of an attached volume, which a group borrows while it handles an event. It gives
+/// no access to other groups.
 pub(crate) struct Context {
     pub(crate) settings: VolumeSettings,
     pub(crate) limits: ReplicationLimits,
     pub(crate) grant: Grant,
-    /// Volume and generation that identify this attachment in every message.
+    /// Volume id and fencing token that identify this client in every message to a device.
     pub(crate) holder: Holder,
     pub(crate) now: Time,
     pub(super) pauses: Pauses,
-    /// Time at which the coordinator handled its first event.
+    /// Time at which the replication state machine handled its first event after the volume was attached.
     pub(crate) began: Option<Time>,
     pub(crate) members: Members,
     pub(crate) requests: Requests,
@@ -40,7 +41,7 @@ pub(crate) struct Context {
     /// Groups whose state the current event has changed. After the event, each is polled to continue its replica
     /// comparisons and copies.
     pub(crate) touched: WorkQueue<GroupIndex>,
-    /// The newer generation that took over the volume, once one has been seen.
+    /// The newer fencing token with which the volume was taken over from this client, once one has been seen.
     pub(crate) fenced: Option<Generation>,
     pub(crate) release: Release,
     pub(crate) meta: MetaContact,
@@ -82,13 +83,15 @@ impl Context {
         }
     }
 
-    /// Returns true if configurations may be changed: the attachment is neither fenced nor being released.
+    /// Returns true if this client may change the membership of replica groups: it has not been fenced, and is not
+    /// detaching from the volume.
     pub(crate) fn is_active(&self) -> bool {
         self.fenced.is_none() && self.release == Release::NotStarted
     }
 
-    /// Returns true if volume descriptors and group configurations may be sent to members. This stays true while a
-    /// detach waits for the remaining operations, because members count towards their quorums only with both.
+    /// Returns true if the volume's signed metadata record and the group configurations may be sent to devices. This
+    /// stays true while a detach waits for the remaining operations, because a device counts towards their quorums only
+    /// once it has both.
     pub(crate) fn may_inform(&self) -> bool {
         self.fenced.is_none() && matches!(self.release, Release::NotStarted | Release::Draining)
     }
@@ -107,8 +110,8 @@ impl Context {
         }
     }
 
-    /// Queues one message to `devices` and registers it as an in-flight request. `to` holds the devices' slots (their
-    /// member indexes within the group), as in `SentRequest::to`.
+    /// Queues one message to `devices` and registers it as an in-flight request. `to` holds the devices' indexes within
+    /// their replica group, as in `SentRequest::to`.
     pub(crate) fn send(
         &mut self,
         devices: Vec<crate::ids::DeviceId>,

@@ -11,26 +11,30 @@ use crate::message::{Describe, Message};
 use crate::views::{StampedTable, TableStamp};
 use crate::volume_report::VolumeReport;
 
-/// Progress of delivering the current volume descriptor to a device, on the current connection.
+/// Progress of delivering the volume's descriptor (the signed record of its name, size, key and settings) to a device,
+/// on the current connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DescriptorSync {
-    /// The descriptor has not been sent yet.
+    /// The volume's current metadata record has not been sent to the device yet.
     Due,
-    /// An older descriptor is in flight. The current one is sent after the response.
+    /// An older revision of the volume's metadata record is in flight to the device. The current one is sent after the
+    /// response.
     SentOlder,
-    /// The current descriptor is in flight.
+    /// The volume's current metadata record is in flight to the device.
     Sent,
-    /// The device has stored the current descriptor durably.
+    /// The device has durably stored the volume's current metadata record.
     Done,
 }
 
 impl Coordinator {
-    /// Returns the volume descriptor that is sent to members.
+    /// Returns the signed record of the volume's name, size, key and settings, which is sent to its devices so that
+    /// lost metadata can be recovered.
     pub fn descriptor(&self) -> Option<&Descriptor> {
         self.descriptor.as_deref()
     }
 
-    /// Builds the holder's report about its volume for a metadata recovery (rule 66).
+    /// Builds the report of what this client knows about its attached volume, for rebuilding the metadata service's
+    /// state after it was lost (rule 66).
     pub fn recovery_report(&self) -> VolumeReport {
         let views = &self.cx.views;
         let stamp = TableStamp {
@@ -75,8 +79,8 @@ impl Coordinator {
         }
     }
 
-    /// Sends the volume descriptor to a device that lacks it, provided that the device has already recorded this
-    /// holder's generation.
+    /// Sends the signed record of the volume's name, size, key and settings to a device that lacks it, provided that
+    /// the device has already recorded this client's fencing token.
     pub(super) fn send_descriptor(&mut self, m: MemberId) {
         let may_send = self.cx.may_inform();
         let member = &mut self.cx.members[m];
@@ -96,7 +100,8 @@ impl Coordinator {
         );
     }
 
-    /// Handles a device's confirmation that it has stored the descriptor last sent to it.
+    /// Handles a device's confirmation that it has stored the revision of the volume's metadata record that was last
+    /// sent to it.
     pub(super) fn handle_described(&mut self, m: MemberId) {
         let describing = &mut self.cx.members[m].descriptor_sync;
         *describing = match *describing {

@@ -20,21 +20,22 @@ pub(super) struct Growth {
     pub(super) open: usize,
     /// Operations queued for groups that a resize has added and that may not receive I/O yet.
     pub(super) waiting: Vec<(OpToken, Operation)>,
-    /// Upper bound of the write sequence numbers included in the last snapshot that this attachment took. A group added
-    /// later must number its writes above it.
+    /// Highest write sequence number that falls within the last snapshot taken by this client. A replica group that a
+    /// resize adds later must number its writes above it, or they would appear to belong to that snapshot.
     pub(super) last_cut: Option<Seq>,
 }
 
 impl Coordinator {
-    /// Returns the group of each operation that is queued because a resize has added the group and it may not receive
-    /// I/O yet. The holder may not have these groups' configurations.
+    /// Returns the replica group of each operation that is queued because a resize has added the group and it may not
+    /// receive I/O yet. The client may not have these groups' configurations.
     pub fn awaited_groups(&self) -> impl Iterator<Item = GroupIndex> {
         let layout = self.cx.settings.layout;
         let waiting = self.growth.waiting.iter();
         waiting.map(move |(_, operation)| layout.group_of(operation.range().chunk()))
     }
 
-    /// Processes meta's list of group configurations, and creates the groups that a resize has added.
+    /// Processes the metadata service's list of replica group configurations, and creates the groups that a resize has
+    /// added.
     pub(super) fn handle_groups(&mut self, configs: Vec<GroupConfig>) {
         if !self.cx.may_inform() {
             return;
@@ -75,8 +76,8 @@ impl Coordinator {
         self.growth.waiting.push((op, operation));
     }
 
-    /// Allows I/O to the groups added by a resize, once an older group has stored the volume descriptor with the new
-    /// size. A recovery of lost metadata would then find the added groups (rule G3).
+    /// Allows I/O to the replica groups added by a resize, once the devices of an older group have stored the volume's
+    /// new size. A recovery of lost metadata would then find the added groups (rule G3).
     pub(super) fn open_groups(&mut self) {
         let open = self.growth.open;
         if open == self.groups.len() {

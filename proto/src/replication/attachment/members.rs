@@ -22,7 +22,7 @@ use crate::replication::limits::{CUT_PAIRS_MAX, ReplicationLimits};
 use crate::table::{Key, Table};
 use crate::time::Time;
 
-/// Index of a device in an attachment's member table.
+/// Index of a device in the client's table of all devices that store replicas of the attached volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct MemberId(u32);
 
@@ -102,9 +102,10 @@ impl std::ops::IndexMut<MemberId> for Members {
 /// A device that is a member of at least one group of the volume.
 pub(crate) struct Member {
     pub(crate) device: DeviceId,
-    /// The groups that track this device, and its slot (member index) in each.
+    /// The replica groups that track this device, each with the device's index within that group.
     pub(crate) groups: Vec<(GroupIndex, Slot)>,
-    /// The most recent group configuration that lists this device; included in its `Seal` request.
+    /// The most recent replica group configuration that lists this device. Sent with the `Seal` request as proof that
+    /// the device is meant to store the volume.
     pub(crate) named_in: Option<Box<(GroupIndex, GroupConfig)>>,
     /// Number of groups in which this device is a joining member.
     pub(crate) joining: usize,
@@ -113,7 +114,8 @@ pub(crate) struct Member {
     pub(crate) since: Time,
     /// True if the last connection attempt failed immediately.
     pub(crate) refused: bool,
-    /// True if the device has confirmed, on the current connection, that our generation is durable on it.
+    /// True if the device has confirmed, on the current connection, that it has durably stored this client's fencing
+    /// token.
     pub(crate) sealed: bool,
     pub(crate) descriptor_sync: DescriptorSync,
     pub(crate) view_sync: ViewSync,
@@ -122,22 +124,24 @@ pub(crate) struct Member {
     /// Count of durable commits that the device found at startup, from its last `Hello`. A changed value shows that the
     /// device has restarted.
     pub(crate) recovered: Option<CommitSeq>,
-    /// Expiry of this device's read lease. Until then, reads need not ask the device whether a newer holder exists
-    /// (rule 8).
+    /// Expiry of the read lease from this device. Until then, reads need not ask the device whether another client has
+    /// taken over the volume (rule 8).
     pub(crate) grant_until: Time,
     /// The device's signed address and keys, which other devices need to copy blocks directly from it. Kept across
     /// reconnects.
     pub(crate) card: Option<Arc<DeviceCard>>,
     /// True if the device advertised support for `Fetch` on the current connection.
     pub(crate) can_fetch: bool,
-    /// The latest request that the device served under our generation. It proves, for every read begun before it, that
-    /// the device had seen no newer holder (rule 17).
+    /// The latest request that the device has served for this client. The response proves, for every read begun before
+    /// that request, that the device had seen no other client take over the volume (rule 17).
     pub(crate) confirmed: Option<RequestId>,
-    /// The in-flight `Confirm` request to this device, if any.
+    /// The in-flight `Confirm` request to this device, if any, which checks that no other client has taken over the
+    /// volume.
     pub(crate) confirming: Option<RequestId>,
     /// Latency estimate for the device's reads.
     pub(crate) latency: LatencyEstimate,
-    /// Latency estimate for the device's `Confirm` requests.
+    /// Latency estimate for the device's `Confirm` requests, which check that no other client has taken over the
+    /// volume.
     pub(crate) confirm_latency: LatencyEstimate,
     /// Latency estimate for the device's writes.
     pub(crate) write_latency: LatencyEstimate,
@@ -195,8 +199,8 @@ impl Member {
         None
     }
 
-    /// Records that the device served `request` under our generation, and so had seen no newer holder. `grant_until` is
-    /// the expiry of the read lease in the response, if any (rule 8).
+    /// Records that the device served `request`, which shows that it had seen no other client take over the volume.
+    /// `grant_until` is the expiry of the read lease in the response, if any (rule 8).
     pub(super) fn confirm(&mut self, request: RequestId, grant_until: Option<Time>) {
         self.confirmed = self.confirmed.max(Some(request));
         self.grant_until = grant_until.map_or(self.grant_until, |until| self.grant_until.max(until));
@@ -212,8 +216,9 @@ impl Member {
         self.commit = self.commit.max(commit);
     }
 
-    /// Returns true if the device vouches that it had seen no newer holder when a read started, at request id `began`:
-    /// by a valid read lease, or by a response to that or a later request (rule 17).
+    /// Returns true if the device vouches that no other client had taken over the volume when a read started. `began`
+    /// is the request id at the start of the read. The evidence is a valid read lease, or a response to that or a later
+    /// request (rule 17).
     pub(crate) fn confirms_generation(&self, now: Time, began: RequestId) -> bool {
         self.has_grant(now) || self.confirmed.is_some_and(|confirmed| confirmed >= began)
     }
@@ -317,7 +322,7 @@ impl Context {
         self.send_to_device(m, Message::Seal(seal), DeviceQuery::Seal);
     }
 
-    /// Sends a `Confirm` request, to check that the device still serves our generation.
+    /// Sends device `m` a `Confirm` request, to check that no other client has taken over the volume.
     pub(crate) fn confirm(&mut self, m: MemberId) {
         let message = Message::Confirm(Confirm { holder: self.holder });
         self.members[m].confirming = Some(self.send_to_device(m, message, DeviceQuery::Confirm));
@@ -333,14 +338,14 @@ impl Context {
 }
 
 impl Coordinator {
-    /// Returns the groups that track a device, with its slot (member index) in each. Returns a copy, because calling
-    /// the groups may change the list.
+    /// Returns the replica groups that track device `m`, each with the device's index within that group. Returns a
+    /// copy, because calling the groups may change the list.
     fn groups_of(&self, m: MemberId) -> Vec<(GroupIndex, Slot)> {
         self.cx.members[m].groups.clone()
     }
 
-    /// Handles a new connection to a device: checks whether it has lost commits, then sends it a `Seal`, the request
-    /// that fences older holders.
+    /// Handles a new connection to a device: checks whether it has lost committed writes, then sends it a `Seal`
+    /// request to fence the volume's earlier writers.
     pub(super) fn handle_connected(&mut self, device: DeviceId, commit: CommitSeq, recovered: CommitSeq) {
         let Some(m) = self.cx.members.find(device) else { return };
         let now = self.cx.now;
@@ -363,8 +368,8 @@ impl Coordinator {
         self.cx.seal(m);
     }
 
-    /// Sends a renewed capability, for example after a resize, to all connected devices by repeating the `Seal` request
-    /// (rule 50). The devices keep serving I/O meanwhile.
+    /// Sends a renewed access token for the volume, for example after a resize, to all connected devices by repeating
+    /// the `Seal` request that carries it (rule 50). The devices keep serving I/O meanwhile.
     pub(super) fn send_capability(&mut self, capability: Capability) {
         assert_eq!(capability.generation, self.cx.grant.generation);
         self.cx.grant.capability = capability;
@@ -375,7 +380,8 @@ impl Coordinator {
         }
     }
 
-    /// Handles a device's confirmation that our generation is durable on it. Only now may it join its groups.
+    /// Handles a device's confirmation that it has durably stored this client's fencing token. Only now may the device
+    /// join its replica groups.
     pub(super) fn handle_sealed(&mut self, m: MemberId) {
         if self.cx.fenced.is_some() {
             return;
@@ -389,7 +395,8 @@ impl Coordinator {
         self.schedule_health_check();
     }
 
-    /// Retries the `Seal` (fence older holders) or `Join` (become a group member) requests that a device has rejected.
+    /// Retries the requests that device `m` has rejected during setup: `Seal`, which fences earlier writers, or `Join`,
+    /// which makes it a member of a replica group.
     pub(super) fn retry_member(&mut self, m: MemberId) {
         let member = &self.cx.members[m];
         if !member.connected || !self.cx.may_inform() {
@@ -405,8 +412,8 @@ impl Coordinator {
         self.join_groups(m);
     }
 
-    /// Sends a device that has recorded our generation any state it lacks: first the volume's table of snapshots and
-    /// its descriptor, then the configurations of the device's groups.
+    /// Sends device `m`, which has recorded this client's fencing token, any state that it lacks: first the volume's
+    /// table of snapshots and metadata record, then the configurations of the device's replica groups.
     pub(super) fn join_groups(&mut self, m: MemberId) {
         self.ensure_table_sent(m);
         self.send_descriptor(m);
@@ -422,7 +429,7 @@ impl Coordinator {
         }
     }
 
-    /// Completes reads that were waiting for this device to confirm our generation.
+    /// Completes reads that were waiting for device `m` to confirm that no other client has taken over the volume.
     pub(super) fn handle_member_confirmed(&mut self, m: MemberId) {
         if !self.cx.may_hold_reads {
             return;
@@ -465,8 +472,8 @@ impl Coordinator {
         self.unjoin(m);
     }
 
-    /// Marks a device as unusable until it has again recorded our generation and rejoined its groups, and abandons its
-    /// in-flight requests.
+    /// Marks device `m` as unusable until it has again recorded this client's fencing token and rejoined its replica
+    /// groups, and abandons its in-flight requests.
     pub(super) fn unjoin(&mut self, m: MemberId) {
         self.cx.members[m].sealed = false;
         self.cx.members[m].descriptor_sync = DescriptorSync::Due;

@@ -9,18 +9,18 @@ use crate::replication::api::{Action, MetaQuery, MetaQueryResult};
 use crate::replication::group::Step;
 use crate::time::Time;
 
-/// State of the communication with meta that is shared with the groups.
+/// State of the client's communication with the metadata service, shared with the volume's replica groups.
 #[derive(Default)]
 pub(crate) struct MetaContact {
-    /// True if the group configurations should be queried from meta.
+    /// True if the replica group configurations should be queried from the metadata service.
     pub(crate) needs_refresh: bool,
     /// False only if no group has a configuration change in progress. Avoids scanning all groups on every event.
     pub(crate) may_change: bool,
-    /// Time of meta's last response; `None` if the last request got none.
+    /// Time of the metadata service's last response; `None` if the last request got none.
     seen: Option<Time>,
 }
 
-/// The in-flight request to meta, and the backoff before the next one.
+/// The in-flight request to the metadata service, and the backoff before the next one.
 #[derive(Default)]
 pub(super) struct MetaRequests {
     open: Option<PendingMetaQuery>,
@@ -37,7 +37,7 @@ enum PendingMetaQuery {
 }
 
 impl Context {
-    /// Returns true if meta has responded within the last `meta_fresh` interval.
+    /// Returns true if the metadata service has responded within the last `meta_fresh` interval.
     pub(crate) fn is_meta_fresh(&self) -> bool {
         let fresh = |at: Time| self.now.saturating_since(at) < self.limits.meta_fresh;
         self.meta.seen.is_some_and(fresh)
@@ -45,7 +45,7 @@ impl Context {
 }
 
 impl Coordinator {
-    /// Sends the next request to meta, if one is needed and none is in flight.
+    /// Sends the next request to the metadata service, if one is needed and none is in flight.
     pub(super) fn send_meta_request(&mut self) {
         self.cx.meta.may_change = self.cx.meta.may_change && self.groups.values().any(|group| group.is_changing());
         let is_idle = self.meta_requests.open.is_none() && self.cx.is_active();
@@ -82,7 +82,7 @@ impl Coordinator {
         groups.map(|(g, _)| g).collect()
     }
 
-    /// Handles meta's response, or the report that meta was unreachable.
+    /// Handles the metadata service's response, or the report that it was unreachable.
     pub(super) fn handle_meta_response(&mut self, response: MetaQueryResult) {
         let Some(pending) = self.meta_requests.open.take() else {
             return;
@@ -144,8 +144,8 @@ impl Coordinator {
         }
     }
 
-    /// Fences this attachment, because meta has granted a newer one. Even if the new holder is dead, meta commits no
-    /// more changes for this one (rule 18).
+    /// Ends this client's access to the volume, because the metadata service has granted the newer fencing token
+    /// `seen`. Even if the new writer is dead, the service commits no more changes for this client (rule 18).
     fn superseded(&mut self, seen: Generation) {
         self.become_fenced(seen.max(self.cx.holder.generation));
     }

@@ -35,18 +35,20 @@ use crate::limits::GROUPS_PER_VOLUME_MAX;
 use crate::table::{Key, Table};
 use crate::time::Time;
 
-/// The replication state machine of a volume's holder, for one attachment. It does no I/O and reads no clock.
+/// The replication state machine of the client that has a volume attached for writing. It does no I/O and reads no
+/// clock.
 ///
-/// Each grant of a generation creates a new coordinator (rule 1), from group configurations that were read at the grant
-/// or later (rule 2).
+/// Each attach grants a new generation (fencing token) and creates a new coordinator (rule 1), from group
+/// configurations that were read at the grant or later (rule 2).
 ///
 /// It owns one `Group` per replication group, and a `Context` that the groups share: the state of each device
-/// (connection, seal, read grant, latency), in-flight requests, timers and queued actions. It also tracks the volume's
-/// descriptor, view table, snapshot attempt, and the single in-flight request to meta.
+/// (connection, fencing, read lease, latency), in-flight requests, timers and queued actions. It also tracks the
+/// volume's signed metadata record, its table of snapshots, the snapshot in progress, and the single in-flight request
+/// to the metadata service.
 ///
-/// Inputs are `Event` values: connections opening and closing, device responses, meta's responses and tasks, and I/O
-/// operations from the volume layer. Outputs are `Action` values: messages to devices, requests to meta, completed
-/// operations and log notices.
+/// Inputs are `Event` values: connections opening and closing, device responses, the metadata service's responses and
+/// tasks, and I/O operations. Outputs are `Action` values: messages to devices, requests to the metadata service,
+/// completed operations and log notices.
 ///
 /// The owner drives it as follows:
 /// 1. Call `new`, then `with_lineage`, and connect to every device in `devices`.
@@ -55,12 +57,12 @@ use crate::time::Time;
 /// 3. After each call, drain `poll_action` and execute the actions in order.
 /// 4. To detach, pass `Event::Release` and continue until `Action::Released`.
 ///
-/// Each connected device is sealed, receives the view table and descriptor, and joins its groups. Each group then
-/// compares its replicas and makes them equal.
+/// Each connected device records the generation to fence earlier writers, receives the table of snapshots and the
+/// metadata record, and joins its groups. Each group then compares its replicas and makes them equal.
 ///
 /// A write from start to end:
 /// 1. `Event::Submit` routes the operation to the group that stores its chunk.
-/// 2. The group assigns the next version, and emits `Action::Send` to its in-sync and joining members.
+/// 2. The group assigns the next write sequence number, and emits `Action::Send` to its in-sync and joining members.
 /// 3. Each `Durable` response arrives as `Event::Response`, and is routed back to the group by its request id.
 /// 4. Once a write quorum of in-sync members has responded, `Action::Done` completes the operation. A member that
 ///    misses the write is caught up later by copying.
@@ -71,7 +73,7 @@ pub struct Coordinator {
     cx: Context,
     groups: Table<GroupIndex, Group>,
     descriptor: Option<Box<Descriptor>>,
-    /// The in-flight request to meta, and the retry backoff.
+    /// The in-flight request to the metadata service, and the retry backoff.
     meta_requests: MetaRequests,
     attempts: Attempts,
     growth: Growth,
@@ -79,7 +81,7 @@ pub struct Coordinator {
     checked: GroupIndex,
 }
 
-/// Key of a coordinator timer, identifying the work to do when it fires.
+/// Key of a timer of the replication state machine, identifying the work to do when it fires.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Timer {
     /// Hedge a group's slow reads by also sending them to another member.
@@ -96,7 +98,7 @@ pub(crate) enum Timer {
     Early(GroupIndex),
     /// Check the health of all members.
     Health,
-    /// Retry the request to meta after a backoff.
+    /// Retry the request to the metadata service after a backoff.
     Meta,
     /// Start background copies that were delayed by their rate limit.
     Pace,
@@ -118,8 +120,9 @@ impl Key for GroupIndex {
 }
 
 impl Coordinator {
-    /// Creates the coordinator for `grant`. `groups` holds the configuration of every group of the volume, ordered by
-    /// group index. Returns an error message if a configuration, the grant or the write quorum is invalid.
+    /// Creates the replication state machine for a client that has just obtained `grant`, the right to write a volume.
+    /// `groups` holds the configuration of every replica group of the volume, ordered by group index. Returns an error
+    /// message if a configuration, the grant or the write quorum is invalid.
     pub fn new(
         settings: VolumeSettings,
         grant: Grant,
@@ -156,12 +159,12 @@ impl Coordinator {
         Ok(coordinator)
     }
 
-    /// Returns the generation of this attachment.
+    /// Returns the fencing token that this client was granted when it attached the volume.
     pub fn generation(&self) -> Generation {
         self.cx.grant.generation
     }
 
-    /// Returns the devices to which the coordinator's caller must keep connections.
+    /// Returns the devices to which the caller must keep connections for this volume.
     pub fn devices(&self) -> impl Iterator<Item = DeviceId> {
         self.cx.members.values().map(|member| member.device)
     }
@@ -171,12 +174,14 @@ impl Coordinator {
         self.groups.values().any(|group| group.has_device(device))
     }
 
-    /// Returns true if a newer attachment has taken over the volume.
+    /// Returns true if the volume has been attached again with a newer fencing token, so that this client has lost
+    /// access.
     pub fn is_fenced(&self) -> bool {
         self.cx.fenced.is_some()
     }
 
-    /// Returns the most urgent reason, if any, to replace this attachment by one with a new generation.
+    /// Returns the most urgent reason, if any, why the client should re-attach the volume to obtain a new fencing
+    /// token.
     pub fn renewal(&self) -> Option<Renewal> {
         let renewals = self.groups.values().filter_map(|group| group.renewal(&self.cx));
         renewals.max()
@@ -273,8 +278,8 @@ impl Coordinator {
         self.cx.began.get_or_insert(now);
     }
 
-    /// Runs the deferred work after every event: copies, requests to meta, release progress and invariant checks.
-    /// `about` is the event's group, if it affected only one.
+    /// Runs the deferred work after every event: copies between replicas, requests to the metadata service, progress of
+    /// a detach, and invariant checks. `about` is the event's replica group, if it affected only one.
     fn follow_up(&mut self, about: Option<GroupIndex>) {
         self.open_groups();
         while let Some(g) = self.cx.touched.pop_first() {
@@ -340,7 +345,8 @@ impl Coordinator {
         }
     }
 
-    /// Permanently ends the entire attachment and fails all its operations, because a newer one exists (rule 5).
+    /// Permanently ends this client's access to the volume and fails all its operations, because the volume has been
+    /// attached with the newer fencing token `seen` (rule 5).
     fn become_fenced(&mut self, seen: Generation) {
         if self.cx.fenced.is_some() || self.cx.limits.ignore_fenced() {
             return;

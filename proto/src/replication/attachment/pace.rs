@@ -133,8 +133,8 @@ pub(crate) struct CopyPace {
     waiting: BTreeSet<GroupIndex>,
     /// Guest statistics since the last call to `take_guest_load`.
     load: GuestLoad,
-    /// Whether the coordinator's caller has been notified, with [`Action::Copying`], that background copies are
-    /// running.
+    /// Whether the state machine's caller has been notified, with [`Action::Copying`], that background copies between
+    /// replicas are running.
     copying_reported: bool,
 }
 

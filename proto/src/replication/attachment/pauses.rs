@@ -9,12 +9,14 @@ use super::context::Context;
 use crate::replication::limits::{PAUSE_MIN, PAUSES_MAX};
 use crate::time::Time;
 
-/// The most recent periods in which the holder's process did not run, in order and non-overlapping.
+/// The most recent periods in which this client's process did not run, in order and non-overlapping. They are excluded
+/// from device timeouts.
 #[derive(Default)]
 pub(crate) struct Pauses(VecDeque<Range<Time>>);
 
 impl Pauses {
-    /// Records a pause if `now` is at least `PAUSE_MIN` later than `due`, the time at which the holder should have run.
+    /// Records a pause of this client's process if `now` is at least `PAUSE_MIN` later than `due`, the time at which
+    /// the process should have run.
     pub(super) fn note(&mut self, due: Time, now: Time) {
         if now.saturating_since(due) < PAUSE_MIN {
             return;
@@ -34,14 +36,15 @@ impl Pauses {
 }
 
 impl Context {
-    /// Returns the time elapsed since `since`, excluding periods in which the holder's own process did not run. Used
-    /// for member timeouts, but never for read leases, which expire in real time.
+    /// Returns the time elapsed since `since`, excluding periods in which this client's own process did not run. Used
+    /// for device timeouts, but never for read leases, which expire in real time.
     pub(crate) fn waited(&self, since: Time) -> Duration {
         self.now.saturating_since(since) - self.pauses.since(since)
     }
 
-    /// Returns the time at which a timeout of `span` that started at `since` expires. As in [waited](Self::waited),
-    /// periods in which the holder's process did not run don't count, so a further pause moves this time.
+    /// Returns the time at which a timeout of length `span` that started at `since` expires. As in
+    /// [waited](Self::waited), periods in which this client's process did not run don't count, so a further pause moves
+    /// this time.
     pub(crate) fn after_waiting(&self, since: Time, span: Duration) -> Time {
         since + self.pauses.since(since) + span
     }

@@ -10,25 +10,25 @@ use crate::time::Time;
 /// Progress of releasing (detaching) the volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Release {
-    /// No release has been requested.
+    /// The client has not been asked to detach from the volume.
     NotStarted,
-    /// Waiting for all operations to finish.
+    /// The client is waiting for all I/O operations to finish before it detaches from the volume.
     Draining,
-    /// `Release` requests, which end this holder's read leases, have been sent to the devices.
+    /// `Release` requests, which end this client's read leases, have been sent to the devices.
     Sent,
     /// Every device has responded to its `Release` request, or has disconnected.
     Done,
 }
 
 impl Release {
-    /// Returns true if the release is in progress or finished.
+    /// Returns true if detaching from the volume is in progress or finished.
     pub(crate) fn has_begun(self) -> bool {
         self != Release::NotStarted
     }
 }
 
 impl Coordinator {
-    /// Starts releasing the volume.
+    /// Starts detaching from the volume.
     pub(super) fn start_release(&mut self) {
         if self.cx.release == Release::NotStarted {
             self.abandon_attempt();
@@ -36,8 +36,8 @@ impl Coordinator {
         }
     }
 
-    /// Advances the release: sends `Release` to the devices once every operation has finished, and emits
-    /// `Action::Released` once they have responded.
+    /// Advances detaching from the volume: once every operation has finished, sends the devices `Release` to end this
+    /// client's read leases, and emits `Action::Released` once they have responded.
     pub(super) fn check_release(&mut self) {
         if self.cx.release == Release::Draining {
             if self.groups.values().any(|group| group.is_busy()) || !self.growth.waiting.is_empty() {

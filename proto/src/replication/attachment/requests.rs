@@ -24,15 +24,15 @@ pub(crate) enum Purpose {
 /// Kind of a device-level request, one that is not specific to a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DeviceQuery {
-    /// Store our generation durably, and reject requests of older holders.
+    /// Store this client's fencing token durably, and reject requests from the volume's earlier writers.
     Seal,
-    /// Store the volume's descriptor.
+    /// Store the signed record of the volume's name, size, key and settings.
     Describe,
-    /// Install the view table (list of the volume's snapshots) that has this sequence number.
+    /// Install the table of the volume's snapshots that has this sequence number.
     Views(TableNumber),
-    /// Confirm that the device still serves our generation.
+    /// Confirm that no other client has taken over the volume on this device.
     Confirm,
-    /// End this attachment's read lease on the device.
+    /// End this client's read lease on the device.
     Release,
 }
 
@@ -41,8 +41,8 @@ pub(crate) enum DeviceQuery {
 pub(crate) struct SentRequest {
     pub(crate) purpose: Purpose,
     pub(crate) at: Time,
-    /// Bitmask of the group members that have not responded yet, by slot (member index). A request that is not specific
-    /// to a group uses slot 0.
+    /// Bitmask of the recipients that have not responded yet, by their index within the replica group. A request that
+    /// is not specific to a group uses bit 0.
     pub(crate) to: SlotMask,
 }
 
@@ -141,8 +141,8 @@ impl Requests {
 }
 
 impl Coordinator {
-    /// Returns the attachment-wide id of the member that a request was sent to, given the request's `purpose` and the
-    /// member's index within its group (`slot`).
+    /// Returns the index, in the volume-wide device table, of the device that a request was sent to. `purpose`
+    /// identifies the request's device or replica group, and `slot` is the device's index within that group.
     fn member_at(&self, purpose: Purpose, slot: Slot) -> MemberId {
         match purpose {
             Purpose::Device(member, _) => member,
@@ -216,9 +216,9 @@ impl Coordinator {
         }
     }
 
-    /// Records the device's commit count from a response, and returns any generation newer than ours found in its block
-    /// versions. Such a version proves that a newer holder has written, so it fences us just like an explicit rejection
-    /// (rule 5).
+    /// Records the device's commit count from a response, and returns any fencing token newer than this client's with
+    /// which a block in the response was written. Such a block proves that another client has taken over the volume, so
+    /// it fences this client just like an explicit rejection (rule 5).
     fn newer_generation(&mut self, m: MemberId, message: &Message) -> Option<Generation> {
         let ours = self.cx.holder.generation;
         let member = &mut self.cx.members[m];

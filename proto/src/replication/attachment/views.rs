@@ -19,32 +19,32 @@ use crate::replication::lineage::{Amendment, Lineage};
 use crate::tasks::VolumeViews;
 use crate::views::{View, ViewTable};
 
-/// The attachment's state of the volume's views (snapshots and head), shared with the groups.
+/// The client's state concerning the snapshots and clone parent of an attached volume, shared with its replica groups.
 #[derive(Default)]
 pub(crate) struct ViewState {
-    /// Snapshot and clone state as committed by meta.
+    /// The volume's snapshot and clone state, as committed by the metadata service.
     pub(crate) lineage: Lineage,
-    /// Cluster incarnation (a number that increases with each metadata recovery) in which meta reported the snapshot
-    /// and clone state in `lineage`.
+    /// Cluster incarnation (a number that increases with each metadata recovery) in which the metadata service reported
+    /// the snapshot and clone state in `lineage`.
     incarnation: ClusterIncarnation,
-    /// The list of the volume's snapshots and writable head that is in use: the one committed by meta, plus any
-    /// snapshot in progress.
+    /// The table of the volume's snapshots that is in use: the one committed by the metadata service, plus any snapshot
+    /// in progress.
     pub(crate) table: ViewTable,
     /// Sequence number under which the current table of snapshots is sent to devices.
     pub(crate) number: TableNumber,
-    /// True if some device may have a table of snapshots other than the empty one of a new volume. If false, the holder
+    /// True if some device may have a table of snapshots other than the empty one of a new volume. If false, the client
     /// need not send its table to the devices.
     is_needed: bool,
-    /// True while meta may at any moment reassign the table's dead spans (version ranges of discarded history) to the
-    /// writable head. No device may start joining meanwhile, because it could still hold blocks of that history, which
-    /// would then reappear (rule V15).
+    /// True while the metadata service may at any moment drop the snapshot table's record of which writes were rolled
+    /// back, and treat that part of the history as current again. No device may start joining a replica group
+    /// meanwhile, because it could still hold rolled-back blocks, which would then reappear (rule V15).
     pub(crate) closes_spans: bool,
-    /// The next change of the snapshot or clone state to request from meta.
+    /// The next change of the volume's snapshot or clone state to request from the metadata service.
     pub(super) amendment: Option<Amendment>,
     /// Current backoff between calls of `check_views`, which polls the devices' progress with snapshot changes.
     pause: Duration,
-    /// Only for the planted bug `LateTable`, which delays notifying devices of a snapshot: the layer number that the
-    /// devices still use for new writes.
+    /// Only for the planted bug `LateTable`, which delays notifying devices of a snapshot: the outdated snapshot number
+    /// under which the devices still store new writes.
     pub(crate) late_head: Option<Layer>,
 }
 
@@ -55,8 +55,8 @@ pub(crate) struct ViewSync {
     is_sent: bool,
     /// Number of `Views` requests, which carry the table of snapshots, in flight to the device.
     open: usize,
-    /// For each group, the version up to which the device's replica has every write, as sent to it in the last `Views`
-    /// request (`Views::synced_through`).
+    /// For each replica group, the write version up to which this client last told the device that its replica is
+    /// complete. Sent with the table of snapshots, as `Views::synced_through`.
     pub(crate) marks: Vec<(GroupIndex, Version)>,
     /// The device's response to the last `Views` request (which carries the table of snapshots), once received.
     response: Option<Viewed>,
@@ -87,31 +87,33 @@ impl ViewSync {
 }
 
 impl Context {
-    /// Returns the layer number of the head, the volume's current writable state. New writes are tagged with this
-    /// number.
+    /// Returns the snapshot number of the volume's current writable state. New writes are stored under this number.
     pub(crate) fn head(&self) -> Layer {
         self.views.table.head()
     }
 
-    /// Returns true if the snapshot or head `view` is the one numbered `layer` or descends from it, and so shows the
-    /// blocks written there unless they were overwritten since (rule V12).
+    /// Returns true if `view` is the snapshot numbered `layer` or descends from it, and so shows that snapshot's blocks
+    /// unless they were overwritten since (rule V12). Either number may also stand for the volume's current writable
+    /// state.
     pub(crate) fn inherits(&self, view: Layer, layer: Layer) -> bool {
         view == layer || (self.views.table.descends_from(view, layer) && !self.limits.holders_of_one_layer())
     }
 
-    /// Returns the size in blocks of the clone's origin; zero if the volume has no origin.
+    /// Returns the size in blocks of the snapshot that this volume was cloned from; zero if the volume has no such
+    /// parent.
     pub(crate) fn origin_blocks(&self) -> u64 {
         let size = self.views.lineage.origin_size;
         size.map_or(0, |size| size.0.div_ceil(BLOCK_BYTES as u64))
     }
 
-    /// Returns true if the volume is a clone that is being flattened, by copying its origin's blocks.
+    /// Returns true if the volume is a clone that is being made independent of its parent snapshot, by copying the
+    /// parent's blocks.
     pub(crate) fn flattens(&self) -> bool {
         self.views.lineage.flattens && self.views.lineage.origin_size.is_some()
     }
 
-    /// Schedules `check_views` with minimal delay, because devices or meta may need an update about the volume's
-    /// snapshots.
+    /// Schedules the periodic snapshot maintenance (`check_views`) to run with minimal delay, because the devices or
+    /// the metadata service may need an update about the volume's snapshots.
     pub(crate) fn schedule_view_check(&mut self) {
         if self.views.is_needed && self.may_inform() {
             self.views.pause = VIEWS_PAUSE_MIN;
@@ -121,8 +123,8 @@ impl Context {
 }
 
 impl Coordinator {
-    /// Initializes a new coordinator with the snapshot and clone state that meta reported at the grant or later. Must
-    /// be called before the first event.
+    /// Initializes a new state machine with the volume's snapshot and clone state, as the metadata service reported it
+    /// at attach or later. Must be called before the first event.
     #[must_use]
     pub fn with_lineage(mut self, lineage: Lineage) -> Coordinator {
         assert!(self.cx.began.is_none(), "the lineage comes before the first event");
@@ -144,33 +146,34 @@ impl Coordinator {
         self
     }
 
-    /// Returns the snapshot and clone state committed by meta, as last known to the holder.
+    /// Returns the volume's snapshot and clone state, as committed by the metadata service and last known to this
+    /// client.
     pub fn lineage(&self) -> &Lineage {
         &self.cx.views.lineage
     }
 
-    /// Returns the revision of meta's table of snapshots if the devices have fully applied it: every in-sync replica
-    /// has the table, holds every snapshot completely, and has removed the index pages of deleted snapshots. Otherwise
-    /// `None`.
+    /// Returns the revision of the committed table of the volume's snapshots if the devices have fully applied it:
+    /// every in-sync replica has the table, holds every snapshot completely, and has removed the index pages of deleted
+    /// snapshots. Otherwise `None`.
     pub fn applied_revision(&self) -> Option<TableRevision> {
         let views = &self.cx.views;
         let is_applied = !views.is_needed || self.groups.values().all(|group| group.has_applied_views(&self.cx));
         (is_applied && !self.attempts.is_open()).then(|| views.table.revision())
     }
 
-    /// Returns true if the volume still needs a holder for background work: taking a snapshot, applying snapshot
-    /// changes on the devices, or flattening (copying a clone's origin into it).
+    /// Returns true if the volume must stay attached for background work: taking a snapshot, applying snapshot changes
+    /// on the devices, or copying a clone's parent snapshot into it.
     pub fn has_background_work(&self) -> bool {
         self.applied_revision().is_none() || self.cx.views.closes_spans || self.cx.flattens()
     }
 
-    /// Returns the progress of flattening (copying a clone's origin snapshot into it): the number of origin bytes
-    /// processed so far.
+    /// Returns the progress of making a clone independent by copying its parent snapshot into it: the number of the
+    /// parent's bytes processed so far.
     pub fn flattened_bytes(&self) -> u64 {
         self.groups.values().map(|group| group.flattened_blocks()).sum::<u64>() * BLOCK_BYTES as u64
     }
 
-    /// Applies the snapshot and clone state from a response of meta.
+    /// Applies the volume's snapshot and clone state from a response of the metadata service.
     pub(super) fn apply_lineage(&mut self, incarnation: ClusterIncarnation, mut lineage: Lineage) {
         if !self.cx.may_inform() || incarnation < self.cx.views.incarnation {
             return;
@@ -200,8 +203,8 @@ impl Coordinator {
         views.table.revision() < known.table.revision() || views.last_number < known.last_number
     }
 
-    /// Adopts meta's record of the volume's snapshots, unless a newer one is already known. This may end the snapshot
-    /// attempt in progress (rule V17).
+    /// Adopts the metadata service's record of the volume's snapshots, unless a newer one is already known. This may
+    /// end the snapshot attempt in progress (rule V17).
     pub(super) fn adopt_views(&mut self, mut views: VolumeViews) {
         if self.is_outdated(&views) {
             return;
@@ -229,15 +232,15 @@ impl Coordinator {
         self.switch_table(table);
     }
 
-    /// Stops serving until a new attachment replaces this one, because a metadata recovery produced snapshots or groups
-    /// that don't match this attachment's state. The new attachment compares the replicas again (rule 66).
+    /// Stops serving I/O until the client has re-attached the volume, because a metadata recovery produced snapshots or
+    /// replica groups that don't match this client's state. Re-attaching compares the replicas again (rule 66).
     pub(super) fn leave_to_next_attachment(&mut self) {
         for g in self.groups.keys() {
             self.groups[g].await_renewal(&mut self.cx);
         }
     }
 
-    /// Makes `table` the current list of the volume's snapshots and writable head, and sends it to the devices.
+    /// Makes `table` the current table of the volume's snapshots, and sends it to the devices.
     pub(super) fn switch_table(&mut self, table: ViewTable) {
         if table == self.cx.views.table {
             return;
@@ -261,7 +264,8 @@ impl Coordinator {
         }
     }
 
-    /// Sends the table of snapshots, under a new sequence number, to all devices that have recorded our generation.
+    /// Sends the table of the volume's snapshots, under a new sequence number, to all devices that have recorded this
+    /// client's fencing token.
     fn send_table_to_all(&mut self) {
         self.cx.views.number.0 += 1;
         self.cx.views.late_head = None;
@@ -272,16 +276,17 @@ impl Coordinator {
         }
     }
 
-    /// Sends the table of snapshots to a device that has recorded our generation and lacks the table (rule V8).
+    /// Sends the table of the volume's snapshots to device `m`, if it has recorded this client's fencing token and
+    /// lacks the table (rule V8).
     ///
-    /// Each table comes with *marks*: per group, the version up to which the device's replica has every write. If a
-    /// mark from an old connection may still arrive, the table first gets a new sequence number, so that the device
-    /// rejects that mark. Otherwise:
+    /// Each table comes with one watermark per replica group, which tells the device up to which write its replica is
+    /// complete. If a watermark from an old connection may still arrive, the table first gets a new sequence number, so
+    /// that the device rejects that watermark. Otherwise:
     ///
-    /// - A mark is still unread when the connection closes. The device rejoins with an empty replica. It then reads the
-    ///   mark, and serves zeroes to snapshot readers.
-    /// - A mark of zero is still unread. The device is filled and gets its real mark, and the holder leaves. The device
-    ///   then reads the zero, and stops serving snapshots.
+    /// - A watermark is still unread when the connection closes. The device rejoins with an empty replica. It then
+    ///   reads the watermark, and serves zeroes to snapshot readers.
+    /// - A watermark of zero is still unread. The device is filled and gets its real watermark, and the client
+    ///   detaches. The device then reads the zero, and stops serving snapshots.
     pub(super) fn ensure_table_sent(&mut self, m: MemberId) {
         let member = &self.cx.members[m];
         if !self.cx.views.is_needed || !member.sealed || member.view_sync.is_sent || !self.cx.may_inform() {
@@ -362,8 +367,9 @@ impl Coordinator {
         !self.cx.members[m].view_sync.is_sent
     }
 
-    /// Periodic snapshot maintenance: notifies each device of the version up to which its replicas are complete, polls
-    /// its cleanup of deleted snapshots, and chooses the next change of the snapshot or clone state to propose to meta.
+    /// Runs the periodic snapshot maintenance: notifies each device of the write up to which its replicas are complete,
+    /// polls its cleanup of deleted snapshots, and chooses the next change of the snapshot or clone state to propose to
+    /// the metadata service.
     pub(super) fn check_views(&mut self) {
         if !self.cx.may_inform() {
             return;

@@ -18,18 +18,18 @@ use crate::replication::attachment::context::Context;
 use crate::replication::limits::{BLANK_AHEAD_CHUNKS, BLANK_RUNS_MAX};
 use crate::units::BlockRange;
 
-/// Placeholder layer number for all block list positions in this file. They all refer to the volume's writable state,
-/// whose real layer number changes if a snapshot is taken while a check is in flight.
+/// Placeholder snapshot number for all block list positions in this file. They all refer to the volume's current
+/// writable state, whose real number changes if a snapshot is taken while a check for zeroes is in flight.
 const LAYER: Layer = Layer(0);
 
 /// Extra state of a read that checks whether its blocks are blank (absent or zero).
 #[derive(Clone, Copy)]
 pub(super) struct BlankCheck {
-    /// The group's next write sequence number at the time the check started. If it has changed since, a write has
-    /// intervened and the result can't be reused.
+    /// The replica group's next write sequence number at the time when the check for zeroes started. If it has changed
+    /// since, a write has intervened and the result can't be reused.
     next_seq: u64,
-    /// Members that were asked to list the following chunks as well, so that later checks for zeroes can be answered
-    /// from the cache.
+    /// Replicas that were asked to list not only the blocks being checked for zeroes, but also the following chunks, so
+    /// that later checks can be answered from the cache.
     ahead: SlotMask,
 }
 
@@ -119,7 +119,8 @@ impl Group {
     }
 
     /// Completes the check whether the blocks of `read` already read as zeroes. A positive result counts as a read, so
-    /// it must wait for members to confirm that no newer holder exists; a negative one need not.
+    /// it must wait for the replicas to confirm that no other client has taken over the volume; a negative one need
+    /// not.
     pub(super) fn end_blank(&mut self, cx: &mut Context, read: u64, is_blank: bool) {
         let result = Ok(Outcome::Blank(is_blank));
         if is_blank {

@@ -22,7 +22,8 @@ use crate::replication::limits::SLOTS_MAX;
 pub(super) struct Change {
     /// The proposed in-sync set, `I′`.
     pub(super) in_sync: SlotMask,
-    /// The proposed joining set, `J′`.
+    /// The proposed set of devices that are being backfilled and do not count towards quorums yet (`J′` in the protocol
+    /// rules).
     pub(super) joining: SlotMask,
     pub(super) step: Step,
     /// Id of the first request sent after the change was planned. Responses from this id on prove that a member is
@@ -34,12 +35,14 @@ pub(super) struct Change {
 /// in-sync set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
-    /// Planned but not yet proposed to meta, and can still be abandoned. The change waits until enough of the new
-    /// members have every acknowledged write (rule 19) and are known to be alive (rule 32).
+    /// The membership change is planned but not yet proposed to the metadata service, and can still be abandoned. It
+    /// waits until enough of the new members have every acknowledged write (rule 19) and are known to be alive (rule
+    /// 32).
     Planned,
-    /// Proposed to meta; the response is outstanding.
+    /// The membership change has been proposed to the metadata service; the response is outstanding.
     Proposed,
-    /// Proposed to meta with an unknown outcome. The proposal is retried until the outcome is known.
+    /// The membership change was proposed to the metadata service, with an unknown outcome. The proposal is retried
+    /// until the outcome is known.
     Unknown,
 }
 
@@ -73,7 +76,8 @@ impl Group {
         });
     }
 
-    /// Only for the planted bug `EjectWithoutCommit`: adopts a planned configuration as if meta had committed it.
+    /// Only for the planted bug `EjectWithoutCommit`: adopts a planned group configuration as if the metadata service
+    /// had committed it.
     fn adopt_uncommitted(&mut self, cx: &mut Context, in_sync: SlotMask, joining: SlotMask) {
         let devices = |mask: SlotMask| self.devices_at(cx, mask);
         let config = GroupConfig {
@@ -85,7 +89,7 @@ impl Group {
         self.adopt(cx, config);
     }
 
-    /// Abandons the planned configuration change, unless it has already been proposed to meta.
+    /// Abandons the planned configuration change, unless it has already been proposed to the metadata service.
     pub(crate) fn abandon_change(&mut self, cx: &mut Context) {
         if self.change.is_some_and(|change| change.step == Step::Planned) {
             self.change = None;
@@ -105,8 +109,8 @@ impl Group {
         }
     }
 
-    /// Returns true if the planned configuration change may now be proposed to meta: enough of the new in-sync members
-    /// have every acknowledged write (rule 19) and are known to be alive (rule 32).
+    /// Returns true if the planned configuration change may now be proposed to the metadata service: enough of the new
+    /// in-sync members have every acknowledged write (rule 19) and are known to be alive (rule 32).
     pub(crate) fn is_ready(&self, cx: &Context) -> bool {
         let Some(change) = self.change.filter(|change| change.step == Step::Planned) else {
             return false;
@@ -177,7 +181,7 @@ impl Group {
         slots.iter().map(member).collect()
     }
 
-    /// Returns true if a configuration change is planned or has been proposed to meta.
+    /// Returns true if a change of the group's membership is planned, or has been proposed to the metadata service.
     pub(crate) fn is_changing(&self) -> bool {
         self.change.is_some()
     }
@@ -187,7 +191,7 @@ impl Group {
         self.change.map(|change| change.step)
     }
 
-    /// Marks the pending configuration change as proposed, and returns the request to send to meta.
+    /// Marks the pending configuration change as proposed, and returns the request to send to the metadata service.
     pub(crate) fn propose(&mut self, cx: &Context) -> ConfigChange {
         let change = self.change.as_mut().expect("the caller looked");
         change.step = Step::Proposed;
@@ -208,7 +212,8 @@ impl Group {
         }
     }
 
-    /// Records that the proposed configuration change got no response from meta, so its outcome is unknown.
+    /// Records that the proposed configuration change got no response from the metadata service, so its outcome is
+    /// unknown.
     pub(crate) fn outcome_unknown(&mut self) {
         // A group that is waiting for a new attachment has already dropped its change.
         if !self.awaits_renewal {
@@ -216,15 +221,15 @@ impl Group {
         }
     }
 
-    /// Handles a configuration reported by meta, and adopts it if it supersedes the current one.
+    /// Handles a group configuration reported by the metadata service, and adopts it if it supersedes the current one.
     pub(crate) fn handle_config(&mut self, cx: &mut Context, config: GroupConfig) {
         if self.is_replaced_by(&config) {
             self.adopt(cx, config);
         }
     }
 
-    /// Resumes membership changes and the replica comparison, which take some steps only if meta has responded
-    /// recently.
+    /// Resumes membership changes and the comparison of the group's replicas after a response from the metadata
+    /// service. Both take some steps only if that service has responded recently.
     pub(crate) fn resume_after_meta(&mut self, cx: &mut Context) {
         self.reconsider(cx);
         if self.phase.is_comparing() {
@@ -232,7 +237,7 @@ impl Group {
         }
     }
 
-    /// Applies meta's decision on the proposed configuration change.
+    /// Applies the metadata service's decision on the proposed configuration change.
     pub(crate) fn handle_change_outcome(&mut self, cx: &mut Context, outcome: ChangeOutcome) {
         match outcome {
             ChangeOutcome::Committed(config) => {
@@ -321,9 +326,9 @@ impl Group {
         self.schedule_health_check(cx);
     }
 
-    /// Assigns a slot (per-group member number) to `device`, and adds the device to the attachment if it is new.
-    /// `config` is the group's current or next configuration. If all slots are taken, reuses that of a device not
-    /// listed in `config`. Only a stale (ejected) device may end up without a slot.
+    /// Assigns `device` an index (slot) in this replica group's fixed-size member table, and adds it to the volume's
+    /// device table if it is new. `config` is the group's current or next configuration. If all slots are taken, reuses
+    /// that of a device not listed in `config`. Only a device that was ejected may end up without a slot.
     pub(super) fn place_device(&mut self, cx: &mut Context, device: DeviceId, config: &GroupConfig) {
         let m = cx.members.add(device, cx.now);
         cx.members[m].named_in = Some(Box::new((self.index, config.clone())));

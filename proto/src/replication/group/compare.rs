@@ -22,19 +22,20 @@ use crate::replication::limits::{EARLY_REPAIRS_MIN, HANG_MAX};
 use crate::time::Time;
 use crate::units::BlockRange;
 
-/// State of a running comparison of the block versions on a group's replicas, by which a new holder finds and repairs
-/// their differences.
+/// State of a running comparison of a group's replicas, by which a client that has just attached the volume finds and
+/// repairs their differences. It compares which write each block comes from, not the data.
 pub(super) struct Comparison {
     /// Distinguishes responses to this comparison from responses to an earlier one.
     pub(super) id: u64,
     /// The members being compared. They are a large enough part of the in-sync set to overlap every write quorum, so
     /// together they have every acknowledged write.
     slots: Vec<Slot>,
-    /// All compared members hold every version up to this one, so they list only newer or damaged blocks (rule 30). The
-    /// exception is blocks copied into a clone from its origin snapshot: these may be missing, because the origin still
-    /// provides them.
+    /// All compared replicas have every write up to this version, so they list only blocks that are newer or damaged
+    /// (rule 30). The exception is blocks copied into a clone from its parent snapshot: these may be missing, because
+    /// the parent still provides them.
     above: Version,
-    /// Last version assigned before the comparison started. Writes with higher versions started after it.
+    /// Version of the last write issued before the replica comparison started. Used to recognize the writes that
+    /// started during the comparison, which have higher versions.
     cut: Version,
     had_open_writes: bool,
     /// The block list of each compared member, in the order of `slots`.
@@ -71,8 +72,8 @@ fn blocks_comparison(query: GroupQuery, comparison: u64) -> bool {
 }
 
 impl Group {
-    /// Starts comparing the replicas of `participants`. These members must have joined the group under our generation,
-    /// and be enough to overlap every write quorum.
+    /// Starts comparing the replicas of `participants`, to find and repair their differences. These devices must have
+    /// recorded this client's fencing token and joined the group, and be enough to overlap every write quorum.
     pub(super) fn start_reconcile(&mut self, cx: &mut Context, participants: SlotMask) {
         let joined = self.joined().and(self.in_sync);
         assert_eq!(
@@ -175,9 +176,9 @@ impl Group {
         }
     }
 
-    /// Returns the time for which a member has made no progress on a request sent at `at`. Completing other requests of
-    /// this attachment counts as progress (rule 73), but only for up to `HANG_MAX`, because one request may hang on a
-    /// bad sector while the others succeed.
+    /// Returns the time for which the replica at index `slot` has made no progress on a request sent at `at`.
+    /// Completing other requests of this client counts as progress (rule 73), but only for up to `HANG_MAX`, because
+    /// one request may hang on a bad sector while the others succeed.
     pub(super) fn unresponsive_for(&self, cx: &Context, slot: Slot, at: Time) -> Duration {
         match cx.waited(at) {
             waited if waited >= HANG_MAX || cx.limits.impatient() => waited,
@@ -185,8 +186,8 @@ impl Group {
         }
     }
 
-    /// Restarts the comparison without the members in `slots`, provided that at least `enough` others are available and
-    /// meta is reachable to eject them. Returns true if it did.
+    /// Restarts the replica comparison without the members in `slots`, provided that at least `enough` others are
+    /// available and the metadata service is reachable to eject the excluded ones. Returns true if it did.
     pub(super) fn restart_compare_without(
         &mut self,
         cx: &mut Context,
@@ -263,8 +264,8 @@ impl Group {
         }
     }
 
-    /// Sends a `Collect` request, for a member to list its blocks between two positions with versions greater than
-    /// `above`.
+    /// Sends a `Collect` request, for a replica to list its blocks between two positions. Only blocks written after the
+    /// write with version `above` are listed.
     pub(super) fn collect(
         &mut self,
         cx: &mut Context,
@@ -343,7 +344,7 @@ impl Group {
         }
     }
 
-    /// Marks a segment of blocks as dirty on each member that lacks its highest version.
+    /// Records that a segment of blocks must be copied to each compared replica that lacks the latest write to them.
     fn note_differences(&mut self, cx: &mut Context, segment: &Segment) {
         let reconcile = self.phase.comparison().expect("the caller merges its lists");
         let above = reconcile.above;
@@ -378,9 +379,9 @@ impl Group {
         }
     }
 
-    /// Records that no member can read `version` of the blocks in `range`. If guests have written during the replica
-    /// comparison, the loss is only presumed, because a write may have replaced the blocks since the members listed
-    /// them.
+    /// Records that no replica can read the data that the write `version` stored in `range`. If guests have written
+    /// during the replica comparison, the loss is only presumed, because a write may have replaced the blocks since the
+    /// replicas listed them.
     pub(super) fn note_lost(&mut self, cx: &Context, layer: Layer, range: BlockRange, version: Version) {
         let before_writes = Version::new(cx.holder.generation, Seq::default());
         match self.has_written_early() {
@@ -395,7 +396,7 @@ impl Group {
         self.phase.comparison().is_some_and(has_written)
     }
 
-    /// Finishes the replica comparison once `participants` hold identical block versions: starts normal I/O, restarts
+    /// Finishes the replica comparison once the replicas of `participants` are identical: starts normal I/O, restarts
     /// to include members that arrived late, or plans to eject the members that were not compared.
     fn reconciled(&mut self, cx: &mut Context, participants: SlotMask) {
         if self.in_sync == participants {

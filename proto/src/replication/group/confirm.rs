@@ -8,23 +8,23 @@ use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::Member;
 
 impl Group {
-    /// Returns true if enough members have confirmed that no newer holder existed when a read started, so that its
-    /// result may be returned. `began` is the next request id at that moment.
+    /// Returns true if enough replicas have confirmed that no other client had taken over the volume when a read
+    /// started, so that its result may be returned. `began` is the next request id at that moment.
     pub(super) fn is_read_confirmed(&self, cx: &Context, began: RequestId) -> bool {
         let vouches = |member: &Member, _: Slot| member.confirms_generation(cx.now, began);
         cx.limits.unconfirmed_read() || self.is_confirmed(cx, vouches)
     }
 
-    /// Returns true if the members that satisfy `holds` are enough to confirm, for a read, that no newer holder exists
-    /// (rule 17).
+    /// Returns true if the replicas that satisfy `holds` form the quorum that a read needs to confirm that no other
+    /// client has taken over the volume (rule 17).
     fn is_confirmed(&self, cx: &Context, holds: impl Fn(&Member, Slot) -> bool) -> bool {
         let member = |slot: Slot| &cx.members[self.replicas[slot].member];
         let vouching = self.confirmers().iter().filter(|slot| holds(member(*slot), *slot));
         self.is_confirm_quorum(&cx.settings, vouching.collect())
     }
 
-    /// Sends `Confirm` to each member that has not confirmed our generation since request id `began`. Skips `spare`,
-    /// whose response to another request will confirm it anyway.
+    /// Sends `Confirm`, which checks that no other client has taken over the volume, to each replica that has not
+    /// vouched for this since request id `began`. Skips `spare`, whose response to another request will do so anyway.
     pub(super) fn request_confirms(&mut self, cx: &mut Context, began: RequestId, spare: Option<Slot>) {
         for slot in self.confirmers().iter() {
             let m = self.replicas[slot].member;
@@ -40,8 +40,8 @@ impl Group {
         }
     }
 
-    /// Sends any `Confirm` requests (checks that no newer holder exists) that a read needs, in parallel with the read
-    /// to member `queried`, so that the read need not wait for them afterwards.
+    /// Sends any `Confirm` requests that a read needs to check that no other client has taken over the volume. They go
+    /// out in parallel with the read to replica `queried`, so that the read need not wait for them afterwards.
     pub(super) fn request_confirms_early(&mut self, cx: &mut Context, began: RequestId, queried: Slot) {
         let vouches = |member: &Member, slot: Slot| slot == queried || member.has_grant(cx.now);
         if !self.is_confirmed(cx, vouches) {

@@ -16,11 +16,12 @@ use crate::replication::attachment::context::Context;
 use crate::replication::lineage::OriginBlocks;
 use crate::units::BlockRange;
 
-/// The newest version of each block of a range, over the read responses received so far.
+/// Merged responses of several replicas to one read: for each block of the range, the most recently written state
+/// received so far.
 #[derive(Default)]
 pub(super) struct MergedReads(Vec<NewestBlock>);
 
-/// The newest version of one block among the read responses.
+/// The most recently written state of one block, among the responses of several replicas to a read.
 pub(super) struct NewestBlock {
     pub(super) state: BlockState,
     /// The block's content; empty unless its state is `Data`.
@@ -56,7 +57,7 @@ impl MergedReads {
         }
     }
 
-    /// Returns true if the newest version of some block is unreadable on every member that responded.
+    /// Returns true if the latest data of some block is unreadable on every replica that responded.
     pub(super) fn has_damage(&self) -> bool {
         self.0.iter().any(|block| block.state.content == Content::Damaged)
     }
@@ -89,11 +90,11 @@ fn outcome(blocks: &[NewestBlock]) -> ReadOutcome {
     }
 }
 
-/// Existing block content that is to be written again under a new version, as extents with one write each. `None` marks
-/// an extent that was never written.
+/// Existing block content that is to be written again as new writes, to make the replicas agree on it or to undo a
+/// failed write. Stored as extents with one write each; `None` marks an extent that was never written.
 ///
-/// In a clone, such an extent is first read from the origin snapshot. Rewriting it as a discard would be wrong, because
-/// the later copy of the origin into the clone (flattening) would then leave the blocks absent.
+/// In a clone, such an extent is first read from the parent snapshot. Rewriting it as a discard would be wrong, because
+/// copying the parent into the clone later (flattening) would then leave the blocks absent.
 #[derive(Default)]
 pub(super) struct OldContent {
     parts: Vec<(BlockRange, Option<WriteData>)>,
@@ -132,14 +133,14 @@ impl OldContent {
         self.parts.is_empty()
     }
 
-    /// Returns the next never-written range whose content must be read from the clone's origin snapshot before it can
+    /// Returns the next never-written range whose content must be read from the clone's parent snapshot before it can
     /// be rewritten, if any.
     pub(super) fn next_origin_range(&self, cx: &Context) -> Option<BlockRange> {
         let mut unwritten = self.parts.iter().filter(|(_, data)| data.is_none());
         unwritten.find_map(|(range, _)| within_origin(cx, *range))
     }
 
-    /// Fills in `blocks` read from the clone's origin snapshot. They cover a prefix of `wanted`, a range returned by
+    /// Fills in `blocks` read from the clone's parent snapshot. They cover a prefix of `wanted`, a range returned by
     /// [`next_origin_range`](Self::next_origin_range).
     pub(super) fn take_origin(&mut self, wanted: BlockRange, blocks: OriginBlocks) {
         let place = self.parts.iter().position(|(part, _)| part.overlaps(&wanted));
@@ -156,7 +157,8 @@ impl OldContent {
         }
     }
 
-    /// Converts the content into writes. Call only when nothing more is needed from the origin.
+    /// Converts the existing block content into the writes that store it again. For a clone, call only when nothing
+    /// more must be read from its parent snapshot.
     pub(super) fn into_writes(self) -> impl ExactSizeIterator<Item = (BlockRange, WriteData)> {
         let write = |(range, data): (BlockRange, Option<WriteData>)| (range, data.unwrap_or(WriteData::Discard));
         self.parts.into_iter().map(write)

@@ -6,8 +6,9 @@ use crate::ids::{ChunkIndex, Layer};
 use crate::limits::BLOCKS_PER_CHUNK;
 use crate::units::BlockRange;
 
-/// A set of blocks, stored as extents, so that scattered writes cost the same on a volume of any size. It always
-/// contains every inserted block; once it has `runs_max` extents, it over-approximates by adding entire chunks.
+/// A set of blocks, such as those that a replica lacks. Stored as extents, so that scattered writes cost the same on a
+/// volume of any size. It always contains every inserted block; once it has `runs_max` extents, it over-approximates by
+/// adding entire chunks.
 #[derive(Clone, Debug)]
 pub(super) struct DirtyMap {
     /// Maps the start of each extent to its exclusive end. Extents neither overlap nor touch.
@@ -91,8 +92,8 @@ impl DirtyMap {
         }
     }
 
-    /// Reassigns the blocks recorded under each layer (snapshot or head) to the layer that `to` returns, or drops them
-    /// if it returns `None`.
+    /// Changes the snapshot numbers under which the set's blocks are recorded, for example after a snapshot was
+    /// deleted. `to` maps each old number to the new one, or to `None` to drop its blocks.
     pub(super) fn move_layers(&mut self, to: impl Fn(Layer) -> Option<Layer>) {
         self.blocks = 0;
         for ((chunk, layer, start), end) in std::mem::take(&mut self.runs) {
@@ -102,12 +103,14 @@ impl DirtyMap {
         }
     }
 
-    /// Iterates over the layer number (snapshot or head) of every extent in the set; a number may appear repeatedly.
+    /// Iterates over the snapshot number of every extent in this set of blocks; a number may appear repeatedly. The
+    /// volume's current state has such a number too.
     pub(super) fn layers(&self) -> impl Iterator<Item = Layer> {
         self.runs.keys().map(|(_, layer, _)| *layer)
     }
 
-    /// Iterates over the distinct layer numbers (snapshots or head) under which the set has blocks of `chunk`.
+    /// Iterates over the distinct snapshot numbers, including that of the volume's current state, under which this set
+    /// has blocks of `chunk`.
     pub(super) fn layers_of(&self, chunk: ChunkIndex) -> impl Iterator<Item = Layer> {
         let first_from = move |key| {
             let ((found, layer, _), _) = self.runs.range(key..).next()?;
@@ -118,7 +121,8 @@ impl DirtyMap {
         })
     }
 
-    /// Returns true if the set has a block of `range` in any layer (snapshot or head) that satisfies `is_meant`.
+    /// Returns true if the set has a block of `range` under any snapshot number that satisfies `is_meant`. The volume's
+    /// current state has such a number too.
     pub(super) fn intersects_any(&self, range: BlockRange, is_meant: impl Fn(Layer) -> bool) -> bool {
         !self.is_empty()
             && self

@@ -79,8 +79,8 @@ struct EarlyRead {
 enum Stage {
     /// Waiting for the members' read responses.
     Reading,
-    /// The read must rewrite blocks that the clone has never written, and is first reading this range of them from the
-    /// clone's origin snapshot.
+    /// The read must rewrite blocks that a clone has never written, and is first reading this range of them from the
+    /// clone's parent snapshot.
     Origin(OriginRead, BlockRange, OldContent),
     /// The read is rewriting blocks on which the replicas may disagree; `left` writes are not acknowledged yet.
     Writing { left: usize },
@@ -207,8 +207,8 @@ impl Group {
     }
 
     /// Requeues the reads that started during the replica comparison and have not begun rewriting their blocks. The
-    /// responses they have collected may come from an outdated member set, or be newer than the versions chosen by the
-    /// comparison.
+    /// responses they have collected may come from an outdated member set, or contain newer data than the comparison
+    /// chose to keep.
     pub(super) fn queue_early_reads(&mut self) {
         self.io.early.reads.retain(|_, read| {
             let is_writing = matches!(read.stage, Stage::Writing { .. });
@@ -220,8 +220,9 @@ impl Group {
         });
     }
 
-    /// Returns the in-sync members whose read responses are trustworthy: those that have not lost acknowledged writes
-    /// (rule 27). Replicas created at this attach count only if all are, in which case the volume is new.
+    /// Returns the in-sync replicas whose read responses are trustworthy: those that have not lost acknowledged writes
+    /// (rule 27). Empty replicas that were created when this client attached count only if all replicas were, in which
+    /// case the volume is new.
     pub(super) fn witnesses(&self) -> SlotMask {
         let joined = self.joined().and(self.in_sync);
         let with_past = joined.minus(self.slots(|replica| replica.is_new));
@@ -326,9 +327,9 @@ impl Group {
         }
     }
 
-    /// Completes a read issued during the replica comparison with the newest versions received, provided that no later
-    /// holder could find different ones. Otherwise first rewrites these blocks on a quorum, which makes the result
-    /// final (rule 70).
+    /// Completes a read issued during the replica comparison with the newest data received, provided that no client
+    /// that attaches the volume later could read different data. Otherwise first rewrites these blocks on a quorum,
+    /// which makes the result final (rule 70).
     fn settle(&mut self, cx: &mut Context, read: u64) {
         let state = &self.io.early.reads[&read];
         if state.merged.has_damage() {
@@ -350,7 +351,7 @@ impl Group {
     }
 
     /// Starts rewriting `content` on a quorum, to make the result of a read issued during the replica comparison final.
-    /// In a clone, first reads any never-written part of `content` from the origin snapshot.
+    /// In a clone, first reads any never-written part of `content` from the parent snapshot.
     fn write_back(&mut self, cx: &mut Context, read: u64, content: OldContent) {
         if self.has_full_member(cx) || self.next_seq > cx.limits.writes_max || !self.is_early(cx) {
             return self.defer_read(cx, read);
@@ -375,14 +376,14 @@ impl Group {
     }
 
     /// Returns the number of the guest read, issued during the replica comparison, that is waiting for `origin_read`, a
-    /// read from the clone's origin snapshot. `None` if there is no such read.
+    /// read from the clone's parent snapshot. `None` if there is no such read.
     pub(super) fn early_read_for_origin(&self, origin_read: OriginRead) -> Option<u64> {
         let is_requester = |state: &EarlyRead| matches!(state.stage, Stage::Origin(own, ..) if own == origin_read);
         let mut reads = self.io.early.reads.iter();
         reads.find(|(_, state)| is_requester(state)).map(|(read, _)| *read)
     }
 
-    /// Supplies `blocks` from the clone's origin snapshot to a read issued during the replica comparison, which needs
+    /// Supplies `blocks` from the clone's parent snapshot to a read issued during the replica comparison, which needs
     /// them to rewrite its range. Defers the read if `blocks` is `None`.
     pub(super) fn early_origin_read(&mut self, cx: &mut Context, read: u64, blocks: Option<OriginBlocks>) {
         let state = self.io.early.reads.get_mut(&read).expect("the caller has it");

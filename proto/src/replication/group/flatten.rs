@@ -23,16 +23,16 @@ use crate::units::BlockRange;
 /// has not written its own.
 #[derive(Default)]
 pub(super) struct Flatten {
-    /// Number of blocks, counted from the start of this group's chunks, for which every member already has the origin
-    /// snapshot's data or newer data.
+    /// Progress of copying a clone's origin snapshot into the clone: the number of blocks, from the start of this
+    /// group's part of the volume, that need no further copying on any replica.
     done: u64,
     step: Option<Step>,
     /// Time before which no new step of copying the origin into the clone starts, because the last one failed.
     paused: Time,
     /// The range most recently logged as unreadable in the origin, to avoid logging it twice.
     unreadable: Option<BlockRange>,
-    /// Set once all of the origin's blocks have been copied into the clone: for each member, the device's commit count
-    /// at that time, which covers all the copies.
+    /// Set once all blocks of the clone's origin snapshot have been copied into the clone. Holds each device's commit
+    /// sequence number at that time; a checkpoint at or after that number includes all the copies.
     filled: Option<Vec<(Slot, CommitSeq)>>,
 }
 
@@ -77,16 +77,16 @@ impl Group {
         self.flatten.done + filling.map_or(0, passed)
     }
 
-    /// Returns true if this group no longer needs the clone's origin snapshot: all its blocks have been copied to every
-    /// member, and no undo of a rejected write may still have to read it.
+    /// Returns true if this group of a cloned volume no longer needs the snapshot it was cloned from: all blocks have
+    /// been copied to every replica, and no pending rollback of a failed write may need to read the snapshot.
     pub(crate) fn is_filled(&self) -> bool {
         self.flatten.filled.is_some()
             && self.knows_members()
             && self.io.writes.values().all(|write| write.undo.is_none())
     }
 
-    /// Returns the members on which the blocks copied from the clone's origin are not yet known to be in a checkpoint
-    /// of the device's store. Until they are, a disk cache that lies about flushes could lose them unnoticed.
+    /// Returns the replicas whose devices are not yet known to have checkpointed the blocks copied from the clone's
+    /// origin snapshot. Until the checkpoint, a disk that ignores flushes could lose these blocks unnoticed.
     pub(crate) fn without_checkpoint(&self, cx: &Context) -> SlotMask {
         let filled = self.flatten.filled.iter().flatten();
         let safe = filled.filter(|(slot, commit)| cx.members[self.member_at(*slot)].view_sync.has_checkpoint(*commit));
@@ -236,8 +236,8 @@ impl Group {
         read
     }
 
-    /// Passes the result of a read from the clone's origin snapshot to its requester: the copying of the origin into
-    /// the clone, a guest read during the replica comparison, or the undo of a rejected write.
+    /// Passes the result of a read from a clone's origin snapshot to the task that requested it: copying the origin
+    /// into the clone, serving a guest read, or rolling back a failed write.
     pub(crate) fn origin_read(&mut self, cx: &mut Context, read: OriginRead, blocks: Option<OriginBlocks>) {
         if let Some(requester) = self.early_read_for_origin(read) {
             return self.early_origin_read(cx, requester, blocks);

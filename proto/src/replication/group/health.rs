@@ -70,8 +70,9 @@ impl Group {
         self.renew_if_returned(cx);
     }
 
-    /// Restarts the replica comparison without a member that can't keep up with concurrent guest writes, since it would
-    /// never catch up with the others. Uses the timeout after which such a member is normally ejected (rule 14).
+    /// Restarts the comparison of the group's replicas without any replica that can't keep up with concurrent guest
+    /// writes, since the comparison would otherwise never finish. The replica must have lagged for the usual ejection
+    /// timeout (rule 14).
     fn skip_unhealthy(&mut self, cx: &mut Context) {
         let compared = self.phase.comparison().map(Comparison::participants);
         let is_slow = |slot: &Slot| {
@@ -95,9 +96,9 @@ impl Group {
         refuses.is_some_and(|refuses| cx.now.saturating_since(refuses.last) <= cx.limits.retry_pause * 2)
     }
 
-    /// Returns true if this in-sync member keeps the group from starting normal I/O, because it has been rejecting the
-    /// replica comparison's requests for `eject_after`, or was excluded from the comparison for that. If too few
-    /// members would remain to eject it (rule 20), only meta can help, by assigning a replacement device.
+    /// Returns true if the in-sync member in `slot` blocks the group's startup: it has been rejecting the requests to
+    /// compare replicas for the duration `eject_after`, or was excluded from the comparison for doing so. If too few
+    /// members would remain to eject it (rule 20), the metadata service must assign a replacement device.
     pub(super) fn is_held_up_by(&self, cx: &Context, slot: Slot) -> bool {
         let replica = &self.replicas[slot];
         let is_long = |refuses: RefusalStreak| cx.now.saturating_since(refuses.since) >= cx.limits.eject_after;
@@ -198,7 +199,7 @@ impl Group {
         Some((in_sync, joining.or(SlotMask::one(slot))))
     }
 
-    /// Returns true if a member is healthy and has everything that the others have.
+    /// Returns true if the replica in `slot` is healthy and fully caught up with the other replicas.
     fn is_equal(&self, cx: &Context, slot: Slot) -> bool {
         let replica = &self.replicas[slot];
         replica.joined && replica.is_complete() && !replica.behind && !self.is_unhealthy(cx, slot)
@@ -321,9 +322,9 @@ impl Group {
         }
     }
 
-    /// Handles a request that the members in `to` have not responded to for a long time. If it was meant to supply
-    /// blocks for another member during normal I/O, they are marked `unresponsive`: they get no more list or copy
-    /// requests until they respond, and count as rejecting requests. This bounds the number of stuck requests.
+    /// Handles a request that the members in `to` have left unanswered for a long time. If it was to list or read
+    /// blocks for repairing another replica during normal I/O, they are marked `unresponsive`: until they respond, they
+    /// get no more such requests and count as rejecting them. This bounds the number of stuck requests.
     ///
     /// Only the read side of a copy is abandoned; a copy that may still be written stays in flight (rule 43). Guest I/O
     /// is unaffected, because reads are hedged and writes need only a quorum.

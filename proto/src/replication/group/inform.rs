@@ -30,20 +30,20 @@ impl Group {
         (self.informed, self.informing) = (SlotMask::NONE, SlotMask::NONE);
     }
 
-    /// Returns true if enough members have stored the current volume descriptor (the record of its size and settings)
-    /// that a new holder or a metadata recovery is certain to reach one of them.
+    /// Returns true if enough members have stored the volume's current size and settings that the next client to attach
+    /// the volume, or a recovery of the cluster metadata, is certain to find them on at least one.
     pub(crate) fn is_described(&self, cx: &Context) -> bool {
         self.is_confirm_quorum(&cx.settings, self.informed)
     }
 
-    /// Returns true if some member, when it joined, reported a nonzero stable watermark (the version up to which all
-    /// in-sync members have every write). That proves that an earlier holder has used this group.
+    /// Returns true if an earlier client is known to have used this group, because some replica reported a nonzero
+    /// `stable` watermark, the point up to which writes are fully replicated.
     pub(crate) fn has_watermark(&self) -> bool {
         self.replicas.values().any(|replica| replica.stable > Version::ZERO)
     }
 
-    /// Handles a member's response to `Join`. Sends another `Join` if the configuration or descriptor has changed in
-    /// the meantime.
+    /// Handles a replica's response to `Join`, the request that delivers the group configuration. Sends another `Join`
+    /// if the configuration or the volume's settings have changed in the meantime.
     pub(super) fn handle_join_response(&mut self, cx: &mut Context, slot: Slot) {
         if self.informing.remove(slot) {
             self.informed.insert(slot);
@@ -58,8 +58,9 @@ impl Group {
         config.order_key() > self.config.order_key() && config.validation_error().is_none()
     }
 
-    /// Returns true if this attachment can continue under the newer `config`. It knows the content only of the current
-    /// in-sync set and of one that it has proposed, whereas a metadata recovery may choose any other members.
+    /// Returns true if this client can switch to the newer group configuration `config` without re-attaching the
+    /// volume. A configuration rebuilt by metadata recovery qualifies only if its in-sync set is the current one or one
+    /// that this client proposed, because the client does not know what other replicas contain.
     pub(super) fn can_adopt(&self, cx: &Context, config: &GroupConfig) -> bool {
         let in_sync = self.slots(|replica| config.in_sync.contains(&cx.members[replica.member].device));
         let proposed = self.change.filter(|change| change.step != Step::Planned);
@@ -68,8 +69,8 @@ impl Group {
         !self.awaits_renewal && (!is_recovered || (is_own && in_sync.len() == config.in_sync.len()))
     }
 
-    /// Stops counting any member towards quorums and requests a new attachment, which will compare the replicas again
-    /// and repeat the pending operations.
+    /// Suspends the group's I/O, by counting no member towards quorums, and requests that the client re-attach the
+    /// volume. Re-attaching compares the replicas again and retries the pending operations.
     pub(crate) fn await_renewal(&mut self, cx: &mut Context) {
         (self.awaits_renewal, self.change) = (true, None);
         self.forget_informed();

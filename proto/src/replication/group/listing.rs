@@ -88,7 +88,8 @@ impl ListStream {
         Some((cursor, run))
     }
 
-    /// Consumes the part of the list that lies before the end of `range`.
+    /// Drops the extents of a replica's block list up to the end of `range`, once that range has been compared with the
+    /// other replicas.
     fn advance(&mut self, layer: Layer, range: BlockRange) {
         let Some(run) = self.runs.front_mut() else { return };
         if run.layer != layer || run.range.chunk() != range.chunk() || run.range.start() >= range.end() {
@@ -104,16 +105,16 @@ impl ListStream {
     }
 }
 
-/// An extent within which each compared member has a single block state (version and content kind), together with each
-/// member's state.
+/// One unit of a replica comparison: a block range that is uniform on every replica, with the write version and kind of
+/// content that each replica has there.
 pub(super) struct Segment {
     pub(super) layer: Layer,
     pub(super) range: BlockRange,
     pub(super) states: [BlockState; MEMBERS_MAX],
 }
 
-/// Returns the next extent within which each member's block list in `streams` has a single state, and consumes it.
-/// `None` if a list needs another page first, or all have ended.
+/// Merges the replicas' block lists in `streams`: consumes and returns the next block range whose state is uniform
+/// within each list. `None` if a list needs another page first, or all have ended.
 pub(super) fn next_segment(streams: &mut [ListStream]) -> Option<Segment> {
     if streams.iter().any(ListStream::is_starved) {
         return None;
@@ -147,8 +148,8 @@ pub(super) fn next_segment(streams: &mut [ListStream]) -> Option<Segment> {
     })
 }
 
-/// Returns true if every extent in `page`, a page of a member's block list, belongs to a snapshot or the head listed in
-/// `table`.
+/// Returns true if every extent in `page`, part of a replica's block list, belongs to a snapshot listed in `table` or
+/// to the volume's current writable state.
 pub(super) fn has_only_known_views(page: &Collected, table: &ViewTable) -> bool {
     page.runs.iter().all(|run| table.view(run.layer).is_some())
 }

@@ -12,12 +12,12 @@ use crate::replication::limits::{BURIED_MAX, LOST_RUNS_MAX};
 use crate::units::BlockRange;
 use crate::views::ViewTable;
 
-/// The blocks of a group whose newest version no replica can read, each recorded under the snapshot or head in which it
-/// was written.
+/// The blocks of a group whose latest data no replica can read, tracked separately for each snapshot and for the
+/// volume's current state.
 pub(super) struct LostBlocks {
     definite: DirtyMap,
-    /// Blocks that no replica could read but that may have been overwritten since, grouped by a version bound. If a
-    /// member reports a version above the bound, the block was overwritten and is not lost.
+    /// Blocks that no replica could read but that may have been overwritten since, grouped by a write sequence number.
+    /// If a replica reports a later write to such a block, the block is not lost.
     presumed: Vec<(Version, DirtyMap)>,
 }
 
@@ -41,8 +41,8 @@ impl LostBlocks {
         self.definite.insert(layer, range);
     }
 
-    /// Marks blocks as presumed lost (unreadable on every replica), until a member reports a version of them above
-    /// `cut`, which shows that they were overwritten since.
+    /// Marks blocks as presumed lost, meaning unreadable on every replica, until a replica reports that a write with a
+    /// sequence number above `cut` has overwritten them.
     pub(super) fn presume_lost(&mut self, cut: Version, layer: Layer, range: BlockRange) {
         if self.presumed.len() < BURIED_MAX && self.presumed.iter().all(|(known, _)| *known != cut) {
             self.presumed.push((cut, DirtyMap::new(LOST_RUNS_MAX)));
@@ -58,8 +58,8 @@ impl LostBlocks {
         self.observe_version(layer, range, Version::MAX);
     }
 
-    /// Records that an in-sync member has `version` of these blocks. Blocks that were only presumed lost at a lower
-    /// version have been overwritten since, and are no longer treated as lost.
+    /// Records that an in-sync replica stores `range` with the write sequence number `version`. Blocks presumed lost
+    /// before that write have been overwritten, so they no longer count as lost.
     pub(super) fn observe_version(&mut self, layer: Layer, range: BlockRange, version: Version) {
         self.presumed.retain_mut(|(cut, blocks)| {
             if version > *cut {
@@ -69,26 +69,26 @@ impl LostBlocks {
         });
     }
 
-    /// Returns true if a block of `range` is known or presumed to be lost (unreadable on every replica) in the snapshot
-    /// or head `layer`.
+    /// Returns true if any block of `range` is known or presumed to be unreadable on every replica. `layer` selects the
+    /// snapshot, or the volume's current state, to check.
     pub(super) fn intersects(&self, layer: Layer, range: BlockRange) -> bool {
         self.maps().any(|blocks| blocks.intersects(layer, range))
     }
 
-    /// Returns true if a block of `range` is known or presumed to be lost (unreadable on every replica) in any snapshot
-    /// or the head.
+    /// Returns true if any block of `range` is known or presumed to be unreadable on every replica, in any snapshot or
+    /// in the volume's current state.
     pub(super) fn touches(&self, range: BlockRange) -> bool {
         self.maps().any(|blocks| blocks.intersects_any(range, |_| true))
     }
 
-    /// Returns true if a block of `range` is definitely lost (unreadable on every replica) in the snapshot or head
-    /// `layer`. Excludes blocks that may have been overwritten since they were found lost.
+    /// Returns true if a block of `range` is definitely unreadable on every replica, as opposed to possibly overwritten
+    /// since. `layer` selects the snapshot, or the volume's current state, to check.
     pub(super) fn is_definite(&self, layer: Layer, range: BlockRange) -> bool {
         self.definite.intersects(layer, range)
     }
 
-    /// Moves the lost (unreadable) blocks of snapshots that were deleted between the tables `old` and `new` to the
-    /// snapshot or head that inherits their blocks.
+    /// Updates the record of unreadable blocks when the volume's snapshot list changes from `old` to `new`. The entries
+    /// of a deleted snapshot move to its child, which inherits its blocks.
     pub(super) fn merge_views(&mut self, old: &ViewTable, new: &ViewTable) {
         let heir = |layer: Layer| new.view_of_layer(layer);
         for view in old.views() {

@@ -62,21 +62,23 @@ use crate::table::{Key, Table};
 use crate::time::Time;
 use crate::units::BlockRange;
 
-/// The state machine of one replication group.
+/// The client-side state machine of one replication group: a part of a volume that is stored on one set of devices.
 ///
-/// `Group` owns the committed configuration and any pending change, one `Replica` per device (with the dirty map of
-/// blocks it lacks), the in-flight reads and writes, the write number counter, and the stable watermark. Its inputs are
-/// operations (`submit`), member events (`member_sealed`, `member_left`), responses (`handle_response`), timers and meta's
-/// decisions. It emits messages, completions and notices through the `Context`.
+/// `Group` owns the committed configuration and any pending change, one `Replica` per device with the dirty map of
+/// blocks it lacks, the in-flight reads and writes, the write sequence counter, and the watermark of fully replicated
+/// writes. Its inputs are operations (`submit`), member events (`member_sealed`, `member_left`), responses
+/// (`handle_response`), timers and the metadata service's decisions. It emits messages, completions and notices through
+/// the `Context`.
 ///
-/// Life cycle: the group waits until enough members are sealed and joined, compares their block versions, copies the
-/// newest version to those that lack it, and is then *served*. If the comparison takes long, guest I/O is served
-/// *early*, with reads sent to all in-sync members. A newer generation ends the group permanently.
+/// Life cycle: the group waits until enough members have fenced off earlier clients and joined, compares their block
+/// versions, copies the newest version to those that lack it, and then serves I/O normally. If the comparison takes
+/// long, guest I/O is served *early*, with reads sent to all in-sync members. The group stops permanently when another
+/// client takes over the volume.
 ///
-/// A write gets the next version and is sent to all in-sync and joining members. It is acknowledged once it is durable
-/// on a write quorum of the in-sync set. Blocks that a member missed go into its dirty map, and are copied in the
-/// background. A read goes to one member known to have the newest version, and is returned once enough members confirm
-/// that this holder is still current.
+/// A write gets the next sequence number and is sent to all in-sync and joining members. It is acknowledged once it is
+/// durable on a write quorum of the in-sync set. Blocks that a member missed go into its dirty map, and are copied in
+/// the background. A read goes to one member known to have the newest data, and is returned once enough members confirm
+/// that no other client has taken over.
 pub(crate) struct Group {
     index: GroupIndex,
     config: GroupConfig,
@@ -100,12 +102,13 @@ pub(crate) struct Group {
     /// Members to which the current group configuration is in flight in a `Join` request. They are added to `informed`
     /// when it succeeds.
     informing: SlotMask,
-    /// True if a metadata recovery produced a configuration that only a new attachment can serve (rule 66).
+    /// True if the client must re-attach the volume before it can use this group again, because a recovery of the
+    /// cluster metadata has changed the group's configuration (rule 66).
     awaits_renewal: bool,
     change: Option<Change>,
     /// Time before which no configuration change is planned, because meta rejected the last one.
     change_paused: Time,
-    /// Write number to assign to the next write.
+    /// Sequence number to assign to the group's next write.
     next_seq: u64,
     /// Write sequence numbers reserved within the last snapshot's range. If a write that belongs to that snapshot fails
     /// for lack of space, the write that restores the old content uses one, so that it belongs to the snapshot too.
@@ -117,13 +120,13 @@ pub(crate) struct Group {
     damage_found: u64,
     /// Number of damaged blocks that were repaired.
     damage_repaired: u64,
-    /// Number of blocks that reads have rewritten during replica comparisons, because the replicas might have disagreed
-    /// on them (rule 70).
+    /// Number of blocks that reads have written back to the replicas, so that later reads return the same data although
+    /// the replicas were not yet known to agree (rule 70).
     written_back: u64,
     /// The stable watermark: every in-sync member has all writes up to this version (rule 30).
     stable: Version,
-    /// Version above which the replicas were compared at attach. All writes up to it were already known to be on every
-    /// in-sync member.
+    /// Write sequence number above which the replicas were compared when the client attached the volume. Earlier writes
+    /// were already known to be on every in-sync member.
     compared_above: Version,
     next_job: u64,
     /// The phase and the missing members that were last logged.
@@ -131,8 +134,8 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// Creates a group from its committed configuration. It starts in the phase `Sealing`, waiting for its members to
-    /// record our generation.
+    /// Creates a group from its committed configuration. It starts in the phase `Sealing`, waiting for its replicas to
+    /// fence off earlier clients of the volume.
     pub(crate) fn new(cx: &mut Context, index: GroupIndex, config: GroupConfig) -> Group {
         let sets = [
             (config.in_sync.clone(), Role::InSync),
@@ -190,7 +193,8 @@ impl Group {
         self.config.has_device(device)
     }
 
-    /// Returns the reason, if any, why this group needs the attachment to be replaced by one with a new generation.
+    /// Returns the reason, if any, why this group needs the client to re-attach the volume and obtain a new fencing
+    /// token.
     pub(crate) fn renewal(&self, cx: &Context) -> Option<Renewal> {
         if self.awaits_renewal {
             return Some(Renewal::Required);
@@ -246,7 +250,8 @@ impl Group {
         cx.touched.insert(self.index);
     }
 
-    /// Fences the group and fails every pending operation with `error`, because the attachment has ended.
+    /// Stops the group permanently and fails every pending operation with `error`, because the client no longer has the
+    /// volume attached.
     pub(crate) fn end(&mut self, cx: &mut Context, error: OpError) {
         (self.phase, self.change) = (Phase::Fenced, None);
         self.flatten = Flatten::default();
@@ -269,7 +274,8 @@ impl Group {
         }
     }
 
-    /// Returns the members that have acknowledged our `Join` on the current connection.
+    /// Returns the members that are ready for this group's I/O: they have acknowledged the `Join` handshake on the
+    /// current connection.
     fn joined(&self) -> SlotMask {
         self.slots(|replica| replica.joined)
     }
@@ -282,8 +288,8 @@ impl Group {
             .and(self.slots(|replica| replica.joined && replica.skipped.is_none()))
     }
 
-    /// Returns true if the base (each block's newest version from earlier holders) is final: no member can still reveal
-    /// a newer one (rule 21).
+    /// Returns true if the data inherited from earlier clients of the volume is settled: no replica can still reveal a
+    /// newer write of theirs to any block (rule 21).
     fn is_base_final(&self) -> bool {
         self.phase.is_serving() || !self.ignored.is_empty()
     }
@@ -300,8 +306,8 @@ impl Group {
             .map_or(self.in_sync, |change| self.in_sync.and(change.in_sync))
     }
 
-    /// Returns the members that can confirm, for a read, that no newer holder exists: the in-sync set, plus the
-    /// proposed in-sync set during a configuration change (rule 17).
+    /// Returns the members that can confirm, before a read is returned, that no other client has taken over the volume:
+    /// the in-sync set, plus the proposed in-sync set during a configuration change (rule 17).
     fn confirmers(&self) -> SlotMask {
         self.change
             .map_or(self.in_sync, |change| self.in_sync.or(change.in_sync))
@@ -319,8 +325,8 @@ impl Group {
         self.is_quorum(mask, |members| settings.quorums.write(members))
     }
 
-    /// Returns true if a read may be returned once the members in `mask` have confirmed our generation (rules 17 and
-    /// 64).
+    /// Returns true if the members in `mask` form a quorum for confirming that no other client has taken over the
+    /// volume, which is required before a read is returned (rules 17 and 64).
     fn is_confirm_quorum(&self, settings: &VolumeSettings, mask: SlotMask) -> bool {
         self.is_quorum(mask.and(self.informed), |members| settings.quorums.confirm(members))
     }
@@ -337,9 +343,9 @@ impl Group {
         self.lost.intersects(layer, block)
     }
 
-    /// Returns true if a lost block (one that no replica could read) may be returned to a guest should a member manage
-    /// to read it again. False while a device may be admitted to the in-sync set: it may hold a later, unacknowledged
-    /// version, which would surface after the older one was read.
+    /// Returns true if a block previously found unreadable on every replica may be served when a retry manages to read
+    /// it. False while a device may be admitted to the in-sync set: it could hold a later, unacknowledged write, so the
+    /// block's content would change between two reads.
     fn may_find_lost(&self) -> bool {
         self.joining.is_empty() && self.change.is_none() && !self.io.draining
     }
@@ -361,8 +367,8 @@ impl Group {
         writes.fold(SlotMask::NONE, |mask, write| mask.or(write.awaited()))
     }
 
-    /// Returns the joined members that are known to hold the newest acknowledged version of every block of `range` in
-    /// `layer`, the snapshot or head with that number (rule 16).
+    /// Returns the connected replicas that are known to be up to date for every block of `range` (rule 16). `layer`
+    /// selects the snapshot, or the volume's current state, to check.
     fn holders(&self, layer: Layer, range: BlockRange) -> SlotMask {
         let hold = self.eventual_holders(layer, range);
         if self.io.writes.is_empty() {
@@ -407,8 +413,8 @@ impl Group {
         writers.all(|replica| replica.is_complete() && !replica.behind_logged)
     }
 
-    /// Returns the joined members that will hold the newest version of `range` in `layer` once in-flight writes have
-    /// finished.
+    /// Returns the connected replicas that will be up to date for `range` once in-flight writes have finished. `layer`
+    /// selects the snapshot, or the volume's current state, to check.
     fn eventual_holders(&self, layer: Layer, range: BlockRange) -> SlotMask {
         let hold = self.slots(|replica| replica.joined && replica.holds(layer, range));
         hold.and(self.sources())
@@ -458,9 +464,9 @@ impl Group {
         }
     }
 
-    /// Returns the members to which the stable watermark (the version up to which all in-sync members have every write)
-    /// may be sent (rule 30). A recipient must permanently hold everything up to it, which excludes members that are
-    /// joining or have lost writes.
+    /// Returns the members that may be notified of the `stable` watermark, up to which writes are fully replicated
+    /// (rule 30). A recipient must itself hold all these writes, which excludes members that are still joining or have
+    /// lost writes.
     fn stable_members(&self) -> SlotMask {
         // An in-flight `Join` may recreate the replica as an empty one.
         let known = self.in_sync.and(self.informed);

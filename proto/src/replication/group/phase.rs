@@ -15,17 +15,17 @@ use crate::time::Time;
 use crate::units::BlockRange;
 
 pub(super) enum Phase {
-    /// Too few members have recorded this holder's generation to fence older holders, so the group can't be used yet
-    /// (rule 6).
+    /// The group can't be used yet, because too few replicas have stored this client's fencing token to lock out
+    /// earlier clients of the volume (rule 6).
     Sealing,
-    /// Enough members have recorded this holder's generation to fence older holders. The group is waiting for the
-    /// others, or for the outcome of a configuration change, before it compares its replicas.
+    /// Enough replicas have fenced off earlier clients of the volume. The group is waiting for the remaining replicas,
+    /// or for the outcome of a configuration change, before it compares their contents.
     Waiting,
     /// The group's replicas are being compared, and blocks on which they differ are being copied (rules 9 to 11).
     Comparing(Comparison),
     /// The replica comparison has finished, and guest I/O is served normally.
     Serving,
-    /// A newer attachment has taken over (rule 5).
+    /// A newer client session has taken over the volume, so this group serves no more I/O (rule 5).
     Fenced,
 }
 
@@ -45,8 +45,8 @@ impl Phase {
         matches!(self, Phase::Serving)
     }
 
-    /// Returns true if enough members have recorded this holder's generation to fence older holders (rule 6), and no
-    /// newer holder has taken over.
+    /// Returns true if fencing is complete: enough replicas reject earlier clients of the volume (rule 6), and no newer
+    /// client has taken over.
     pub(super) fn is_complete(&self) -> bool {
         !matches!(self, Phase::Sealing | Phase::Fenced)
     }
@@ -74,7 +74,8 @@ impl Phase {
 /// State that a group needs only from attach until its replica comparison has finished.
 #[derive(Default)]
 pub(super) struct StartupState {
-    /// Time since which enough in-sync members have been available to continue without the others.
+    /// Time since which enough in-sync replicas have been reachable to start the group without the missing ones. The
+    /// timeout for the missing replicas counts from here.
     pub(super) enough_since: Option<Time>,
     /// Number of times the replica comparison at attach restarted because a member arrived late.
     pub(super) restarts: u32,
@@ -93,15 +94,15 @@ pub(super) struct Io {
     /// comparison to finish.
     pub(super) queued: VecDeque<(OpToken, Operation)>,
     pub(super) early: EarlyIo,
-    /// Writes by write number, kept until they are acknowledged and every recipient has responded.
+    /// In-flight writes by sequence number, kept until they are acknowledged and every recipient has responded.
     pub(super) writes: SeqMap<WriteState>,
     /// The ranges of all unacknowledged writes.
     pub(super) open_writes: Vec<BlockRange>,
     /// Id to assign to the next read.
     pub(super) next_read: u64,
     pub(super) reads: SeqMap<ReadState>,
-    /// Ids of the reads that have their result and are waiting for enough members to confirm that no newer holder
-    /// exists.
+    /// Ids of the reads that have their result and are waiting for a quorum to confirm that no other client has taken
+    /// over the volume.
     pub(super) held_reads: BTreeSet<u64>,
     /// The range most recently found to be blank (absent or zero), cached for later checks (rule 54).
     pub(super) blank: Option<BlankCache>,

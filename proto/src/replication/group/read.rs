@@ -28,7 +28,8 @@ use crate::units::BlockRange;
 pub(super) struct ReadState {
     pub(super) op: OpToken,
     pub(super) range: BlockRange,
-    /// Id of the first request sent after this read started.
+    /// Id of the first request sent after this read started. Only responses to this or later requests prove that no
+    /// other client had taken over the volume when the read started.
     pub(super) began: RequestId,
     /// Members whose response to this read is outstanding.
     pub(super) queried: SlotMask,
@@ -45,15 +46,17 @@ pub(super) struct ReadState {
     /// The verified blocks collected so far, one entry per block of the range. Set once a member's response has
     /// provided only some of them.
     good: Option<Vec<Option<(BlockState, Bytes)>>>,
-    /// For each queried member that holds only part of the range: which blocks it held when it was queried.
+    /// For each queried replica that is up to date for only part of the read's range: one flag per block, true if the
+    /// block was up to date there when the request was sent.
     parts: BTreeMap<Slot, Vec<bool>>,
     /// For a query of which blocks hold data or have changed: the block list received so far from each queried member.
     /// The first complete list is the result.
     status: Option<BTreeMap<Slot, PartialStatus>>,
-    /// For an [`Operation::List`]: the version above which blocks are listed as changed.
+    /// For an [`Operation::List`], which lists changed blocks: the write sequence number after which a write counts as
+    /// a change.
     above: Option<Version>,
-    /// Lost blocks (unreadable on every replica) that responses have shown to be part of the volume's current state,
-    /// each with the snapshot or head in which it was written.
+    /// Extents that this read needs but that are unreadable on every replica, each with the number of the snapshot, or
+    /// of the volume's current state, in which it was written.
     lost: Vec<(Layer, BlockRange)>,
     /// True for an [`Operation::ReadAhead`].
     is_ahead: bool,
@@ -153,8 +156,8 @@ impl PartialStatus {
         }
     }
 
-    /// Returns the start position of the next page of a member's block list. Sets its layer number to `head`, because a
-    /// snapshot may have renumbered the volume's writable state since the last page.
+    /// Returns the cursor for requesting the next page of a replica's block list. The cursor is updated to `head`, the
+    /// current id of the volume's writable state, because that id changes whenever a snapshot is taken.
     fn next_request(&mut self, head: Layer) -> Cursor {
         self.from.layer = head;
         self.from
@@ -206,9 +209,9 @@ impl Group {
         self.send_read(cx, read);
     }
 
-    /// Completes a read issued during the replica comparison with the result `found`, once enough members have
-    /// confirmed that no newer holder existed when it started. `began` is the id of the first request sent after that
-    /// start.
+    /// Completes a read that was issued while the replicas were still being compared, with the result `found`. First
+    /// waits for a quorum to confirm that no other client had taken over the volume when the read started. `began` is
+    /// the id of the first request sent after that start.
     pub(super) fn return_read(
         &mut self,
         cx: &mut Context,
@@ -256,8 +259,9 @@ impl Group {
         self.send_read_to(cx, read, slot);
     }
 
-    /// Splits a read over several members when no remaining member holds the entire range. Uses the fastest first, and
-    /// no more than needed. A block status query goes only to the member that holds the most; the rest counts as data.
+    /// Splits a read over several replicas when no untried replica is up to date for the entire range. Uses the fastest
+    /// first, and no more than needed. A query for which blocks are allocated goes only to the replica that covers the
+    /// most blocks, and the other blocks are reported as allocated.
     fn send_split_read(&mut self, cx: &mut Context, read: u64) {
         let state = &self.io.reads[&read];
         let others = self
@@ -434,8 +438,8 @@ impl Group {
         self.send_read(cx, read);
     }
 
-    /// Moves all reads back into the operation queue, including those already sent to members. Read-aheads are skipped
-    /// instead.
+    /// Moves all reads back into the queue of operations waiting to start, including those already sent to replicas.
+    /// Read-aheads are dropped rather than queued.
     pub(super) fn queue_reads(&mut self, cx: &mut Context) {
         self.io.held_reads.clear();
         // The following comparison may reveal newer versions, which invalidates the cached blank range.
@@ -458,9 +462,9 @@ impl Group {
         }
     }
 
-    /// Returns true if a read has been waiting for a block that no in-sync member is known to hold. This happens when
-    /// the holder's bounded record of missing blocks has overflowed for every member, and so marks entire chunks as
-    /// missing.
+    /// Returns true if a read is stuck because no in-sync replica is known to be up to date for one of its blocks. This
+    /// happens when the client's size-limited record of missed writes has overflowed for every replica, and so marks
+    /// entire 64 MiB chunks as outdated.
     pub(crate) fn has_starved_read(&self, cx: &Context) -> bool {
         let is_held = |block: BlockRange| {
             let is_shown = |layer| cx.inherits(cx.head(), layer);
@@ -491,13 +495,12 @@ impl Group {
         self.finish_held_reads(cx);
     }
 
-    /// Returns true if any read is waiting for members to confirm that no newer holder exists.
+    /// Returns true if any read is waiting for a quorum to confirm that no other client has taken over the volume.
     pub(crate) fn holds_reads(&self) -> bool {
         !self.io.held_reads.is_empty()
     }
 
-    /// Completes the reads that were waiting for members to confirm that no newer holder exists, if enough have now
-    /// done so.
+    /// Completes the reads for which a quorum has now confirmed that no other client has taken over the volume.
     pub(crate) fn finish_held_reads(&mut self, cx: &mut Context) {
         if self.io.held_reads.is_empty() {
             return;
@@ -721,8 +724,8 @@ impl Group {
         self.send_idle_reads(cx);
     }
 
-    /// Completes a read that has its result, if enough members have confirmed that no newer holder exists. Otherwise
-    /// holds the read and requests their confirmation.
+    /// Completes a read that has its result, if a quorum has confirmed that no other client has taken over the volume.
+    /// Otherwise holds the read and requests that confirmation.
     pub(super) fn finish_read(&mut self, cx: &mut Context, read: u64) {
         let Some(state) = self.io.reads.get(&read) else {
             return;
@@ -749,7 +752,8 @@ impl Group {
     }
 }
 
-/// Clears the flags in `missing` for the blocks that a member holds. Returns true if any flag was cleared.
+/// Clears the per-block flags in `missing` for the blocks that a replica can supply, as flagged in `held`. Returns true
+/// if any flag was cleared.
 fn cover(missing: &mut [bool], held: &[bool]) -> bool {
     let mut helps = false;
     for (missing, held) in missing.iter_mut().zip(held) {
@@ -776,8 +780,8 @@ fn with_data(runs: &[(u32, BlockChange)]) -> Vec<(u32, bool)> {
         .collect()
 }
 
-/// Corrects the block list of a member that holds only part of the range: blocks not flagged in `held` may have data,
-/// so they count as data.
+/// Corrects the block allocation list `runs` from a replica that is up to date only for the blocks flagged in `held`.
+/// All other blocks are conservatively reported as containing data.
 fn with_unlisted(runs: &[(u32, BlockChange)], held: &[bool]) -> Vec<(u32, BlockChange)> {
     let listed = runs
         .iter()

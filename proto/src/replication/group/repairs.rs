@@ -11,16 +11,17 @@ use crate::frame::Class;
 use crate::message::Message;
 use crate::replication::attachment::context::Context;
 
-/// Tracks the copies between replicas that were sent during the replica comparison at attach and may still reach their
-/// targets. A restarted comparison must include their sources.
+/// Tracks the repair copies, sent while reconciling the replicas at startup, that may still reach their targets. If
+/// reconciliation restarts, it must include their source replicas, or a late copy could deliver data that it has not
+/// seen.
 #[derive(Default)]
 pub(super) struct Repairs {
     /// Source member of each in-flight copy, by job id.
     open: BTreeMap<u64, Slot>,
     /// Source members of the copies that will never get a response, but may still be applied on their targets.
     orphaned: SlotMask,
-    /// True if the source member of a copy that may still arrive has lost acknowledged writes, so comparing it no
-    /// longer reveals the version that the copy carries (rule 27).
+    /// True if the source replica of a repair copy that may still be in flight has since lost acknowledged writes.
+    /// Inspecting that replica then no longer shows which data the copy may deliver (rule 27).
     source_lost_commits: bool,
 }
 
@@ -47,16 +48,17 @@ impl Repairs {
         self.source_lost_commits |= self.sources().contains(slot);
     }
 
-    /// Returns true if `members` includes the source of every copy that may still arrive, and none of these sources has
-    /// lost writes. A comparison of `members` then finds versions at least as new as any such copy.
+    /// Returns true if `members` includes the source replica of every repair copy that may still be in flight, and none
+    /// of these sources has lost writes. A late copy then can't deliver data newer than a comparison of `members`
+    /// finds.
     pub(super) fn are_covered_by(&self, members: SlotMask) -> bool {
         !self.source_lost_commits && self.sources().minus(members).is_empty()
     }
 }
 
 impl Group {
-    /// Sends a job's copy request to its target. During the replica comparison at attach, also records the copy's
-    /// source, which a restarted comparison must include.
+    /// Sends the request `copy`, which repairs blocks on the replica `target`. While the replicas are being reconciled
+    /// at startup, also records the source replica, which must take part if reconciliation restarts.
     pub(crate) fn send_copy(&mut self, cx: &mut Context, target: Slot, job: u64, copy: Message) {
         if !self.phase.is_serving() {
             let source = self.replicas[target].jobs[&job].source;
@@ -66,9 +68,9 @@ impl Group {
         self.send(cx, SlotMask::one(target), Class::Repair, copy, what);
     }
 
-    /// Returns true if a replica comparison of only `members` is safe: no copy still in flight from an aborted
-    /// comparison can bring a newer version than they hold. If not, the group waits for the other members or requests a
-    /// new attachment.
+    /// Returns true if it is safe to reconcile only the replicas in `members`: no repair copy still in flight from an
+    /// aborted attempt can deliver newer data than they hold. If not, the group waits for the other replicas or has the
+    /// client re-attach the volume.
     pub(super) fn may_compare(&mut self, cx: &mut Context, members: SlotMask) -> bool {
         if self.startup.repairs.are_covered_by(members) || cx.limits.late_repair_ignored() {
             return true;

@@ -26,15 +26,16 @@ pub(super) enum Role {
 }
 
 pub(super) struct Replica {
-    /// Index of the device in the attachment's member table.
+    /// Index of the device in the client's table of all devices that store this volume.
     pub(super) member: MemberId,
     pub(super) role: Role,
-    /// True if the device has acknowledged our `Join` on the current connection.
+    /// True if the device has acknowledged `Join`, the handshake that precedes this group's I/O, on the current
+    /// connection.
     pub(super) joined: bool,
     /// The stable watermark (the version up to which all in-sync members have every write) that the device reported
     /// when it joined (rule 30).
     pub(super) stable: Version,
-    /// Last write version included in the newest snapshot that this replica is known to hold completely.
+    /// Sequence number of the last write in the newest snapshot that this replica is known to hold completely.
     pub(super) synced_through: Version,
     /// Reason why the replica comparison at attach continues without this member, if it does (rule 31).
     pub(super) skipped: Option<SkipReason>,
@@ -42,13 +43,14 @@ pub(super) struct Replica {
     pub(super) dirty: DirtyMap,
     /// True if the replica's content is unknown until it has been compared with an up-to-date member.
     pub(super) stale: bool,
-    /// True if the replica gets resync copies, which can overwrite higher versions, because it may hold writes that
-    /// were never acknowledged (rule 21).
+    /// True if repair copies to this replica may overwrite blocks that have higher write sequence numbers, because it
+    /// may hold writes that were never acknowledged (rule 21).
     pub(super) resync: bool,
     /// True if the replica has lost acknowledged writes and has not been compared with the other replicas since (rule
     /// 27).
     pub(super) has_lost_commits: bool,
-    /// True if this attachment created the replica and has not compared it with the other replicas since.
+    /// True if this client created the replica since it attached the volume, and has not yet compared it with the other
+    /// replicas.
     pub(super) is_new: bool,
     /// True if a read issued during the replica comparison timed out on this member, and it has not responded to one
     /// since. Further such reads don't wait for it.
@@ -59,18 +61,19 @@ pub(super) struct Replica {
     /// The running comparison of this replica's block versions with those of an up-to-date member, while `stale` is
     /// set.
     pub(super) compare: Option<ResyncComparison>,
-    /// Progress of comparing this replica with an up-to-date member: all earlier chunks are done. An interrupted
-    /// comparison resumes here.
+    /// Index of the next 64 MiB chunk to compare between this replica and an up-to-date one. An interrupted comparison
+    /// resumes here.
     pub(super) compared: ChunkIndex,
-    /// In-flight copies to this replica, by job id. It still lacks their blocks, although they are no longer in
-    /// `dirty`.
+    /// In-flight repair copies to this replica, by job id. Their blocks have been removed from the `dirty` map, but
+    /// still count as missing on the replica.
     pub(super) jobs: BTreeMap<u64, CopyJob>,
     /// Time before which no copy to this replica starts, because the last one failed.
     pub(super) copy_paused: Option<Time>,
-    /// Position in `dirty` from which to search for the next blocks to copy.
+    /// Position in `dirty`, the map of blocks that this replica lacks, from which to search for the next blocks to copy
+    /// to it.
     pub(super) copy_from: (ChunkIndex, Layer, u32),
-    /// Position in a chunk up to which the source has been scanned for absent or zero ranges, which are copied without
-    /// data. The blocks before it that this replica still lacks are copied as data.
+    /// Position up to which the source replica has been scanned for holes while catching this replica up. Holes are
+    /// copied without data, so any blocks still missing before this position need a full data copy.
     pub(super) holes_scanned: Option<(ChunkIndex, Layer, u32)>,
     /// Number of blocks copied to this replica since its last comparison began.
     pub(super) copied_blocks: u64,
@@ -115,7 +118,8 @@ pub(super) struct Health {
     pub(super) unhealthy_since: Option<Time>,
     /// Start of the current healthy interval.
     pub(super) healthy_since: Option<Time>,
-    /// Time at which the device was admitted to the in-sync set, if that happened under this attachment.
+    /// Time at which this client admitted the device to the in-sync set; `None` if it has not done so since it attached
+    /// the volume.
     pub(super) admitted_at: Option<Time>,
     /// Earliest time at which the ejected device may rejoin.
     pub(super) rejoin_at: Time,
@@ -207,8 +211,8 @@ impl Replica {
         };
     }
 
-    /// Marks the replica as trustworthy again, because it was compared with the other replicas and has everything that
-    /// they have.
+    /// Clears the flags that mark this replica as possibly missing acknowledged writes, after a comparison has shown
+    /// that it has everything that the other replicas have.
     pub(super) fn trust(&mut self) {
         (self.has_lost_commits, self.is_new) = (false, false);
     }
@@ -221,9 +225,9 @@ impl Replica {
         self.copied_blocks = 0;
     }
 
-    /// Returns the next missing extent to copy to this replica. If that part of the source was already scanned for
-    /// absent or zero ranges, the extent is limited to `max` blocks; otherwise it is returned whole, so that it can be
-    /// scanned first.
+    /// Returns the next extent that this replica lacks and that should be copied to it. The extent is limited to `max`
+    /// blocks if the source has already been scanned for holes there. Otherwise it is returned in full, so that it can
+    /// be scanned first.
     pub(super) fn next_run(&self, max: u32) -> Option<(Layer, BlockRange)> {
         let (chunk, layer, block) = self.copy_from;
         let (layer, range) = self.dirty.run_from(chunk, layer, block, max)?;
@@ -249,14 +253,14 @@ impl Replica {
         !self.stale && !self.higher && self.dirty.is_empty() && self.jobs.is_empty()
     }
 
-    /// Returns true if the replica is known to be up to date for `range` in the snapshot or head `layer`, apart from
-    /// writes in flight.
+    /// Returns true if the replica is known to be up to date for `range`, apart from writes in flight. `layer` selects
+    /// the snapshot, or the volume's current state, to check.
     pub(super) fn holds(&self, layer: Layer, range: BlockRange) -> bool {
         self.holds_all(range, |other| other == layer)
     }
 
-    /// Returns true if the replica is known to be up to date for `range` in every layer (snapshot or head) that
-    /// satisfies `is_meant`, apart from writes in flight.
+    /// Returns true if the replica is known to be up to date for `range`, apart from writes in flight. `is_meant`
+    /// selects which of the volume's snapshots and its current state to check.
     pub(super) fn holds_all(&self, range: BlockRange, is_meant: impl Fn(Layer) -> bool) -> bool {
         !self.stale
             && !self.dirty.intersects_any(range, &is_meant)

@@ -12,11 +12,12 @@ use crate::time::Time;
 /// Purpose of a request to a group member, with the ids needed to route its response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum GroupQuery {
-    /// Join the group.
+    /// Handshake that delivers the group configuration to a device and makes its replica ready for I/O.
     Join,
     /// Store the write with number `seq`, which carries `bytes` bytes of data.
     Write { seq: u64, bytes: u64 },
-    /// Read the old content, in order to undo write `seq` after full members rejected it.
+    /// Read the previous content of the blocks of write `seq`, in order to roll it back after replicas rejected it for
+    /// lack of space.
     UndoRead { seq: u64 },
     /// Serve a guest's read or block status query.
     Read { read: u64 },
@@ -30,9 +31,9 @@ pub(crate) enum GroupQuery {
     HoleScan { target: Slot, job: u64 },
     /// Read blocks in order to copy them to `target`.
     CopyRead { target: Slot, job: u64 },
-    /// Fetch blocks directly from another member.
+    /// Have the replica `target` fetch the blocks that it lacks directly from another replica, as copy job `job`.
     CopyFetch { target: Slot, job: u64 },
-    /// Write the blocks of a copy job.
+    /// Write blocks read from an up-to-date replica to the replica `target`, as copy job `job`.
     CopyWrite { target: Slot, job: u64 },
     /// List a range of a clone, to find the blocks that must still be copied from its origin snapshot to make it
     /// independent (flattening).
@@ -56,7 +57,7 @@ impl Group {
         cx.send(devices, to, class, message, Purpose::Group(self.index, query))
     }
 
-    /// Returns the attachment-wide id of the device in `slot`.
+    /// Converts `slot`, a device's index within this group, to its index among all devices of the volume.
     pub(crate) fn member_at(&self, slot: Slot) -> MemberId {
         self.replicas[slot].member
     }
@@ -167,8 +168,8 @@ impl Group {
         }
     }
 
-    /// Only for the planted bug `IgnoreFenced`: a `Fenced` response fails just the rejected write instead of the entire
-    /// attachment.
+    /// Deliberately wrong handling of a `Fenced` response, used only when tests inject the bug `IgnoreFenced`: fails
+    /// just the rejected write instead of stopping all I/O to the volume.
     pub(crate) fn fail_alone(&mut self, cx: &mut Context, slot: Slot, query: GroupQuery) {
         let GroupQuery::Write { seq, .. } = query else {
             return self.request_lost(cx, slot, query, ReadFailure::RetryLater);

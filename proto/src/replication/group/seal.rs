@@ -13,22 +13,23 @@ use crate::replication::attachment::describe::DescriptorSync;
 use crate::time::Time;
 
 impl Group {
-    /// Handles a member's device having durably recorded our generation, by sending it a `Join` request for this group.
+    /// Sends this group's `Join` handshake to the device in `slot`, now that the device has durably fenced off earlier
+    /// clients of the volume.
     pub(crate) fn member_sealed(&mut self, cx: &mut Context, slot: Slot) {
         self.join(cx, slot);
         self.update_phase(cx);
     }
 
-    /// For a group that was just added to the attachment, sends `Join` to the members whose devices have already
-    /// recorded our generation.
+    /// For a group that was just added to the attached volume, sends the `Join` handshake to those of its devices that
+    /// have already fenced off earlier clients.
     pub(crate) fn join_sealed_members(&mut self, cx: &mut Context) {
         for slot in self.slots(|replica| cx.members[replica.member].sealed).iter() {
             self.member_sealed(cx, slot);
         }
     }
 
-    /// Sends `Join`, which carries the group configuration, to a member that needs it, once its device has recorded our
-    /// generation and stored the volume descriptor. At most one `Join` per member is in flight.
+    /// Sends `Join`, which carries the group configuration, to a member that needs it, once its device has fenced off
+    /// earlier clients and stored the volume's settings. At most one `Join` per member is in flight.
     pub(crate) fn join(&mut self, cx: &mut Context, slot: Slot) {
         let replica = &self.replicas[slot];
         let role = match replica.role {
@@ -57,7 +58,7 @@ impl Group {
         in_flight.any(|(query, sent)| query == GroupQuery::Join && sent.to.contains(slot))
     }
 
-    /// Handles a member's `Joined` response.
+    /// Handles a replica's response to the `Join` handshake, which makes the replica available for this group's I/O.
     pub(super) fn member_joined(&mut self, cx: &mut Context, slot: Slot, response: &Joined) {
         let replica = &mut self.replicas[slot];
         if matches!(self.phase, Phase::Fenced) || replica.role == Role::Out {
@@ -98,8 +99,8 @@ impl Group {
         self.update_phase(cx);
     }
 
-    /// Handles a `Joined` response from a member that had already joined, after a configuration or descriptor change.
-    /// The device may have replaced a corrupt replica with an empty one.
+    /// Handles a replica's response to a repeated `Join` handshake, sent because the group configuration or the
+    /// volume's settings changed. Checks whether the device has meanwhile replaced a corrupt replica with an empty one.
     fn member_joined_again(&mut self, cx: &mut Context, slot: Slot, response: &Joined) {
         if response.created {
             self.replicas[slot].stable = response.stable;
@@ -147,8 +148,8 @@ impl Group {
         self.log_phase(cx);
     }
 
-    /// Starts the replica comparison once all members are available or the missing ones have timed out. Requires that
-    /// enough members have recorded our generation to fence older holders (rule 6).
+    /// Starts comparing the replicas once all are available or the missing ones have timed out. Requires that enough
+    /// replicas have fenced off earlier clients of the volume (rule 6).
     fn start_compare_if_ready(&mut self, cx: &mut Context) {
         if self.change.is_some_and(|change| change.step == Step::Planned) {
             self.change = None;

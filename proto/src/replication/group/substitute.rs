@@ -23,9 +23,9 @@ use crate::replication::attachment::context::Context;
 use crate::time::Time;
 
 impl Group {
-    /// Returns the in-sync members available at attach, if they now hold identical block versions but are too few for
-    /// the missing members to be ejected, so that a replacement device is needed. If some block is unreadable on all of
-    /// them, first waits for the missing members, which may have it.
+    /// Returns the in-sync replicas that are reachable at startup, if they hold identical data but are too few to eject
+    /// the missing ones, so that a replacement device is needed. If some block is unreadable on all of them, first
+    /// waits for the missing replicas, which may have it.
     pub(super) fn equal_minority(&self, cx: &Context) -> Option<SlotMask> {
         let reconcile = self.phase.comparison().filter(|reconcile| reconcile.is_merged())?;
         let level = reconcile.participants();
@@ -41,9 +41,9 @@ impl Group {
             || self.replicas.keys().any(|slot| self.may_rejoin(cx, slot))
     }
 
-    /// Returns the number of in-sync members needed at attach to continue without the others. If a replacement device
-    /// is available, it is enough that they overlap every write quorum; otherwise they must also be enough for the
-    /// others to be ejected.
+    /// Returns how many in-sync replicas must be reachable for the group to start without the others. If a replacement
+    /// device is available, they need only overlap every write quorum. Otherwise there must also be enough of them to
+    /// eject the missing replicas.
     pub(super) fn needed_to_continue(&self, cx: &Context) -> usize {
         match self.has_substitute(cx) {
             true => cx.settings.quorums.seal(self.in_sync.len()),
@@ -68,9 +68,9 @@ impl Group {
         }
     }
 
-    /// Returns the members that this attachment had written off in favour of a replacement device, and that have
-    /// reconnected before the group could start normal I/O (rule 47). Empty while meta may be admitting their
-    /// replacement.
+    /// Returns the replicas that this client had abandoned in favour of a replacement device, but that reconnected
+    /// before the group started normal I/O (rule 47). Empty while the metadata service may be adding their replacement
+    /// to the in-sync set.
     pub(super) fn returned(&self, cx: &Context) -> SlotMask {
         let is_proposed = self.change.is_some_and(|change| change.step != Step::Planned);
         let is_over = matches!(self.phase, Phase::Serving | Phase::Fenced);
@@ -80,8 +80,8 @@ impl Group {
         self.joined().and(self.ignored)
     }
 
-    /// Requests a new attachment if members have returned that this one had written off in favour of a replacement
-    /// device. Only a new generation may use them again.
+    /// Requests that the client re-attach the volume if replicas have reconnected that it had abandoned in favour of a
+    /// replacement device. They are ignored until the volume is attached again.
     pub(super) fn renew_if_returned(&mut self, cx: &mut Context) {
         if !self.returned(cx).is_empty() {
             cx.actions.push_back(Action::Renew);

@@ -18,7 +18,8 @@ use crate::replication::limits::FULL_REMEMBERED;
 use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::units::BlockRange;
 
-/// Progress of undoing a write that full members rejected, by restoring the old content.
+/// Progress of rolling back a write that replicas rejected for lack of space, by restoring the blocks' previous
+/// content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Undo {
     /// Reading the old content from members that rejected the write. Holds those that have not responded yet.
@@ -26,7 +27,8 @@ pub(super) enum Undo {
     /// Reading the old content of this range from the clone's origin snapshot, because it was never written in the
     /// clone.
     Origin(OriginRead, BlockRange),
-    /// Rewriting the old content under a newer version.
+    /// Restoring the blocks' previous content with new writes, whose higher sequence numbers supersede the failed
+    /// write.
     Writing {
         /// Number of restoring writes that are not durable yet.
         left: usize,
@@ -34,13 +36,16 @@ pub(super) enum Undo {
 }
 
 impl Group {
-    /// Returns the members that must receive `write` before the others: those that were recently full, if the quorum
-    /// needs them.
+    /// Returns the replicas that must receive `write` before the others: those that were recently out of space, if the
+    /// quorum needs them.
     ///
-    /// If they reject it, no other member has it, so nothing has to be undone. That matters when the volume shares
-    /// blocks with a snapshot or clone origin, because an undo then takes new space: 1. Members b and c are full, while
-    /// a accepts writes. 2. Each undo takes space from the reserve of b and c. 3. The reserve runs out, and the guest
-    /// hangs.
+    /// If they reject the write, no other replica has it, so nothing has to be rolled back. That matters when the
+    /// volume shares blocks with a snapshot or clone origin, because a rollback then takes new space. Without this
+    /// ordering:
+    ///
+    /// 1. Replicas b and c are full, while a accepts writes.
+    /// 2. Each rollback takes space from the reserve of b and c.
+    /// 3. The reserve runs out, and the guest hangs.
     pub(super) fn first_recipients(&self, cx: &Context, write: &WriteState) -> Option<SlotMask> {
         let inherits = cx.views.table.views().len() > 1 || cx.origin_blocks() > 0;
         // Hold the others back only briefly: a member that still lacks a write can't be a copy source, and the quorum
@@ -93,7 +98,8 @@ impl Group {
         self.end_if_done(cx, seq);
     }
 
-    /// Decides how to proceed with a write that some member rejected as full: keep waiting, fail it, or undo it first.
+    /// Decides how to proceed with a write that some replica rejected for lack of space: keep waiting for the other
+    /// replicas, fail the write, or roll it back first.
     pub(super) fn decide_refused(&mut self, cx: &mut Context, seq: u64) {
         let write = &self.io.writes[&seq];
         let others = self.confirmers().minus(write.refused);

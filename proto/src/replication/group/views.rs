@@ -10,9 +10,9 @@ use crate::replication::attachment::context::Context;
 use crate::views::ViewTable;
 
 impl Group {
-    /// Returns the lowest write sequence number that can serve as a new snapshot's cut (the upper bound of the writes
-    /// it includes). Leaves unused numbers below it, so that every unacknowledged write can still be undone within the
-    /// snapshot (rule 40).
+    /// Returns the lowest write sequence number that can mark the end of a new snapshot. Leaves unused numbers below
+    /// it, so that if an in-flight write fails, the write that restores the old content still falls within the snapshot
+    /// (rule 40).
     pub(crate) fn lowest_cut(&self) -> u64 {
         let blocks = self
             .io
@@ -39,15 +39,15 @@ impl Group {
         self.phase.is_serving() && !self.awaits_renewal && below.all(|(_, write)| write.acknowledged)
     }
 
-    /// Computes the mark that tells a device which snapshots its replica holds completely: the cut (last included write
-    /// version) of the newest such snapshot. `None` leaves the device's current mark unchanged.
+    /// Returns the watermark that notifies the device in `slot` of which snapshots its replica holds completely: the
+    /// sequence number of the last write in the newest such snapshot. `None` leaves the device's watermark unchanged.
     ///
-    /// The mark never exceeds the cut of the newest snapshot that still exists, because a device ignores such a mark
-    /// (rule T3). Without this limit:
+    /// The watermark never exceeds the end of the newest snapshot that still exists, because a device ignores a higher
+    /// one (rule T3). Without this limit:
     ///
-    /// 1. Snapshots A and B are taken. The replica has all their blocks, but its device misses both marks.
-    /// 2. B is deleted. The holder sends the cut of B as the mark, and the device ignores it.
-    /// 3. The holder considers the device up to date, and the device never serves A.
+    /// 1. Snapshots A and B are taken. The replica has all their blocks, but its device misses both watermarks.
+    /// 2. B is deleted. The client sends the end of B as the watermark, and the device ignores it.
+    /// 3. The client considers the device up to date, and the device never serves A.
     pub(crate) fn mark(&mut self, cx: &Context, slot: Slot) -> Option<Version> {
         let replica = &mut self.replicas[slot];
         if replica.role != Role::InSync || replica.stale {
@@ -95,9 +95,10 @@ impl Group {
         self.phase.is_serving() && !self.awaits_renewal && self.change.is_none() && self.writers().iter().all(is_tidy)
     }
 
-    /// Moves all state about snapshots deleted since the table `old`, such as the blocks that members lack, to the
-    /// snapshot or head that inherits their blocks (rule V14). Invalidates in-flight block listings and copies (rule
-    /// V16). Sends nothing, because the new table must be sent first.
+    /// Updates the group's per-snapshot state, such as the blocks that replicas lack, after snapshots in the previous
+    /// list `old` were deleted. That state moves to the child that inherits each snapshot's blocks (rule V14), and
+    /// in-flight block listings and copies are invalidated (rule V16). Sends nothing, because devices must receive the
+    /// new snapshot list first.
     pub(crate) fn merge_views(&mut self, cx: &mut Context, old: &ViewTable) {
         let table = cx.views.table.clone();
         let heir = |layer: Layer| table.view_of_layer(layer);

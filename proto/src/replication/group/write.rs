@@ -18,21 +18,21 @@ use crate::units::BlockRange;
 /// The party to notify when a write finishes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Waiter {
-    /// An operation submitted by the volume layer.
+    /// The write was requested by the guest I/O operation with this token.
     Op(OpToken),
-    /// The write with this sequence number, which failed for lack of space. This write restores part of the content
-    /// that it replaced.
+    /// The write is part of rolling back an earlier write that failed for lack of space. Holds the sequence number of
+    /// the failed write.
     Undo(u64),
-    /// The read with this id, issued during the replica comparison. This write rewrites part of the read's result on a
-    /// quorum, so that later reads return the same data.
+    /// The write stores part of a read's result on a quorum, so that later reads return the same data even though the
+    /// replicas have not been reconciled yet. Holds the id of that read.
     Read(u64),
 }
 
 /// State of a write that is unacknowledged or still awaits some member's response.
 pub(super) struct WriteState {
     pub(super) waiter: Waiter,
-    /// Layer number of the snapshot or writable head that the write belongs to. Updated when that snapshot is deleted
-    /// and its blocks pass to its successor.
+    /// Id of the snapshot, or of the volume's current writable state, that contains this write. When that snapshot is
+    /// deleted, this changes to the child that inherits its blocks.
     pub(super) layer: Layer,
     pub(super) range: BlockRange,
     pub(super) bytes: u64,
@@ -100,7 +100,7 @@ impl Group {
         self.start_write(cx, Waiter::Op(op), cx.head(), range, data);
     }
 
-    /// Assigns a version to a write and sends it to all members.
+    /// Assigns the next sequence number to a write and sends the write to all of the group's replicas.
     pub(super) fn start_write(
         &mut self,
         cx: &mut Context,
@@ -425,19 +425,23 @@ impl Group {
         );
     }
 
-    /// Returns the last write version that this group has assigned. All future guest writes get higher ones.
+    /// Returns the most recent write sequence number that this group has assigned. All future guest writes get higher
+    /// ones.
     pub(super) fn last_version(&self, cx: &Context) -> Version {
         let last = Seq::new(self.next_seq - 1).expect("write numbers are bounded");
         Version::new(cx.holder.generation, last)
     }
 
-    /// Returns true if a replica comparison may skip blocks of `version`, because the holder has already recorded which
-    /// members lack them. That holds for a finished write that started after the comparison did; `cut` is the last
-    /// version assigned before that start.
+    /// Returns true if a comparison of the replicas may skip the blocks of the write `version`, because the client
+    /// already tracks which replicas missed that write. This is so for a finished write that started after the
+    /// comparison did; `cut` is the last write sequence number assigned before the comparison.
     ///
-    /// An unacknowledged write is compared like any other version (rule 71). Otherwise: 1. Write `u` is acknowledged by
-    /// members a and c. 2. Write `v` replaces it on a, and is in flight to b. 3. The comparison skips the block, and c
-    /// is ejected. 4. The holder dies. The next one reaches only b, which has neither write.
+    /// An unacknowledged write must be compared like any other (rule 71). Otherwise:
+    ///
+    /// 1. Write `u` is acknowledged by replicas a and c.
+    /// 2. Write `v` replaces it on a, and is in flight to b.
+    /// 3. The comparison skips the block, and c is ejected.
+    /// 4. The client dies. The next one reaches only b, which has neither write.
     pub(super) fn is_tracked(writes: &SeqMap<WriteState>, cx: &Context, version: Version, cut: Version) -> bool {
         let is_open = || {
             writes

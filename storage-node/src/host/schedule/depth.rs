@@ -75,7 +75,8 @@ impl DepthLimiter {
         }
     }
 
-    /// Whether the depth limit allows another request of a class that already has `limited` in flight.
+    /// Whether the adaptive queue depth limit allows a traffic class to submit another request. `limited` is the total
+    /// size of that class's in-flight requests that count against the limit.
     pub(super) fn has_room(&self, limited: Size) -> bool {
         self.depth >= self.max
             || (limited.requests < self.depth.max(self.medium.depth_min())
@@ -209,9 +210,12 @@ impl ServiceTimes {
     /// Ends the measurement interval, and returns whether its 90th-percentile latency was too high compared with the
     /// baseline, the lowest such latency seen recently.
     ///
-    /// `is_best_case` means that a lower queue depth could not have helped in this interval. Only such an interval sets
-    /// the baseline, and without a baseline the depth shrinks until there is one. Otherwise: 1. A heavy writer runs for
-    /// a minute. 2. Even the lowest latency of that minute is high. 3. It counts as normal.
+    /// `is_best_case` means that a lower queue depth could not have reduced latency in this interval. Only such an
+    /// interval sets the baseline, and without a baseline the depth shrinks until there is one. Otherwise:
+    ///
+    /// 1. A heavy writer runs for a minute.
+    /// 2. Even the lowest latency of that minute is high.
+    /// 3. That latency becomes the baseline and counts as normal.
     fn end_interval(&mut self, now: Time, is_best_case: bool) -> bool {
         if std::mem::take(&mut self.count) == 0 {
             return false;

@@ -13,14 +13,14 @@ pub(super) struct ListingThrottle {
     /// Number of block listings (requests that list a replica's block versions, for comparing replicas) in flight in
     /// the store.
     in_store: usize,
-    /// Start time of the current round of block listings. While guests are active, listings are submitted in rounds
-    /// with pauses between them.
+    /// Start time of the current batch of index scans, which clients request in order to compare replicas. While guests
+    /// are active, such scans are submitted in batches with pauses between them.
     round_began: Time,
     /// Earliest time at which the next round of block listings (for comparing replicas) may begin while guests are
     /// active.
     pause_ends: Time,
-    /// Time until which guests count as active, so that block listings are throttled. Each completed guest request
-    /// extends it.
+    /// Time until which guests count as active, so that the index scans for comparing replicas are throttled. Each
+    /// completed guest request extends it.
     guests_until: Time,
 }
 
@@ -33,7 +33,8 @@ impl ListingThrottle {
         }
     }
 
-    /// Returns the time at which the current pause between listings ends, or `None` if there is no pause.
+    /// Returns the time at which the index scans for comparing replicas may resume after being paused in favour of
+    /// guest I/O, or `None` if they are not paused.
     pub(super) fn next_wake(&self, now: Time) -> Option<Time> {
         Some(self.pause_ends.min(self.guests_until)).filter(|at| *at > now)
     }

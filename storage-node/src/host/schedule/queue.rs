@@ -20,8 +20,9 @@ pub(super) struct RoundRobin<T> {
     order: VecDeque<(u64, VolumeId)>,
     /// Number of the current round of the round-robin. Each volume gets at most one turn per round.
     round: u64,
-    /// Round of the next turn of each volume that has overdrawn its turn, and so must sit out some rounds, but whose
-    /// queue is now empty. Without this record, a guest at queue depth 1 would never sit out a round.
+    /// For each volume that used more than its round-robin quantum and whose queue is now empty: the round in which it
+    /// may be served again. Without this record, a guest at queue depth 1 would escape the penalty, because its queue
+    /// empties after every request.
     skipping: BTreeMap<VolumeId, u64>,
     /// Allocation of an emptied queue, kept for reuse. At low load a queue empties after every request.
     spare: VecDeque<(Size, T)>,
@@ -73,8 +74,8 @@ impl<T> RoundRobin<T> {
         Some(&self.queues.get(&volume)?.items[0].1)
     }
 
-    /// Forgets how many round-robin rounds the volumes with empty queues must still sit out for overdrawing their
-    /// turns, so that entries for detached volumes do not accumulate.
+    /// Clears the round-robin penalties (rounds to skip for exceeding the quantum) of volumes with empty queues, so
+    /// that entries for detached volumes do not accumulate.
     pub(super) fn forget_skipping(&mut self) {
         self.skipping.clear();
     }

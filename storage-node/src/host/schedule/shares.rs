@@ -63,8 +63,8 @@ impl Shares {
         }
     }
 
-    /// Returns the volume whose next request is most overdue under its guaranteed IOPS, among those whose first queued
-    /// request may be submitted. `may_go` reports that for a volume, and returns `None` if it has no queued request.
+    /// Returns the volume that is furthest behind its guaranteed IOPS, among those that can submit a request now.
+    /// `may_go` reports whether a volume's first queued request may be submitted, or `None` if it has none.
     pub(super) fn due(&mut self, now: Time, may_go: impl Fn(VolumeId) -> Option<bool>) -> Option<VolumeId> {
         loop {
             let mut passed = self.waiting.iter().take_while(|(tag, _)| *tag <= now);

@@ -15,7 +15,8 @@ use crate::store::limits::{CHECKPOINTS_FOR_SPACE, MERGES_PER_BATCH_MAX, PAGES_PE
 /// index pages. Kept in memory only.
 #[derive(Debug, Default)]
 pub(crate) struct MergeState {
-    /// Next index page of the pass that merges all buffered changes, or `None` if no pass is in progress.
+    /// Next index page to visit in the pass that merges all buffered small writes into their index pages, or `None` if
+    /// no pass is in progress.
     pass: Option<PageKey>,
     /// Number of completed passes that merged all buffered small writes into their index pages.
     passes: u64,
@@ -133,7 +134,8 @@ enum MergeWork {
     End,
 }
 
-/// Finds the first buffered changes at or after page `from`, which may be one past the last page of its chunk.
+/// Finds the first index page at or after `from` that has buffered small writes to merge. `from` may be one past the
+/// last page of its chunk.
 fn next_changes(index: &Index, from: PageKey) -> MergeWork {
     let leaves = index.leaves().range(index.leaf_of(from.chunk).0..);
     for (start, leaf) in leaves.filter(|(_, leaf)| leaf.size.changes > 0) {

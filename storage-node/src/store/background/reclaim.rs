@@ -52,7 +52,7 @@ struct ReadySteps {
 
 struct ReclaimStep {
     record: Record,
-    /// Number of index pages that the record examines.
+    /// Number of index pages that this log record examines for blocks to free.
     pages: usize,
     /// Maximum number of index leaves that the record dirties.
     leaves: u64,
@@ -249,10 +249,12 @@ impl Reclaim {
         Ok(())
     }
 
-    /// Starts loading the index parts in `needs`, and returns whether all are in memory. An unreadable page is
-    /// eventually skipped, so its data blocks stay allocated although nothing refers to them. A lost index leaf is
-    /// skipped only for a dropped replica (`is_dropped`), never when removing deleted snapshots: a later log replay
-    /// might be able to read the leaf and would find their pages.
+    /// Starts loading the index pages and leaves in `needs`, which space reclamation requires, and returns whether all
+    /// are in memory.
+    ///
+    /// An unreadable page is eventually skipped, so its data blocks stay allocated although nothing refers to them. A
+    /// lost index leaf is skipped only for a dropped replica (`is_dropped`), never when removing deleted snapshots: a
+    /// later log replay might be able to read the leaf and would find their pages.
     fn load(&mut self, cx: &mut Context, needs: &RequiredParts, is_dropped: bool) -> Result<bool, StoreError> {
         cx.index.pin(RequestKind::Write, needs.pins());
         let mut is_all_there = true;
@@ -283,9 +285,9 @@ impl Reclaim {
     }
 }
 
-/// Selects consecutive stacks (the pages of all layers for the same blocks) from page `first` on, with at most
-/// `pages_max` index pages in total. Returns the last selected page number and the pages to load. A stack is never
-/// split.
+/// Selects the next index pages of chunk `key` whose space to reclaim, from page number `first` on and at most
+/// `pages_max` in total. Returns the last selected page number and the pages to load. Pages that map the same blocks in
+/// different snapshots are always selected together.
 fn next_stacks(index: &Index, key: ChunkKey, first: u8, pages_max: usize, is_dropped: bool) -> (u8, RequiredParts) {
     let needs_of = if is_dropped {
         Index::needs_to_reclaim

@@ -28,12 +28,12 @@ use crate::store::space::map::{MapPage, MapPointer};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DamagedBlock {
     pub group: GroupId,
-    /// Id of the view (snapshot or writable head) in which the block was written.
+    /// Id of the snapshot, or of the live volume state, in which the damaged block was written.
     pub layer: Layer,
     pub chunk: ChunkIndex,
     /// Index of the block within its chunk.
     pub block: u32,
-    /// Version of the block according to the index, that is, of the last acknowledged write.
+    /// Version stamp of the last acknowledged write to the damaged block, as recorded in the index.
     pub version: Version,
     /// Kind of damage.
     pub cause: DamageCause,
@@ -328,8 +328,8 @@ impl ScrubJob {
         self.advance(cx, checkpoints)
     }
 
-    /// Starts reading and verifying the data blocks of `window` (the 256 blocks of one index page), whose page is
-    /// loaded. A window without data is finished immediately.
+    /// Starts reading and verifying the data blocks that the loaded index page in `window` points to. If there are
+    /// none, finishes with that page immediately.
     fn read_data(&mut self, cx: &mut Context, checkpoints: &Checkpoints, mut window: Box<Window>) {
         if window.read(cx, |_, _| true) == WindowProgress::Done {
             self.finish_window(cx, checkpoints, &window);
@@ -338,8 +338,8 @@ impl ScrubJob {
         }
     }
 
-    /// Closes `window` (the 256 blocks of one index page) once all its data has been read, and adds the damage found to
-    /// the scrub response.
+    /// Finishes scrubbing the index page in `window` once all its data has been read, and adds the damage found to the
+    /// scrub response.
     fn finish_window(&mut self, cx: &mut Context, checkpoints: &Checkpoints, window: &Window) {
         window.close(cx);
         self.damaged.extend(window.record_damage(cx));

@@ -17,7 +17,8 @@ use crate::store::io::Purpose;
 pub(crate) struct SuperblockRewrites {
     /// Superblock to write to every copy.
     target: Superblock,
-    /// Highest feature level of any durable superblock copy.
+    /// Highest feature level recorded in any durable superblock copy. The level determines which on-disk format
+    /// features the store may use.
     written: Level,
     waiting: VecDeque<(u8, RewriteCause)>,
     in_flight: Option<(Level, RewriteCause)>,

@@ -63,7 +63,7 @@ enum ScanTarget {
     End,
 }
 
-/// Result of trying to open a window (a point-in-time view of one index page).
+/// Result of trying to open an index page so that scrub or compaction can read the data that it points to.
 enum OpenResult {
     /// The index page no longer exists, or neither a snapshot nor the volume's writable head uses it.
     Gone,
@@ -112,7 +112,8 @@ pub(crate) enum WalkEnd {
 
 /// Result of advancing an index scan by one item.
 pub(crate) enum WalkItem {
-    /// An opened window: the blocks of one index page. The page is either loaded or being read.
+    /// An index page, opened so that the data it points to can be read. The page is either loaded or being read from
+    /// the device.
     Window(Box<Window>),
     /// An index page that is lost, so its blocks are unknown.
     LostPage(PageKey),
@@ -146,19 +147,19 @@ struct Run {
 pub(crate) struct Window {
     walker: Walker,
     pub(crate) key: PageKey,
-    /// View (snapshot or writable head) that owns the index page. Only blocks written in this view are covered, not
-    /// those inherited from older snapshots, so that a shared block is handled once (rule V7).
+    /// Id of the snapshot, or of the live volume state, that owns the index page. Blocks inherited from older snapshots
+    /// are skipped, so that scrub and compaction handle a shared block only once (rule V7).
     pub(crate) view: Layer,
     born_above: Version,
-    /// Number under which this window is registered with the free-space map as a read in progress. Blocks freed while
-    /// it is open are therefore not reused, and still hold the data that it expects.
+    /// Id under which this scan of an index page is registered with the free-space map as a read in progress. The
+    /// registration keeps blocks freed in the meantime from being reused, so they still hold the expected data.
     number: ReadNumber,
     /// On-disk location of the index page, while the read of that page is in flight.
     pointer: Option<PagePointer>,
     /// Entries of the index page, or `None` until the page has been read.
     entries: Option<Vec<Entry>>,
-    /// Small writes to this index page that were still buffered, not yet merged into the page, when the window was
-    /// opened.
+    /// Small writes to this index page that were still buffered, not yet merged into the page, when scrub or compaction
+    /// opened it.
     changes: Buffer,
     /// Location and kind of damage, if the index page is cached in memory but its on-disk copy is damaged.
     pub(crate) disk_damage: Option<(PagePointer, DamageCause)>,
@@ -373,8 +374,8 @@ fn next_window(index: &Index, from: ScrubCursor) -> ScanTarget {
 }
 
 impl Window {
-    /// Opens a window (a point-in-time view for reading and verifying data) on index page `key`, and starts reading
-    /// that page from the device if necessary.
+    /// Opens index page `key` so that scrub or compaction can read its data as of this moment. Starts reading the page
+    /// from the device if necessary.
     fn open(cx: &mut Context, walker: Walker, key: PageKey) -> OpenResult {
         let table = cx.index.views(key.chunk.group.volume);
         let is_read = |view: &Layer| {

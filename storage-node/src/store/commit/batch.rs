@@ -194,9 +194,9 @@ impl Log {
         building
     }
 
-    /// Sends the batch that ends recovery. It overwrites any discarded last batch, so that this cannot reappear. It
-    /// also zeroes the header of the unused checkpoint at block `erase`, if given, so that this checkpoint cannot be
-    /// chosen after its blocks are reused.
+    /// Writes the first commit batch after crash recovery. It overwrites any last batch that recovery discarded, so
+    /// that the discarded batch cannot reappear. It also zeroes the header of the unused checkpoint at block `erase`,
+    /// if given, so that a later recovery cannot choose that checkpoint after its blocks are reused.
     pub(crate) fn end_recovery(&mut self, now: Time, cx: &mut Context, checkpoints: &Checkpoints, erase: Option<u64>) {
         // The erase is part of the batch and is issued first, so that the batch uses a flush that covers both writes.
         if let Some(place) = erase {

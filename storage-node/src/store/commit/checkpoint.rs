@@ -114,23 +114,23 @@ pub(crate) struct Checkpoints {
     /// Number of index pages examined to remove deleted snapshots since the last checkpoint started. Log replay after a
     /// crash would have to hold all of them in memory, so a high count triggers a checkpoint.
     pages_read: usize,
-    /// Timer for a checkpoint whose only purpose is to persist raised stable watermarks (per group, the version up to
-    /// which all members have every write). Any other checkpoint cancels it.
+    /// Timer for a checkpoint whose only purpose is to persist the stable watermarks, which record how far each group's
+    /// writes have reached all of its replicas. Any other checkpoint cancels the timer.
     stable_due: Option<StableTimer>,
     /// Number of blocks that the last checkpoint wrote.
     last_blocks: u64,
-    /// Whether a checkpoint is needed now to persist the stable watermarks (per group, the version up to which all
-    /// members have every write), because `stable_due` has expired or the device is closing.
+    /// Whether a checkpoint is needed now to persist the stable watermarks, which record how far each group's writes
+    /// have reached all of its replicas. Set when `stable_due` expires or the device is closing.
     wanted_for_stable: bool,
 }
 
-/// Timer for the next decision on whether to write a checkpoint only to persist raised stable watermarks (per group,
-/// the version up to which all members have every write).
+/// Timer for deciding whether to write a checkpoint only to persist the stable watermarks, which record how far each
+/// group's writes have reached all of its replicas.
 #[derive(Clone, Copy, Debug)]
 struct StableTimer {
     at: Time,
-    /// Number of timer periods for which the checkpoint has been deferred, including the one that ends at `at`. The
-    /// longer the wait, the larger the checkpoint that is considered worth writing.
+    /// Number of timer periods for which an optional checkpoint has been deferred, including the one that ends at `at`.
+    /// The longer the wait, the larger the checkpoint that is considered worth writing.
     period: u64,
     /// Value of `log_pages_since` when the timer was started. Comparing it on expiry shows whether the device was idle
     /// meanwhile.
@@ -293,11 +293,12 @@ impl Checkpoints {
         self.wanted_commit = commit;
     }
 
-    /// Schedules a checkpoint soon after a group's stable watermark (the version up to which all members have every
-    /// write) rises, even if little is written. After a restart the device reports the watermarks of its last
-    /// checkpoint, and replicas must be compared from there on, so recent watermarks shorten the comparison. A busy
-    /// device waits longer the more its checkpoints cost; otherwise a large device would write more for checkpoints
-    /// than for its guests.
+    /// Schedules a checkpoint, even if little has been written, soon after a group's stable watermark rises. The
+    /// watermark records how far the group's writes have reached all of its replicas.
+    ///
+    /// After a restart, replicas must be compared from the watermarks of the last checkpoint onwards, so recent
+    /// watermarks shorten the comparison. A busy device waits longer the more its checkpoints cost; otherwise a large
+    /// device would write more for checkpoints than for its clients.
     pub(crate) fn schedule_for_stables(&mut self, now: Time, cx: &Context) {
         let is_waiting = self.stable_due.is_some_and(|due| due.at > now);
         if is_waiting || self.wanted_for_stable || !cx.index.recent().has_new_stable() {
@@ -321,8 +322,8 @@ impl Checkpoints {
         self.stable_due.map(|due| due.at)
     }
 
-    /// Requests a checkpoint of the latest stable watermarks (per group, the version up to which all members have every
-    /// write) before the device is closed. Returns whether such a checkpoint is durable.
+    /// Requests a checkpoint before the device is closed, to persist the stable watermarks, which record how far each
+    /// group's writes have reached all of its replicas. Returns whether such a checkpoint is durable.
     pub(crate) fn request_for_stables(&mut self, cx: &Context) -> bool {
         self.wanted_for_stable |= cx.index.recent().has_new_stable();
         !self.wanted_for_stable && !self.is_writing()

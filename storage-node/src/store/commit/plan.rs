@@ -42,8 +42,9 @@ pub(crate) struct QueuedRequest {
     /// Value of the checkpoint counter when the request first found the device too full. The request fails if
     /// `CHECKPOINTS_FOR_SPACE` further checkpoints do not free enough space.
     pub(crate) waits_since_checkpoint: Option<u64>,
-    /// Number of completed merge passes when the request first waited for one. A pass merges all buffered small writes
-    /// into the index, which frees the blocks that they replaced. The request waits for at most two passes.
+    /// Number of completed merge passes at the time this request began to wait for one to free space. A merge pass
+    /// moves all buffered small writes into the index pages, which frees the blocks that they replaced. The request
+    /// waits for at most two passes.
     pub(crate) waits_since_pass: Option<u64>,
 }
 
@@ -115,19 +116,20 @@ pub(crate) struct Plan {
     new_pages: u32,
     /// Maximum number of index pages and leaves that the request dirties.
     pages: u32,
-    /// Whether this is a repair copy, which brings a group's members in sync. The group may be unavailable until it is
-    /// done.
+    /// Whether the request copies blocks to bring the replicas of a group back in sync. The group may be unavailable
+    /// until that repair is done.
     is_repair: bool,
-    /// Whether the data is copied from another replica of the group, rather than from the origin of a clone.
+    /// Whether the data is copied from another replica of the group, rather than from the snapshot that the volume was
+    /// cloned from.
     is_replica_copy: bool,
-    /// Whether the write undoes an earlier, refused write by restoring the previous content. The group waits for it,
-    /// and no client can free space meanwhile, so it may use part of the space reserved for overwrites.
+    /// Whether the write rolls back an earlier, refused write by restoring the previous content. The group is blocked
+    /// until the rollback is done, so no client can free space meanwhile. It may therefore use part of the space
+    /// reserved for overwrites.
     is_undo: bool,
-    /// Maximum number of bytes by which the request grows the checkpoint's root (its top-level directory), which stores
-    /// metadata such as notes and tables of snapshots.
+    /// Maximum number of bytes by which the request grows each checkpoint's top-level directory, which stores metadata
+    /// such as volume descriptors and tables of snapshots.
     root_bytes: usize,
-    /// Whether the request stores the first note (opaque metadata blob) about a volume or group, rather than replacing
-    /// one.
+    /// Whether the request stores the first metadata blob for a volume or group, rather than replacing an existing one.
     is_new_subject: bool,
 }
 
@@ -156,8 +158,8 @@ pub(crate) struct BatchBuilder {
     /// Volumes whose view table (table of snapshots) is replaced by this batch, or by a request that is still waiting.
     /// Changes to their blocks must wait for a later batch.
     new_tables: Vec<VolumeId>,
-    /// Volumes with a `SetViews` request that is in this batch or waiting. A later `SetViews` request must not overtake
-    /// it.
+    /// Volumes for which a request to update the snapshot state (`SetViews`) is in this batch or waiting. A later such
+    /// request must not overtake it.
     pending_views: Vec<VolumeId>,
 }
 
@@ -179,8 +181,8 @@ impl BatchBuilder {
             || self.ranges.overlaps(at)
     }
 
-    /// Notes that `request` stays queued. If it is a `SetViews` request, later changes to its volume must wait too, so
-    /// that they do not overtake it.
+    /// Records that `request` stays queued. If it is a `SetViews` request, which updates a volume's snapshot state,
+    /// later changes to that volume must wait too, so that they do not overtake it.
     pub(crate) fn keep_order(&mut self, request: &StoreRequest) {
         if let StoreRequest::SetViews { volume, .. } = request {
             self.pending_views.push(*volume);
@@ -441,8 +443,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Plans the change that a write, copy or `RaiseFloor` request makes to the blocks `at`. Fails if a required part
-    /// of the index is not in memory.
+    /// Plans the change that `request` makes to the content or versions of the blocks `at`. It is a write, a copy or a
+    /// `RaiseFloor` request. Fails if a required part of the index is not in memory.
     fn plan_content(&self, request: &StoreRequest, at: Target) -> Result<Verdict, MissingParts> {
         let shown = &self.cx.index.visible_entries(&at)?;
         if self.is_inconsistent(shown) {
@@ -745,7 +747,7 @@ impl Plan {
         }
     }
 
-    /// Whether the request increases a guest's space usage, as opposed to overwriting, copying between replicas or
+    /// Whether the request increases a volume's space usage, as opposed to overwriting, copying between replicas or
     /// restoring blocks.
     fn is_new_data(&self) -> bool {
         self.blocks > self.freed_blocks && !self.is_replica_copy && !self.is_undo

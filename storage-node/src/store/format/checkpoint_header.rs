@@ -39,8 +39,8 @@ pub(crate) struct CheckpointHeader {
     /// zero if there is none.
     pub(crate) directory: u64,
     pub(crate) directory_blocks: u32,
-    /// Number of seal entries (one per volume, with its highest generation) in the checkpoint's top-level directory.
-    /// The following fields count the other kinds of entry.
+    /// Number of seals in the checkpoint's top-level directory. A seal records the highest writer generation seen for a
+    /// volume, and fences off older writers. The following fields count the other kinds of directory entry.
     pub(crate) seals: u64,
     pub(crate) replicas: u64,
     pub(crate) leaves: u64,

@@ -33,20 +33,21 @@ const PAYLOAD_BYTES: usize = BLOCK_BYTES - HEADER_BYTES;
 /// Size of an entry header: type, a zero byte, and the entry's length including the header.
 const HEAD_BYTES: usize = 4;
 
-/// A decoded entry of a checkpoint's root: the top-level directory that lists seals, replicas, index leaves and other
+/// A decoded entry of a checkpoint's top-level directory, which lists the device's replicas, index leaves and other
 /// metadata.
 #[derive(Clone, Debug)]
 pub(crate) enum DirectoryEntry {
     Seal(VolumeId, Generation),
     Replica(GroupId, Replica),
-    /// A note (opaque metadata blob). Stored after the seal or replica entry that it refers to.
+    /// An opaque metadata blob, such as a volume's descriptor or a group's configuration. Stored after the directory
+    /// entry of the volume or replica that it describes.
     Note(NoteSubject, Note),
     /// An index leaf, keyed by the start of its key range. The state is `None` for an empty leaf.
     Leaf(ChunkKey, Option<LeafState>, LeafSize),
     /// A block of the free-space map's journal. These entries are in journal order.
     MapJournal(JournalBlock),
     Scrub(ScrubState),
-    /// Data block counts of one view (a snapshot or the writable head) in one replica.
+    /// Data block counts of one snapshot, or of the live volume state, in one replica.
     Layer(GroupId, Layer, Counts),
     Views(ViewsEntry),
     /// A dropped replica whose space has not been fully reclaimed.

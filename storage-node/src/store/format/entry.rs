@@ -15,7 +15,8 @@ use crate::store::format::superblock::SPACE_START;
 /// damaged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// The version in the low 60 bits, and the upper four bits of the device location above it.
+    /// Two packed fields: the version stamp of the block's last write in the low 60 bits, and the upper four bits of
+    /// its device location in the high bits.
     head: u64,
     /// Checksum of the block's data, or zero if the block has no data.
     pub(crate) checksum: u32,
@@ -83,7 +84,8 @@ impl Entry {
         Some(self.place()).filter(|place| !matches!(*place, ABSENT | ZERO | DAMAGED))
     }
 
-    /// Returns this entry if its version is above `cut`, and otherwise the entry of a block that was never written.
+    /// Returns this index entry if the block was written after version `cut`, such as the last write that a snapshot
+    /// includes. Otherwise returns the entry of a block that was never written.
     pub(crate) fn if_above(self, cut: Version) -> Entry {
         if self.version() > cut { self } else { Entry::ABSENT }
     }
@@ -185,7 +187,8 @@ pub(crate) enum Hole {
     Zero,
 }
 
-/// State shared by a range of blocks that are all the same kind of hole with the same version.
+/// State of a range of blocks that have no data on the device: all are absent or all are zero, as of the same write
+/// version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct UniformHole {
     pub(crate) hole: Hole,

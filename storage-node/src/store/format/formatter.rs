@@ -159,8 +159,8 @@ impl Formatter {
         self.write_stage();
     }
 
-    /// Whether the "formatting in progress" marks are durable. If so, the caller may write to the data area (to measure
-    /// the device) until it polls the next operation.
+    /// Whether the "formatting in progress" markers in the superblock locations are durable. If so, the caller may
+    /// write to the data area to benchmark the device, until it polls the next operation.
     pub fn is_marked(&self) -> bool {
         self.stage != Stage::Mark
     }

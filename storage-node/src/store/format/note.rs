@@ -11,12 +11,14 @@ use crate::store::limits::NOTE_BYTES_MAX;
 /// Key under which a note (an opaque metadata blob) is stored. It also determines the note's lifetime.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum NoteSubject {
-    /// The signed certificate that states the cluster's incarnation, which changes when the cluster's metadata is
-    /// recovered. This note is kept permanently.
+    /// The signed certificate that states the cluster's incarnation, a number that increases with each disaster
+    /// recovery of the cluster's metadata. The device keeps it permanently.
     Cluster,
-    /// A volume's descriptor: its name, size, key and settings. This note is removed together with the volume's seal.
+    /// A volume's descriptor: its name, size, key and settings. The device keeps it until it removes the volume's seal,
+    /// its record of the volume's latest writer generation.
     Volume(VolumeId),
-    /// A group's configuration. This note is created and removed together with the replica.
+    /// The configuration of a replication group. It is stored and removed together with this device's replica of the
+    /// group.
     Group(GroupId),
     /// A page of the list of revoked keys, by page number. This note is kept permanently.
     Revoked(u8),
@@ -27,9 +29,11 @@ pub enum NoteSubject {
 /// A versioned metadata blob that the store persists without interpreting it. The default value means no note.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Note {
-    /// Cluster incarnation of the note. A note with a higher incarnation is newer.
+    /// Number that increases with each disaster recovery of the cluster's metadata. A note with a higher value is
+    /// newer, whatever its `revision`.
     pub incarnation: ClusterIncarnation,
-    /// Orders notes within one incarnation: higher is newer. Group notes are ordered by the replica's epoch instead.
+    /// Revision of the stored metadata: of two notes with equal `incarnation`, the one with the higher revision is
+    /// newer. Notes that hold a group's configuration are ordered by the replica's epoch instead.
     pub revision: Revision,
     /// Opaque content, at most [`NOTE_BYTES_MAX`] bytes.
     pub bytes: Bytes,
@@ -38,7 +42,7 @@ pub struct Note {
 impl NoteSubject {
     pub(crate) const BYTES: usize = 12;
 
-    /// Returns the minimum feature level that a device needs to store a note with this subject.
+    /// Returns the minimum on-disk feature level that a device needs in order to store this kind of metadata blob.
     pub fn level(self) -> Level {
         match self {
             NoteSubject::Cluster | NoteSubject::Volume(_) | NoteSubject::Group(_) | NoteSubject::Revoked(_) => {

@@ -14,8 +14,8 @@ use crate::store::format::slice_writer::SliceWriter;
 use crate::store::limits::PAGE_ENTRIES;
 
 const SLOTS: usize = PAGE_ENTRIES as usize;
-/// Size in bytes of a packed (run-length compressed) index page's header: the number of runs, the number of exceptions
-/// (single entries that differ from their run), and a bitmap of the entries that have data.
+/// Size in bytes of the header of a run-length compressed index page. The header holds the number of runs of contiguous
+/// blocks, the number of single entries that differ from their run, and a bitmap of the entries that have data.
 const HEAD_BYTES: usize = 2 + SLOTS / 8;
 /// Prefix that identifies a device block of packed (compressed) index pages. An uncompressed page can never start with
 /// these bytes, because they would decode as an absent block with a checksum, which is invalid.

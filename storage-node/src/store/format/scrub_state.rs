@@ -6,12 +6,12 @@ use cairn_proto::ids::{ChunkIndex, GroupId, GroupIndex, Layer, VolumeId};
 
 use crate::store::format::record::{get_group, put_group};
 
-/// Position in a scan of all blocks on a device, ordered by group and then by (chunk, layer, block).
+/// Position in a scan of all blocks on a device, ordered by replication group, then by chunk, snapshot layer and block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ScrubCursor {
     /// Group that the scan has reached.
     pub group: GroupId,
-    /// Position of the scan (chunk, layer and block) within `group`.
+    /// Position of the scan within `group`: the chunk, the snapshot layer and the block.
     pub at: Cursor,
 }
 

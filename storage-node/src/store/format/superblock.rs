@@ -45,7 +45,7 @@ const RO_COMPAT_KNOWN: u64 = 0;
 pub struct Identity {
     /// Cluster that the device belongs to.
     pub cluster: ClusterId,
-    /// UUID and incarnation of the device.
+    /// UUID of the device, and the incarnation number that distinguishes one formatting of it from another.
     pub device: DeviceId,
     /// Checksum algorithm for the device's data blocks.
     pub checksum: ChecksumAlgorithm,
@@ -113,7 +113,8 @@ impl Superblock {
         [DeviceBlock(0), DeviceBlock(1), DeviceBlock(blocks - 1)]
     }
 
-    /// Returns the highest feature level of any structure that the device may contain.
+    /// Returns the device's feature level: the newest revision of the on-disk format whose structures the device may
+    /// contain.
     pub fn level(&self) -> Level {
         Level(1 + u64::BITS - self.incompat.leading_zeros())
     }

@@ -12,11 +12,11 @@ use crate::store::index::tables::Removal;
 /// Maximum size in bytes of a snapshot-related entry in a checkpoint's directory, including its header but excluding
 /// any fragment of a snapshot table that it carries. Also bounds the entry with a snapshot's block counts.
 pub(crate) const VIEWS_ENTRY_BYTES_MAX: usize = 40;
-/// Maximum number of bytes of an encoded view table (a volume's table of snapshots) in one entry of a checkpoint's
-/// directory. Tables are split because an entry cannot cross a block boundary.
+/// Maximum number of bytes of a volume's encoded table of snapshots in one entry of a checkpoint's directory. Tables
+/// are split because an entry cannot cross a block boundary.
 const PIECE_BYTES_MAX: usize = 512;
-/// Encoded size in bytes of the stamp that orders and authenticates a view table (a volume's table of snapshots):
-/// generation, number and signed proof.
+/// Encoded size in bytes of the stamp that orders and authenticates successive versions of a volume's table of
+/// snapshots: writer generation, sequence number and signed proof.
 pub(super) const STAMP_BYTES: usize = 8 + cairn_proto::signed::TableProof::BYTES;
 
 /// An entry in a checkpoint's directory that concerns snapshots: a fragment of a volume's table of snapshots, or

@@ -120,8 +120,9 @@ impl Index {
         }
     }
 
-    /// Raises the seal of `volume` (the highest generation seen) to `generation`. [`Generation::NONE`] instead removes
-    /// the seal, along with the volume's stored descriptor and table of snapshots.
+    /// Raises the highest writer generation seen for `volume` to `generation`, which fences off older writers.
+    /// [`Generation::NONE`] instead removes that record, along with the volume's stored descriptor and table of
+    /// snapshots.
     fn seal(&mut self, volume: VolumeId, generation: Generation) {
         if generation == Generation::NONE {
             self.seals.remove(&volume);
@@ -291,8 +292,8 @@ impl Index {
         });
     }
 
-    /// Sets the blocks of `at` to the hole `to` (absent or zero, with a version), wherever the version rule `apply`
-    /// allows the existing block to be replaced.
+    /// Marks the blocks `at` as absent or zero, as given by `to`. `apply` decides, by comparing write versions, which
+    /// of the existing blocks may be replaced.
     fn punch(&mut self, at: &Target, to: UniformHole, apply: ApplyMode, effects: &mut Effects) {
         if self.has_table(at.group) {
             return self.put(at, Put::Hole(to, apply), effects);
@@ -324,8 +325,8 @@ impl Index {
 }
 
 impl PageEditor<'_> {
-    /// Sets those `slots` of index page `page` whose current version satisfies `gives_way` to the hole `to` (absent or
-    /// zero, with a version). Returns the change in the number of data blocks.
+    /// Marks the entries `slots` of index page `page` as absent or zero, as given by `to`. Changes only entries whose
+    /// current write version satisfies `gives_way`. Returns the change in the number of data blocks.
     fn punch(
         &mut self,
         chunk: &mut Chunk,
@@ -363,8 +364,8 @@ impl PageEditor<'_> {
         delta
     }
 
-    /// If `hole` is given, all blocks of index page `page` are in that same absent or zero state, and the page's 256
-    /// entries are replaced with this single value.
+    /// Replaces the 256 entries of index page `page` with the single value `hole`, the absent or zero state that they
+    /// all share. Does nothing if `hole` is `None`.
     fn collapse(&mut self, chunk: &mut Chunk, page: u8, hole: Option<UniformHole>) {
         if let Some(hole) = hole {
             self.release(chunk, page);
@@ -388,7 +389,8 @@ fn replace(
     delta
 }
 
-/// Raises the version of the chunk's absent blocks to at least `version`.
+/// Raises the version of the chunk's absent blocks to at least `version`, so that the tombstones of older discards need
+/// not be stored individually.
 fn raise(chunk: &mut Chunk, version: Version, pages: &mut PageEditor<'_>) -> i64 {
     let raised = |uniform: UniformHole| match uniform.hole {
         Hole::Absent => UniformHole {

@@ -28,9 +28,10 @@ pub(crate) struct Change {
 /// Per-chunk buffer of index entries from small writes that are not yet merged into the chunk's index pages.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Buffer {
-    /// Last version of the preceding snapshot at the time the writes were buffered. A merge frees only replaced blocks
-    /// with a higher version, since older ones belong to a snapshot. The value is saved here because deleting a
-    /// snapshot later would change it, and the merge would then free a block twice (rule B3).
+    /// Version of the last write included in the snapshot that preceded the buffered writes. When they are merged into
+    /// the index pages, a block that they replace is freed only if it is newer, since older blocks belong to a
+    /// snapshot. The value is saved here because deleting a snapshot later would change it, and the merge would then
+    /// free a block twice (rule B3).
     born_above: Version,
     /// Buffered entries, sorted by block.
     changes: Vec<Change>,
@@ -119,8 +120,9 @@ impl Buffer {
         MergedPage { entries, replaced }
     }
 
-    /// Whether the buffer has capacity for `count` more entries within `changes_max`, and the entries already in it
-    /// were written after the same snapshot, whose last version is `born_above`.
+    /// Whether the buffer can take `count` more small-write entries. It must stay within `changes_max` entries, and all
+    /// of them must have been written after the same snapshot, which `born_above` identifies by the version of its last
+    /// write.
     fn can_accept(&self, count: usize, born_above: Version, changes_max: usize) -> bool {
         self.len() + count <= changes_max && (self.changes.is_empty() || self.born_above == born_above)
     }

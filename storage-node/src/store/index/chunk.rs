@@ -16,8 +16,8 @@ use crate::store::index::resident::ResidentPage;
 use crate::store::index::visible::Entries;
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
 
-/// Key of one chunk in the index: its group, its number, and a layer (the writes between two snapshots). Keys sort in
-/// the order in which blocks are listed.
+/// Key of one chunk in the index: its replication group, its number, and the snapshot layer, which holds the writes
+/// made between two snapshots. Keys sort in the order in which blocks are listed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ChunkKey {
     pub(crate) group: GroupId,
@@ -68,9 +68,8 @@ impl Page {
 pub(crate) struct Chunk {
     pub(crate) floor: UniformHole,
     pub(crate) pages: PageTable,
-    /// Bitmask of the index pages to which the chunk's default absent or zero state (`floor`) does not apply. Unless
-    /// such a page is listed in `pages`, this layer has no entries for its blocks, which are inherited from an older
-    /// snapshot (rule V6).
+    /// Bitmask of the index pages that are exempt from `floor`, the chunk's default absent or zero state. If such a
+    /// page is not listed in `pages` either, its blocks are inherited from an older snapshot (rule V6).
     off_floor: u64,
     /// Upper bound on the versions of the chunk's blocks.
     pub(crate) newest: Version,
@@ -97,8 +96,8 @@ impl Chunk {
         }
     }
 
-    /// Returns the bitmask of the index pages that this chunk has in its own layer (the writes between two snapshots).
-    /// The blocks of all other pages are inherited from earlier layers.
+    /// Returns the bitmask of the index pages for which this chunk holds its own state. The blocks of all other pages
+    /// are inherited from older snapshots.
     pub(crate) fn mask(&self) -> u64 {
         self.pages.mask() | self.at_floor()
     }
@@ -252,8 +251,8 @@ pub(crate) const CHUNK_BYTES_MAX: usize = CHUNK_BYTES + PAGES_PER_CHUNK as usize
 const CHUNK_MEMORY: usize = (size_of::<ChunkKey>() + size_of::<Chunk>()) * 2;
 
 impl PageKey {
-    /// Returns the key of the index page that covers the same blocks in `layer`, that is, in another interval of the
-    /// volume's snapshot history.
+    /// Returns the key of the index page that covers the same blocks at another point in the volume's snapshot history,
+    /// identified by `layer`.
     pub(crate) fn in_layer(self, layer: Layer) -> PageKey {
         self.chunk.in_layer(layer).page(self.page)
     }
@@ -270,7 +269,7 @@ impl ChunkKey {
         layer: Layer(0),
     };
 
-    /// Returns the key of `chunk` in layer 0, which is its smallest key.
+    /// Returns the smallest index key that `chunk` of `group` can have, for use as the start of a range query.
     pub(crate) fn lowest(group: GroupId, chunk: ChunkIndex) -> ChunkKey {
         ChunkKey {
             group,

@@ -10,18 +10,19 @@ use crate::store::index::change::MergeCounts;
 use crate::store::index::chunk::{ChunkKey, PageKey};
 use crate::store::index::{Effects, Index};
 
-/// Data block counts of one view (a snapshot or the writable head) in one replica. Taking a snapshot does not change
+/// Data block counts of one snapshot, or of the live volume state, in one replica. Taking a snapshot does not change
 /// any count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Counts {
-    /// Number of blocks written in this view (snapshot or writable head) and not yet freed.
+    /// Number of allocated data blocks that were written in this snapshot or live volume state, rather than inherited
+    /// from an older snapshot.
     pub(crate) new: u64,
-    /// Number of blocks written in the parent snapshot that this view has overwritten or discarded. Deleting the parent
-    /// would free them if this is its only child.
+    /// Number of the parent snapshot's own blocks that this snapshot or live volume state has overwritten or discarded.
+    /// Deleting the parent would free them if this is its only child.
     pub(crate) hidden: u64,
-    /// Whether `hidden` is being recounted because this view or its parent has taken over the blocks of a deleted
-    /// snapshot. If so, the count covers only the index pages that the background cleanup after the deletion has
-    /// reached.
+    /// Whether `hidden`, the number of overwritten parent blocks, is being recounted after a snapshot deletion. If so,
+    /// it covers only the index pages that the background cleanup has reached. A recount is needed when this snapshot
+    /// or its parent has taken over the deleted snapshot's blocks.
     pub(crate) is_recounted: bool,
 }
 
@@ -84,8 +85,8 @@ impl Index {
         }
     }
 
-    /// Adds `delta` to the number of the parent snapshot's blocks that the view of page `at` has overwritten or
-    /// discarded. Saturates, because lost index pages may have left the count too low.
+    /// Adds `delta` to the count of parent snapshot blocks that have been overwritten or discarded by the snapshot or
+    /// live volume that owns index page `at`. Saturates, because lost index pages may have left the count too low.
     pub(super) fn count_hidden(&mut self, at: PageKey, delta: i64) {
         let ChunkKey { group, layer, .. } = at.chunk;
         if delta != 0 && !(self.awaits_removal(at) && self.counts(group, layer).is_recounted) {
@@ -95,9 +96,9 @@ impl Index {
         }
     }
 
-    /// Transfers the block counts of deleted snapshots to the views in `merged`, the children that take over their
-    /// blocks. The counts of overwritten parent blocks that this invalidates are reset, and the background cleanup of
-    /// the deleted snapshots recounts them.
+    /// Transfers the block counts of deleted snapshots to their children in `merged`, which take over their blocks.
+    /// This invalidates some counts of overwritten parent blocks; they are reset here and recounted by the background
+    /// cleanup of the deleted snapshots.
     pub(super) fn merge_counts(&mut self, group: GroupId, table: &ViewTable, merged: &BTreeSet<Layer>) {
         let mut recounted: Vec<Layer> = recounted_views(table, merged).collect();
         let mut blocks = 0;

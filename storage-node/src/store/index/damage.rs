@@ -12,8 +12,8 @@ use crate::store::index::Index;
 use crate::store::index::chunk::{ChunkKey, page_of};
 use crate::store::limits::DAMAGED_KNOWN_MAX;
 
-/// Damaged blocks found by reads and the scrub, keyed by the view (snapshot or writable head) in which they were
-/// written. A copy of the same version from another replica may replace such a block.
+/// Damaged blocks found by reads and the scrub, keyed by the snapshot or live volume state in which they were written.
+/// Such a block may be repaired with a copy of the same write from another replica.
 #[derive(Debug, Default)]
 pub(super) struct Damage {
     blocks: BTreeSet<(ChunkKey, u32)>,
@@ -52,9 +52,10 @@ impl Index {
         self.damage.blocks.iter()
     }
 
-    /// Removes the damage marks of those views of `volume` that the new snapshot table `new` deletes, or merges with a
-    /// deleted snapshot. Returns the removed marks of blocks whose index pages are in memory, so that they can be
-    /// restored under the new table. Other damage is rediscovered by the next read.
+    /// Removes the marks of known damaged blocks from those snapshots of `volume` that its new snapshot table `new`
+    /// deletes or merges with a deleted one, and likewise from the live volume. Returns the removed marks of blocks
+    /// whose index pages are in memory, so that they can be restored under the new table. Other damage is rediscovered
+    /// by the next read.
     pub(super) fn take_damage(
         &mut self,
         volume: VolumeId,

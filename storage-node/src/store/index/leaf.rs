@@ -13,7 +13,7 @@ use crate::store::index::chunk::{CHUNK_BYTES_MAX, Chunk, ChunkKey, Page, PageKey
 const MAGIC: [u8; 8] = *b"CAIRNLEF";
 const FORMAT: u16 = 1;
 const HEADER_BYTES: usize = 16;
-/// Number of bytes available for encoded chunks in one leaf.
+/// Number of bytes available for encoded chunk entries in one index leaf, which occupies one device block.
 pub(crate) const LEAF_CAPACITY: usize = BLOCK_BYTES - HEADER_BYTES;
 
 /// Estimated memory of a leaf in bytes, excluding its chunks: its entries in the table of leaves and in at most two

@@ -369,8 +369,8 @@ impl Index {
         }
     }
 
-    /// Marks page `key`, which a `Collect` request has loaded and finished with, to be evicted first unless it is used
-    /// again. This keeps an index scan from displacing the pages of guests.
+    /// Marks index page `key`, which a block listing (`Collect` request) has loaded and finished with, to be evicted
+    /// first unless it is used again. This keeps an index scan from displacing the pages that client I/O needs.
     pub(crate) fn note_scanned(&mut self, key: PageKey) {
         let Some(Page::Resident(page)) = self.chunks.get(&key.chunk).and_then(|chunk| chunk.pages.get(&key.page))
         else {

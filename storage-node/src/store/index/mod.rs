@@ -58,7 +58,7 @@ pub(crate) struct Replica {
     pub(crate) epoch: Epoch,
     /// Number of data blocks in the replica.
     pub(crate) blocks: u64,
-    /// Highest version ever written to the replica.
+    /// Version stamp of the newest write that the replica has ever stored.
     pub(crate) newest: Version,
     /// Highest layer number ever written in the replica. A layer holds what was written to the volume between two
     /// snapshots.
@@ -91,8 +91,8 @@ impl Effects {
     }
 }
 
-/// The durable state of a device: seals, replicas, notes, view tables, and the mapping from volume blocks to device
-/// blocks.
+/// The durable state of a device: its replicas, per-volume metadata such as writer generations and tables of snapshots,
+/// and the mapping from volume blocks to device blocks.
 ///
 /// The mapping has three levels. The table of leaves is always in memory. Each leaf lists the chunks of a key range,
 /// and each index page of a chunk has the entries of 256 blocks. Leaves and pages are loaded on demand and evicted
@@ -106,7 +106,8 @@ pub(crate) struct Index {
     tables: tables::Tables,
     /// Number of replicas dropped since the device was opened.
     drops: u64,
-    /// Data block counts per group and view (snapshot or writable head). Views whose counts are all zero have no entry.
+    /// Data block counts for each snapshot and for the live volume state, per group. Entries whose counts are all zero
+    /// are omitted.
     layers: BTreeMap<(GroupId, Layer), Counts>,
     /// Groups whose replicas have been dropped but whose space is not yet reclaimed.
     pending_deletes: BTreeSet<GroupId>,
@@ -174,9 +175,9 @@ pub(crate) struct IndexParts {
 /// Effect on space of writing a hole (zeroes or a discard) over a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct HoleEffect {
-    /// Number of data blocks that the hole frees.
+    /// Number of data blocks that the zeroing or discard frees.
     pub(crate) data: u32,
-    /// Number of index pages that the hole changes and that still need per-block entries afterwards.
+    /// Number of index pages that the zeroing or discard changes and that still need per-block entries afterwards.
     pub(crate) pages: u32,
     /// Number of the changed index pages (`pages`) that now need a device block for the first time, because all their
     /// entries used to be the same absent or zero value.
@@ -309,7 +310,7 @@ impl Index {
         }
     }
 
-    /// Returns the highest generation seen for each volume.
+    /// Returns the highest writer generation seen for each volume, which is used to fence off older writers.
     pub(crate) fn seals(&self) -> &BTreeMap<VolumeId, Generation> {
         &self.seals
     }
@@ -322,8 +323,8 @@ impl Index {
         self.replicas.contains_key(&group)
     }
 
-    /// Returns the data block counts per group and view (snapshot or writable head). Views whose counts are all zero
-    /// are omitted.
+    /// Returns the data block counts for each snapshot and for the live volume state, per group. Entries whose counts
+    /// are all zero are omitted.
     pub(crate) fn layers(&self) -> &BTreeMap<(GroupId, Layer), Counts> {
         &self.layers
     }
@@ -643,7 +644,8 @@ impl Index {
         any.then_some(way)
     }
 
-    /// Whether chunk `key` has absent blocks with a version below `version`. All its index pages must be in memory.
+    /// Whether chunk `key` has never-written or discarded blocks whose recorded write version is below `version`. All
+    /// its index pages must be in memory.
     pub(crate) fn has_absent_below(&self, key: ChunkKey, version: Version) -> bool {
         let never = Chunk::NEVER;
         let chunk = self.chunks.get(&key).unwrap_or(&never);

@@ -16,8 +16,8 @@ use crate::store::limits::PAGE_ENTRIES;
 pub(super) type Edit = (Range<usize>, Entry);
 
 impl Index {
-    /// Copies the in-memory index page `from` to `to`, the page for the same blocks in another layer (another interval
-    /// of the snapshot history). If `from` is `None`, all blocks of the copy are absent.
+    /// Copies the in-memory index page `from` to `to`, the page for the same blocks at another point in the volume's
+    /// snapshot history. If `from` is `None`, all blocks of the copy are absent.
     pub(super) fn copy_page(&mut self, from: Option<PageKey>, to: PageKey, effects: &mut Effects) {
         let entries = match self.entries_of(from).expect("the page is in memory") {
             Entries::Uniform(hole) => return self.edit_page(to, &[(0..PAGE_ENTRIES as usize, hole)], effects),

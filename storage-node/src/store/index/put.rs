@@ -26,13 +26,14 @@ use crate::store::index::visible::Entries;
 use crate::store::index::{Effects, HoleEffect, Index, pages_of};
 use crate::store::limits::{LEAVES_PER_CHANGE, PAGE_ENTRIES};
 
-/// New content for a range of blocks in a view (a snapshot or the writable head). Version zero reverts a block, so that
-/// the view inherits it from its parent snapshot again.
+/// New content for a range of blocks in a snapshot or in the live volume. Content with write version zero reverts a
+/// block, so that it is inherited from the parent snapshot again.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Put<'a> {
     /// One index entry per block, applied regardless of the existing versions.
     Entries(&'a [Entry]),
-    /// An absent or zero state, applied to each block whose current version the `ApplyMode` rule allows it to replace.
+    /// Zeroes or discards the blocks. The `ApplyMode` decides, by comparing write versions, which existing blocks may
+    /// be replaced.
     Hole(UniformHole, ApplyMode),
 }
 
@@ -47,8 +48,7 @@ struct Replacement {
 /// The part of a block change (`Put`) that falls within one index page (256 blocks).
 struct PagePut<'a> {
     table: &'a ViewTable,
-    /// Key of the affected index page. Its layer number is the id of the view (snapshot or writable head) being
-    /// written.
+    /// Key of the affected index page. Its `layer` field identifies the snapshot or live volume state being written.
     at: PageKey,
     slots: Range<usize>,
     put: Put<'a>,
@@ -80,8 +80,8 @@ impl<'a> PagePut<'a> {
         self.at.chunk.layer
     }
 
-    /// Computes which entries of the index page this change replaces, as seen by the view being written. Returns `None`
-    /// if an index page needed to decide that is lost.
+    /// Computes which entries of the index page this change replaces, including entries inherited from older snapshots.
+    /// Returns `None` if an index page needed to decide that is lost.
     fn replaced(&self, index: &Index, stack: &Stack) -> Option<InlineVec<Replacement>> {
         let table = self.table;
         let view = self.view();
@@ -111,7 +111,7 @@ impl<'a> PagePut<'a> {
 }
 
 impl Index {
-    /// Writes `put` to the blocks `at` of a view (snapshot or writable head), and propagates it to the later views that
+    /// Writes `put` to the blocks `at` of a snapshot or of the live volume, and propagates it to the descendants that
     /// inherit these blocks.
     pub(super) fn put(&mut self, at: &Target, put: Put<'_>, effects: &mut Effects) {
         let table = self.views(at.group.volume).clone();
@@ -161,8 +161,9 @@ impl Index {
     }
 
     /// Removes the index pages that deleted snapshots still have for the same blocks as `at`, before these blocks
-    /// change. Otherwise the background cleanup could free a block twice (rule V5). Returns the pages of all views for
-    /// these blocks, or `None` if an index leaf that lists them is lost.
+    /// change. Otherwise the background cleanup could free a block twice (rule V5). Returns the pages that the
+    /// remaining snapshots and the live volume have for these blocks, or `None` if an index leaf that lists them is
+    /// lost.
     fn prepare(&mut self, table: &ViewTable, at: PageKey, takes_back: bool, effects: &mut Effects) -> Option<Stack> {
         let stack = self.stack_to_change(table, at, takes_back);
         (self.planted.is(Planted::ChangeBeforeRemove) || self.remove(table, &stack, effects)).then_some(stack)
@@ -188,9 +189,9 @@ impl Index {
         }
     }
 
-    /// Updates used space and block counts for the `replaced` index entries. Only blocks written in the changed view
-    /// itself are freed, since inherited ones still belong to a snapshot (rule V2). Replaced blocks of the parent
-    /// snapshot are counted in `hidden`.
+    /// Updates used space and block counts for the index entries in `replaced`, which a write has overwritten. Blocks
+    /// inherited from an older snapshot are not freed, since they still belong to it (rule V2). Those inherited from
+    /// the direct parent are counted in `hidden`.
     fn account(&mut self, put: &PagePut<'_>, replaced: &[Replacement], effects: &mut Effects) {
         let born_above = put.table.born_above(put.view());
         let own = |entry: Entry| entry.if_above(born_above).data_place();
@@ -224,8 +225,9 @@ impl Index {
         self.entries_of(Some(page))
     }
 
-    /// Applies the `replaced` entries of a snapshot also to the index page of a later view, wherever that view has
-    /// inherited the old entries. A repair of a snapshot thus reaches all views that share the block (rule V1).
+    /// Applies the changes `replaced`, made to a snapshot, also to the index page of a descendant, wherever that page
+    /// has inherited the old entries. A repair of a snapshot thus reaches all later snapshots and the live volume if
+    /// they share the block (rule V1).
     fn propagate(
         &mut self,
         put: &PagePut<'_>,
@@ -354,8 +356,8 @@ fn runs(slots: Range<usize>, is_uniform: bool) -> impl Iterator<Item = Range<usi
     slots.step_by(step).map(move |slot| slot..slot + step)
 }
 
-/// Returns 1 if `entry` has data that was written after the preceding snapshot, whose last version is `born_above`, and
-/// otherwise 0.
+/// Returns 1 if `entry` has data that is not inherited from a snapshot, and otherwise 0. `born_above` is the version of
+/// the last write included in the preceding snapshot.
 fn born_data(entry: Entry, born_above: Version) -> i64 {
     i64::from(entry.if_above(born_above).data_place().is_some())
 }

@@ -30,8 +30,9 @@ use crate::store::index::Index;
 use crate::store::index::chunk::{ChunkKey, PagePointer};
 use crate::store::limits::{DAMAGED_KNOWN_MAX, RECENT_CHUNK_CHANGES_MAX, RECENT_SEGMENT_BLOCKS_MAX, StoreLimits};
 
-/// Number of changes of one group in a sorted segment of the recent-changes list above which the segment caches the
-/// group's highest version, so that queries for newer versions can skip it.
+/// Threshold, in entries, for speeding up searches of the list of recent changes. If one segment of the list holds more
+/// entries of a group than this, it caches the group's highest write version, so that queries for newer writes can skip
+/// the segment.
 const LONG_RUN: usize = 64;
 
 /// Bounded list of the most recent block changes of all groups on the device. Answers "what changed above version V"
@@ -47,30 +48,32 @@ pub(crate) struct RecentChanges {
     sorted: VecDeque<Segment>,
     open: Segment,
     changes_max: usize,
-    /// Per chunk and view (snapshot or writable head), a bitmask of the index pages that may contain damaged blocks.
-    /// Listings of changes must report these blocks whatever their version.
+    /// Bitmask of the index pages that may contain damaged blocks, for each chunk of each snapshot or live volume.
+    /// Listings of changed blocks must report these blocks however long ago they were written.
     damaged: BTreeMap<ChunkKey, u64>,
     /// Device blocks that held segments since dropped from the list of recent changes. The last checkpoint still
     /// references them, so they cannot be freed yet.
     stale: Vec<u64>,
-    /// Whether a group's stable watermark (the version up to which all members have every write) has risen since the
-    /// last checkpoint started.
+    /// Whether any group's stable watermark has risen since the last checkpoint started. The watermark records how far
+    /// the group's writes have reached all of its replicas.
     has_new_stable: bool,
     planted: Planted,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct GroupWatermarks {
-    /// The list of recent changes covers all of the group's blocks with a version above this one.
+    /// Write version above which the list of recent changes is complete for this group. Older changes can be found only
+    /// by scanning the index.
     floor: Version,
-    /// Stable watermark as reported to this device: all members of the group hold every version up to this one.
+    /// Write version up to which every write has reached all replicas of the group, as reported to this device.
     stable: Version,
 }
 
 #[derive(Debug, Default)]
 struct Segment {
     changes: Vec<Change>,
-    /// Highest version of each group that has more than [`LONG_RUN`] changes in this segment, sorted by group.
+    /// Highest write version of each group that has more than [`LONG_RUN`] entries in this segment of the
+    /// recent-changes list, sorted by group. Lets queries for newer writes skip these entries.
     newest: Vec<(GroupNumber, Version)>,
     /// On-disk locations of the blocks that hold this segment of the recent-changes list, as of the most recently
     /// started checkpoint.
@@ -79,7 +82,8 @@ struct Segment {
     stored: usize,
 }
 
-/// Iterator, in chunk order, over a group's chunks that have damage or changes above a version.
+/// Iterator, in chunk order, over a group's chunks that have damaged blocks or were written after a given write
+/// version.
 pub(crate) struct ChangedChunks<'a> {
     /// The group's changes in each segment of the recent-changes list, with the number that the iterator has already
     /// consumed.
@@ -91,9 +95,9 @@ pub(crate) struct ChangedChunks<'a> {
 /// The recent changes and known damage of one chunk.
 pub(crate) struct ChangedChunk {
     pub(crate) chunk: ChunkIndex,
-    /// The chunk's changes, unordered. `None` if there are so many that reading the index pages is faster.
+    /// The chunk's recent changes, unordered. `None` if they are so numerous that reading the index pages is faster.
     pub(crate) changes: Option<Vec<Change>>,
-    /// Per view (snapshot or writable head), a bitmask of the chunk's index pages that may contain damaged blocks.
+    /// Bitmask of the chunk's index pages that may contain damaged blocks, for each snapshot and for the live volume.
     pub(crate) damaged: Vec<(Layer, u64)>,
 }
 
@@ -113,8 +117,8 @@ impl RecentChanges {
         }
     }
 
-    /// Creates a list of recent changes that claims to know no version of `group`, so that every listing of that
-    /// group's blocks scans the index.
+    /// Creates a list of recent changes that is marked as incomplete for `group`, so that every listing of that group's
+    /// blocks scans the index.
     #[cfg(test)]
     pub(crate) fn without_coverage(limits: &StoreLimits, group: GroupId) -> RecentChanges {
         let mut recent = RecentChanges::new(limits);
@@ -179,13 +183,13 @@ impl RecentChanges {
         }
     }
 
-    /// Discards the `changes` of a segment dropped from the list of recent changes, and raises each affected group's
-    /// floor: the version above which the list is complete. Changes above the group's stable watermark (the version up
-    /// to which all members have every write) are re-appended instead, as far as they fit. Otherwise:
+    /// Discards `changes`, the entries of a segment dropped from the list of recent changes, and raises the version
+    /// above which the list is complete for each affected group. Changes above the group's stable watermark, which may
+    /// not have reached all replicas, are re-appended instead, as far as they fit. Otherwise:
     ///
-    /// 1. A guest stops writing. Its last writes stay above the watermark, since no later write reports a higher one.
-    /// 2. Other guests fill the list, and the group's floor rises above the watermark.
-    /// 3. Every later attach of the idle volume asks for the changes above the watermark, and so scans its entire
+    /// 1. A client stops writing. Its last writes stay above the watermark, since no later write reports a higher one.
+    /// 2. Other clients fill the list, so that it no longer reaches back to the watermark.
+    /// 3. Every later attach of the idle volume requests the changes above the watermark, and so scans its entire
     ///    index.
     ///
     /// Groups with the fewest such changes are re-appended first. An eighth of the segment is kept free for new
@@ -232,8 +236,9 @@ impl RecentChanges {
         }
     }
 
-    /// Reassigns the records of damaged index pages of `group` after snapshots were deleted. Damage recorded under
-    /// `layer` moves to `view_of(layer)`, the view that has taken over these blocks, or is dropped if there is none.
+    /// Reassigns the records of damaged index pages of `group` after snapshots were deleted. `view_of` maps each old
+    /// snapshot id to the snapshot or live volume state that has taken over its blocks. A record is dropped if there is
+    /// none.
     pub(crate) fn merge(&mut self, group: GroupId, view_of: impl Fn(Layer) -> Option<Layer>) {
         let all = self.damaged.range(keys_of(group, ChunkIndex(0)..=ChunkIndex(u32::MAX)));
         for (key, pages) in all.map(|(key, pages)| (*key, *pages)).collect::<Vec<_>>() {
@@ -246,7 +251,7 @@ impl RecentChanges {
         }
     }
 
-    /// Raises the stable watermark of `group`: all its members hold every version up to `stable`.
+    /// Records that every write to `group` up to version `stable` has reached all of the group's replicas.
     pub(crate) fn set_stable(&mut self, group: GroupId, stable: Version) {
         let (_, group) = self.group_mut(group);
         if group.stable < stable {
@@ -255,13 +260,14 @@ impl RecentChanges {
         }
     }
 
-    /// Whether any group's stable watermark (the version up to which all members have every write) has risen since the
-    /// last checkpoint started.
+    /// Whether any group's stable watermark has risen since the last checkpoint started. The watermark records how far
+    /// the group's writes have reached all of its replicas.
     pub(crate) fn has_new_stable(&self) -> bool {
         self.has_new_stable
     }
 
-    /// Returns each group's stable watermark (the version up to which all members are in sync), omitting zeroes.
+    /// Returns, for each group, the write version up to which all of its replicas are known to be in sync. Omits groups
+    /// for which this is zero.
     pub(crate) fn stables(&self) -> impl Iterator<Item = (GroupId, Version)> {
         let stables = self
             .numbers

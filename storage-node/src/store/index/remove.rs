@@ -13,7 +13,7 @@ use crate::store::index::{Effects, Index};
 
 impl Stack {
     /// Returns the index pages that must be compared to find the blocks that a snapshot deletion frees: the pages of
-    /// the deleted snapshots, and those of the views that take over their blocks.
+    /// the deleted snapshots, and those of the children that take over their blocks.
     pub(super) fn compared(&self, table: &ViewTable) -> impl Iterator<Item = PageKey> {
         let heirs = self
             .dead
@@ -33,8 +33,8 @@ impl Index {
             .is_some_and(|removal| removal.next <= StackNumber::of(at))
     }
 
-    /// Returns a page key for each page number in `pages` for which chunk `key` has an index page in at least one
-    /// layer, that is, anywhere in its snapshot history.
+    /// Returns a page key for each page number in `pages` for which chunk `key` has an index page anywhere in its
+    /// snapshot history.
     pub(crate) fn stacks_in(&self, key: ChunkKey, pages: RangeInclusive<u8>) -> impl Iterator<Item = PageKey> + use<> {
         let mask = self.layers_of(key).fold(0, |mask, (_, chunk)| mask | chunk.mask());
         pages
@@ -46,9 +46,9 @@ impl Index {
     /// blocks, and frees the data that only they referenced. If an index leaf that lists these pages is lost, marks
     /// them all as lost and returns `false`.
     ///
-    /// No page of a stack changes while the stack still has pages of deleted snapshots. A block that such a page
-    /// inherited is therefore still referenced by the page in which it was written. Only blocks written in the view
-    /// that the removed page now belongs to, or in its deleted branch of snapshots, can become free.
+    /// No page of `stack` changes while it still has pages of deleted snapshots. A block that such a page inherited is
+    /// therefore still referenced by the page in which it was written. A block can become free only if it was written
+    /// in a deleted snapshot, or in the child that has taken over that snapshot's blocks.
     pub(super) fn remove(&mut self, table: &ViewTable, stack: &Stack, effects: &mut Effects) -> bool {
         if !self.are_leaves_loaded(stack.searched.clone()) {
             self.mark_pages_lost(
@@ -87,9 +87,9 @@ impl Index {
         true
     }
 
-    /// Returns each view whose count of overwritten parent blocks is being recomputed after a snapshot deletion, with
-    /// its own index page and its parent's. Only views for which `stack` (the pages of all views for the same 256
-    /// blocks) has both pages are included.
+    /// Returns the snapshots, and the live volume if affected, whose count of overwritten parent blocks is being
+    /// recomputed after a snapshot deletion. Each comes with its own index page and its parent's, and is omitted unless
+    /// both are in `stack`, the index pages for one range of 256 blocks.
     fn recounted(&self, table: &ViewTable, stack: &Stack) -> Vec<(Layer, [PageKey; 2])> {
         let views = stack
             .live
@@ -119,8 +119,8 @@ impl Index {
     }
 
     /// Applies a `Remove` log record: removes the index pages of deleted snapshots with the page numbers `pages` from
-    /// chunk `key`. Also recounts, for the views affected by the deletion, how many of their parent's blocks they have
-    /// overwritten in these pages.
+    /// chunk `key`. Also recounts how many parent blocks in these pages have been overwritten by each snapshot or live
+    /// volume that the deletion affects.
     pub(super) fn remove_stacks(&mut self, key: ChunkKey, pages: RangeInclusive<u8>, effects: &mut Effects) {
         if !self.tables.removals.contains_key(&key.group) {
             return;

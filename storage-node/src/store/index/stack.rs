@@ -23,11 +23,12 @@ use crate::store::limits::PAGES_PER_CHUNK;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct StackNumber(pub(crate) u64);
 
-/// The index pages that a replica has for the same 256 blocks in its different layers (intervals between snapshots),
-/// highest layer first. Includes only pages whose index leaves are in memory.
+/// All index pages that a replica has for one range of 256 blocks across the volume's snapshot history, in descending
+/// order of `Layer`. Includes only pages whose index leaves are in memory.
 #[derive(Debug)]
 pub(crate) struct Stack {
-    /// Each view (snapshot or writable head) that has its own index page for these 256 blocks, with that page.
+    /// The index pages for these 256 blocks that belong to an existing snapshot or to the live volume, each with its
+    /// owner's id.
     pub(super) live: SmallVec<[(Layer, PageKey); 2]>,
     pub(super) dead: Vec<PageKey>,
     /// Range of index keys that was searched for these pages. The result is complete only if the index leaves of this
@@ -55,8 +56,8 @@ impl StackNumber {
         StackNumber(StackNumber::of(at).0 + 1)
     }
 
-    /// Returns the key of the index page at this position in `group`, with layer 0, or `None` if the position is past
-    /// the last possible chunk.
+    /// Converts this position in the replica of `group` to an index page key, with the `layer` field set to 0. Returns
+    /// `None` if the position is past the last possible chunk.
     pub(crate) fn key(self, group: GroupId) -> Option<PageKey> {
         let chunk = ChunkIndex(u32::try_from(self.0 / u64::from(PAGES_PER_CHUNK)).ok()?);
         Some(ChunkKey::lowest(group, chunk).page((self.0 % u64::from(PAGES_PER_CHUNK)) as u8))
@@ -82,8 +83,7 @@ impl Stack {
             .map(|(_, page)| *page)
     }
 
-    /// Returns each view that descends from the snapshot `view` and has its own index page for these 256 blocks, with
-    /// that page.
+    /// Returns each descendant of the snapshot `view` that has its own index page for these 256 blocks, with that page.
     pub(super) fn descendants(&self, table: &ViewTable, view: Layer) -> impl Iterator<Item = (Layer, PageKey)> {
         self.live
             .iter()
@@ -119,8 +119,8 @@ impl Index {
         self.leaves_over(keys).all(|(_, leaf)| leaf.state == LeafState::Loaded)
     }
 
-    /// Returns the in-memory indexes of the chunk of `key`, one for each layer (interval between snapshots) that has
-    /// one, oldest first.
+    /// Returns all in-memory indexes of the chunk of `key` across the volume's snapshot history, oldest first. There is
+    /// at most one for each interval between two snapshots.
     pub(crate) fn layers_of(&self, key: ChunkKey) -> impl DoubleEndedIterator<Item = (&ChunkKey, &Chunk)> {
         self.chunks.range(key.all_layers())
     }
@@ -147,9 +147,9 @@ impl Index {
         (found, needs)
     }
 
-    /// Collects the index pages that all layers (intervals between snapshots) have for the same blocks as `at`.
-    /// Separates them into live pages, which an existing view owns, and dead ones, which are left over from deleted
-    /// snapshots.
+    /// Collects all index pages that cover the same blocks as `at`, across the volume's snapshot history. Separates the
+    /// live pages, which belong to an existing snapshot or to the live volume, from the dead ones left over from
+    /// deleted snapshots.
     pub(super) fn stack(&self, table: &ViewTable, at: PageKey) -> Stack {
         let mut stack = Stack {
             live: SmallVec::new(),
@@ -166,16 +166,16 @@ impl Index {
         stack
     }
 
-    /// Whether page `at` belongs to the volume's writable head, and no deleted snapshot still has a page for the same
-    /// blocks. If so, an index page found under this key is the head's own and no snapshot reads it, so most reads and
-    /// writes need not search the pages of snapshots.
+    /// Whether index page `at` belongs to the live volume, and no deleted snapshot still has a page for the same
+    /// blocks. If so, no snapshot reads a page found under this key, so most reads and writes need not search the pages
+    /// of snapshots.
     pub(super) fn is_plain_head(&self, table: &ViewTable, at: PageKey) -> bool {
         at.chunk.layer == table.head() && !self.awaits_removal(at)
     }
 
-    /// Returns the chunk that has the writable head's own index page `at`, if that is found [without searching the
-    /// snapshots' pages](Self::is_plain_head). A lost page is left to the search, because it may belong to a deleted
-    /// snapshot.
+    /// Returns the chunk that holds the live volume's own index page `at`, if that is found [without searching the
+    /// snapshots' pages](Self::is_plain_head). Returns `None` for a lost page, because it may belong to a deleted
+    /// snapshot and needs the full search.
     ///
     /// No change in a batch removes the page from this chunk, so neither planning nor applying a record needs other
     /// index leaves.

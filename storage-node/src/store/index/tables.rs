@@ -21,8 +21,8 @@ pub(crate) struct Tables {
     table_bytes: usize,
     /// Bytes collected so far of the snapshot table being restored from a checkpoint, which stores it in fragments.
     pieces: Vec<u8>,
-    /// Version up to which each replica has every write, as reported by the volume's holder. Replicas at version zero
-    /// are omitted.
+    /// Write version up to which each replica has received every write, as reported by the client that has the volume
+    /// attached for writing. Replicas at version zero are omitted.
     synced_through: BTreeMap<GroupId, Version>,
     pub(super) removals: BTreeMap<GroupId, Removal>,
     /// Replicas that are unusable because their index pages do not fit the snapshot history in their volume's current
@@ -30,20 +30,20 @@ pub(crate) struct Tables {
     inconsistent: BTreeSet<GroupId>,
 }
 
-/// Progress of removing the index pages of deleted views from one replica (rule V5).
+/// Progress of removing the index pages of deleted snapshots from one replica (rule V5).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Removal {
     /// Position of the background scan that removes the index pages of deleted snapshots. No such pages remain before
     /// it.
     pub(crate) next: StackNumber,
-    /// Whether an entire branch of the snapshot tree was deleted, so that no remaining view takes over some of the
-    /// index pages.
+    /// Whether an entire branch of the snapshot tree was deleted, leaving index pages that no remaining snapshot or
+    /// live volume inherits.
     pub(crate) has_dead_branch: bool,
 }
 
 impl Tables {
-    /// Returns the view table (snapshot tree) of `volume`. A volume without one has no snapshots, keeps all blocks in
-    /// layer 0, and uses a faster path through the index.
+    /// Returns the table of snapshots of `volume`, if one is stored. A volume without one has no snapshots, keeps all
+    /// blocks under `Layer` 0, and uses a faster path through the index.
     pub(crate) fn get(&self, volume: VolumeId) -> Option<&StampedTable> {
         self.by_volume.get(&volume)
     }
@@ -150,8 +150,8 @@ impl Index {
         self.has_table(group) || !self.has_replica(group)
     }
 
-    /// Returns `key` with its layer set to the view (snapshot or writable head) in which `version` was written, or
-    /// `None` if there is no such view. A block shared by several views is scrubbed and reported under this one (rule
+    /// Returns `key` changed to refer to the snapshot or live volume state in which the write with `version` was made,
+    /// or `None` if there is none. A block shared by several snapshots is scrubbed and reported under this key (rule
     /// V7).
     pub(crate) fn birth_key(&self, key: ChunkKey, version: Version) -> Option<ChunkKey> {
         Some(key.in_layer(self.views(key.group.volume).view_of_version(version)?))
@@ -187,14 +187,16 @@ impl Index {
         }
     }
 
-    /// Returns the replicas of `volume` whose index pages do not fit the snapshot history in the view table `new`.
-    /// Using them under that table would free blocks that other pages still reference.
+    /// Returns the replicas of `volume` whose index pages do not fit the snapshot history in the table of snapshots
+    /// `new`. Using them under that table would free blocks that other pages still reference.
     ///
-    /// Current members of a group are consistent with every table from an honest holder (rules V11 and V15). A former
-    /// member may not be:
+    /// Current members of a group are consistent with every table from a correctly behaving client (rules V11 and V15).
+    /// A former member may not be:
     /// 1. It is ejected while it has pages of two branches of the snapshot tree.
-    /// 2. One branch is deleted, and its layer numbers are assigned to a view of the other.
-    /// 3. The device receives that table. The view now reads a page that inherits from the wrong branch.
+    /// 2. One branch is deleted, and the `Layer` numbers that key its pages are assigned to a snapshot or the live
+    ///    volume on the other branch.
+    /// 3. The device receives that table. The new owner of these numbers now reads a page that inherits from the wrong
+    ///    branch.
     pub(crate) fn inconsistent_with(&self, volume: VolumeId, new: &ViewTable) -> Vec<GroupId> {
         let old = self.views(volume);
         let end = |span: &Span| (span.last_layer, span.last_version);
@@ -247,14 +249,15 @@ impl Index {
     }
 }
 
-/// Returns the views of the snapshot table `new` that take over the blocks of a snapshot deleted since table `old`.
+/// Returns the ids of the snapshots or live volume state in the snapshot table `new` that take over the blocks of a
+/// snapshot deleted since table `old`.
 pub(crate) fn merged_views(old: &ViewTable, new: &ViewTable) -> BTreeSet<Layer> {
     let gone = old.views().iter().filter(|view| new.view(view.layer).is_none());
     gone.filter_map(|view| new.view_of_layer(view.layer)).collect()
 }
 
-/// Whether the snapshot table `new` is a valid successor of `old`: no view of `old` is split across several views, and
-/// each keeps the same ancestors' data.
+/// Whether the snapshot table `new` is a valid successor of `old`: the data of a snapshot in `old` is never split among
+/// several snapshots in `new`, and each still inherits the same data from its ancestors.
 fn is_valid_successor(old: &ViewTable, new: &ViewTable) -> bool {
     let keeps_parent = |(at, view): (usize, &View)| {
         let mut earlier = old.views()[..at].iter().map(|view| view.layer);
@@ -270,8 +273,8 @@ fn is_valid_successor(old: &ViewTable, new: &ViewTable) -> bool {
     old.spans().iter().all(stays) && old.views().iter().enumerate().all(keeps_parent)
 }
 
-/// Whether a layer (the writes between two snapshots) that belongs to no view in table `old`, because its branch of
-/// snapshots was deleted, belongs to a view again in `new`.
+/// Whether the snapshot table `new` claims data that has no owner in table `old`, because the entire branch of
+/// snapshots that it belonged to was deleted.
 fn revives_dead_layer(old: &ViewTable, new: &ViewTable) -> bool {
     old.spans()
         .iter()

@@ -27,8 +27,8 @@ pub(crate) enum Entries<'a> {
     Listed(&'a ResidentPage, &'a [Change]),
 }
 
-/// The index entries of a block range as seen by one view (a snapshot or the writable head), including those inherited
-/// from older snapshots.
+/// The index entries of a block range as read from one snapshot or from the live volume, including those inherited from
+/// older snapshots.
 #[derive(Debug)]
 pub(crate) struct VisibleEntries<'a> {
     range: BlockRange,
@@ -165,8 +165,8 @@ impl Index {
         }
     }
 
-    /// Finds the index page from which the view (snapshot or writable head) of `at` reads these blocks: its own, or an
-    /// ancestor snapshot's. Also returns the key range searched. Only index leaves in memory are searched.
+    /// Finds the index page that serves reads of `at`: the own page of the snapshot or live volume that `at` refers to,
+    /// or else an ancestor snapshot's. Also returns the key range searched. Only index leaves in memory are searched.
     pub(crate) fn find(&self, table: &ViewTable, at: PageKey) -> (Option<PageKey>, RangeInclusive<ChunkKey>) {
         let view = at.chunk.layer;
         let spans = table.spans();
@@ -182,8 +182,8 @@ impl Index {
         )
     }
 
-    /// Returns the index entry of `block` as seen by the view (snapshot or writable head) of `key`, or `None` if the
-    /// required index parts are not in memory.
+    /// Returns the index entry of `block` in chunk `key`, which may be inherited from an older snapshot, or `None` if
+    /// the required index parts are not in memory.
     pub(crate) fn entry(&self, key: ChunkKey, block: u32) -> Option<Entry> {
         let Some(held) = self.tables.get(key.group.volume) else {
             return self.chunk(key)?.entry(block);
@@ -193,7 +193,7 @@ impl Index {
         Some(entries.get(slot_of(block)))
     }
 
-    /// Returns the index entries of the blocks `at` as seen by their view (snapshot or writable head), and marks the
+    /// Returns the index entries of the blocks `at`, including those inherited from older snapshots, and marks the
     /// pages as recently used. Fails if a required part of the index is not in memory.
     pub(crate) fn visible_entries(&self, at: &Target) -> Result<VisibleEntries<'_>, MissingParts> {
         const AT_HAND: &str = "nothing is unknown";

@@ -69,7 +69,8 @@ pub struct CheckpointSummary {
     pub commit: u64,
     /// Number of device blocks in the checkpoint's top-level directory.
     pub directory_blocks: u64,
-    /// Number of volumes for which the checkpoint has a seal (the highest generation seen).
+    /// Number of volumes for which the checkpoint has a seal: a record of the highest writer generation seen, which
+    /// fences off older writers.
     pub seals: u64,
     /// Number of replicas in the checkpoint.
     pub replicas: u64,
@@ -90,10 +91,11 @@ pub struct Contents {
     pub space: Space,
     /// Saved scrub progress, or `None` if the device has never been scrubbed.
     pub scrub: Option<ScrubState>,
-    /// Highest sealed generation of each volume.
+    /// Highest writer generation that the device has seen for each volume. Clients with an older generation are fenced
+    /// off.
     pub seals: Vec<(VolumeId, Generation)>,
-    /// Metadata blobs stored by the node, such as the signed statement of the cluster's incarnation, volume descriptors
-    /// and group configurations.
+    /// Metadata blobs that the node has stored on the device, such as the signed cluster certificate, volume
+    /// descriptors and group configurations.
     pub notes: BTreeMap<NoteSubject, Note>,
     /// The replicas, ordered by group. Limited to `InspectOptions::volume` if that is set.
     pub replicas: Vec<ReplicaSummary>,
@@ -135,17 +137,17 @@ pub struct ReplicaSummary {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LayerSummary {
     pub layer: Layer,
-    /// Number of chunks that the index lists for this layer (the writes between two snapshots).
+    /// Number of chunks that the index lists for this interval between two snapshots.
     pub chunks: u64,
-    /// Number of chunks that have data in this layer (the writes between two snapshots).
+    /// Number of chunks that have data for this interval between two snapshots.
     pub data_chunks: u64,
     /// Number of index pages with per-block entries, whether on the device or awaiting the next checkpoint.
     pub index_pages: u64,
-    /// Number of data blocks that this layer (the writes between two snapshots) references and that no earlier layer
-    /// shares.
+    /// Number of data blocks that the index references for this interval between two snapshots, excluding blocks shared
+    /// with earlier intervals.
     pub data_blocks: u64,
-    /// Number of contiguous device extents that hold the layer's data, counted per chunk. Equals `data_chunks` if
-    /// nothing is fragmented.
+    /// Number of contiguous device extents that hold the data of this interval between two snapshots, counted per
+    /// chunk. Equals `data_chunks` if nothing is fragmented.
     pub extents: u64,
 }
 
@@ -215,7 +217,7 @@ pub struct DamagedBlocks {
     pub block: u32,
     /// Number of affected blocks.
     pub count: u32,
-    /// Last acknowledged version of the blocks, or `None` if unknown.
+    /// Version stamp of the last acknowledged write to the damaged blocks, or `None` if unknown.
     pub version: Option<Version>,
 }
 

@@ -32,19 +32,20 @@ pub(crate) struct CollectRequest {
     pub(crate) to: Cursor,
     pub(crate) above: Version,
     pub(crate) runs_max: usize,
-    /// If `true`, lists each block once, under the view (snapshot or writable head) in which it was written. If
-    /// `false`, lists every block visible in the view `from.layer`, including inherited ones.
+    /// If `true`, lists each block once, under the snapshot or live volume state in which it was written. If `false`,
+    /// lists every block readable in the one that `from.layer` identifies, including blocks inherited from older
+    /// snapshots.
     pub(crate) born_only: bool,
 }
 
 /// Filter that selects which blocks of an index page are listed.
 #[derive(Clone, Copy)]
 struct ListFilter {
-    /// Id of the view (snapshot or writable head) under which the blocks are reported.
+    /// Id of the snapshot, or of the live volume state, under which the blocks are reported.
     view: Layer,
     above: Version,
-    /// Version above which damaged blocks are listed. It may be lower than `above`, so that damage to older blocks is
-    /// reported too.
+    /// Damaged blocks are listed only if their write version is higher than this. It may be lower than `above`, the
+    /// threshold for intact blocks, so that damage to older blocks is reported too.
     damaged_above: Version,
 }
 
@@ -80,7 +81,8 @@ pub(crate) struct Collect {
     pins: Vec<PageKey>,
     /// Pages that the listing has prefetched and not yet listed.
     prefetched: Vec<PageKey>,
-    /// Number of index pages and leaves that the listing may still load.
+    /// Number of index pages and leaves that this block listing may still load before it must respond with a partial
+    /// result.
     loads_left: usize,
 }
 
@@ -95,7 +97,8 @@ struct RunList {
     pages_left: usize,
 }
 
-/// One attempt to advance a `Collect` request using the index parts that are in memory.
+/// One attempt to advance a listing of a replica's blocks (`Collect` request) using only the index pages and leaves
+/// that are in memory.
 struct Listing<'a> {
     runs: &'a mut RunList,
     /// Position at which the block listing had to stop because an index page or leaf is not in memory, or `None` if it
@@ -107,8 +110,8 @@ struct Listing<'a> {
     pins: Vec<PageKey>,
     /// Number of pages that the look-ahead for prefetching may still examine.
     lookahead_left: usize,
-    /// Number of block ranges that will certainly still fit into the response after all the pages examined so far for
-    /// prefetching have been listed. Prefetching stops when it runs out.
+    /// Remaining capacity of the response, in block ranges, assuming the worst case for all index pages examined so far
+    /// for prefetching. Prefetching stops when it runs out.
     room_ahead: usize,
     /// In-memory pages that this attempt has listed.
     scanned: Vec<PageKey>,
@@ -384,8 +387,8 @@ impl Listing<'_> {
         Ok(())
     }
 
-    /// Lists those `blocks` of a chunk that are newer than `wanted.above`, and the damaged ones with the version that
-    /// they had.
+    /// Adds to the response those `blocks` of a chunk that were written after version `wanted.above`. Also adds damaged
+    /// blocks, each with the version of the write whose data was lost.
     fn list_chunk(
         &mut self,
         index: &Index,

@@ -28,7 +28,7 @@ pub(super) struct LogCursor {
 /// Log records that have been read but not yet replayed, and the read-ahead cache.
 #[derive(Debug, Default)]
 pub(super) struct LogRead {
-    /// Records that have a successor and are therefore known to have been durable, oldest first.
+    /// Log records that are known to have been durable because a later record follows them, oldest first.
     confirmed: VecDeque<ReadRecord>,
     /// The most recently read record, whose successor has not been found yet.
     last: Option<ReadRecord>,
@@ -193,7 +193,8 @@ impl Recovery {
         })
     }
 
-    /// Starts replaying the records that have a successor, by loading the index pages that they need.
+    /// Starts replaying the log records that are known to be durable because a later record follows them. First loads
+    /// the index pages that they need.
     fn apply_confirmed(&mut self, after: NextStep) -> Step {
         let records = std::mem::take(&mut self.loaded.log.confirmed);
         self.load_pages(records, after);

@@ -38,8 +38,8 @@ pub(super) struct Sweep {
     pages_total: u64,
 }
 
-/// Pass of the sweep for leaked blocks. The first reads only the leaves, which are few and reveal whether any page is
-/// known to be lost.
+/// Stage of recovery's two-pass index scan for leaked blocks. The first pass reads only the index leaves, which are few
+/// and reveal whether any index page is known to be lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Pass {
     Leaves,

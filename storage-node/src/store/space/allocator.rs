@@ -219,8 +219,8 @@ impl Allocator {
         closed.map(|region| u64::from(self.region_available(region))).sum()
     }
 
-    /// Chooses the free-space map page to load that has the most useful free extents of kind `runs`. The page is not
-    /// chosen again until its free block counts change.
+    /// Chooses the next free-space map page to load: the one with the most free blocks in the kind of extents that
+    /// `runs` selects, large or small. The page is not chosen again until its free block counts change.
     pub(super) fn choose_page(&mut self, runs: RunKind) -> Option<(MapPage, PageSummary)> {
         let page = self
             .non_resident
@@ -690,8 +690,8 @@ impl Allocator {
         Some(Extent { place, count })
     }
 
-    /// Returns the first free block of `range` that lies in a region whose free extents are of the kind that `runs`
-    /// allows.
+    /// Returns the first free block of `range`. If `runs` is `Short`, skips the device regions that have a large free
+    /// extent, to preserve these for large writes.
     fn find_any(&self, range: &Range<u64>, runs: RunKind) -> Option<u64> {
         let mut from = self.region_of(range.start);
         let end = self.region_of(range.end - 1).next();

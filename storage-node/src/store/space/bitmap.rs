@@ -128,7 +128,7 @@ impl Bitmap {
         page_bits.map(|word| self.clear_bits(word, range).count_ones()).sum()
     }
 
-    /// Returns the length of the longest run of clear bits in `range`.
+    /// Returns the length of the longest sequence of consecutive clear bits in `range`.
     pub(crate) fn longest_clear(&self, range: &Range<u64>) -> u32 {
         if range.is_empty() {
             return 0;
@@ -155,7 +155,7 @@ impl Bitmap {
         longest
     }
 
-    /// Returns the start of the first run of `count` clear bits in `range`.
+    /// Returns the start of the first sequence of `count` consecutive clear bits in `range`.
     pub(crate) fn find_clear(&self, range: &Range<u64>, count: u32) -> Option<u64> {
         if range.is_empty() {
             return None;

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-/// Tag that orders reads relative to block releases. All reads issued between two calls of `ReadFence::cut` share one
-/// number.
+/// Sequence number that tags device reads, so that a released block is reused only after all reads issued before its
+/// release have completed. All reads issued between two calls of `ReadFence::cut` share one number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ReadNumber(u64);
 

@@ -20,9 +20,9 @@ use crate::store::space::map::MapPointer;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct JournalBlock {
     pub(crate) pointer: MapPointer,
-    /// Cumulative number of free-space map pages whose full state the journal has repeated, as of the end of the
-    /// checkpoint that wrote this block. Once the count has grown by the number of pages in the map, every page has
-    /// been repeated since, and this block is obsolete.
+    /// Position in the round-robin rewriting of free-space map pages into the journal, as of the end of the checkpoint
+    /// that wrote this journal block. Counts the pages rewritten so far. Once the count has grown by the number of
+    /// pages in the map, every page has newer state in the journal, and this block is obsolete.
     pub(crate) rejournaled: u64,
 }
 

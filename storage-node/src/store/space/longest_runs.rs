@@ -71,8 +71,8 @@ impl LongestRuns {
         slot.take_if(|_| most == 0);
     }
 
-    /// Returns the first region in `from..end` with a free extent of at least `want` blocks, among the regions that
-    /// `runs` allows.
+    /// Returns the first device region in `from..end` with a free extent of at least `want` blocks. If `runs` is
+    /// `Short`, skips regions that have a large free extent.
     pub(super) fn first(&self, from: Region, end: Region, want: u16, runs: RunKind) -> Option<Region> {
         let within = |regions: Range<u32>| regions.map(Region).find(|region| self.get(*region, runs) >= want);
         let [head, groups, tail] = split(from, end);
@@ -84,7 +84,8 @@ impl LongestRuns {
         )
     }
 
-    /// Returns the length in blocks of the longest free extent in those regions of `from..end` that `runs` allows.
+    /// Returns the length in blocks of the longest free extent in the device regions `from..end`. If `runs` is `Short`,
+    /// ignores regions that have a large free extent.
     pub(super) fn max(&self, from: Region, end: Region, runs: RunKind) -> u16 {
         let [head, groups, tail] = split(from, end);
         let edges = head.chain(tail).map(|region| self.get(Region(region), runs));

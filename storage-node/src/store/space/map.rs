@@ -427,14 +427,15 @@ impl FreeSpaceMap {
         &self.overdue
     }
 
-    /// Iterates over the map pages after `hand`, wrapping around, each with the number of edits that writing it in full
-    /// would eliminate.
+    /// Iterates over the free-space map pages after page `hand`, wrapping around. Each comes with the number of
+    /// journaled bit changes that writing it in full would eliminate.
     pub(super) fn edits_after(&self, hand: MapPage) -> impl Iterator<Item = (MapPage, usize)> {
         let pages = self.pages.range(MapPage(hand.0 + 1)..).chain(self.pages.range(..=hand));
         pages.map(|(at, page)| (*at, if page.needs_full_write { 0 } else { page.edits.len() }))
     }
 
-    /// Returns the number of edits in memory, and the number that will remain after the next checkpoint.
+    /// Returns the number of bit changes held in memory that are not yet part of their free-space map page's on-disk
+    /// copy, and the number that will remain after the next checkpoint.
     pub(super) fn edits(&self) -> (usize, usize) {
         (self.edits, self.edits - self.full_write_edits)
     }

@@ -199,14 +199,14 @@ impl SpaceMap {
         [next, self.run, self.reserved]
     }
 
-    /// Returns one past the higher of the two blocks that the log has already announced for future records and so
-    /// cannot give up: the next record's location, and the start of the log's next extent.
+    /// Returns the device block just past those that the log cannot release, because an existing record points to them.
+    /// These are the next record's location and the start of the log's next extent.
     pub(crate) fn log_end(&self) -> u64 {
         self.next.max(self.reserved.place) + 1
     }
 
     /// Releases the blocks from `end` on of the extents allocated in advance for the log. Returns `false`, and releases
-    /// nothing, if the log has already announced a block at or after `end` for a future record.
+    /// nothing, if an existing log record points to a block at or after `end` as the location of a future record.
     pub(crate) fn trim_log(&mut self, end: u64) -> bool {
         if self.log_end() > end {
             return false;
@@ -250,8 +250,8 @@ impl SpaceMap {
     }
 
     /// Chooses the location of the log record after the one being built: in the log's current extent while it lasts,
-    /// otherwise at the start of the extent reserved to follow it. The previous record has announced exactly these
-    /// options, so that recovery knows where to search if the record being built is damaged.
+    /// otherwise at the start of the extent reserved to follow it. The previous record's forward pointers list exactly
+    /// these options, so that recovery knows where to search if the record being built is damaged.
     pub(crate) fn advance(&mut self) -> LogAhead {
         if self.run.count > 0 {
             self.next = self.allocate(1).place;

@@ -32,7 +32,8 @@ impl PageSummary {
 #[derive(Clone, Debug, Default)]
 struct BusyBlocks {
     edits: Vec<Edit>,
-    /// Approximate number of blocks that are allocated after applying `edits`.
+    /// Approximate number of this free-space map page's blocks that are allocated but not recorded in the map, such as
+    /// log blocks, after applying `edits`.
     count: usize,
 }
 

@@ -6,8 +6,8 @@ use cairn_proto::block::{BlockState, Content, Run};
 use cairn_proto::ids::{ChunkIndex, Layer};
 use cairn_proto::units::BlockRange;
 
-/// Address of a block: its chunk, its layer (the head or snapshot in which it was written), and its index within the
-/// chunk.
+/// Address of a block in the test model: its chunk, the id of the snapshot or live volume state in which it was
+/// written, and its index within the chunk.
 pub type Key = (u32, u32, u32);
 
 /// An extent of consecutive blocks `start .. end` that all have the same state.
@@ -22,8 +22,8 @@ struct Piece {
 /// same content compare equal.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Blocks {
-    /// Extents of blocks with equal state, by chunk and layer (the head or snapshot in which they were written). They
-    /// are sorted, disjoint and of maximal length.
+    /// Extents of blocks with equal state, keyed by chunk and by the snapshot or live volume state in which they were
+    /// written. They are sorted, disjoint and of maximal length.
     pieces: BTreeMap<(u32, u32), Vec<Piece>>,
 }
 
@@ -41,13 +41,13 @@ impl Blocks {
         (piece.start <= block).then_some(&piece.state)
     }
 
-    /// Sets all blocks of `range` in `layer` to `state`.
+    /// Sets all blocks of `range` to `state`, in the snapshot or live volume state with id `layer`.
     pub fn set(&mut self, layer: u32, range: BlockRange, state: BlockState) {
         self.update(layer, range, |_| Some(state));
     }
 
-    /// Updates the blocks of `range` in `layer`. `new` maps a block's state to its new state, or to `None` to leave it
-    /// unchanged.
+    /// Updates the blocks of `range` in the snapshot or live volume state with id `layer`. `new` maps a block's state
+    /// to its new state, or to `None` to leave it unchanged.
     pub fn update(&mut self, layer: u32, range: BlockRange, new: impl Fn(BlockState) -> Option<BlockState>) {
         let pieces = self.pieces.entry((range.chunk().0, layer)).or_default();
         let start = range.start();
@@ -94,9 +94,8 @@ impl Blocks {
         })
     }
 
-    /// Returns a copy in which the blocks of each layer (the writes between two snapshots) are moved to the layer that
-    /// `into` returns, or omitted for `None`. This models deleting snapshots. Where blocks collide, the newest version
-    /// wins.
+    /// Returns a copy that models deleting snapshots. `into` maps each snapshot id to the id that takes over its
+    /// blocks, or to `None` to drop them. Where blocks collide, the newest write wins.
     pub fn merged(&self, into: impl Fn(Layer) -> Option<Layer>) -> Blocks {
         let mut merged = Blocks::NONE;
         for Run { layer, range, state } in self.runs() {

@@ -31,7 +31,8 @@ pub fn range(chunk: u32, start: u32, blocks: u32) -> BlockRange {
     BlockRange::new(ChunkIndex(chunk), start, blocks).expect("a range within a chunk")
 }
 
-/// Returns the deterministic test content that `version` writes to the block `volume_block`.
+/// Returns the test content of block `volume_block`, derived deterministically from that block number and the write
+/// version `version`.
 pub fn content(volume_block: u64, version: Version) -> Vec<u8> {
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     block.extend_from_slice(&volume_block.to_le_bytes());
@@ -42,7 +43,8 @@ pub fn content(volume_block: u64, version: Version) -> Vec<u8> {
     block
 }
 
-/// Returns the deterministic test content that `version` writes to all blocks of `range`.
+/// Returns the test content of all blocks of `range`, derived deterministically from each block number and the write
+/// version `version`.
 pub fn contents(range: BlockRange, version: Version) -> Bytes {
     let mut buf = BlockBuf::zeroed(range.count() as usize);
     for (i, block) in (0..).zip(buf.chunks_exact_mut(BLOCK_BYTES)) {
@@ -51,7 +53,8 @@ pub fn contents(range: BlockRange, version: Version) -> Bytes {
     buf.freeze()
 }
 
-/// Builds the payload (test content and checksums) of a data write of `version` to `range`.
+/// Builds the payload of a test write to `range`: deterministic content derived from the write version `version`, and
+/// its checksums.
 pub fn data(range: BlockRange, version: Version) -> WriteContent {
     let bytes = contents(range, version);
     WriteContent::Data {

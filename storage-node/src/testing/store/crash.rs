@@ -44,12 +44,14 @@ pub struct CrashRun {
     /// Number of random outcomes of each kind (torn sectors, or a random subset of whole blocks surviving) to test for
     /// a power cut at which more than [`SUBSETS_MAX`] blocks have non-durable writes.
     pub torn: u32,
-    /// Interval, in power cuts, at which the recovery itself is also cut at each of its operations.
+    /// Sampling interval for nested crashes: after one in every `nested_every` power cuts, the test also cuts power at
+    /// each disk operation of the recovery.
     pub nested_every: u64,
-    /// Interval, in power cuts, at which the recovered store serves further requests and is then reopened.
+    /// Sampling interval for testing continued operation: after one in every `resume_every` power cuts, the recovered
+    /// store serves further requests and is then reopened.
     pub resume_every: u64,
-    /// Interval, in power cuts, at which the device is audited to check that each allocated block has exactly one
-    /// owner.
+    /// Sampling interval for audits: after one in every `audit_every` power cuts, the test checks that each allocated
+    /// device block has exactly one owner.
     pub audit_every: u64,
     /// If set, power is cut only at the crash point with this sequence number, to replay a failure.
     pub only: Option<u64>,

@@ -19,7 +19,8 @@ use crate::testing::{MemoryDevice, PowerCut, Prng};
 pub enum InitialContent {
     /// The device is blank.
     Blank,
-    /// A Cairn store with data. It is reformatted with the same UUID and a new incarnation.
+    /// The device already holds a Cairn store with data. The test reformats it with the same UUID and a new incarnation
+    /// number, which distinguishes one formatting from the next.
     Cairn,
     /// Foreign data in every block.
     Foreign,

@@ -172,7 +172,7 @@ impl DenseStore {
         self.settle();
     }
 
-    /// The version of the last write.
+    /// Returns the version stamp given to the most recent test write.
     pub fn newest(&self) -> Version {
         let generation = Generation::new(1).expect("not zero");
         Version::new(generation, Seq::new(self.version).expect("fewer writes than that"))

@@ -344,8 +344,8 @@ pub fn examine(mut device: MemoryDevice, seed: u64) -> bool {
     true
 }
 
-/// Lists and reads all data visible in `view` (the volume's head or a snapshot), including data inherited from older
-/// snapshots. With `None`, covers every view, but only the blocks that were written in it.
+/// Lists and reads all data of the snapshot or live volume state `view`, including data inherited from older snapshots.
+/// With `None`, covers all snapshots and the live volume, each without its inherited blocks.
 fn read_listed(rig: &mut Rig, view: Option<Layer>) {
     let mut from = Some(Cursor {
         layer: view.unwrap_or_default(),

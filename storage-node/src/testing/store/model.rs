@@ -25,12 +25,12 @@ pub struct Model {
     pub seal: u32,
     /// The stored notes (small metadata records) about the cluster, the volume and the group.
     pub notes: BTreeMap<NoteSubject, Note>,
-    /// The volume's table of views (head and snapshots).
+    /// The volume's table of snapshots, or `None` if none has been stored.
     pub table: Option<StampedTable>,
     /// Write version up to which the replica is recorded as having every write.
     pub synced_through: Version,
-    /// States of all blocks ever written, each keyed by the head or snapshot in which it was written. Checksums stand
-    /// in for the content.
+    /// States of all blocks ever written, each keyed by the snapshot or live volume state in which it was written.
+    /// Checksums stand in for the content.
     pub blocks: Blocks,
 }
 
@@ -212,8 +212,9 @@ impl Model {
     }
 }
 
-/// Lists and reads the store's blocks with write versions above `above`. Covers all blocks visible in `view` (the
-/// volume's head or a snapshot). With `None`, covers every view, but only the blocks that were written in it.
+/// Lists and reads the store's blocks with write versions above `above`. Covers all blocks of the snapshot or live
+/// volume state `view`, including inherited ones. With `None`, covers all snapshots and the live volume, each without
+/// its inherited blocks.
 pub fn list(rig: &mut Rig, view: Option<Layer>, above: Version) -> Result<Blocks, String> {
     let mut found = Blocks::NONE;
     let born_only = view.is_none();

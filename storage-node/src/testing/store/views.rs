@@ -12,20 +12,20 @@ use super::rig::Rig;
 use crate::store::{StoreRequest, ViewUsage};
 
 impl Model {
-    /// Returns the volume's table of views, or the initial table if none has been stored.
+    /// Returns the volume's table of snapshots, or the initial table without snapshots if none has been stored.
     pub fn views(&self) -> &ViewTable {
         self.table.as_ref().map_or(ViewTable::first(), |held| &held.table)
     }
 
-    /// Returns all blocks visible in `view` (the volume's head or a snapshot), including those inherited from older
-    /// snapshots, all keyed by `view`.
+    /// Returns all blocks of the snapshot or live volume state `view`, including those inherited from older snapshots.
+    /// All are keyed as if they had been written in `view`.
     pub fn visible_blocks(&self, view: Layer) -> Blocks {
         self.blocks
             .merged(|layer| self.views().path(view).any(|on_path| on_path == layer).then_some(view))
     }
 
-    /// Whether `request` is inconsistent with the model's table of views (the volume's head and snapshots): it names a
-    /// view that does not exist, or carries a write version that belongs to another view.
+    /// Whether `request` is inconsistent with the model's table of snapshots: it targets a snapshot or live volume
+    /// state that does not exist, or carries a write version that belongs to a different one.
     pub fn is_of_other_table(&self, request: &StoreRequest) -> bool {
         let (StoreRequest::Write { layer, .. }
         | StoreRequest::Copy { layer, .. }
@@ -39,8 +39,8 @@ impl Model {
         self.views().view(*layer).is_none() || request.versions().any(is_foreign)
     }
 
-    /// Checks each view (head or snapshot) of the store against the model: it must show the blocks written in it and in
-    /// its ancestors, list its changed blocks correctly, and have correct usage counts.
+    /// Checks each snapshot and the live volume in the store against the model: each must show the blocks written in it
+    /// and in its ancestors, list its changed blocks correctly, and have correct usage counts.
     pub(super) fn check_views(&self, rig: &mut Rig) -> Result<(), String> {
         let table = self.views();
         for view in table.views().iter().map(|view| view.layer) {

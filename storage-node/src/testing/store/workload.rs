@@ -18,11 +18,11 @@ use crate::testing::Prng;
 /// A generator of random requests for the test group [`GROUP`].
 #[derive(Clone, Debug)]
 pub struct Workload {
-    /// Counter from which the sequence numbers of versions are derived.
+    /// Counter that supplies the sequence number in the version stamp of each generated write.
     pub seq: u64,
-    /// The generation of the next versions.
+    /// Writer generation in the version stamps of the next generated writes.
     pub generation: u32,
-    /// The head or snapshot that the next request targets. `None` in a workload without snapshots.
+    /// The snapshot or live volume state that the next request targets. `None` in a workload without snapshots.
     view: Option<View>,
     /// Number of blocks at the start of each chunk to which data is written.
     pub span: u32,

@@ -14,15 +14,15 @@ use crate::link::Transfer;
 const MODE: &str = "COMPLIANCE";
 
 /// Returns the expiry time, in Unix milliseconds, for a retention lock of duration `lock` set at `now`. The value is
-/// constant for a week, so all backup workers (movers) agree on it without shared state.
+/// rounded up so that it changes only once a week, and all backup workers agree on it without shared state.
 pub(crate) fn locked_until_unix_ms(now: SystemTime, lock: Duration) -> u64 {
     let now_s = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     ((now_s + 1).next_multiple_of(LOCK_PERIOD.as_secs()) + (LOCK_MARGIN + lock).as_secs()) * 1000
 }
 
-/// Returns the S3 Object Lock headers for a put; none if `lock` is `None`. A put in the last hour of a weekly lock
-/// period gets the next period's expiry. Otherwise that period's lock extension, which covers only the objects of
-/// committed backups, could miss the object.
+/// Returns the S3 Object Lock headers for a put; none if `lock` is `None`. Locks are extended weekly, but only on
+/// objects of committed backups. An object uploaded in the last hour of a week may be committed too late for the next
+/// extension, so it gets the next week's expiry at once.
 pub(super) fn headers(lock: Option<Duration>) -> AttemptResult<HeaderMap> {
     let mut headers = HeaderMap::new();
     if let Some(lock) = lock {
@@ -57,7 +57,10 @@ impl Bucket {
                 response => Ok(String::from_utf8_lossy(&response?).contains("<ObjectLockEnabled>Enabled<")),
             }
         };
-        if self.request("read the object lock configuration", Transfer::None, attempt).await? {
+        if self
+            .request("read the object lock configuration", Transfer::None, attempt)
+            .await?
+        {
             return Ok(());
         }
         Err(Error::new(

@@ -171,9 +171,9 @@ impl OpenStore {
         pick(&self.list(place, Some(&wanted.volume)).await?, wanted).cloned()
     }
 
-    /// Prints the result of a verify or sweep (garbage collection) that this command ran directly on the backup store,
-    /// in the format used for jobs run by the cluster. If `verdict` is an error, returns that error instead, with the
-    /// remaining damage listed in `report` added as hints.
+    /// Prints the result of a verification or garbage collection that this command ran directly on the backup store, in
+    /// the format used for jobs run by the cluster. If `verdict` is an error, prints nothing and returns it, adding
+    /// further damaged objects from `report` as hints.
     fn report(
         &self,
         json: bool,

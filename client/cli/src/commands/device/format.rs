@@ -123,7 +123,7 @@ fn failure(error: NodeError) -> Failure {
     }
 }
 
-/// Checks that the user has explicitly identified the device whose data (`loss`) formatting will erase: with `--wipe`,
+/// Checks that the user has agreed to erase the device's existing content, `loss`, by naming the device with `--wipe`,
 /// with `--wipe-foreign` or at a prompt. `read_reply` shows a prompt and returns the user's reply, or `None` if
 /// prompting is not possible.
 fn check_consent(

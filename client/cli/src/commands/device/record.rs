@@ -130,7 +130,7 @@ pub(super) struct ReplicaRecord {
     pub(super) volume_id: u64,
     pub(super) group: u8,
     pub(super) role: String,
-    /// Epoch of the most recent group configuration that listed this replica.
+    /// Epoch of the most recent membership configuration of the replica group that listed this replica as a member.
     pub(super) epoch: u64,
     pub(super) configuration: Option<ConfigRecord>,
     pub(super) data_bytes: u64,

@@ -8,8 +8,8 @@ use crate::output::{Table, count};
 
 /// Maximum number of damage entries listed in text output. `--json` lists more.
 const DAMAGE_LINES_MAX: usize = 100;
-/// Maximum number of seals listed in text output; `--json` lists all of them. A seal is the device's per-volume fencing
-/// record: the generation below which it rejects a writer's requests.
+/// Maximum number of seals listed in text output; `--json` lists all of them. A seal is the fencing token that a device
+/// stores per volume, in order to reject requests from clients that have been superseded as the volume's writer.
 const SEAL_LINES_MAX: usize = 20;
 
 pub(super) fn describe(record: &Record) -> String {

@@ -203,7 +203,7 @@ pub(super) async fn adopt(global: &Global, meta: &MetaClient, args: &AdoptVolume
 }
 
 /// Resolves the devices that the operator declares permanently lost (`--lost`) to full UUIDs, and returns them. Prompts
-/// the operator to confirm the data loss that may follow from giving up these devices, and from serving the volumes in
+/// the operator to confirm the data loss that may follow from abandoning these devices, and from serving the volumes in
 /// `accept_loss` although they may lack acknowledged writes.
 fn confirm_lost_devices(report: &Report, args: &GiveUpArgs, accept_loss: &[String]) -> Result<Vec<String>, Failure> {
     let lost = args.lost.iter().map(|device| Ok(report.device(device)?.to_string()));

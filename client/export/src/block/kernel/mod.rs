@@ -24,8 +24,8 @@ use crate::AttachError;
 use crate::limits::{BLOCK_LOOK_PAUSE, BLOCK_SOCKET_BYTES};
 use crate::nbd::protocol::export_flag::{HAS_FLAGS, READ_ONLY, SEND_TRIM, SEND_WRITE_ZEROES};
 
-/// Prefix of the identifier that each Cairn block device carries in sysfs; the device's unique guest name follows it.
-/// Cairn's udev rule recognizes the devices by this prefix.
+/// Prefix of the identifier that each Cairn block device carries in sysfs; the device's unique id follows it. Cairn's
+/// udev rule recognizes the devices by this prefix.
 const MARK: &str = "cairn-";
 const SECTOR_BYTES: u64 = 512;
 
@@ -107,8 +107,8 @@ pub(super) fn is_ours(device: &Device) -> io::Result<bool> {
     Ok(guest_at(&device.path)?.is_some_and(|guest| guest == device.guest))
 }
 
-/// Returns the paths of all Cairn block devices on this host, from any export, keyed by each device's unique guest name
-/// (`Device::guest`).
+/// Returns the paths of all Cairn block devices on this host, whichever process serves them, keyed by each device's
+/// unique id (`Device::guest`).
 pub(super) fn paths_by_guest() -> io::Result<BTreeMap<String, PathBuf>> {
     let mut paths = BTreeMap::new();
     for entry in fs::read_dir("/sys/block")? {

@@ -84,8 +84,9 @@ pub(in crate::block) fn reconnect(device: &Device, socket: &UnixStream) -> io::R
     reconfigure(device, sockets(socket))
 }
 
-/// Closes `file` and has the kernel remove the device if that was its last user; only the kernel can see users in all
-/// containers. Returns whether the device was removed.
+/// Closes `file`, an open handle to the block device, and has the kernel remove the device if no other process has it
+/// open. The kernel must decide, because only it sees the users in all containers. Returns whether the device was
+/// removed.
 pub(super) fn close_last(device: &Device, file: fs::File) -> io::Result<bool> {
     reconfigure(device, number(CLIENT_FLAGS, DISCONNECT_ON_CLOSE))?;
     drop(file);

@@ -81,9 +81,9 @@ impl Connection {
         self.handshake().supply_exports(names);
     }
 
-    /// Passes the available dirty bitmaps to the NBD handshake: one for each snapshot or bookmark (record of a deleted
-    /// snapshot) that the disk descends from. If the metadata servers did not respond, passes an empty list instead of
-    /// failing, so that the client still gets the `base:allocation` context.
+    /// Passes the available dirty bitmaps to the NBD handshake: one for each earlier snapshot of the disk, including
+    /// deleted ones for which change tracking was kept. If the metadata servers did not respond, passes an empty list
+    /// instead of failing, so that the client still gets the `base:allocation` context.
     pub(super) fn handle_bitmap_list(&mut self, result: Result<Bases, MetaError>) {
         if let Err(error @ MetaError::Unreachable(_)) = &result {
             tracing::warn!(
@@ -180,7 +180,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Registers the connected guest with the fencing layer and switches from the handshake to the transmission phase.
+    /// Registers the client with the component that arbitrates exclusive access to the volume, and switches from the
+    /// NBD handshake to the transmission phase.
     pub(super) fn start_transmission(&mut self, cx: &mut Context<'_>, volume: &VolumeDescription) {
         if let Some(state) = self.adopted.take() {
             return self.resume_transmission(cx, &state);
@@ -215,8 +216,8 @@ impl Connection {
         self.stage = Stage::Transmission(Box::new(transmission));
     }
 
-    /// Returns whether this is a TCP client that has identified its guest with an export name `VOLUME:ID`. Each
-    /// connection of such a client claims ownership of the volume separately, so that delayed writes on an older
+    /// Returns whether this is a TCP client that has identified its VM with an export name `VOLUME:ID`. Each connection
+    /// of such a client acquires exclusive access to the volume separately, so that delayed writes on an older
     /// connection are fenced (D4).
     pub(super) fn is_remote(&self) -> bool {
         self.id.is_some() && matches!(self.caller, PeerOrigin::Tcp(_))

@@ -99,9 +99,8 @@ impl Connection {
         self.stage = Stage::Transmission(Box::new(transmission));
     }
 
-    /// While the volume is being handed over to a new export process, reports that this connection is quiescent, and
-    /// offers its socket for transfer unless it uses TLS. Does nothing until the last in-flight request has been
-    /// answered.
+    /// During a live restart, reports that this NBD connection is idle, and offers its socket for transfer to the new
+    /// server process unless it uses TLS. Does nothing until the last in-flight request has been answered.
     pub(super) fn notify_quiescent(&mut self, cx: &Context<'_>) {
         let is_quiet = !self.is_claiming && self.channel.has_sent(&self.outbox);
         let (Stage::Transmission(transmission), true) = (&mut self.stage, is_quiet) else {

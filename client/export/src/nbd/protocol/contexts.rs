@@ -9,13 +9,14 @@ use super::limits::CONTEXTS_MAX;
 use super::options::MetaContextRequest;
 use super::wire::{BASE_ALLOCATION, DIRTY_BITMAP_PREFIX, STATE_DIRTY, STATE_HOLE, STATE_ZERO};
 
-/// An NBD dirty bitmap: a snapshot, or a bookmark (the record of a deleted snapshot), relative to which an export can
-/// list its changed blocks.
+/// A dirty bitmap offered to NBD clients for incremental backups: reports the blocks changed since a given snapshot,
+/// which may since have been deleted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bitmap {
     /// The `NAME` in `qemu:dirty-bitmap:NAME`.
     pub name: String,
-    /// The last write version that the bitmap's base snapshot includes. Blocks with a higher version are dirty.
+    /// Sequence number of the last write included in the snapshot that the bitmap is relative to. Blocks written with a
+    /// higher number are dirty.
     pub above: Version,
 }
 
@@ -26,7 +27,7 @@ pub enum Context {
     /// The `base:allocation` context, which reports holes.
     Allocation,
     /// The `qemu:dirty-bitmap:NAME` context (see QEMU's `docs/interop/nbd.rst`), which reports the blocks changed since
-    /// snapshot `NAME`. Holds the last write version that this snapshot includes.
+    /// snapshot `NAME`. Holds the sequence number of the last write that this snapshot includes.
     Dirty(Version),
 }
 

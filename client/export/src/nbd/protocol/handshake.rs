@@ -539,7 +539,8 @@ impl Handshake {
         self.send(out);
     }
 
-    /// Sets whether the export described next allows only one connection per client.
+    /// Sets whether the export in the next `supply_description` call allows only one connection per client, in which
+    /// case `CAN_MULTI_CONN` is not advertised.
     pub fn set_single_connection(&mut self, is_single: bool) {
         self.is_single_connection = is_single;
     }

@@ -239,9 +239,9 @@ impl Transmission {
         }
     }
 
-    /// Prepares to pass the socket to another process. If the connection is idle and between two requests, stops
-    /// reading until `set_paused(false)` is called, and returns the unparsed input, to be passed as `rest` to
-    /// [new](Self::new). Otherwise returns `None`.
+    /// Prepares to pass the socket to a new server process in a live restart. If the connection is idle and between two
+    /// requests, stops reading until `set_paused(false)` is called, and returns the unparsed input, which the new
+    /// process passes as `rest` to [new](Self::new). Otherwise returns `None`.
     pub fn park(&mut self) -> Option<Vec<u8>> {
         (self.is_idle() && matches!(self.state, State::Header | State::Parked)).then(|| {
             self.state = State::Parked;

@@ -25,12 +25,13 @@ pub(super) enum DiskState {
     Gone,
 }
 
-/// State of the guest's session with the fencing layer, which decides which guest owns the volume. A session survives
-/// VM pauses and device resets, so those do not need the metadata servers.
+/// Progress of a VM in acquiring, using and giving up exclusive ownership of its volume. Ownership survives VM pauses
+/// and device resets, so those do not need the metadata servers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Session {
     None,
-    /// The session starts as soon as the volume is open. Holds the position at which the virtqueues started.
+    /// Ownership of the volume will be claimed for the VM as soon as the volume is open. Holds a hash of the indexes at
+    /// which the virtqueues started.
     Requested(Option<RingPosition>),
     /// The export's own one-byte read, which claims ownership of the volume for the guest, is in flight.
     Claiming,
@@ -96,8 +97,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Starts the guest's fencing session, opening the volume first if necessary. `rings` is the position at which the
-    /// virtqueues started.
+    /// Starts acquiring exclusive ownership of the volume for the VM, opening the volume first if necessary. `rings` is
+    /// a hash of the indexes at which the virtqueues started.
     pub(super) fn begin_session(&mut self, cx: &mut Context<'_>, rings: Option<RingPosition>) {
         match (self.session, self.disk) {
             (Session::Claiming, _) => {}
@@ -117,9 +118,9 @@ impl Connection {
         }
     }
 
-    /// Submits a one-byte read, so that the fencing layer claims ownership of the volume before the guest's first
-    /// request. The metadata servers thus know every guest whose virtqueues have advanced. Only the owner can hand a
-    /// volume to a live migration's target, so this also lets a guest migrate before it has done any I/O (D6).
+    /// Acquires exclusive ownership of the volume for the VM before its first request, by submitting a dummy one-byte
+    /// read. As a result, the metadata servers know of every VM that has had requests served. It also lets a VM migrate
+    /// before it has done any I/O, since only the owner can hand a volume to a migration target (rule D6).
     fn claim_disk(&mut self, cx: &mut Context<'_>) {
         if self.export.is_read_only(&self.disk_name) {
             return self.serve();
@@ -153,8 +154,8 @@ impl Connection {
         self.device.handed_over();
     }
 
-    /// Ends the guest's session with the fencing layer when the connection closes. It counts as a clean disconnect only
-    /// if the guest has stopped its virtqueues (D2).
+    /// Reports the closing of the connection to the code that tracks which VM owns the volume. It counts as a clean
+    /// disconnect only if the guest has stopped its virtqueues (rule D2).
     ///
     /// The virtqueue positions are recorded for a possible live migration target if the hypervisor disconnects with
     /// running but idle virtqueues. They are also recorded for a paused VM when the export shuts down, because a paused

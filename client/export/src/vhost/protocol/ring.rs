@@ -79,9 +79,9 @@ impl Layout {
 }
 
 impl Ring {
-    /// Starts the virtqueue at available index `base`. If `marks` (the shared record of in-flight requests) is given,
-    /// it starts after the completed and in-flight requests instead, because a hypervisor whose export died does not
-    /// know how far that export got.
+    /// Starts processing a virtqueue at `base`, the available index given by the hypervisor. If the shared record of
+    /// in-flight requests, `marks`, is present, the start index is derived from it instead, because after an export
+    /// crash the hypervisor does not know which requests had been taken.
     pub(super) fn start<M: Memory>(
         layout: Layout,
         base: u16,

@@ -22,7 +22,9 @@ pub(super) async fn list_jobs(call: Call, request: ListJobsRequest) -> Result<Li
         let backups = cluster.state.backups();
         let mut ids = request.ids;
         if ids.len() > VOLUMES_AT_ONCE_MAX {
-            return Err(invalid(format!("at most {VOLUMES_AT_ONCE_MAX} jobs can be specified per request")));
+            return Err(invalid(format!(
+                "at most {VOLUMES_AT_ONCE_MAX} jobs can be specified per request"
+            )));
         }
         if ids.is_empty() {
             ids.extend(backups.open.keys().chain(backups.ended.keys()));

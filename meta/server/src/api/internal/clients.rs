@@ -53,8 +53,8 @@ service! {
     }
 }
 
-/// Builds the unsigned content of a capability (an access token that devices check). It gives the client with `key` the
-/// `rights` on a volume under the volume's latest generation.
+/// Builds the unsigned content of an access token that storage devices check. The token gives the client with `key` the
+/// `rights` on volume `id`, and carries the volume's current fencing number, `generation`.
 pub(crate) fn grant(
     cluster: &ClusterView<'_>,
     id: VolumeId,
@@ -373,7 +373,8 @@ async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<Rep
     let level = call.level();
     let own = call.calls.identity();
     let capability = Capability::decode(&mut Reader::new(&request.capability));
-    let capability = capability.map_err(|error| refusal_status(invalid(format!("invalid capability (attachment token): {error}"))))?;
+    let capability = capability
+        .map_err(|error| refusal_status(invalid(format!("invalid capability (attachment token): {error}"))))?;
     let mut volume = found_volume(&request.volume.unwrap_or_default()).map_err(refusal_status)?;
     volume
         .table

@@ -194,9 +194,10 @@ impl<'a> Round<'a> {
             })
     }
 
-    /// Returns the requirements for a device that is to take over the replica of group `id` from device `from`, using
-    /// the replica's reported size. Unlike a repair, does not cap that size by the devices' used bytes: those lag after
-    /// a move, so the replica would seem small enough to move back.
+    /// Returns the requirements for a device that is to take over the replica of group `id` from device `from`. The
+    /// required space is the replica's full reported size. A repair caps that size at the bytes used on the current
+    /// devices, but balancing must not: that figure lags after a move, so the replica would seem small enough to move
+    /// back.
     fn vacancy(&self, id: GroupId, from: DeviceId) -> Vacancy<'a> {
         self.spares
             .vacancy(id, from)

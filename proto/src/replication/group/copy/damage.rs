@@ -34,7 +34,7 @@ impl DamagedBlocks {
     }
 
     /// Drops the damaged-block entries of snapshots that are no longer in `table`. The device reports such a block
-    /// again if a later snapshot or the head inherited it.
+    /// again if a later snapshot or the volume's current state inherited it.
     pub(crate) fn keep_views(&mut self, table: &ViewTable) {
         self.blocks.retain(|(_, layer, _)| table.view(*layer).is_some());
     }
@@ -204,8 +204,8 @@ impl Group {
     }
 }
 
-/// Returns the layer number of the snapshot in which a block of the volume's current state was written, or that of the
-/// writable head if it was written since the last snapshot (rule V7).
+/// Returns the number of the snapshot in which `block`, a block of the volume's current state, was written. If it was
+/// written since the last snapshot, returns the number of the current writable state (rule V7).
 pub(crate) fn birth_view(cx: &Context, block: &BlockState) -> Layer {
     cx.views.table.view_of_version(block.version).unwrap_or(cx.head())
 }

@@ -55,9 +55,9 @@ impl Group {
         })
     }
 
-    /// Handles a member that can't reach the source of a copy of snapshot blocks. A device accepts snapshot blocks only
-    /// directly from another member, never through the holder (rule T3). So another source is tried, and the member is
-    /// treated as rejecting copies.
+    /// Handles a replica that can't reach the source of a copy of snapshot blocks. A device accepts snapshot blocks
+    /// only directly from another replica, never relayed by the client (rule T3). So another source is tried, and the
+    /// target is treated as rejecting copies.
     pub(crate) fn source_unreachable(&mut self, cx: &mut Context, target: Slot, job: u64, failed: &Failed) {
         if let Some(state) = self.replicas[target].jobs.get(&job) {
             cx.mark_pair_unreachable((self.member_at(state.source), self.member_at(target)), failed);
@@ -76,8 +76,7 @@ impl Group {
         }
     }
 
-    /// Handles a failed direct copy between two members, by copying the blocks through the coordinator instead (rule
-    /// 44).
+    /// Handles a failed direct copy between two replicas, by relaying the blocks through this client instead (rule 44).
     pub(crate) fn fetch_failed(&mut self, cx: &mut Context, target: Slot, job: u64, failed: &Failed) {
         let Some(state) = self.replicas[target].jobs.get(&job) else {
             return;

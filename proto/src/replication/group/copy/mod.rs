@@ -42,8 +42,8 @@ impl Group {
         }
     }
 
-    /// Advances the group's background work after an event: the replica comparison, copying a clone's origin
-    /// (flattening), and copying missing blocks to all members.
+    /// Advances the replica group's background work after an event: comparing its replicas, copying a clone's parent
+    /// snapshot into it, and copying missing blocks to all members.
     pub(crate) fn catch_up(&mut self, cx: &mut Context) {
         if self.io.reads_wait {
             self.send_idle_reads(cx);
@@ -267,9 +267,9 @@ impl Group {
         self.send_copy(cx, target, job, copy);
     }
 
-    /// Chooses the kind of copy for `target`: a repair copy overwrites only older versions, whereas a resync copy also
-    /// replaces higher versions from earlier generations. Resync copies are forbidden while a member may still reveal a
-    /// newer version (rules 21 and 34), because a delayed one could overwrite that version.
+    /// Chooses the kind of copy for `target`. A repair copy overwrites only older data, whereas a resync copy also
+    /// undoes newer, unacknowledged writes of the volume's earlier clients. Resync copies are forbidden while some
+    /// replica may still reveal newer data (rules 21 and 34), because a delayed one could overwrite that data.
     pub(crate) fn copy_source(&self, cx: &Context, target: Slot) -> CopySource {
         if self.is_base_final() && self.replicas[target].resync && !cx.limits.resync_by_highest() {
             CopySource::Resync
@@ -335,7 +335,7 @@ impl Group {
 
     /// Triggers a new comparison of all replicas, after in-flight writes have finished, if copies are stuck. That
     /// happens when all usable members are available, yet none is known to have what another lacks, because the
-    /// holder's bounded record of each member's missing blocks overestimates them (DESIGN.md, "Write and catch up").
+    /// client's bounded record of each member's missing blocks overestimates them (DESIGN.md, "Write and catch up").
     fn drain_if_stalled(&mut self, cx: &mut Context) {
         let is_copying =
             |replica: &Replica| !replica.jobs.is_empty() || replica.copy_paused.is_some_and(|until| cx.now < until);
@@ -374,8 +374,8 @@ impl Group {
         })
     }
 
-    /// Returns true if a new comparison of all replicas could complete: either all in-sync members are usable, or meta
-    /// is reachable to eject the missing ones.
+    /// Returns true if a new comparison of all replicas could complete: either all in-sync members are usable, or the
+    /// metadata service is reachable to eject the missing ones.
     fn can_end_drain(&self, cx: &Context) -> bool {
         self.in_sync.and(self.joined()).minus(self.abandoned_members(cx)) == self.in_sync || cx.is_meta_fresh()
     }

@@ -9,14 +9,16 @@ use crate::replication::attachment::context::Context;
 use crate::replication::group::listing::{ListStream, Segment, has_only_known_views, is_ended, next_segment};
 use crate::replication::group::{Group, GroupQuery, Replica, Role, Slot};
 
-/// A running comparison of the block versions of a member that needs a resync with those of an up-to-date member (the
-/// source).
+/// A running comparison of a replica that needs a resync (the target) with an up-to-date replica, the source. It
+/// compares which write each block comes from, to find the blocks that must be copied.
 pub(crate) struct ResyncComparison {
     id: u64,
     source: Slot,
-    /// Both members have the same block versions up to this one, so they list only newer or damaged blocks (rule 72).
+    /// Source and target of the resync agree on all writes up to this version, so they list only blocks that are newer
+    /// or damaged (rule 72).
     above: Version,
-    /// Last version assigned before the comparison started. Writes with higher versions started after it.
+    /// Version of the last write issued before the resync comparison started. Used to recognize the writes that started
+    /// during the comparison, which have higher versions.
     cut: Version,
     /// The block lists of the source and of the target, in this order.
     streams: [ListStream; 2],
@@ -38,8 +40,8 @@ impl ResyncComparison {
 }
 
 impl Group {
-    /// Advances the resync of `target`, which compares its block versions with those of an up-to-date member. Returns
-    /// false if there is no such member and none is expected.
+    /// Advances the resync of the replica `target`, which compares it with an up-to-date replica to find the blocks
+    /// that must be copied. Returns false if there is no up-to-date replica and none is expected.
     pub(super) fn advance_compare(&mut self, cx: &mut Context, target: Slot) -> bool {
         let refusing = self.slots(|replica| replica.health.refusals.is_some());
         let unresponsive = self.slots(|replica| replica.unresponsive);
@@ -101,9 +103,9 @@ impl Group {
         });
     }
 
-    /// Returns the version up to which a returning member is known to match the others, so that its resync can skip
-    /// these blocks. This is the watermark stored on the member (the version up to which it had every write), or zero
-    /// if blocks below that may have changed since (rule 72).
+    /// Returns the version of the last write up to which the returning replica `target` is known to match the others,
+    /// so that its resync can skip older blocks. This is the watermark stored on the replica, or zero if older blocks
+    /// may have changed since (rule 72).
     fn shared_until(&self, cx: &Context, target: Slot) -> Version {
         let replica = &self.replicas[target];
         let is_rewritten = cx.flattens()
@@ -186,8 +188,8 @@ impl Group {
         self.touch(cx);
     }
 
-    /// Aborts the comparison `id` of the block versions of `target` with its resync source. A later comparison resumes
-    /// where it stopped.
+    /// Aborts the comparison `id` of the replica `target` with its resync source. A later comparison resumes where it
+    /// stopped.
     pub(crate) fn compare_lost(&mut self, cx: &mut Context, target: Slot, id: u64) {
         let compare = &mut self.replicas[target].compare;
         compare.take_if(|compare| compare.id == id);

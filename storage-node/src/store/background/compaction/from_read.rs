@@ -23,7 +23,8 @@ use crate::store::io::WriteList;
 use crate::store::limits::{COMPACT_READS_MAX, REQUEST_BLOCKS_MAX};
 
 impl Compaction {
-    /// Starts a `CompactRead` request. `states` and `bytes` are the result of a read of `at`.
+    /// Starts a `CompactRead` request, which defragments the block range `at` by writing data that a read has just
+    /// returned to contiguous free space. `states` and `bytes` are the result of that read.
     pub(crate) fn submit_read(
         &mut self,
         cx: &mut Context,
@@ -75,8 +76,8 @@ impl Compaction {
     }
 }
 
-/// Returns the data blocks of `at` that were written in its own view (not inherited from an older snapshot) and are
-/// unchanged since the read that returned `states` and `bytes`. Each comes with its index entry and content.
+/// Returns the data blocks of the range `at` that are unchanged since the read that returned `states` and `bytes`, each
+/// with its index entry and content. Omits blocks inherited from an older snapshot.
 fn unchanged(index: &Index, at: Target, states: &[BlockState], bytes: Vec<Bytes>) -> Vec<(u32, Entry, Bytes)> {
     let mut contents = bytes.into_iter().flat_map(|buffer| {
         let blocks = buffer.len() / BLOCK_BYTES;

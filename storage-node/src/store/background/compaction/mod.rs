@@ -100,7 +100,8 @@ enum Stage {
 /// Blocks that are being copied to new device locations, while the index still points to the old ones.
 #[derive(Debug)]
 struct PendingMove {
-    /// Group, view and block range that contain all of `blocks`.
+    /// Block range that contains all of `blocks`, with the replication group and the snapshot or live volume that it
+    /// belongs to.
     at: Target,
     blocks: Vec<MovedBlock>,
 }
@@ -211,7 +212,7 @@ impl Compaction {
         from == ScrubCursor::START && matches!(self.phase, Phase::Compact)
     }
 
-    /// Removes and returns the jobs whose stage satisfies `which`.
+    /// Removes and returns the compaction requests in progress whose stage satisfies the predicate `which`.
     fn take_jobs(&mut self, which: impl Fn(&Stage) -> bool) -> Vec<Job> {
         if self.scanning.is_none() && self.from_reads.is_empty() {
             return Vec::new();
@@ -229,8 +230,8 @@ impl Compaction {
         }
     }
 
-    /// Scans the following index pages until one has data to move. A `CompactRead` job does not scan, and gets its
-    /// response immediately.
+    /// Continues the index scan of the compaction request `job` until it finds an index page with data to move. A
+    /// `CompactRead` request does not scan, and gets its response immediately.
     fn advance(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, mut job: Job) {
         if job.is_from_read {
             return job.respond(cx, None);
@@ -304,8 +305,8 @@ impl Compaction {
         }
     }
 
-    /// Decides which blocks of `window` (the 256 blocks of one index page) to move, now that the page is loaded, and
-    /// starts reading them. Closes the window if there are none.
+    /// Decides which of the 256 blocks of the loaded index page in `window` to move, and starts reading them. If there
+    /// are none, releases `window`.
     fn plan_window(&mut self, cx: &mut Context, checkpoints: &Checkpoints, job: &mut Job, mut window: Box<Window>) {
         let clears = matches!(self.phase, Phase::ClearRegions(_));
         let stays = cx.io.failed().is_some() || is_widely_shared(&cx.index, window.key.in_layer(window.view));

@@ -54,8 +54,8 @@ pub(super) struct Demand {
     /// Value of the `blocks_written` counter when compaction stopped emptying device regions because that was not
     /// worthwhile. It resumes only after enough further blocks have been written.
     abandoned_at: Option<u64>,
-    /// Number of blocks moved so far to empty device regions. `Some` only while this is being done to create contiguous
-    /// free space for large writes, rather than for compaction.
+    /// Number of blocks moved so far out of device regions in order to create contiguous free space for large writes.
+    /// `None` if no regions are being emptied for that purpose.
     for_writes: Option<u64>,
     /// Backoff after a round that moved much data but created little contiguous free space: no device regions are
     /// emptied for large writes until the `blocks_written` counter reaches this value.
@@ -66,8 +66,8 @@ pub(super) struct Demand {
 struct ClearingCost {
     /// Number of blocks moved out of the cleared regions.
     moved: u64,
-    /// Number of blocks that compaction could not defragment for lack of large free extents (`Demand::stuck`), as
-    /// counted before the regions were emptied.
+    /// Number of blocks that compaction could not defragment for lack of large free extents, counted before it emptied
+    /// device regions to create such extents. Taken from `Demand::stuck`.
     stuck_before: u64,
 }
 
@@ -198,8 +198,9 @@ impl Compaction {
         self.submit(cx, checkpoints, ticket, ScrubCursor::START);
     }
 
-    /// Lets the allocator use the emptied regions again. If they were emptied for large writes, the next such round is
-    /// delayed, unless this one gained more than one block of large free extents for every two blocks moved.
+    /// Ends a round of emptying device regions, and lets the allocator use them again. If the round was meant to create
+    /// contiguous free space for large writes, and gained at most one block of such space for every two blocks moved,
+    /// the next one is delayed.
     fn end_clearing(&mut self, cx: &mut Context) {
         let allocator = &mut cx.space.allocator;
         allocator.refresh();
@@ -362,7 +363,8 @@ impl Compaction {
         }
     }
 
-    /// Waits for the checkpoints that release the freed blocks in the cleared regions, then reopens the regions.
+    /// Waits until checkpoints have released the blocks that compaction freed by emptying device regions, then lets the
+    /// allocator use these regions again.
     pub(super) fn await_checkpoints(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, mut job: Job) {
         let Phase::AwaitCheckpoints(count) = self.phase else {
             unreachable!("it was looked at")

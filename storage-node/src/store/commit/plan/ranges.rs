@@ -10,12 +10,13 @@ use crate::store::format::record::Target;
 #[derive(Default)]
 pub(super) struct Ranges(InlineVec<(BlockKey, u32)>);
 
-/// Sort key that identifies a block by volume, group, layer, chunk and offset, packed for fast comparison. The blocks
-/// of one chunk have consecutive keys.
+/// Sort key that identifies a block by volume, replication group, snapshot layer, chunk and offset, packed into
+/// integers for fast comparison. The blocks of one chunk have consecutive keys.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct BlockKey {
     volume: VolumeId,
-    /// Group, layer, chunk and block, 32 bits each, from most to least significant.
+    /// Group index, snapshot layer number, chunk index and block offset, packed as 32 bits each from most to least
+    /// significant.
     place: u128,
 }
 

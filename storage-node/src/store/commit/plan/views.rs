@@ -60,8 +60,8 @@ impl Planner<'_> {
         })
     }
 
-    /// Plans a change to the blocks `at` in a volume that has a view table (a table of snapshots). Snapshots share
-    /// blocks, so the change may also modify index pages of other snapshots or of the writable head.
+    /// Plans a change to the blocks `at` in a volume that has a table of snapshots. Snapshots share blocks, so the
+    /// change may also modify index pages of other snapshots or of the live volume.
     pub(super) fn plan_in_view(&mut self, request: &StoreRequest, at: Target) -> Verdict {
         // Raising the floor version would hide the blocks that the view inherits (rule V6).
         if matches!(request, StoreRequest::RaiseFloor { .. }) {

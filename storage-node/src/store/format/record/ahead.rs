@@ -18,28 +18,28 @@ const LOG_WINDOW_BLOCKS: u32 = RECORD_PAGES_MAX as u32 + BATCH_BLOCKS_MAX;
 pub(crate) struct LogAhead {
     /// Device location of the next log record.
     pub(crate) next: u64,
-    /// Number of blocks after `next` in the contiguous extent that the log is currently filling. If the second-next
-    /// record stays in this extent, it starts in one of them.
+    /// Number of blocks after `next` in the contiguous extent that the log is currently filling. If the log record
+    /// after the next one stays in this extent, it starts in one of these blocks.
     pub(crate) run_left: u32,
-    /// First block of the extent reserved for the log to continue in. The second-next log record starts here if it does
-    /// not stay in the current extent.
+    /// First block of the extent reserved for the log to continue in. The log record after the next one starts here if
+    /// it does not stay in the current extent.
     pub(crate) next_run: u64,
 }
 
 impl LogAhead {
-    /// Whether the second-next log record may start at device block `place`.
+    /// Whether these forward pointers allow the log record after the next one to start at device block `place`.
     pub(crate) fn allows(&self, place: u64) -> bool {
         self.window().contains(&place) || place == self.next_run
     }
 
-    /// Returns the device blocks at which the second-next log record may start if it stays in the extent that the log
-    /// is currently filling.
+    /// Returns the device blocks at which the log record after the next one may start if it stays in the extent that
+    /// the log is currently filling.
     pub(crate) fn window(&self) -> Range<u64> {
         let first = self.next + 1;
         first..first + u64::from(self.run_left.min(LOG_WINDOW_BLOCKS))
     }
 
-    /// Returns all device blocks at which the second-next log record may start.
+    /// Returns all device blocks at which the log record after the next one may start.
     pub(crate) fn places(&self) -> impl Iterator<Item = u64> {
         self.window().chain([self.next_run])
     }

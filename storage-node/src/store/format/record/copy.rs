@@ -6,7 +6,8 @@ use super::{Record, TARGET_BYTES, Target, check_blocks, get_target, put_target};
 use crate::store::format::entry::Entry;
 use crate::store::limits::ENTRY_BYTES;
 
-/// Returns the body size of a copy record in bytes: the target, and one index entry per block.
+/// Returns the body size in bytes of a log record for `blocks` copied blocks: the target block range, and one index
+/// entry per block.
 pub(crate) fn bytes(blocks: usize) -> usize {
     TARGET_BYTES + blocks * ENTRY_BYTES
 }

@@ -6,8 +6,8 @@ use cairn_proto::ids::{ChunkIndex, GroupId, Layer, Version};
 use super::{Record, get_group, put_group};
 use crate::store::format::entry::get_version;
 
-/// Body size in bytes of a floor record, which raises the minimum version of a chunk's absent blocks: group, layer,
-/// chunk, four zero bytes, version.
+/// Body size in bytes of a `Floor` log record, which replaces the tombstones of a chunk's old discards with one minimum
+/// version. Its fields are group, layer, chunk, four zero bytes and version.
 pub(crate) const FLOOR_BYTES: usize = 32;
 
 pub(crate) fn encode_floor(out: &mut impl Put, group: GroupId, layer: Layer, chunk: ChunkIndex, version: Version) {

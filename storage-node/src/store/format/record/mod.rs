@@ -48,8 +48,8 @@ use crate::store::format::place::check_place;
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::index::chunk::ChunkKey;
 
-/// The blocks that a request or log record applies to: a range within one chunk of one group, in one view (a snapshot
-/// or the writable head).
+/// The blocks that a request or log record applies to: a range within one chunk of a replication group, in either a
+/// snapshot or the live volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Target {
     pub(crate) group: GroupId,
@@ -104,8 +104,8 @@ pub(crate) struct BlockMove {
 /// One change in a batch, as written to the log and applied to the index.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Record {
-    /// Writes data blocks with one version. Applied without comparing versions, because only the blocks that take
-    /// effect are put into the record.
+    /// Writes data blocks, all stamped with one write version. Applied without comparing versions, because blocks that
+    /// already hold a newer write are left out of the record.
     Data {
         at: Target,
         version: Version,
@@ -115,20 +115,22 @@ pub(crate) enum Record {
         /// page later. If so, they all belong to one page.
         is_buffered: bool,
     },
-    /// Sets the blocks that have an older version to zeroes.
+    /// Sets the blocks `at` to zeroes, except those that already hold a write at least as new as `version`.
     Zero { at: Target, version: Version },
-    /// Marks the blocks that have an older version as absent.
+    /// Discards the blocks `at`, except those that already hold a write at least as new as `version`.
     Discard { at: Target, version: Version },
-    /// Marks blocks as absent or zero during a resync (the copy that brings a joining replica up to date). Replaces
-    /// each block that has a different version, if that version is older or of a generation lower than `generation`.
+    /// Marks the blocks `at` as absent or zero while a joining replica is brought up to date from another replica. A
+    /// block whose write version differs from that of `hole` is replaced if it is older, or if it comes from a writer
+    /// generation lower than `generation`.
     ResyncHole {
         at: Target,
         hole: UniformHole,
         generation: Generation,
     },
-    /// Sets the index entries of copied blocks, each with its own version. Applied unconditionally.
+    /// Sets the index entries of blocks copied to this replica, each of which keeps its own write version. Applied
+    /// unconditionally.
     Copy { at: Target, entries: Vec<Entry> },
-    /// Sets the highest generation seen for a volume.
+    /// Sets the highest writer generation seen for a volume, which fences off clients with an older generation.
     Seal { volume: VolumeId, generation: Generation },
     /// Creates or updates this device's replica of a group, which has `role` as of `epoch`.
     Replica {
@@ -137,14 +139,15 @@ pub(crate) enum Record {
         epoch: Epoch,
         config: Note,
     },
-    /// Stores a note (opaque metadata blob), unless its subject has a newer one or no longer exists.
+    /// Stores the opaque metadata blob `note` about `subject`, such as a volume or group, unless a newer one is stored
+    /// or the subject no longer exists.
     Note { subject: NoteSubject, note: Note },
     /// Drops this device's replica of a group.
     DropReplica { group: GroupId },
     /// Points blocks to their new device locations. Each move applies only if the block is still at its old location.
     Move { at: Target, moves: Vec<BlockMove> },
-    /// Sets a volume's view table (its table of snapshots), if `table` is `Some`. Also sets, for each listed group, the
-    /// version up to which its replica has every write.
+    /// Sets a volume's table of snapshots, if `table` is `Some`. Also records, for each listed group, the write version
+    /// up to which this device's replica has received every write.
     Views {
         volume: VolumeId,
         table: Option<StampedTable>,
@@ -152,7 +155,8 @@ pub(crate) enum Record {
     },
     /// Changes nothing. Its presence in the log proves that the previous batch was durable.
     Marker { kind: MarkerKind, recovered: u64 },
-    /// Raises the version of a chunk's absent blocks to at least `version`.
+    /// Raises the version of a chunk's absent blocks to at least `version`, so that the tombstones of older discards
+    /// need not be stored individually.
     Floor {
         group: GroupId,
         layer: Layer,
@@ -161,14 +165,16 @@ pub(crate) enum Record {
     },
     /// Saves the scrub progress of the device.
     Scrub(ScrubState),
-    /// Frees the index pages `pages` of a dropped replica's chunk, and their data, in all layers. `key` has layer 0.
+    /// Frees the index pages `pages` of a dropped replica's chunk, and their data, for all snapshots and the live
+    /// volume. The `layer` field of `key` is 0.
     Reclaim { key: ChunkKey, pages: RangeInclusive<u8> },
     /// Marks the space of a dropped replica as fully reclaimed.
     Reclaimed { group: GroupId },
-    /// Removes the index pages of deleted snapshots that have the page numbers `pages` in one chunk, in all layers.
-    /// Also records the removal's progress: the group has no such pages before this position. `key` has layer 0.
+    /// Removes the index pages that belong to deleted snapshots and have the page numbers `pages` in chunk `key`. Also
+    /// records the cleanup's progress: the group has no such pages before this position. Applies to all snapshot
+    /// layers; the `layer` field of `key` is 0.
     Remove { key: ChunkKey, pages: RangeInclusive<u8> },
-    /// Marks a replica as having no index pages of deleted views left.
+    /// Marks a replica as having no index pages of deleted snapshots left.
     Removed { group: GroupId },
     /// Merges a chunk's buffered small writes into the index pages selected by the bitmask `pages`.
     Merge { key: ChunkKey, pages: u64 },
@@ -370,8 +376,8 @@ impl Record {
     }
 }
 
-/// Encodes a target: volume (`u64`), group (`u8`), three zero bytes, then layer, chunk, first block and count (`u32`
-/// each).
+/// Encodes the block range that a log record applies to: volume (`u64`), group (`u8`), three zero bytes, then layer,
+/// chunk, first block and count (`u32` each).
 fn put_target(out: &mut impl Put, at: &Target) {
     put_group(out, at.group);
     out.put_u32(at.layer.0);

@@ -6,8 +6,8 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use super::{BlockMove, Record, TARGET_BYTES, Target, check_blocks, get_target, put_target};
 use crate::store::format::place::{PLACE_BYTES, check_place, get_place, put_place};
 
-/// Returns the body size of a move record in bytes: the target, then each block's old location, new location and
-/// checksum.
+/// Returns the body size in bytes of the log record for `blocks` blocks moved by compaction: the target block range,
+/// then each block's old location, new location and checksum.
 pub(crate) fn bytes(blocks: usize) -> usize {
     TARGET_BYTES + blocks * (2 * PLACE_BYTES + 4)
 }

@@ -5,7 +5,8 @@ use cairn_proto::ids::{Generation, VolumeId};
 
 use super::Record;
 
-/// Body size of a seal record: volume, generation, four zero bytes.
+/// Body size in bytes of a `Seal` log record, which fences off a volume's older writers: volume id, writer generation,
+/// four zero bytes.
 pub(crate) const BYTES: usize = 16;
 
 pub(crate) fn encode(out: &mut impl Put, volume: VolumeId, generation: Generation) {

@@ -8,16 +8,16 @@ use super::{Record, body_capacity};
 use crate::store::format::views::{STAMP_BYTES, get_flag, table_bytes};
 use crate::store::limits::{RECORD_PAGES_MAX, SYNCED_MARKS_MAX};
 
-/// Encoded size in bytes of one synced-through mark: a group index, and the version up to which that group's replica
-/// has every write.
+/// Encoded size in bytes of one replica's sync progress in a log record: a group index, and the write version up to
+/// which that group's replica has received every write.
 const MARK_BYTES: usize = 9;
 
 const _: () =
     assert!(64 + STAMP_BYTES + SYNCED_MARKS_MAX * MARK_BYTES + ViewTable::BYTES_MAX <= body_capacity(RECORD_PAGES_MAX));
 
-/// Returns the body size in bytes of a `Views` log record: volume, a flag for whether a table of snapshots follows, the
-/// table, the number of marks, and the marks. Each of the `marks` marks gives the version up to which one replica has
-/// every write.
+/// Returns the body size in bytes of a `Views` log record, which updates a volume's table of snapshots and the sync
+/// progress of `marks` replicas. The body holds the volume id, a flag for whether a table follows, the table, the
+/// number of replicas, and for each the version up to which it has every write.
 pub(crate) fn bytes(table: Option<&StampedTable>, marks: usize) -> usize {
     16 + table.map_or(0, table_bytes) + marks * MARK_BYTES
 }

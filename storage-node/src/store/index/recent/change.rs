@@ -31,14 +31,15 @@ const _: () = assert!(size_of::<Change>() == CHANGE_BYTES && BLOCKS_PER_CHUNK ==
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct GroupNumber(pub(super) u32);
 
-/// State that a recent change gave to the blocks in its range that had an older version.
+/// Kind of change recorded in the list of recent changes: the state that it gave to the blocks in its range, except
+/// those that already held a newer write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ChangeKind {
     Data = 0,
     Zero = 1,
     Absent = 2,
-    /// The state must be looked up in the index: a copy has a separate version for each block, and may replace newer
-    /// versions.
+    /// The blocks were copied to this replica, and their resulting state must be looked up in the index. One list entry
+    /// cannot describe it, because each copied block has its own write version and may replace a newer one.
     Lookup = 3,
 }
 
@@ -158,9 +159,9 @@ pub(crate) fn pages_mask(range: BlockRange) -> u64 {
     (u64::MAX >> (63 - (last - first))) << first
 }
 
-/// Resolves overlapping `changes` of one chunk and view (snapshot or writable head) into ordered, disjoint ranges with
-/// their final state. The highest version wins. No change may be a `ChangeKind::Lookup`, whose state is known only to
-/// the index.
+/// Resolves overlapping `changes` to one chunk of one snapshot or live volume into ordered, disjoint block ranges with
+/// their final state. The newest write wins. No change may be a `ChangeKind::Lookup`, whose state is known only to the
+/// index.
 pub(crate) fn newest_of(mut changes: Vec<Change>) -> Vec<(BlockRange, BlockState)> {
     changes.sort_unstable_by_key(|change| change.range().start());
     let mut found = Vec::with_capacity(changes.len());

@@ -160,7 +160,7 @@ impl RecentChanges {
     }
 
     /// Returns the device blocks of the recent-changes list that the checkpoint now starting no longer uses. Also
-    /// resets `has_new_stable`, since that checkpoint stores the current watermarks.
+    /// resets `has_new_stable`, since that checkpoint persists how far each group's replicas are in sync.
     pub(crate) fn take_stale(&mut self) -> Vec<u64> {
         self.has_new_stable = false;
         std::mem::take(&mut self.stale)

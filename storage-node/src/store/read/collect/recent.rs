@@ -13,7 +13,7 @@ use crate::store::index::chunk::ChunkKey;
 use crate::store::index::recent::{Change, ChangeKind, ChangedChunk, newest_of, pages_mask};
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
 
-/// The recent changes of one chunk in one view (a snapshot or the writable head).
+/// The recent changes to one chunk of one snapshot or of the live volume.
 #[derive(Default)]
 struct ViewChanges {
     /// Bitmask of the chunk's index pages that must be read, because the list of recent changes does not give the exact
@@ -25,8 +25,8 @@ struct ViewChanges {
 }
 
 impl Listing<'_> {
-    /// Lists the changed blocks from the in-memory list of recent changes, each under the view (snapshot or writable
-    /// head) in which it was written. That list must cover all versions above `request.above`.
+    /// Lists the changed blocks from the in-memory list of recent changes, each under the snapshot or live volume state
+    /// in which it was written. That list must include all writes newer than version `request.above`.
     pub(super) fn list_recent(&mut self, index: &Index, request: &CollectRequest) -> Result<(), StopReason> {
         let chunks = request.from.chunk..=request.to.chunk;
         for changed in index.recent().changed(request.group, chunks, request.above) {
@@ -84,8 +84,9 @@ impl Listing<'_> {
     }
 }
 
-/// Groups a chunk's recent changes by view (snapshot or writable head). A change in a deleted snapshot becomes an index
-/// lookup in the view that took over its blocks, since that view may have overwritten them.
+/// Groups a chunk's recent changes by the snapshot or live volume state that they belong to. A change in a deleted
+/// snapshot is attributed to the child that took over its blocks, and must be looked up in the index, since that child
+/// may have overwritten them.
 fn by_view(table: &ViewTable, changed: ChangedChunk) -> BTreeMap<Layer, ViewChanges> {
     let mut views: BTreeMap<Layer, ViewChanges> = BTreeMap::new();
     for (view, pages) in changed.damaged {

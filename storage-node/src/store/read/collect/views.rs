@@ -14,13 +14,13 @@ use crate::store::index::chunk::{Chunk, ChunkKey};
 use crate::store::index::stack::RequiredParts;
 use crate::store::limits::PAGE_ENTRIES;
 
-/// One layer (the writes between two snapshots) of a chunk whose blocks are to be listed: the id of the view under
-/// which they are reported, the layer's chunk key, and its index.
+/// One input of a block listing: the index of a chunk for one interval between snapshots. Holds the id of the snapshot
+/// or live volume state under which its blocks are reported, its key, and the index itself.
 type Source<'a> = (Layer, &'a ChunkKey, &'a Chunk);
 
 impl Listing<'_> {
-    /// Lists the requested blocks chunk by chunk, attributing each chunk's index pages to the views (snapshots or
-    /// writable head) that own them.
+    /// Lists the requested blocks chunk by chunk, attributing each index page to the snapshot or live volume state that
+    /// owns it.
     pub(super) fn list_views(&mut self, index: &Index, request: &CollectRequest) -> Result<(), StopReason> {
         let mut next = Some(request.from.chunk);
         while let Some(chunk) = next.filter(|chunk| request.start_of(*chunk) < request.to) {
@@ -35,8 +35,8 @@ impl Listing<'_> {
         Ok(())
     }
 
-    /// Lists the blocks of chunk `key` that were written in its view (snapshot or writable head), restricted to the
-    /// index pages in the bitmask `pages`.
+    /// Lists the blocks of chunk `key` that are not inherited from an older snapshot, restricted to the index pages in
+    /// the bitmask `pages`.
     pub(super) fn list_own_pages(
         &mut self,
         index: &Index,
@@ -80,8 +80,9 @@ impl Listing<'_> {
         }
     }
 
-    /// Lists a chunk's blocks in one view (snapshot or writable head), restricted to the index pages in the bitmask
-    /// `pages`. `sources` are the view's layers, newest first; each page is taken from the first that has it.
+    /// Lists a chunk's blocks for one snapshot or for the live volume, restricted to the index pages in the bitmask
+    /// `pages`. `sources` are the chunk's indexes from the relevant snapshot history, newest first; each page is taken
+    /// from the first that has it.
     fn list_view(
         &mut self,
         index: &Index,
@@ -132,8 +133,8 @@ impl CollectRequest {
     }
 }
 
-/// Returns the layers (writes between two snapshots) of chunk `key` that `request` must read, sorted by the view that
-/// they are reported under, and within a view newest first.
+/// Returns the indexes of chunk `key`, one per interval between snapshots, that the block listing `request` must read.
+/// They are sorted by the snapshot or live volume state that they are reported under, and then newest first.
 fn sources<'a>(index: &'a Index, request: &CollectRequest, key: ChunkKey) -> Vec<Source<'a>> {
     let table = index.views(key.group.volume);
     let view = |layer| match request.born_only {

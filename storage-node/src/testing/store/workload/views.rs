@@ -9,15 +9,16 @@ use crate::store::{Store, StoreRequest};
 use crate::testing::Prng;
 use crate::testing::store::content::{GROUP, range};
 
-/// Number of write sequence numbers that the workload skips just below each snapshot's cut (the last write version it
-/// includes), leaving unused versions for later writes and copies into that snapshot.
+/// Number of write sequence numbers that the workload leaves unused whenever it takes a snapshot. They fall within the
+/// snapshot, so that later test writes and copies into that snapshot can use them.
 const GAP: u64 = 1 << 16;
-/// Number of views (the head plus the snapshots) at which the workload stops creating snapshots and only deletes them.
+/// Number of snapshots, counting the live volume as one, at which the workload stops creating snapshots and only
+/// deletes them.
 const VIEWS_MAX: usize = 6;
 
 impl Workload {
-    /// Like [`Workload::request`], for a volume with snapshots. Changes are based on the store's current view table.
-    /// `may_change_table` means that no other table change is in flight.
+    /// Like [`Workload::request`], for a volume with snapshots. Requests are based on the store's current table of
+    /// snapshots. `may_change_table` means that no other change to that table is in flight.
     pub fn request_with_views(
         &mut self,
         prng: &mut Prng,
@@ -69,7 +70,7 @@ impl Workload {
     }
 
     /// Returns a random write version that belongs to the snapshot targeted by the next request, just below the last
-    /// version that the snapshot includes. Returns `None` if the request targets the volume's head.
+    /// version that the snapshot includes. Returns `None` if the request targets the live volume.
     pub(super) fn old_version(&self, prng: &mut Prng) -> Option<Version> {
         let view = self.view?;
         (view.cut != Version::MAX).then(|| Version::from_bits(view.cut.to_bits() - prng.below(GAP / 2)))

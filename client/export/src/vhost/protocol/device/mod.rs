@@ -55,9 +55,9 @@ pub enum Action {
     /// The virtqueues have started. Holds a hash of their available indexes, or `None` if all are zero. The caller must
     /// claim ownership of the volume for the guest, then call [`Device::serve`].
     Started(Option<RingPosition>),
-    /// The virtqueues have stopped for a live migration. Holds a hash of their available indexes, or `None` if all are
-    /// zero. The caller must have it recorded for the migration target and release the volume, then call
-    /// [`Device::handed_over`].
+    /// The virtqueues have stopped because the VM is migrating away. The caller must record their final position at the
+    /// metadata servers, release the volume, and then call [`Device::handed_over`]. The position is a hash of the
+    /// available indexes, or `None` if all are zero.
     HandOver(Option<RingPosition>),
     /// Signal the interrupt (call) eventfd of the virtqueue with this index.
     Interrupt(usize),

@@ -72,8 +72,9 @@ impl<M: Memory> Device<M> {
         self.run == RunState::Serving && self.in_flight.len() < REQUESTS_MAX && self.held_bytes < HELD_BYTES_MAX
     }
 
-    /// Returns whether requests may be taken from virtqueue `number`. A stopping queue yields only requests inherited
-    /// from a previous export process, which the hypervisor counts as already taken.
+    /// Returns whether requests may be taken from virtqueue `number`. While a queue is being stopped, only requests
+    /// that a previous export process left unfinished are taken, because the hypervisor expects those to complete
+    /// before the stop.
     pub(super) fn may_take(&self, number: usize) -> bool {
         let queue = &self.queues[number];
         let Some(ring) = queue.ring.as_ref().filter(|_| !queue.is_broken) else {

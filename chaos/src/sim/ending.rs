@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cairn_meta::state::State;
 use cairn_meta::state::model::{DeviceState, Group};
+use cairn_proto::ids::Generation;
 use cairn_proto::ids::{GroupId, VolumeId};
 use cairn_proto::replication::MemberRole;
 
@@ -159,7 +160,10 @@ impl World {
             if missing.is_some() {
                 return Ok(missing);
             }
-            groups.push((*id, there));
+            // A device creates its replica when the volume is first attached.
+            if state.volumes()[&id.volume].generation != Generation::NONE {
+                groups.push((*id, there));
+            }
         }
         if let Some(words) = self.known_damage() {
             return Ok(Some(words));

@@ -115,6 +115,8 @@ impl World {
         let has_lost_devices = self.options.loss || self.setup.has_renewed();
         match code {
             MetaFew => self.options.metas < 3,
+            // The seed may end before the operator has upgraded every process.
+            VersionsMixed => self.options.upgrade,
             // The simulated disks are tiny.
             NearlyFull | PoolFull => true,
             VolumesDegraded | VolumesUnavailable | OneReplicaLeft | NoSpare => self.degraded_groups(state) > 0,

@@ -153,9 +153,9 @@ impl Inspected {
                 DamageKind::Count => with_counts,
                 DamageKind::IndexPage => {
                     let is_meant = |group| {
-                        damage
-                            .description
-                            .contains(&format!("group {group} does not fit its table"))
+                        damage.description.contains(&format!(
+                            "group {group} is inconsistent with the volume's snapshot list"
+                        ))
                     };
                     !foreign.iter().any(is_meant)
                 }

@@ -41,6 +41,8 @@ pub(super) const MOVERS: u8 = 2;
 const SNAPSHOTS: &str = "minutely";
 /// Name of the schedule that backs each guest's volume up.
 const BACKUPS: &str = "backups";
+/// Prefix of the names of the snapshots that users take with a lifetime.
+const EXPIRING: &str = "expiring-";
 /// Time for which a deleted volume stays in the trash, and for which a snapshot with a lifetime stays.
 const KEPT: Duration = Duration::from_secs(150);
 /// How early a deletion may be: clocks that differ by less count as agreeing, and either may be used.
@@ -272,7 +274,7 @@ impl World {
                 lifetime_ms: Some(KEPT.as_millis() as u64),
                 ..SnapshotOptions::default()
             };
-            let names = vec![(volume, format!("expiring-{}", schedules.requested))];
+            let names = vec![(volume, format!("{EXPIRING}{}", schedules.requested))];
             schedules.pending = Some((JobRequest::Snapshots { names, details }, now));
         }
     }
@@ -327,7 +329,7 @@ impl World {
                 .history
                 .snapshots
                 .iter()
-                .filter(|(_, it)| it.kind == SnapshotKind::Live && it.expires_ms.is_some());
+                .filter(|(_, it)| it.kind == SnapshotKind::Live && it.name.starts_with(EXPIRING));
             for object in snapshots.map(|(layer, _)| (*id, Some(*layer))).chain([(*id, None)]) {
                 if !exists(&new, object) {
                     self.check_deletion(object, volume)?;
@@ -352,6 +354,14 @@ impl World {
             if scheduled(after).max() > scheduled(volume).max() {
                 self.schedules.snapshot_at.insert(*id, self.schedule.now());
                 self.count_for_schedules("scheduled-taken");
+            }
+        }
+        for (id, job) in new.backups().open.iter() {
+            if let Some(owner) = job.spec.owner
+                && !exists(&new, (owner, job.snapshot))
+            {
+                let message = format!("the snapshot of the open backup job {id} is deleted");
+                return Err(self.broken("nothing is deleted before its time", message));
             }
         }
         self.record_new_work(&old, &new);

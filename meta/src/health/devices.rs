@@ -7,7 +7,7 @@ use cairn_proto::ids::DeviceId;
 use crate::convert;
 use crate::leader::ClusterView;
 use crate::limits::{EAGER_DEVICES_MAX, FULL_PERCENT, SLOW_EXAMINED_MAX};
-use crate::queries::slow::{check_disk, describe_device, slow_device};
+use crate::queries::slow::{check_disk, slow_device};
 use crate::state::model::{Device, DeviceState};
 use crate::state::space::percent;
 
@@ -40,11 +40,11 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
         return None;
     }
     let found = convert::to_device(id, cluster)?;
-    let node = cluster.state.nodes().get(&device.node).map_or("?", |node| &node.name);
+    let name = cluster.state.describe_device(id);
     if cluster.state.is_device_revoked(device) {
         let text = format!(
-            "device {id} of node `{node}` is excluded from the cluster because credential `{}` was revoked: its \
-             replicas are being rebuilt on other devices",
+            "{name} is excluded from the cluster because credential `{}` was revoked: its replicas are being rebuilt \
+             on other devices",
             device.principal
         );
         return (!cluster.state.groups_on(id).is_empty()).then_some((ProblemCode::DeviceRevoked, text));
@@ -52,18 +52,15 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
     if device.lost_writes {
         return Some((
             ProblemCode::DeviceLostWrites,
-            format!(
-                "device {id} of node `{node}`: {}; replace or reformat the device",
-                device.problem
-            ),
+            format!("{name}: {}; replace or reformat the device", device.problem),
         ));
     }
     if found.state() == admin::State::Failed {
         return Some((
             ProblemCode::DeviceFailed,
             format!(
-                "device {id} of node `{node}` can't complete writes ({}). The node reopens it once the disk accepts \
-                 writes again. If the disk has failed permanently, {}",
+                "{name} can't complete writes ({}). The node reopens it once the disk accepts writes again. If the \
+                 disk has failed permanently, {}",
                 found.error(),
                 removal_advice(cluster, id)
             ),
@@ -74,8 +71,7 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
         !found.draining && !cluster.state.is_in_maintenance(id) && cluster.leader.is_alive(device.node, cluster.now);
     if device.unresponsive && is_expected && !cluster.leader.is_served(id, cluster.now) {
         let text = format!(
-            "device {id} of node `{node}` is down ({}) although the node is up: reconnect the disk, or {}",
-            device.attributes.hardware.path,
+            "{name} is down although the node is up: reconnect the disk, or {}",
             removal_advice(cluster, id)
         );
         return Some((ProblemCode::DeviceDown, text));
@@ -90,8 +86,8 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
         return Some((
             ProblemCode::DeviceDamaged,
             format!(
-                "device {id} of node `{node}` has {} corrupt or unreadable blocks{metadata}: reads are served from \
-                 other replicas; check the disk",
+                "{name} has {} corrupt or unreadable blocks{metadata}: reads are served from other replicas; check \
+                 the disk",
                 scrub.damaged_blocks
             ),
         ));
@@ -99,8 +95,8 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
     let scrub = scrub.filter(|scrub| scrub.overdue)?;
     let percent = (scrub.checked_blocks.saturating_mul(100) / scrub.data_blocks.max(1)).min(99);
     let message = format!(
-        "the scrub of device {id} of node `{node}` did not finish within its interval ({percent} % done). Raise \
-         `scrub_rate` or `scrub_interval`, or check the disk"
+        "the scrub of {name} did not finish within its interval ({percent} % done). Raise `scrub_rate` or \
+         `scrub_interval`, or check the disk"
     );
     Some((ProblemCode::ScrubOverdue, message))
 }
@@ -133,9 +129,10 @@ pub(crate) fn is_full(device: &cairn_api::admin::Device) -> bool {
 /// are down, which are reported separately.
 pub(super) fn slow(cluster: &ClusterView<'_>) -> Vec<Problem> {
     let slow = cluster.leader.load().speeds.iter().filter_map(|(id, speed)| {
-        let slowness = speed.problem(cluster.now)?;
-        let (_, device) = describe_device(cluster, id)
+        let slowness = speed
+            .problem(cluster.now)
             .filter(|_| cluster.is_device_live(id) && !cluster.state.groups_on(id).is_empty())?;
+        let device = cluster.state.describe_device(id);
         let uuid = id.uuid.to_string();
         let message = format!("{}. {}", slow_device(&device, slowness), check_disk(&uuid));
         Some(Problem::new(ProblemCode::DeviceSlow, message).about(uuid))

@@ -134,7 +134,7 @@ mod tests {
             (split.agreed_ms(), split.stamp_ms(), split.expiry_ms()),
             (None, 7 * DAY, 5 * DAY)
         );
-        assert!(split.problems()[0].message.contains("disagree"));
+        assert!(split.problems()[0].message.contains("clock skew between"));
         assert_eq!((of_three(&[5]).agreed_ms(), of_three(&[5]).problems()), (None, vec![]));
     }
 }

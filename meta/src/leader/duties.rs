@@ -264,3 +264,94 @@ impl Leader {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::NodeId;
+    use cairn_proto::level::Level;
+
+    use super::*;
+    use crate::leader::testing::{OWN_ID, Rig, member};
+    use crate::limits::SILENCE_NOTED_MS;
+    use crate::state::command::AddMember;
+    use crate::state::tests::device;
+
+    /// Counts the proposals that record a device as down or back, which only a healing round makes. The periodic
+    /// updates of a device's downtime have no cause, and are not counted.
+    fn liveness_changes(rig: &Rig) -> usize {
+        let is_change = |command: &&Command| match command {
+            Command::NoteDevices(notes) => notes.devices.iter().any(|note| !note.cause.is_empty()),
+            _ => false,
+        };
+        rig.proposed.iter().filter(is_change).count()
+    }
+
+    #[test]
+    fn the_tick_of_a_follower_proposes_nothing() {
+        let mut rig = Rig::new(3);
+        // Healing has a dead node to record, and the recording duty has the version of a new server.
+        rig.stop_node(1);
+        rig.apply(AddMember {
+            id: 4,
+            address: member(4).address,
+            directory: member(4).directory,
+            level: Level::FIRST,
+        });
+        rig.elect(2);
+        rig.proposed.clear();
+        let rounds = rig.healing_rounds;
+        rig.pass(30);
+        assert_eq!(rig.proposed, []);
+        assert_eq!(rig.healing_rounds, rounds);
+
+        rig.elect(OWN_ID);
+        rig.pass(30);
+        assert_eq!(liveness_changes(&rig), 1);
+        assert!(rig.proposed.iter().any(|it| matches!(it, Command::NoteProgram(_))));
+    }
+
+    #[test]
+    fn a_healing_round_waits_for_the_outcome_of_the_previous_one() {
+        let mut rig = Rig::new(3);
+        rig.stop_node(1);
+        // The log stalls just before the round that records the device as down.
+        rig.pass(SILENCE_NOTED_MS.0 / 1000 - 2);
+        rig.is_log_stalled = true;
+        rig.pass(30);
+        assert_eq!(liveness_changes(&rig), 1);
+        let rounds = rig.healing_rounds;
+        rig.pass(30);
+        assert_eq!(rig.healing_rounds, rounds);
+
+        rig.is_log_stalled = false;
+        rig.pass(30);
+        assert!(rig.healing_rounds > rounds);
+        assert_eq!(
+            liveness_changes(&rig),
+            1,
+            "the next round saw the effect of the proposal"
+        );
+    }
+
+    #[test]
+    fn a_leader_change_forgets_heartbeats() {
+        let mut rig = Rig::new(2);
+        rig.stop_node(2);
+        rig.pass(10);
+        assert!(rig.leader.last_seen_ms_ago(NodeId(1), rig.now).is_some());
+        assert!(rig.leader.report(&device(1)).is_some());
+        assert!(!rig.leader.is_alive(NodeId(2), rig.now));
+
+        rig.elect(OWN_ID);
+        assert_eq!(rig.leader.last_seen_ms_ago(NodeId(1), rig.now), None);
+        assert_eq!(rig.leader.report(&device(1)), None);
+        assert!(
+            rig.leader.is_alive(NodeId(2), rig.now),
+            "the dead node gets time to report"
+        );
+
+        rig.pass(10);
+        assert!(rig.leader.is_alive(NodeId(1), rig.now));
+        assert!(!rig.leader.is_alive(NodeId(2), rig.now));
+    }
+}

@@ -370,8 +370,9 @@ pub fn check_own(cluster: &ClusterView<'_>, access: &Access, node: NodeId, devic
         return Ok(());
     }
     let message = format!(
-        "credential `{}` is not permitted to report for device {device}: the device must be registered first",
-        access.name
+        "credential `{}` is not permitted to report for {}: the device must be registered first",
+        access.name,
+        cluster.state.describe_device(device)
     );
     Err(Refusal::new(Code::Denied, message))
 }

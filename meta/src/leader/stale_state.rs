@@ -241,9 +241,10 @@ impl ClusterView<'_> {
         let about = volume
             .map(|volume| format!(" for volume `{}`", volume.name))
             .unwrap_or_default();
+        let device = self.state.describe_device(device);
         let message = format!(
-            "device {device} has newer state than the cluster metadata{about}. If the metadata servers run on an old \
-             copy of their data, stop them and run `cairn meta recover --from-dir` (or `cairn dev --recover`). \
+            "{device} has newer state than the cluster metadata{about}. If the metadata servers run on an old copy \
+             of their data, stop them and run `cairn meta recover --from-dir` (or `cairn dev --recover`). \
              Otherwise the device's node is reporting false data: revoke its credential"
         );
         Err(Refusal::new(Code::MetadataBehind, message))

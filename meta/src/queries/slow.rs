@@ -97,15 +97,10 @@ fn summary(load: &VolumeLoad) -> String {
 }
 
 /// Returns the name of the device's node, and a description of the device for messages.
-pub(crate) fn describe_device(cluster: &ClusterView<'_>, id: &DeviceId) -> Option<(String, String)> {
+fn describe_device(cluster: &ClusterView<'_>, id: &DeviceId) -> Option<(String, String)> {
     let device = cluster.state.devices().get(id)?;
     let node = cluster.state.nodes().get(&device.node)?.name.clone();
-    let message = format!(
-        "device {:.8} of `{node}` ({})",
-        id.uuid.to_string(),
-        device.attributes.hardware.path
-    );
-    Some((node, message))
+    Some((node, cluster.state.describe_device(id)))
 }
 
 fn to_cause(cluster: &ClusterView<'_>, access: &Access, load: &VolumeLoad, finding: &Finding) -> SlowCause {

@@ -346,18 +346,7 @@ impl Access {
     }
 
     fn denied(&self, doing: &str) -> Refusal {
-        let article = |role| {
-            if matches!(role, Role::Operator | Role::Observer) {
-                "an"
-            } else {
-                "a"
-            }
-        };
-        let roles: Vec<String> = self
-            .roles
-            .iter()
-            .map(|role| format!("{} {role}", article(role)))
-            .collect();
+        let roles: Vec<String> = self.roles.iter().map(|role| role.to_string()).collect();
         let is = if roles.is_empty() {
             "has no role".to_string()
         } else {

@@ -211,8 +211,9 @@ impl State {
             return Err(Refusal::new(
                 Code::DeviceSuperseded,
                 format!(
-                    "device {id} is an outdated copy of a device that has since been reformatted or removed: remove \
-                     it from the node's configuration"
+                    "this disk is an outdated copy of {}, which has since been reformatted or removed: remove the \
+                     copy from the node's configuration",
+                    self.describe_device(&id)
                 ),
             ));
         }
@@ -227,11 +228,13 @@ impl State {
             known.node != NO_NODE && !(self.is_recovering() && self.awaits_replica_report(id))
         };
         let claimed = || self.devices_with(id.uuid).filter(is_claimed);
-        if let Some((_, known)) = claimed().find(|(_, known)| known.principal != *by) {
+        if let Some((known_id, known)) = claimed().find(|(_, known)| known.principal != *by) {
             let text = format!(
-                "device {id} is registered to credential `{}`: if the disk was moved, run `cairn access \
-                 assign-device {} {by}` and restart this node",
-                known.principal, id.uuid
+                "{} is registered to credential `{}`: if the disk was moved, run `cairn access assign-device {} \
+                 {by}` and restart this node",
+                self.describe_device(known_id),
+                known.principal,
+                id.uuid
             );
             return Err(Refusal::new(Code::Denied, text));
         }
@@ -241,14 +244,14 @@ impl State {
         });
         match elsewhere {
             None => Ok(()),
-            Some((_, known)) => {
-                let name = self.nodes.get(&known.node).map_or("?", |node| &node.name);
+            Some((known_id, _)) => {
+                let name = self.describe_device(known_id);
                 Err(Refusal::new(
                     Code::DeviceElsewhere,
                     format!(
-                        "device {id} is already in use on node `{name}`, which is up, and can't be served twice: \
-                         check whether this disk is a copy. If it was moved here, stop it on that node and try again \
-                         in a few seconds"
+                        "{name} is already in use on that node, which is up, and can't be served twice: check \
+                         whether this disk is a copy. If it was moved here, stop it on that node and try again in a \
+                         few seconds"
                     ),
                 ))
             }

@@ -528,7 +528,7 @@ impl State {
     }
 
     /// Formats a device for messages, with its short id, path and host.
-    pub(crate) fn describe_device(&self, id: &DeviceId) -> String {
+    pub fn describe_device(&self, id: &DeviceId) -> String {
         self.device_name(id).to_string()
     }
 

@@ -82,8 +82,9 @@ impl State {
                     .find(|device| now.listed_devices().all(|named| named != *device))
             {
                 let text = format!(
-                    "group {id}: device {device} was not assigned to this group by the metadata servers: resync one \
-                     of the group's stale replicas instead"
+                    "group {id}: {} was not assigned to this group by the metadata servers: resync one of the \
+                     group's stale replicas instead",
+                    self.describe_device(device)
                 );
                 return Err(Refusal::new(Code::Denied, text));
             }
@@ -181,8 +182,9 @@ impl State {
         }
         if let Some(device) = in_sync.iter().find(|device| !now.has(device)) {
             return refuse(format!(
-                "the replica on device {device} cannot be marked in sync, because it is neither in sync nor joining: \
-                 resync it first"
+                "the replica on {} cannot be marked in sync, because it is neither in sync nor joining: resync it \
+                 first",
+                self.describe_device(device)
             ));
         }
         let ejects = now.in_sync.iter().any(|device| !in_sync.contains(device));
@@ -197,12 +199,15 @@ impl State {
             match self.devices.get(device).map(|found| found.state) {
                 Some(_) if self.may_be_newer(id, device) && !now.has(device) => {
                     return refuse(format!(
-                        "device {device} may have a newer replica than the recovered one: see `cairn meta recover \
-                         status`"
+                        "{} may have a newer replica than the recovered one: see `cairn meta recover status`",
+                        self.describe_device(device)
                     ));
                 }
                 Some(DeviceState::Active) => {}
-                Some(state) => return refuse(format!("device {device} cannot join the group: its state is {state:?}")),
+                Some(state) => {
+                    let name = self.describe_device(device);
+                    return refuse(format!("{name} cannot join the group: its state is {state:?}"));
+                }
                 None => {
                     return Err(Refusal::new(
                         Code::DeviceNotFound,

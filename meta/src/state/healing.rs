@@ -89,7 +89,8 @@ impl State {
         let refuse = |why: String| Err(Refusal::new(Code::InvalidConfiguration, format!("group {id}: {why}")));
         if !now.joining.contains(&lost) && !now.stale.contains(&lost) {
             return refuse(format!(
-                "the replica on device {lost} cannot be replaced, because it is neither joining nor stale"
+                "the replica on {} cannot be replaced, because it is neither joining nor stale",
+                self.describe_device(&lost)
             ));
         }
         let mut next = now.clone();
@@ -112,7 +113,8 @@ impl State {
             let named = next.in_sync.len() + next.joining.len() + next.stale.len();
             if is_kept || named < usize::from(volume.replicas) {
                 return refuse(format!(
-                    "removing device {lost} would leave too few replicas: specify a replacement device"
+                    "removing {} would leave too few replicas: specify a replacement device",
+                    self.describe_device(&lost)
                 ));
             }
             return Ok(next);
@@ -139,7 +141,8 @@ impl State {
             Some(device) if device.state == DeviceState::Active && !device.lost_writes => {}
             Some(_) => {
                 return refuse(format!(
-                    "device {spare} cannot take the replica: it has failed or was replaced"
+                    "{} cannot take the replica: it has failed or was replaced",
+                    self.describe_device(&spare)
                 ));
             }
             None => {
@@ -151,7 +154,8 @@ impl State {
         }
         if now.listed_devices().any(|device| *device == spare) {
             return refuse(format!(
-                "device {spare} cannot take the replica: it is already in the group"
+                "{} cannot take the replica: it is already in the group",
+                self.describe_device(&spare)
             ));
         }
         if without.stale.len() >= STALE_MAX {
@@ -159,8 +163,8 @@ impl State {
         }
         if !placement::is_apart(self, id, without, lost, spare) {
             return refuse(format!(
-                "device {spare} is in the same failure domain as another replica: the volume's replicas must be on \
-                 distinct {}s",
+                "{} is in the same failure domain as another replica: the volume's replicas must be on distinct {}s",
+                self.describe_device(&spare),
                 self.spread_of(volume).as_str()
             ));
         }

@@ -210,9 +210,8 @@ impl State {
     pub(super) fn refuse_removed_node(&self, command: &RegisterNode) -> Outcome {
         let refuse = |device: &DeviceRegistration| {
             let text = format!(
-                "device {} was removed from the cluster by an operator: stop this node, or configure it with a blank \
-                 device",
-                device.id
+                "{} was removed from the cluster by an operator: stop this node, or configure it with a blank device",
+                self.describe_device(&device.id)
             );
             DeviceOutcome {
                 id: device.id,

@@ -315,7 +315,12 @@ mod tests {
             })
             .unwrap();
         let message = fixture.apply(set("b", share(201, 0))).unwrap_err().message;
-        for figure in ["does 1000 IOPS", "take 600", "have 400", "at most 200"] {
+        for figure in [
+            "delivers 1000 IOPS",
+            "600 can be reserved",
+            "have reserved 400",
+            "at most 200",
+        ] {
             assert!(message.contains(figure), "{message}");
         }
         fixture.apply(set("b", share(200, 0))).unwrap();

@@ -18,7 +18,7 @@ mod late;
 mod principals;
 mod report;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod unknown;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -122,7 +122,8 @@ impl State {
     pub(in crate::state) fn note_found(&mut self, time_ms: u64, command: &NoteFound) -> Result<Outcome, Refusal> {
         let device = command.device;
         if command.incarnation != self.incarnation || !self.devices.contains_key(&device) {
-            let message = format!("device {device} has not registered since the metadata recovery: register it again");
+            let name = self.describe_device(&device);
+            let message = format!("{name} has not registered since the metadata recovery: register it again");
             return Err(Refusal::new(Code::NodeNotFound, message));
         }
         if !self.awaits_replica_report(&device) {

@@ -245,8 +245,8 @@ fn an_ejected_replica_on_a_full_device_is_rebuilt_when_the_explanation_finds_a_p
     story.configure(&[1, 2], &[]);
     story.pass(2);
     let why = story.first_why();
-    let expected =
-        "it is full; no device can take the replica: of 4 devices, 3 are in the group already, 1 is at weight 0";
+    let expected = "the device is full; no device can hold the replica: of 4 devices, 3 are already in the replica \
+                    group, 1 is at weight 0";
     assert_eq!((why.message.as_str(), story.group().stale), (expected, vec![device(3)]));
     story.set(4, 100, None);
     assert_eq!(story.first_why().reason, "queued");

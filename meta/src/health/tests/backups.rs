@@ -1,0 +1,92 @@
+//! Problems of the backups of volume `v` in store `s3`.
+
+use cairn_api::Code;
+use cairn_api::internal::AttendRequest;
+use cairn_proto::level::Level;
+use cairn_trust::Role;
+
+use super::{Case, Cured, SCHEDULE_EVERY_S, schedule, with_volume};
+use crate::leader::testing::{Rig, VERSION};
+use crate::limits::MOVER_LEASE_MS;
+use crate::state::access::Caller;
+use crate::state::backups::FinishJob;
+use crate::state::backups::tests::{backup, done, failed};
+use crate::state::history::tests::V;
+
+/// Lets `seconds` pass in which `mover` reports that it serves the store.
+fn pass_with_mover(rig: &mut Rig, mover: &Caller, seconds: u64) {
+    rig.pass_with(seconds, |rig| {
+        let request = AttendRequest {
+            mover: 1,
+            stores: vec!["s3".into()],
+            version: VERSION.into(),
+            ..AttendRequest::default()
+        };
+        rig.call_as(mover, |leader, cx, access| {
+            leader.handle_mover_report(cx, access, Level::FIRST, request)
+        })
+        .unwrap();
+    });
+}
+
+/// Returns a cluster with a backup schedule and its mover. The first job is queued, and has not finished.
+fn with_schedule() -> (Rig, Caller) {
+    let mut rig = with_volume();
+    let mover = rig.add_principal("mover", 100, Role::Mover);
+    rig.apply(schedule(Some("s3")));
+    pass_with_mover(&mut rig, &mover, 5);
+    (rig, mover)
+}
+
+/// Ends the only open job with the command that `result` builds from the job's id.
+fn finish_job(rig: &mut Rig, result: impl FnOnce(u64) -> FinishJob) {
+    let open = Vec::from_iter(rig.state().backups.open.keys().copied());
+    let [id] = open[..] else {
+        panic!("expected one open job: {open:?}")
+    };
+    rig.apply(result(id));
+    rig.call(|leader, cx| leader.handle_job_finished(cx, id));
+}
+
+/// Runs a manual backup, which ends with `result`.
+fn back_up(rig: &mut Rig, result: impl FnOnce(u64) -> FinishJob) {
+    rig.apply(backup(rig.state(), &[V]));
+    finish_job(rig, result);
+    rig.pass(2);
+}
+
+pub(super) fn a_backup_is_late_after_two_intervals_until_its_job_finishes(case: Case) -> Cured {
+    let (mut rig, mover) = with_schedule();
+    pass_with_mover(&mut rig, &mover, SCHEDULE_EVERY_S);
+    case.given(rig)
+        .caused_by("s3", |rig| pass_with_mover(rig, &mover, SCHEDULE_EVERY_S))
+        .mentions("`v`")
+        .cured_by(|rig| finish_job(rig, done))
+}
+
+pub(super) fn backups_are_failing_until_one_succeeds(case: Case) -> Cured {
+    case.given(with_volume())
+        .caused_by("s3", |rig| back_up(rig, |id| failed(id, Code::StoreMissing)))
+        .mentions("`v`")
+        .cured_by(|rig| back_up(rig, done))
+}
+
+pub(super) fn a_backup_that_lacks_data_is_damaged_until_a_complete_one_follows(case: Case) -> Cured {
+    let incomplete = |id| {
+        let mut finish = done(id);
+        finish.end.lost_bytes = 4096;
+        finish
+    };
+    case.given(with_volume())
+        .caused_by("s3", |rig| back_up(rig, incomplete))
+        .mentions("`v`")
+        .cured_by(|rig| back_up(rig, done))
+}
+
+pub(super) fn a_store_with_a_schedule_has_no_mover_while_none_reports(case: Case) -> Cured {
+    let (mut rig, mover) = with_schedule();
+    finish_job(&mut rig, done);
+    case.given(rig)
+        .caused_by("s3", |rig| rig.pass(MOVER_LEASE_MS / 1000 + 2))
+        .cured_by(|rig| pass_with_mover(rig, &mover, 1))
+}

@@ -1,0 +1,157 @@
+//! Problems of a metadata recovery, and of metadata that is an old copy.
+
+use cairn_api::held::digest;
+use cairn_api::internal::{HeldChanges, HeldVolume};
+use cairn_proto::message::Holder;
+use cairn_proto::volume_report::VolumeReport;
+
+use super::{Case, Cured, DEVICE_1, start_nodes};
+use crate::leader::testing::Rig;
+use crate::state::State;
+use crate::state::command::{AdoptVolume, CreateVolume, DiscardFound, NoteFound};
+use crate::state::history::tests::{V, W, clone};
+use crate::state::recovery::tests::{finish, holding, told};
+use crate::state::tests::{GIB, attach, create, device};
+
+/// Returns a cluster in which client 1 has attached volume `v`, and a backup of its metadata from before `v` existed.
+fn with_backup() -> (Rig, State) {
+    let mut rig = Rig::new(3);
+    let backup = rig.state().clone();
+    rig.apply(create("v", GIB));
+    rig.apply(attach("v", 1, false));
+    (rig, backup)
+}
+
+/// Returns a cluster whose metadata recovery has just begun, and what each device stores of the lost volume `v`.
+fn in_recovery() -> (Rig, VolumeReport) {
+    let (mut rig, backup) = with_backup();
+    let replica = told(&rig.fixture, V);
+    rig.recover(backup);
+    (rig, replica)
+}
+
+/// Starts the nodes `numbers`, and makes their devices report `replicas` to the recovery.
+fn report_replicas(rig: &mut Rig, numbers: &[u8], replicas: &[&VolumeReport]) {
+    start_nodes(rig, numbers);
+    for &number in numbers {
+        let caller = rig.node(number).caller.clone();
+        let found = NoteFound {
+            device: device(number),
+            incarnation: rig.state().incarnation(),
+            volumes: replicas.iter().copied().cloned().collect(),
+            last: true,
+        };
+        rig.apply_as(&caller, found);
+    }
+    rig.pass(1);
+}
+
+fn finish_recovery(rig: &mut Rig, lost: &[u8]) {
+    rig.apply(finish(lost, &[]));
+    rig.pass(1);
+}
+
+fn adopt_volume(rig: &mut Rig) {
+    rig.apply(AdoptVolume {
+        volume: V,
+        lost: Vec::new(),
+        accept_loss: false,
+    });
+    rig.pass(1);
+}
+
+pub(super) fn a_recovery_is_reported_until_the_operator_finishes_it(case: Case) -> Cured {
+    let (rig, backup) = with_backup();
+    let replica = told(&rig.fixture, V);
+    case.given(rig)
+        .caused_by("", |rig| {
+            rig.recover(backup);
+            report_replicas(rig, &[1, 2, 3], &[&replica]);
+        })
+        .cured_by(|rig| finish_recovery(rig, &[]))
+}
+
+pub(super) fn metadata_is_behind_a_device_with_a_later_volume_id_until_it_is_recovered(case: Case) -> Cured {
+    case.given(Rig::new(3))
+        .caused_by("", |rig| {
+            rig.disk(1).last_volume_id = V.0;
+            start_nodes(rig, &[1]);
+        })
+        .mentions(DEVICE_1)
+        .cured_by(|rig| {
+            rig.recover(rig.state().clone());
+            report_replicas(rig, &[1, 2, 3], &[]);
+            finish_recovery(rig, &[]);
+        })
+}
+
+pub(super) fn a_volume_with_too_few_recovered_replicas_is_not_served_until_it_is_adopted(case: Case) -> Cured {
+    let (mut rig, replica) = in_recovery();
+    report_replicas(&mut rig, &[1], &[&replica]);
+    case.given(rig)
+        .caused_by("", |rig| finish_recovery(rig, &[2, 3]))
+        .cured_by(|rig| {
+            report_replicas(rig, &[2, 3], &[&replica]);
+            adopt_volume(rig);
+        })
+}
+
+pub(super) fn a_late_replica_after_an_accepted_loss_may_be_newer_until_it_is_discarded(case: Case) -> Cured {
+    let (mut rig, replica) = in_recovery();
+    report_replicas(&mut rig, &[1], &[&replica]);
+    rig.apply(finish(&[2, 3], &[V]));
+    case.given(rig)
+        .caused_by("", |rig| report_replicas(rig, &[2], &[&replica]))
+        .cured_by(|rig| {
+            rig.apply(DiscardFound { volume: V });
+        })
+}
+
+pub(super) fn the_origin_of_a_recovered_clone_is_missing_until_its_volume_is_adopted(case: Case) -> Cured {
+    let mut rig = Rig::new(6);
+    let backup = rig.state().clone();
+    // The clone is on other devices than its origin, so that the recovery can find one without the other.
+    rig.apply(CreateVolume {
+        silent: [4, 5, 6].map(device).into(),
+        ..create("v", GIB)
+    });
+    rig.apply(attach("v", 1, false));
+    let mut command = clone(V, rig.fixture.take(V, "s"), "w");
+    command.volume.silent = [1, 2, 3].map(device).into();
+    rig.apply(command);
+    let origin = told(&rig.fixture, V);
+    let clone = told(&rig.fixture, W);
+    rig.recover(backup);
+    report_replicas(&mut rig, &[4, 5, 6], &[&clone]);
+    case.given(rig)
+        .caused_by("", |rig| finish_recovery(rig, &[1, 2, 3]))
+        .cured_by(|rig| {
+            report_replicas(rig, &[1, 2, 3], &[&origin]);
+            adopt_volume(rig);
+        })
+}
+
+pub(super) fn a_client_that_only_nodes_know_after_a_recovery_is_unknown_until_it_reports(case: Case) -> Cured {
+    let (mut rig, replica) = in_recovery();
+    report_replicas(&mut rig, &[1, 2, 3], &[&replica]);
+    finish_recovery(&mut rig, &[]);
+    let connected = HeldChanges {
+        added: vec![HeldVolume {
+            volume_id: V.0,
+            generation: replica.sealed.get(),
+        }],
+        digest: digest(&[Holder {
+            volume: V,
+            generation: replica.sealed,
+        }]),
+        ..HeldChanges::default()
+    };
+    case.given(rig)
+        .caused_by("", |rig| {
+            rig.node(1).heartbeat.held = Some(connected);
+            rig.pass(1);
+        })
+        .cured_by(|rig| {
+            rig.apply(holding(1, &replica));
+        })
+}

@@ -36,7 +36,8 @@ mod tests {
             (Ok(0), Ok(0), Ok(77))
         );
         for wrong in ["roo", "", "4294967295"] {
-            assert!(group_id(wrong).unwrap_err().contains("has no group"), "{wrong}");
+            let error = group_id(wrong).unwrap_err();
+            assert!(error.contains(&format!("group `{wrong}` not found")), "{error}");
         }
     }
 }

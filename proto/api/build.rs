@@ -1,7 +1,7 @@
 //! Build script: generates the messages and gRPC clients from the files in `proto/`, plus one `MetaClient` method per
 //! unary RPC. Does not need `protoc`.
 //!
-//! No servers are generated: `meta/src/api/router.rs` serves all methods with one instance of tonic.
+//! No servers are generated: `meta/server/src/api/router.rs` serves all methods with one instance of tonic.
 
 use std::error::Error;
 use std::fmt::Write as _;

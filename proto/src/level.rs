@@ -102,6 +102,10 @@ mod tests {
                 .unwrap_err()
                 .contains("too old for it: install a version with level 6")
         );
-        assert!(check(2).unwrap_err().contains("too new for it: it skips level 3"));
+        assert!(
+            check(2)
+                .unwrap_err()
+                .contains("too new for it: the upgrade would skip level 3")
+        );
     }
 }

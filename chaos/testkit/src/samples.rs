@@ -177,7 +177,11 @@ fn of_sessions(holder: Holder, version: Version) -> Vec<Message> {
         Message::Credit(Credit { bytes: 1 << 20 }),
         Message::Close(Empty),
         Message::Stopping(Empty),
-        Message::Failed(Failed::fenced(holder.generation)),
+        // The golden files contain this text, so it must not follow the wording of `Failed::fenced`.
+        Message::Failed(Failed {
+            message: "generation 3 has taken the volume over".into(),
+            ..Failed::fenced(holder.generation)
+        }),
         Message::Failed(Failed::new(FailureKind::PeerUnreachable, "nobody is there")),
     ]
 }

@@ -304,7 +304,7 @@ mod tests {
         }
         let cli = parse("cairn --meta 127.0.0.1:1,host:2 status");
         assert_eq!(cli.global.meta, ["127.0.0.1:1", "host:2"]);
-        assert!(refused("cairn --meta nonsense status").contains("write HOST:PORT"));
+        assert!(refused("cairn --meta nonsense status").contains("expected HOST:PORT"));
     }
 
     #[test]
@@ -323,7 +323,7 @@ mod tests {
         assert_eq!((dev.nodes, dev.metas), (Some(4), Some(5)));
         assert!(dev.foreground_logs && dev.supervise && dev.nbd_tcp.is_some());
         assert!(refused("cairn dev --volume a").contains("NAME:SIZE"));
-        assert!(refused("cairn dev --volume a:1Z").contains("is not a size"));
+        assert!(refused("cairn dev --volume a:1Z").contains("is not a valid size"));
         assert!(refused("cairn dev --nodes 0").contains("--nodes"));
         assert!(refused("cairn dev --metas 2").contains("an odd number"));
     }
@@ -356,7 +356,7 @@ mod tests {
         };
         assert_eq!((inspect.path, inspect.verify), (PathBuf::from("/dev/x"), true));
         assert_eq!(inspect.volume.map(|volume| volume.0), Some(7));
-        assert!(refused("cairn device inspect /dev/x --volume demo").contains("number of a volume"));
+        assert!(refused("cairn device inspect /dev/x --volume demo").contains("numeric volume ID"));
         refused("cairn device format");
         refused("cairn device format /dev/x --wipe nonsense");
         refused("cairn device format /dev/x --blank --cluster 01010101-0101-0101-0101-010101010101");
@@ -368,7 +368,7 @@ mod tests {
             panic!("not create")
         };
         assert_eq!((create.name.as_str(), create.size), ("demo", ByteSize(10 << 30)));
-        assert!(refused("cairn volume create demo ten").contains("is not a size"));
+        assert!(refused("cairn volume create demo ten").contains("is not a valid size"));
         assert!(refused("cairn volume create demo 1G --replicas 6").contains("1..=5"));
     }
 }

@@ -191,7 +191,7 @@ mod tests {
             let message = status.message();
             assert_eq!(status.code(), tonic::Code::Aborted);
             assert!(
-                message.starts_with("Stage of `a`") && message.ends_with("waits for mkfs"),
+                message.starts_with("Stage of `a`") && message.ends_with("is waiting for mkfs"),
                 "{message}"
             );
         }

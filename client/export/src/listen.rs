@@ -418,13 +418,16 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"data");
         let long = dir.path().join("x".repeat(120));
         let error = bind(&ListenAddress::Unix(long)).err().unwrap();
-        assert!(error.to_string().contains("at most 107 bytes"), "{error}");
+        assert!(
+            error.to_string().contains("the limit for a unix socket is 107"),
+            "{error}"
+        );
     }
 
     #[test]
     fn a_taken_port_is_said_so() {
         let first = bind(&ListenAddress::Tcp("127.0.0.1:0".parse().unwrap())).unwrap();
         let error = bind(first.local_address()).err().unwrap();
-        assert!(error.to_string().contains("the port is taken"), "{error}");
+        assert!(error.to_string().contains("the port is already in use"), "{error}");
     }
 }

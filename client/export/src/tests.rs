@@ -154,8 +154,8 @@ fn an_unknown_export_is_refused_and_an_open_one_needs_no_metadata_server() {
         let stream = Box::new(UnixStream::connect(world.socket()).unwrap());
         Client { stream }.go(export).map(drop)
     };
-    assert!(try_go("none").unwrap_err().contains("no such volume"));
-    assert!(try_go("").unwrap_err().contains("no such volume"));
+    assert!(try_go("none").unwrap_err().contains("volume not found"));
+    assert!(try_go("").unwrap_err().contains("volume not found"));
     let _open = world.client();
     world.wait_for_event("open disk");
     world.change(|shared| shared.meta_down = true);

@@ -36,11 +36,11 @@ stop() {
   done
 }
 
-# Repeats a command until it succeeds, for a minute at the most.
+# Repeats a command until it succeeds, for at most a minute.
 eventually() {
   local end=$((SECONDS + 60))
   until "$@" >last.log 2>&1; do
-    ((SECONDS < end)) || { echo "waited in vain for: $*"; cat last.log; return 1; }
+    ((SECONDS < end)) || { echo "timed out waiting for: $*"; cat last.log; return 1; }
     sleep 0.3
   done
   cat last.log
@@ -100,7 +100,7 @@ for n in 4 5; do
   start_node $n
 done
 eventually check 0 "5 of 5 devices up"
-expect 6 "vm1.*NO majority" explain stop host-1 host-2
+expect 6 "vm1.*quorum without them: NO" explain stop host-1 host-2
 guest_works
 
 day "Wednesday: replace a dead disk"
@@ -114,14 +114,14 @@ guest_works
 eventually check 8 "5 of 6 devices up.*device-down.*volumes-degraded"
 cairn device show "$dead"
 cairn device drain "$dead" --yes
-eventually check 0 "holds nothing"
+eventually check 0 "drained: remove the device"
 cairn device remove "$dead" --yes
 check 0 "5 of 5 devices up"
 
 day "Thursday: retire a node"
 cairn node drain host-3 --yes
 guest_works
-eventually check 0 "holds nothing"
+eventually check 0 "drained: the node can be stopped"
 stop TERM node-3
 check 8 node-down
 cairn node remove host-3 --yes
@@ -129,7 +129,7 @@ check 0 "4 nodes, 4 of 4 devices up"
 
 day "Friday: give all metadata servers new addresses"
 stop TERM meta-1 meta-2 meta-3
-check 5 "no metadata server answers"
+check 5 "no metadata server is reachable"
 guest_works
 sed -i "s/^meta = .*/meta = [\"$NET.11:7401\", \"$NET.12:7401\", \"$NET.13:7401\"]/" ./*.cairn
 for n in 1 2 3; do start meta $n --dir meta-$n --listen "$NET.1$n:7401"; done
@@ -145,7 +145,7 @@ eventually check 0 "volumes +2"
 day "Sunday: lose all metadata, and recover"
 stop KILL meta-1 meta-2 meta-3
 rm -r meta-1 meta-2 meta-3
-check 5 "no metadata server answers"
+check 5 "no metadata server is reachable"
 guest_works
 cairn meta recover --dir meta-1 --id 1 --advertise "$NET.11:7401" --backup meta.backup
 start meta 1 --dir meta-1 --listen "$NET.11:7401"

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Incremental backups with public tools (packages qemu-utils and libnbd-bin). backup.md explains it.
+# Incremental backups with public tools (packages qemu-utils and libnbd-bin). import-export.md explains it.
 #
 #   nightly.sh backup SOCKET VOLUME DIR        adds a qcow2 file to DIR, and prints its path
 #   nightly.sh restore SOCKET NEW_VOLUME FILE  makes a volume of any of these files

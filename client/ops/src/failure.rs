@@ -299,7 +299,9 @@ mod tests {
         assert_eq!(failure.kind.exit_code(), 5);
         let text = failure.to_string();
         assert!(
-            text.starts_with("cairn: can't list volumes: no metadata server answers (a:1, b:2)\n  no one answers.")
+            text.starts_with(
+                "cairn: can't list volumes: no metadata server is reachable (a:1, b:2)\n  no one answers."
+            )
         );
         assert_eq!(failure.to_json()["error"]["kind"], "unreachable");
     }

@@ -630,7 +630,7 @@ fn a_silent_device_is_pinged_and_then_given_up_while_writes_go_on() {
     bench.pass(Duration::from_secs(10));
     assert_eq!(bench.sent["Ping"], 1);
     assert!(
-        bench.words.iter().any(|words| words == "it does not answer"),
+        bench.words.iter().any(|words| words == "the device is not responding"),
         "{:?}",
         bench.words
     );

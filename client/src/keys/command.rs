@@ -109,7 +109,10 @@ mod tests {
     async fn an_unresponsive_key_command_is_given_up() {
         let line = ["sleep", "600"].map(String::from);
         let message = run(&line, "", Duration::from_millis(50)).await.unwrap_err();
-        assert!(message.starts_with("sleep has not answered within 50ms"), "{message}");
+        assert!(
+            message.starts_with("key command sleep timed out after 50ms"),
+            "{message}"
+        );
     }
 
     #[tokio::test]

@@ -286,11 +286,17 @@ mod tests {
             .await
             .unwrap();
         let cases = [
-            (Keks::default(), "volume `vm1` needs the key `a`: add [keys.a] "),
-            (file("wrong", 0o600, &"cd".repeat(32)), "a different key"),
+            (
+                Keks::default(),
+                "volume `vm1` needs the key-encryption key `a`: the key is not configured on this host: add [keys.a] ",
+            ),
+            (
+                file("wrong", 0o600, &"cd".repeat(32)),
+                "does not decrypt the volume's key",
+            ),
             (file("open", 0o644, &right), "chmod 600"),
             (file("short", 0o600, "ab"), "64 hexadecimal digits"),
-            (script(ECHO), "it was a `file`"),
+            (script(ECHO), "but was a `file`"),
         ];
         for (keys, message) in cases {
             let error = keys.key_wrapper(OWNER, "vm1").open(&draft.stored).await.unwrap_err();
@@ -307,12 +313,12 @@ mod tests {
         let forgets = format!(r#"echo '{{"wrapped":"x","key":"{}="}}'"#, "A".repeat(43));
         let long = format!(r#"echo '{{"wrapped":"{}"}}'"#, "x".repeat(1000));
         let cases = [
-            (&forgets[..], "a different key"),
+            (&forgets[..], "does not decrypt the volume's key"),
             (&long, "`wrapped`"),
             (r#"echo '{"wrapped":"x"}'"#, "`key`"),
             ("echo hello", "`wrapped`"),
             ("exit 3", "exit status: 3"),
-            ("exec yes", "more than"),
+            ("exec yes", "the output exceeds"),
         ];
         for (text, message) in cases {
             let error = script(text).key_wrapper(OWNER, "vm1").draft("a").await.unwrap_err();

@@ -390,7 +390,7 @@ async fn inventory_of_a_deleted_volume(client: &MetaClient, node_id: u64, volume
         .filter(|problem| problem.code == "device-damaged")
         .collect();
     assert!(
-        damaged.len() == 1 && damaged[0].message.contains("holds 2 blocks"),
+        damaged.len() == 1 && damaged[0].message.contains("has 2 corrupt or unreadable blocks"),
         "{problems:?}"
     );
     assert_eq!(client.report_inventory(inventory(1)).await.unwrap().drop, []);
@@ -655,7 +655,7 @@ async fn a_member_that_lost_its_directory_is_turned_away() {
     let Err(MetaError::Rejected(words)) = ended else {
         panic!("{ended:?}")
     };
-    assert!(words.contains("lost its log"), "{words}");
+    assert!(words.contains("lost its Raft log"), "{words}");
     client.register_node(registration(2)).await.unwrap();
 }
 
@@ -731,7 +731,7 @@ async fn what_cannot_start_says_why() {
         )
         .await,
     );
-    assert!(error.contains("above 0"), "{error}");
+    assert!(error.contains("greater than 0"), "{error}");
     let error = words(run_on(other().await.unwrap(), config(dir.path(), 2, taken), forever()).await);
     assert!(error.contains("cairn meta init") && error.contains("--join"), "{error}");
     let without_port = MetaConfig {
@@ -746,6 +746,6 @@ async fn what_cannot_start_says_why() {
     let client = client_of(vec![taken.to_string()]);
     client.list_volumes(ListVolumesRequest::default()).await.unwrap();
     let error = words(run_on(other().await.unwrap(), config(dir.path(), 1, taken), forever()).await);
-    assert!(error.contains("in use"), "{error}");
+    assert!(error.contains("is locked by another process"), "{error}");
     drop(first);
 }

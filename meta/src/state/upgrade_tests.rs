@@ -106,7 +106,7 @@ fn a_program_that_is_too_old_or_skips_a_level_does_not_get_in() {
         Code::FeatureLevel
     );
     fixture.apply(FINISH).unwrap();
-    for (level, words) in [(1, "too old"), (4, "skips level 3")] {
+    for (level, words) in [(1, "too old"), (4, "would skip level 3")] {
         for (name, command) in joiners(level) {
             assert!(fixture.apply(command).unwrap_err().message.contains(words), "{name}");
         }

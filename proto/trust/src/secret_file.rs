@@ -121,8 +121,8 @@ mod tests {
         let link = dir.path().join("link");
         symlink(&path, &link).unwrap();
         assert!(read(&link).unwrap_err().to_string().contains("is a symbolic link"));
-        assert!(read(dir.path()).unwrap_err().to_string().contains("no regular file"));
+        assert!(read(dir.path()).unwrap_err().to_string().contains("not a regular file"));
         fs::write(&path, vec![b'a'; 1 << 20]).unwrap();
-        assert!(read(&path).unwrap_err().to_string().contains("too long"));
+        assert!(read(&path).unwrap_err().to_string().contains("too large"));
     }
 }

@@ -497,9 +497,9 @@ mod tests {
         }
         std::fs::write(dir.path().join("small"), [0; 100]).unwrap();
         let error = DeviceFile::open(&path(&dir, "small", None)).unwrap_err();
-        assert!(error.to_string().contains("at least 1 MiB"), "{error}");
+        assert!(error.to_string().contains("the minimum is 1 MiB"), "{error}");
         let error = DeviceFile::open(&path(&dir, "tiny", Some(100))).unwrap_err();
-        assert!(error.to_string().contains("at least 1 MiB"), "{error}");
+        assert!(error.to_string().contains("the minimum is 1 MiB"), "{error}");
         assert!(
             !dir.path().join("tiny").exists(),
             "it would be in the way of a better size"

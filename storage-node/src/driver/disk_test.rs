@@ -78,11 +78,11 @@ impl DeviceLoop {
                 self.engine.disk(self.now, &self.file, write);
             }
             Ok(_) => {
-                tracing::info!(device = %self.device, "the disk takes writes again: the device is closed, to be opened anew");
+                tracing::info!(device = %self.device, "the disk accepts writes again: reopening the device");
                 self.control.stop();
             }
             Err(error) => {
-                tracing::debug!(device = %self.device, %error, "the disk takes no writes yet");
+                tracing::debug!(device = %self.device, %error, "the disk still does not accept writes");
                 self.disk_test = DiskTest::Due(self.now + self.limits.disk_test_delay);
             }
         }

@@ -7,7 +7,7 @@ fn init_writes_nothing_beside_other_objects() {
     let site = Site::small();
     let init = || finish(Store::init(site.memory.clone(), SeededHost::new(2), &kek(), "backup"));
     site.reset_counts();
-    fails(init(), ErrorKind::Exists, &["a store already"]);
+    fails(init(), ErrorKind::Exists, &["a backup store already exists"]);
     site.memory.bucket().objects.clear();
     site.set("keys/holiday.jpg", Some(Vec::new()));
     fails(init(), ErrorKind::Exists, &["keys/holiday.jpg"]);
@@ -80,13 +80,13 @@ fn a_newer_format_is_named() {
     fails(
         finish(site.store.sweep(site.series, GRACE)),
         ErrorKind::NewerFormat,
-        &["format 257"],
+        &["format version 257"],
     );
     site.set("cairn-store", Some(br#"{"format": 99}"#.to_vec()));
     fails(
         site.open(&kek(), OpenOptions::default()),
         ErrorKind::NewerFormat,
-        &["format 99"],
+        &["format version 99"],
     );
 }
 

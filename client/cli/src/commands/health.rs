@@ -210,7 +210,7 @@ pub(crate) mod tests {
         };
         assert_eq!(
             describe(&comparing),
-            "unknown: replicas of 1 group are not compared yet (40 % done)"
+            "unknown: replica consistency check in progress for 1 group (40 % done)"
         );
     }
 }

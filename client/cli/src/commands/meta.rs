@@ -283,15 +283,16 @@ mod tests {
         let prompt_for = |id| removal_prompt(&status, find(&status, id).unwrap());
         assert_eq!(
             prompt_for(2),
-            "Remove metadata server 2 at 127.0.0.1:7402, which leads, for good? 0 may be down of the 2 that are left"
+            "Permanently remove metadata server 2 at 127.0.0.1:7402 (the current leader)? Quorum will then tolerate \
+             the failure of 0 of the remaining 2"
         );
-        assert!(prompt_for(3).contains("which is down"), "{}", prompt_for(3));
+        assert!(prompt_for(3).contains("(currently down)"), "{}", prompt_for(3));
         assert_eq!(find(&status, 9).unwrap_err().kind, FailureKind::NotFound);
         let id = status.members.remove(1).id;
         let members = status.members;
         insta::assert_snapshot!(removal_message(&admin::RemoveMemberResponse { id, members }), @"
-        metadata server 2 is removed, and its process ends: 2 metadata servers left, of which 0 may be down
-        credential files should list: 127.0.0.1:7401,127.0.0.1:7403
+        removed metadata server 2; its process will exit: 2 metadata servers left, of which 0 can fail without losing quorum
+        update the metadata server addresses in the credential files to: 127.0.0.1:7401,127.0.0.1:7403
         ");
     }
 

@@ -87,7 +87,12 @@ mod tests {
         assert!(matches!(config.kek("a"), Ok(Some(KekSource::File(path))) if path == at("other")));
         let kms = [at("bin/kms").display().to_string(), "x/y".to_string()];
         assert!(matches!(config.kek("b"), Ok(Some(KekSource::Command(line))) if line == kms));
-        assert!(config.kek("c").unwrap_err().contains("either `file` or `command`"));
+        assert!(
+            config
+                .kek("c")
+                .unwrap_err()
+                .contains("exactly one of `file` and `command`")
+        );
         assert!(matches!(config.kek("d"), Ok(Some(KekSource::File(path))) if path == at("d.kek")));
         assert!(config.kek("e").unwrap_err().starts_with("add [keys.e]"));
         assert!(matches!(config.kek("./d"), Ok(None)));

@@ -230,34 +230,31 @@ mod tests {
     #[test]
     fn an_unknown_key_is_refused_by_name_with_a_hint() {
         let text = refusal("version = 1\n[node]\ndevice = ['a']\n");
-        assert!(
-            text.starts_with("cairn.toml, line 3: there is no key `device` here"),
-            "{text}"
-        );
+        assert!(text.starts_with("cairn.toml, line 3: unknown key `device`"), "{text}");
         assert!(text.contains("did you mean `devices`?"), "{text}");
         let text = refusal("version = 1\n[nodes]\n");
         assert!(
-            text.contains("no key `nodes`") && text.contains("did you mean `node`?"),
+            text.contains("unknown key `nodes`") && text.contains("did you mean `node`?"),
             "{text}"
         );
         let text = refusal("version = 1\nxyzzy = 1\n");
         assert!(
-            text.contains("no key `xyzzy`") && !text.contains("did you mean"),
+            text.contains("unknown key `xyzzy`") && !text.contains("did you mean"),
             "{text}"
         );
-        assert!(text.contains("known here: `version`, `cluster`, `meta`"), "{text}");
+        assert!(text.contains("valid keys: `version`, `cluster`, `meta`"), "{text}");
     }
 
     #[test]
     fn a_file_without_or_of_another_version_is_refused() {
         assert_eq!(
             refusal("[cluster]\n"),
-            "cairn.toml has no `version`: write `version = 1` on its first line"
+            "cairn.toml has no `version` key: add `version = 1` as its first line"
         );
         // A newer version may have keys that are unknown here: the version is what must be named.
         let text = refusal("version = 2\nnews = true\n");
         assert!(
-            text.starts_with("cairn.toml has version 2; this cairn reads version 1"),
+            text.starts_with("cairn.toml has configuration version 2, but this cairn binary supports version 1"),
             "{text}"
         );
         assert!(refusal("version = '1'\n").contains("version \"1\""));
@@ -267,7 +264,7 @@ mod tests {
     fn a_wrong_value_and_broken_text_are_named_with_their_line() {
         let text = refusal("version = 1\n[node]\ndevice_size = '10 bananas'\n");
         assert!(text.starts_with("cairn.toml, line 3: "), "{text}");
-        assert!(text.contains("`10 bananas` is not a size"), "{text}");
+        assert!(text.contains("`10 bananas` is not a valid size"), "{text}");
         let text = refusal("version = 1\n[node\n");
         assert!(text.starts_with("cairn.toml, line 2: "), "{text}");
     }
@@ -282,7 +279,7 @@ mod tests {
             Config::load(file.path())
                 .unwrap_err()
                 .to_string()
-                .contains("another user can change")
+                .contains("writable by another user")
         );
     }
 
@@ -298,6 +295,6 @@ mod tests {
             .set_len(CONFIG_BYTES_MAX + 1)
             .unwrap();
         let text = Config::load(&huge).unwrap_err().to_string();
-        assert!(text.contains("too long"), "{text}");
+        assert!(text.contains("too large"), "{text}");
     }
 }

@@ -362,7 +362,7 @@ mod tests {
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).unwrap();
         fs::remove_dir(dir.join("run")).unwrap();
         symlink(parent.path(), dir.join("run")).unwrap();
-        assert!(layout.create().unwrap_err().message.contains("is a link"));
+        assert!(layout.create().unwrap_err().message.contains("is a symbolic link"));
     }
 
     #[test]

@@ -175,7 +175,7 @@ mod tests {
         assert!(matches!(probe("demo", 5).await, Err(ProbeError::Read(5))));
         let refused = probe("none", 0).await.unwrap_err();
         assert!(
-            matches!(&refused, ProbeError::Refused(message) if message.contains("no such volume")),
+            matches!(&refused, ProbeError::Refused(message) if message.contains("volume not found")),
             "{refused}"
         );
         let missing = read_first_block(Path::new("/nowhere/s"), "demo").await.unwrap_err();

@@ -336,6 +336,11 @@ mod tests {
         fs::write(&path, "nonsense").unwrap();
         assert!(DevState::load(&path).unwrap_err().message.contains("is damaged"));
         fs::write(&path, "version = 2\nwas_ready = true\n[parts]\n").unwrap();
-        assert!(DevState::load(&path).unwrap_err().message.contains("has version 2"));
+        assert!(
+            DevState::load(&path)
+                .unwrap_err()
+                .message
+                .contains("has format version 2")
+        );
     }
 }

@@ -189,6 +189,6 @@ mod tests {
         .pack();
         let metrics = Diagnostics::unpack(&packed).unwrap().metrics;
         assert!(packed.len() <= DIAGNOSTICS_BYTES_MAX);
-        assert!(metrics.starts_with(&line(0)) && metrics.ends_with("did not fit.\n"));
+        assert!(metrics.starts_with(&line(0)) && metrics.ends_with("size limit reached.\n"));
     }
 }

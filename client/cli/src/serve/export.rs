@@ -350,7 +350,7 @@ mod tests {
         );
         assert_eq!(access("", "[export.users]").unwrap().users, Some(BTreeMap::new()));
         let failure = access("", "users = { xyzzy = ['a'] }").unwrap_err();
-        assert!(failure.to_string().contains("no user `xyzzy`"), "{failure}");
+        assert!(failure.to_string().contains("user `xyzzy` not found"), "{failure}");
     }
 
     #[test]

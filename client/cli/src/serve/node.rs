@@ -256,7 +256,9 @@ mod tests {
         assert_eq!(configured(line), [None, Some(true), Some(false)]);
         let failure = parse("cairn serve node --write-cache /w=none", file).unwrap_err();
         assert!(
-            failure.to_string().contains("/w, which is none of the devices"),
+            failure
+                .to_string()
+                .contains("/w, which is not one of this node's devices"),
             "{failure}"
         );
     }

@@ -67,23 +67,23 @@ fn each_wrong_credential_gets_its_code_and_message() {
         .unwrap();
     }
     for (file, code, words) in [
-        ("unknown", 10, "this cluster knows no `operator` (ck1-"),
-        ("revoked", 10, "this cluster knows no `host-4` (ck1-"),
-        ("replaced", 10, "this cluster knows no `anna` (ck1-"),
-        ("expired", 10, "the credential `csi` ended on 20"),
-        ("foreign", 10, "this credential is for cluster 00000000-"),
+        ("unknown", 10, "credential `operator` (key ck1-"),
+        ("revoked", 10, "credential `host-4` (key ck1-"),
+        ("replaced", 10, "credential `anna` (key ck1-"),
+        ("expired", 10, "credential `csi` expired on 20"),
+        ("foreign", 10, "a credential for cluster 00000000-"),
         (
             "other-root",
             10,
-            "is no metadata server of this cluster: nothing was sent",
+            "failed to authenticate as a metadata server of this cluster, so no request was sent",
         ),
         (
             "prometheus",
             10,
-            "`prometheus` is an observer and may not delete volumes",
+            "`prometheus` has role observer and is not permitted to delete volumes",
         ),
-        ("guest", 10, "`vm` is a guest and may not"),
-        ("shop", 3, "there is no volume `demo`"),
+        ("guest", 10, "`vm` has role guest and is not permitted to"),
+        ("shop", 3, "volume `demo` not found"),
         ("open", 2, "open can be read by others\n  chmod 600 open"),
         ("missing", 2, "can't read missing"),
     ] {

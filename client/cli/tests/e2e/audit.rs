@@ -24,9 +24,9 @@ fn reads_and_backups_are_in_the_audit_log_and_tampering_shows() {
     let path = dev.path().join("meta-1/audit.log");
     let log = fs::read_to_string(&path).unwrap();
     for words in [
-        "`anna` gets a backup of the metadata",
-        "`tool` may read snapshot `demo@s`",
-        "`export` may read snapshot `demo@s`",
+        "`anna` requested a backup of the cluster metadata",
+        "`tool` was granted read access to snapshot `demo@s`",
+        "`export` was granted read access to snapshot `demo@s`",
     ] {
         assert!(events.contains(words) && log.contains(words), "{words}: {log}");
     }
@@ -48,13 +48,16 @@ fn reads_and_backups_are_in_the_audit_log_and_tampering_shows() {
     ask(&dev, &verify);
     let line = log
         .split_inclusive('\n')
-        .find(|line| line.contains("`tool` may read"))
+        .find(|line| line.contains("`tool` was granted read"))
         .unwrap();
     for (changed, words) in [
-        (log.replace("`tool` may read", "`anna` may read"), "was changed"),
-        (log.replace(line, ""), "was changed"),
-        (log.replace(line, &line[1..]), "was changed"),
-        (log[..log.find(line).unwrap()].to_string(), "was cut"),
+        (
+            log.replace("`tool` was granted read", "`anna` was granted read"),
+            "was modified",
+        ),
+        (log.replace(line, ""), "was modified"),
+        (log.replace(line, &line[1..]), "was modified"),
+        (log[..log.find(line).unwrap()].to_string(), "was truncated"),
     ] {
         fs::write(&path, changed).unwrap();
         refused(&dev, &verify, words);

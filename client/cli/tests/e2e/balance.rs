@@ -123,7 +123,7 @@ fn assert_no_move_has_cost_a_replica(dev: &Dev, killed: &[&str]) {
         "{listed}"
     );
     for ejected in of_kind("ejected") {
-        let is_replaced = ejected["cause"] == "its replica has moved"
+        let is_replaced = ejected["cause"] == "the replica was moved to another device"
             && of_kind("admitted").any(|it| it["unix_ms"] == ejected["unix_ms"]);
         assert!(
             is_replaced || killed.iter().any(|node| ejected["message"].to_string().contains(node)),
@@ -184,10 +184,10 @@ fn balancing_ends_though_nodes_and_leaders_are_killed() {
 fn grown_volumes_fill_unequal_devices_as_far_as_status_says() {
     let options = DevOptions::new(cairn()).volumes(&["a:64M", "b:256M"]).device_size("1G");
     let dev = start_with(options.args(&["--metas", "1"]));
-    says(&dev, 0, "volume resize a 4G", "this one has room for");
+    says(&dev, 0, "volume resize a 4G", "of this volume will fit");
     grow(&dev, 4, "512M");
     grow(&dev, 5, "3G");
-    says(&dev, 0, "volume resize b 100G", "warning: beyond the overcommit");
+    says(&dev, 0, "volume resize b 100G", "warning: overcommit limit exceeded");
     // The large device can take only one replica of each block. The others share the two that are left.
     let allowed = devices(&dev)[..4].iter().map(|[_, capacity]| capacity).sum::<f64>() / 2.0;
     wait(&dev, || pool(&dev)["medium"] == "file");
@@ -245,16 +245,31 @@ fn replicas_follow_their_profile_and_bad_input_is_refused() {
         .as_str()
         .unwrap()
         .to_string();
-    says(&dev, 2, &format!("device set {device} --weight 101"), "give 0 to 100");
-    says(&dev, 6, "profile create gold --medium nvme", "4 are of another medium");
+    says(
+        &dev,
+        2,
+        &format!("device set {device} --weight 101"),
+        "must be 0 to 100",
+    );
+    says(
+        &dev,
+        6,
+        "profile create gold --medium nvme",
+        "4 are of a different medium",
+    );
     says(
         &dev,
         3,
         "volume create v 64M --profile gold",
-        "there is no profile `gold`",
+        "profile `gold` not found",
     );
     ends(&dev, 0, "setting set on-overcommit refuse");
-    says(&dev, 6, "volume create v 200TiB", "600.0 TiB, more than 4 times");
+    says(
+        &dev,
+        6,
+        "volume create v 200TiB",
+        "600.0 TiB of provisioned space, more than 4 times",
+    );
     for node in 1..=3 {
         says(&dev, 6, "profile create gold --label tier=gold", "without the labels");
         ends(&dev, 0, &format!("node set node-{node} --label tier=gold"));

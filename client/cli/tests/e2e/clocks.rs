@@ -91,7 +91,7 @@ fn only_a_credential_that_expires_notices_clocks_that_are_ten_years_ahead() {
     work(&dev, &mut blocks);
     let refused = ask(&dev, "ending", "volume list");
     assert!(
-        refused.status.code() == Some(10) && refused.err.contains("the credential `ending` ended on"),
+        refused.status.code() == Some(10) && refused.err.contains("credential `ending` expired on"),
         "{refused:?}"
     );
     ask(&dev, "lasting", "access create future --out future --role operator").expect_success();
@@ -122,7 +122,7 @@ fn a_leader_with_a_wrong_clock_is_named_and_nothing_expires() {
         dev.restart("meta-1", &restarted);
         let is_named = |dev: &Dev| {
             let status = ask(dev, "operator.cairn", "status").out;
-            status.contains("the clock of metadata server 1") && status.contains(words)
+            status.contains("clock skew: metadata server 1") && status.contains(words)
         };
         assert!(wait_until(WHOLE_BOUND, || is_named(&dev)));
         lead(&mut dev, true);

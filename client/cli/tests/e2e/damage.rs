@@ -79,16 +79,17 @@ fn rot_that_a_scrub_finds_is_repaired_under_a_guest_and_never_read() {
     scrub_until_good(&dev, "node-1");
     scrub_until_good(&dev, "node-2");
     let log = log_of(&dev, "export");
-    let told = log.matches("is damaged on").count();
+    let told = log.matches("are damaged on").count();
     assert!(told >= 6, "six blocks were damaged, {told} told:\n{log}");
-    assert!(log.contains("were written anew from another replica"), "{log}");
+    let is_repair = |line: &str| line.contains(": repaired ") && line.contains("from another replica");
+    assert!(log.lines().any(is_repair), "{log}");
     for (i, piece) in content.chunks(64 * BLOCK).enumerate() {
         let read = nbd.read((i * 64 * BLOCK) as u64, piece.len() as u32);
         assert!(read == piece, "piece {i} differs");
     }
     // A second pass finds what the first one has left: nothing.
     scrub_until_good(&dev, "node-1");
-    assert_eq!(log_of(&dev, "export").matches("is damaged on").count(), told);
+    assert_eq!(log_of(&dev, "export").matches("are damaged on").count(), told);
 }
 
 #[test]

@@ -236,7 +236,7 @@ fn exports_and_their_clients_wait_for_metadata_servers_that_start_last() {
             scope.spawn(|| run(Command::new("nbdinfo").args(["--size", &near]))),
         ];
         let unknown = scope.spawn(|| run(Command::new("nbdinfo").args(["--size", &none])));
-        let is_told = || log_of(&dev, "export").contains("NBD clients wait: the metadata servers");
+        let is_told = || log_of(&dev, "export").contains("NBD clients are waiting: the metadata servers");
         assert!(wait_until(PROGRAM_BOUND, is_told));
         let has_given_up = || served.iter().any(|client| client.is_finished());
         assert!(!wait_until(META_AWAY, has_given_up), "{}", log_of(&dev, "export"));

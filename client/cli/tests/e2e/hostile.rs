@@ -354,7 +354,7 @@ fn it_is_named_in_the_log_and_does_not_fill_it(dev: &Dev, attacker: &mut Attacke
     let logs = String::from_iter((1..=4).map(|number| log_of(dev, &format!("node-{number}"))));
     let lines = logs
         .lines()
-        .filter(|line| line.contains("does not name this device") && line.contains("`hostile`"))
+        .filter(|line| line.contains("does not list this device") && line.contains("`hostile`"))
         .count();
     assert!((1..500).contains(&lines), "{lines} lines");
 }
@@ -450,7 +450,10 @@ fn its_false_snapshot_is_not_confirmed_and_harms_no_other(dev: &Dev, attacker: &
         (views.table.head() != head).then_some(views)
     });
     let ran = taking.join().unwrap();
-    assert!(!ran.status.success() && ran.err.contains("to confirm it"), "{ran:?}");
+    assert!(
+        !ran.status.success() && ran.err.contains("to confirm the snapshot"),
+        "{ran:?}"
+    );
     attacker.new_table(committed.unwrap(), REFUSED);
     assert_eq!(unconfirmed(dev, DEMO), [false, true]);
     assert_unharmed(dev);
@@ -476,7 +479,7 @@ fn it_has_no_empty_replica_admitted(dev: &Dev, attacker: &mut Attacker) {
         assert_eq!(attacker.look().0.in_sync, config.in_sync);
         log_of(dev, "meta-1")
             .lines()
-            .any(|line| line.contains("differs from the snapshots") && line.contains("hostile"))
+            .any(|line| line.contains("snapshot data on a new replica does not match") && line.contains("hostile"))
     }));
 }
 

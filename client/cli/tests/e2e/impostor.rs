@@ -45,7 +45,8 @@ fn a_unauthenticated_peer_in_the_place_of_a_device_gets_nothing_and_is_reported(
     assert_eq!(guest.read(0, 4096), [2; 4096]);
     let lines = || {
         let log = std::fs::read_to_string(dev.path().join("log/export.log")).unwrap();
-        log.matches(&format!("at {address}: using the other replicas")).count()
+        log.matches(&format!("the peer at {address} failed to authenticate as device"))
+            .count()
     };
     assert!(wait_until(BOUND, || lines() > 0));
     assert_eq!(lines(), 1);

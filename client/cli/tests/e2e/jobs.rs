@@ -60,7 +60,12 @@ fn tenants_reach_only_their_own_series_also_in_a_new_cluster() {
     }
     write(&old, "demo", 4, 32);
     ends(&old, 0, &by(&old, "alpha", "backup create alpha/db alpha/log"));
-    says(&old, 3, &by(&old, "beta", "backup create alpha/db"), "no volume");
+    says(
+        &old,
+        3,
+        &by(&old, "beta", "backup create alpha/db"),
+        "volume `alpha/db` not found",
+    );
     says(&old, 10, &by(&old, "beta", "backup create _metadata"), "operator");
     run_all(&old, &["backup create beta/db demo", "backup create _metadata"]);
     let [db, log] = ["alpha/db", "alpha/log"].map(|volume| backups(&old, volume).remove(0));
@@ -83,17 +88,21 @@ fn tenants_reach_only_their_own_series_also_in_a_new_cluster() {
     }
     new.restart("mover", &mover);
     let beta = |code, line: &str, words: &str| says(&new, code, &by(&new, "beta", line), words);
-    beta(3, "backup restore alpha/db@latest beta/stolen", "no backup");
+    beta(
+        3,
+        "backup restore alpha/db@latest beta/stolen",
+        "backup alpha/db@latest not found",
+    );
     beta(
         3,
         &format!("backup verify --series {}", text(&db, "series")),
-        "no such backup",
+        "backup not found",
     );
     beta(10, "backup verify", "tenants");
     beta(10, "backup restore beta/db@latest alpha/planted", "tenants");
     beta(0, "backup restore beta/db@latest db --take-over", "to beta/db");
     beta(4, "backup restore beta/db@latest db", "never overwrites");
-    beta(0, "backup create beta/db", "made backup");
+    beta(0, "backup create beta/db", "created backup");
     let both = backups(&new, "beta/db");
     assert_eq!(text(&both[0], "series"), text(&both[1], "series"));
     assert_has(&new, "beta/db", 3);
@@ -114,7 +123,7 @@ fn tenants_reach_only_their_own_series_also_in_a_new_cluster() {
         &new,
         6,
         &format!("backup restore demo@latest x --series {series}"),
-        "has room for",
+        "has free space for only",
     );
     assert!(!ends(&new, 0, "events --limit 1000").contains("x.restoring"));
 }
@@ -135,7 +144,7 @@ fn each_problem_of_backups_ends_by_its_runbook() {
         &dev,
         6,
         "schedule set hourly --volume demo --every 1h --keep 2 --to lokal",
-        "choose from local",
+        "choose one of these stores: local",
     );
     ends(
         &dev,
@@ -160,7 +169,7 @@ fn each_problem_of_backups_ends_by_its_runbook() {
         &dev,
         0,
         &format!("backup restore {first} copy --skip-damaged"),
-        "ZEROES in the place of 1 MiB",
+        "1 MiB of unreadable data was replaced with ZEROES",
     );
     runbook
         .sees("backup-damaged")

@@ -35,7 +35,7 @@ fn limits_reach_a_running_guest_and_floors_are_admitted_by_the_device() {
         &format!("device set {} --iops 1000", device()["uuid"].as_str().unwrap()),
     );
     says(dev, 6, "volume limit v --floor-iops 601", "at most 600");
-    says(dev, 2, "volume limit v --burst 10:5s", "needs a limit");
+    says(dev, 2, "volume limit v --burst 10:5s", "requires a sustained limit");
     ends(dev, 0, "profile set slow --floor-iops 400");
     says(dev, 6, "volume create w 1M --profile slow", "at most 200");
     assert_eq!(device()["floor_iops"], 400);

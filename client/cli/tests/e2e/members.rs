@@ -74,7 +74,7 @@ fn remove(cluster: &mut Cluster, id: u8) {
     let log = std::fs::read_to_string(cluster.log(Part::Meta(id))).unwrap();
     let last = log.lines().last().unwrap_or_default();
     assert!(
-        last.contains("its directory is of no use any more") || last.contains("was removed"),
+        last.contains("its data directory can no longer be used") || last.contains("was removed"),
         "{last}"
     );
 }
@@ -113,7 +113,7 @@ fn metadata_servers_are_added_and_removed_one_by_one_until_all_are_others_and_no
         };
         let unconfirmed = cluster.ask(&["meta", "remove", &leader.to_string()]);
         assert_eq!(unconfirmed.code, Some(6), "{unconfirmed:?}");
-        assert!(unconfirmed.err.contains("which leads"), "{unconfirmed:?}");
+        assert!(unconfirmed.err.contains("(the current leader)"), "{unconfirmed:?}");
         remove(&mut cluster, leader);
         let left: Vec<u8> = (1..=4).filter(|id| *id != leader).collect();
         wait_listed(&cluster, &left);
@@ -127,7 +127,7 @@ fn metadata_servers_are_added_and_removed_one_by_one_until_all_are_others_and_no
         let refused = cluster.remove_meta(left[1]);
         assert_eq!(refused.code, Some(6), "{refused:?}");
         assert!(
-            refused.err.contains(&format!("missing first ({})", left[0])),
+            refused.err.contains(&format!("servers that are down ({})", left[0])),
             "{refused:?}"
         );
         cluster.start(Part::Meta(left[0])).unwrap();

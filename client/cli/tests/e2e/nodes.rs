@@ -53,7 +53,12 @@ fn a_stopped_node_is_a_problem_at_once_unless_it_is_in_maintenance() {
 
     let line = stop(&dev, &a);
     says(&dev, 8, "status --check", "node-down");
-    says(&dev, 6, &format!("node maintenance {b} 1h"), "`demo` would stop");
+    says(
+        &dev,
+        6,
+        &format!("node maintenance {b} 1h"),
+        "`demo` would become unavailable",
+    );
     dev.restart(&a, &line);
     wait_healthy(&dev);
 
@@ -93,7 +98,7 @@ fn a_device_is_found_drained_and_removed_and_a_removed_node_is_no_alarm() {
     let uuid = device()["uuid"].as_str().unwrap()[..8].to_string();
     let path = device_file(&dev, &a).display().to_string();
     says(&dev, 0, "device list", &path);
-    says(&dev, 6, &format!("device locate {uuid}"), "knows no light");
+    says(&dev, 6, &format!("device locate {uuid}"), "found no locate LED");
     says(&dev, 6, &format!("device remove {uuid} --yes"), "cairn device drain");
     says(&dev, 6, &format!("node remove {a} --yes"), "cairn node drain");
 
@@ -106,7 +111,7 @@ fn a_device_is_found_drained_and_removed_and_a_removed_node_is_no_alarm() {
     wait_status(&dev, |status| status["devices_up"] == 3);
     says(&dev, 0, &format!("device show {uuid}"), &path);
 
-    says(&dev, 6, &format!("device remove {uuid}"), "not confirmed");
+    says(&dev, 6, &format!("device remove {uuid}"), "confirmation required");
     ends(&dev, 0, &format!("device remove {uuid} --yes"));
     ends(&dev, 3, &format!("device show {uuid}"));
     let after = json(&dev, &["status"]);
@@ -119,7 +124,7 @@ fn a_device_is_found_drained_and_removed_and_a_removed_node_is_no_alarm() {
 
     dev.restart(&a, &line);
     assert!(wait_until(WHOLE_BOUND, || log_of(&dev, &a)
-        .contains("an operator has removed device")));
+        .contains("was removed from the cluster by an operator")));
     says(&dev, 0, "status --check", "3 nodes, 3 of 3 devices up");
     assert_eq!(guest.read(0, 8192), [7; 8192]);
 }
@@ -179,7 +184,12 @@ fn a_copy_on_a_full_device_is_not_in_sync() {
         "{group}"
     );
     says(&dev, 0, "volume show demo", "degraded: replicas are missing");
-    says(&dev, 0, "volume show filler", "device full: new data is refused");
+    says(
+        &dev,
+        0,
+        "volume show filler",
+        "device full: writes that need new space are rejected",
+    );
     ends(&dev, 0, "volume delete filler --now --force --yes");
     wait_healthy(&dev);
 }
@@ -212,7 +222,7 @@ fn a_blank_disk_at_the_path_of_a_pulled_one_is_found_and_the_hints_for_a_lost_on
     };
     swap(&path);
     assert!(wait_until(WHOLE_BOUND, || uuid(&dev, &a).is_some_and(|new| new != old)));
-    says(&dev, 8, "status --check", "another one stands at its path");
+    says(&dev, 8, "status --check", "a different disk is now at its path");
     follow_hint(&dev, "cairn device remove");
     wait_healthy(&dev);
 

@@ -80,7 +80,7 @@ fn a_write_waits_for_space_while_its_volume_says_so() {
     assert!(
         run(&mut dev.cairn(&["volume", "show", "v"]))
             .out
-            .contains("writes wait")
+            .contains("writes block")
     );
     write_until_it_waits(&dev, &mut guest, 64);
     guest.submit(Command::Trim, 0, 10 * MIB, &[]).unwrap();

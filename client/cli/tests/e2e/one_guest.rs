@@ -170,7 +170,7 @@ fn a_second_guest_reads_beside_the_first(dev: &mut Dev) {
     second.does("read", 2).does("write", 3);
     first.is_refused("read").is_refused("write");
     let listed = json(dev, &["events", "--volume", "v"]).to_string();
-    for (io, place) in [(&mut second, "\""), (&mut first, "over from ")] {
+    for (io, place) in [(&mut second, "\""), (&mut first, "took over volume `v` from ")] {
         assert!(
             listed.contains(&format!("{place}qemu-io (process {})", io.process.child().id())),
             "{listed}"
@@ -190,10 +190,7 @@ fn over_tcp_each_connection_claims_for_itself(dev: &Dev) {
     let [mut old, mut new] = ["tcp:old", "tcp:new"].map(|export| Io::remote(dev, export));
     old.does("write", 1);
     new.does("read", 1).does("write", 2);
-    assert_eq!(
-        log_of(dev, "export").matches("the client must connect again").count(),
-        1
-    );
+    assert_eq!(log_of(dev, "export").matches("the client must reconnect").count(), 1);
     old.is_refused("write");
     Io::remote(dev, "tcp:old").is_refused("read");
     new.does("read", 2);
@@ -204,7 +201,7 @@ fn over_tcp_each_connection_claims_for_itself(dev: &Dev) {
             .code()
     };
     assert_eq!(["tcp", "tcp:", "tcp:x"].map(multi_conn), [Some(0), Some(1), Some(2)]);
-    assert!(log_of(dev, "export").contains("let it open `tcp:ID`"));
+    assert!(log_of(dev, "export").contains("connect with the export name `tcp:ID`"));
 
     // A guest that is only cut off may come back.
     drop((old, new));
@@ -226,7 +223,7 @@ fn an_evicted_guest_is_fenced(dev: &Dev) {
     old.does("write", 1);
     let asked = run(&mut dev.cairn(&["volume", "evict", "e"]));
     assert!(
-        !asked.status.success() && asked.err.contains("from guest `old`"),
+        !asked.status.success() && asked.err.contains("evict guest `old`"),
         "{asked:?}"
     );
     assert_eq!([evict(), evict()], [true, false]);

@@ -213,7 +213,7 @@ fn a_short_absence_moves_no_copy_and_the_node_gets_only_what_it_missed() {
     let mut missed = Stamped::new(REGIONS[0].0 + REGIONS[0].1, MISSED, 24);
     missed.write_all(&mut nbd).unwrap();
     dev.restart(&away, &line);
-    let is_caught_up = || log_of(&dev, "export").contains("holds everything again");
+    let is_caught_up = || log_of(&dev, "export").contains("has caught up");
     assert!(
         wait_until(WHOLE_BOUND, is_caught_up),
         "{away} does not get what it missed"

@@ -215,7 +215,7 @@ fn yesterdays_metadata_gives_no_new_volume_the_data_of_another() {
 
     behind.on("meta-1").follow(|| ());
     wait_heard(&dev, 3);
-    refused(&dev, "node remove node-1 --yes", "being recovered");
+    refused(&dev, "node remove node-1 --yes", "a metadata recovery is in progress");
     Runbook::of(&dev).sees("recovering").follow(|| ());
     ask(&dev, "volume create next 8M");
     assert_eq!(disk(&dev, "next").read(0, 4096), [0; 4096]);
@@ -246,7 +246,7 @@ fn an_old_copy_of_the_metadata_grants_no_generation_again() {
     fs::rename(&old, &live).unwrap();
     let plain = run(Command::new(cairn()).args(["dev", "--dir"]).arg(dir.path()));
     assert!(
-        plain.status.code() == Some(6) && plain.err.contains("knows more than the metadata"),
+        plain.status.code() == Some(6) && plain.err.contains("has newer state than the cluster metadata"),
         "{plain:?}"
     );
     let dev = Dev::start(options(&["--recover"]), dir).unwrap();
@@ -271,7 +271,7 @@ fn volumes_on_lost_devices_wait_for_the_operator() {
             .iter()
             .all(|it| it["attachment"].is_null())
     });
-    refused(&dev, "meta backup operator.cairn", "no backup");
+    refused(&dev, "meta backup operator.cairn", "is not a metadata backup");
     assert_eq!(ask(&dev, "meta backup safe")["volumes"], 3);
     let away = ["node-2", "node-3"].map(|node| (node, dev.kill(node)));
     recover(&mut dev, "--backup safe");
@@ -280,13 +280,13 @@ fn volumes_on_lost_devices_wait_for_the_operator() {
     let drill = "meta recover --dir drill --advertise 127.0.0.1:1 --credential operator.cairn";
     let drill = run(Command::new(cairn()).args(drill.split(' ')).current_dir(dev.path()));
     assert!(
-        drill.err.contains("has a leader") && !dev.path().join("drill").exists(),
+        drill.err.contains("still has a metadata leader") && !dev.path().join("drill").exists(),
         "{drill:?}"
     );
     let status = ask(&dev, "meta recover status");
     let [a, b] = [0, 1].map(|at| &status["missing_devices"][at]["uuid"].as_str().unwrap()[..8]);
     let finish = format!("meta recover finish --lost {a} --lost {b} --accept-loss other");
-    refused(&dev, &finish, "newer content of: demo, other, gone");
+    refused(&dev, &finish, "newer data for these volumes: demo, other, gone");
     assert_eq!(
         ask(&dev, &format!("{finish} --yes"))["volumes"][0]["state"],
         "incomplete"
@@ -468,7 +468,7 @@ fn a_recovery_keeps_revocations_and_takes_no_forgery() {
     refused(
         &dev,
         "--credential early access create heir --role operator",
-        "being recovered",
+        "a metadata recovery is in progress",
     );
     nodes.iter().for_each(|(node, line)| dev.restart(node, line));
     wait_heard(&dev, 3);
@@ -481,8 +481,8 @@ fn a_recovery_keeps_revocations_and_takes_no_forgery() {
         .unwrap()
         .block_on(report_forgeries(&dev, incarnation));
     for (name, words) in [
-        ("early", "knows no"),
-        ("late", "knows no"),
+        ("early", "is unknown to this cluster"),
+        ("late", "is unknown to this cluster"),
         ("anna", "access confirm anna"),
         ("bert", "access confirm bert"),
     ] {

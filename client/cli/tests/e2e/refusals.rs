@@ -57,7 +57,10 @@ fn wrong_volumes_are_refused_with_message() {
     let huge = cairn(&["volume", "create", "huge", "257TiB"]);
     assert!(!huge.status.success() && huge.err.contains("256 TiB"), "{huge:?}");
     let shrunk = cairn(&["volume", "resize", "demo", "32M"]);
-    assert!(!shrunk.status.success() && shrunk.err.contains("smaller"), "{shrunk:?}");
+    assert!(
+        !shrunk.status.success() && shrunk.err.contains("cannot be shrunk"),
+        "{shrunk:?}"
+    );
     let long = "x".repeat(129);
     for name in ["", "a/b/c", "a b", long.as_str()] {
         let ran = cairn(&["volume", "create", name, "64M"]);
@@ -73,7 +76,7 @@ fn wrong_volumes_are_refused_with_message() {
 
     // Unknown to the export too, which goes on.
     let unknown = Connection::open(&dev.socket(), "nothing").expect_err("an unknown export is refused");
-    assert!(unknown.to_string().contains("no such volume"), "{unknown}");
+    assert!(unknown.to_string().contains("volume not found"), "{unknown}");
     assert_eq!(Connection::open(&dev.socket(), "demo").unwrap().size, 64 << 20);
     running(&dev);
 }
@@ -154,7 +157,7 @@ fn a_foreign_a_truncated_and_a_damaged_device_are_refused_and_left_as_they_are()
     assert!(foreign.err.contains("device"), "{}", foreign.err);
     let truncated = node_after(|device| device.set_len(512 << 20).unwrap());
     assert!(!truncated.status.success());
-    assert!(truncated.err.contains("its end is missing"), "{}", truncated.err);
+    assert!(truncated.err.contains("the device has shrunk"), "{}", truncated.err);
 }
 
 #[test]

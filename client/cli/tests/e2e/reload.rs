@@ -20,8 +20,8 @@ use serde_json::Value;
 use crate::support::cluster::{WHOLE_BOUND, json, log_of, metric, wait_healthy};
 use crate::support::{cairn, start, start_with};
 
-pub(crate) const TAKEN: &str = "SIGHUP: the configuration was read again";
-const REFUSED: &str = "SIGHUP: nothing was changed";
+pub(crate) const TAKEN: &str = "SIGHUP: configuration reloaded";
+const REFUSED: &str = "SIGHUP: reload failed, the configuration is unchanged";
 
 fn config_file(dev: &Dev, part: &str) -> PathBuf {
     dev.path().join(format!("conf/{part}.toml"))
@@ -133,7 +133,7 @@ fn starts_although_its_metrics_port_is_in_use(dev: &mut Dev, part: &str) {
     });
     let line = dev.kill(part);
     dev.restart(part, &line);
-    assert!(wait_until(WHOLE_BOUND, || log_of(dev, part).contains("tries the port again")));
+    assert!(wait_until(WHOLE_BOUND, || log_of(dev, part).contains("will retry the port")));
     drop(squatter);
     assert!(wait_until(WHOLE_BOUND, || dev.metrics(part).is_ok()), "{part}");
 }
@@ -166,7 +166,12 @@ fn devices_come_and_go(dev: &Dev) {
     wait_for(3, 2);
     let second = dev.path().join("node-1/second");
     run(dev.cairn(&["device", "inspect"]).arg(second)).expect_success();
-    assert_eq!(log_of(dev, "node-1").matches("is taken out").count(), 1);
+    assert_eq!(
+        log_of(dev, "node-1")
+            .matches("device removed from the node's configuration")
+            .count(),
+        1
+    );
 }
 
 fn a_scrub_begins_when_it_gets_a_rate(dev: &Dev) {
@@ -187,7 +192,7 @@ fn memory_changes_within_its_range(dev: &Dev) {
         });
         hang_up(dev, "node-2", message);
     };
-    set(1 << 20, "write at least 16 MiB");
+    set(1 << 20, "must be at least 16 MiB");
     set(1 << 50, "`memory` is 1 PiB");
     set(1 << 30, TAKEN);
     // The list of recent changes has the rest.
@@ -232,7 +237,7 @@ fn takes_a_log_a_filter_and_a_token(dev: &Dev, part: &str) {
         config.process.busy_poll = Some(Default::default());
     });
     // The second warning comes after all that the first signal has logged.
-    (0..2).for_each(|_| hang_up(dev, part, "a restart is needed for: process.busy_poll"));
+    (0..2).for_each(|_| hang_up(dev, part, "only after a restart: process.busy_poll"));
     assert!(opens(address, second) && !opens(address, first));
     assert!(!log_of(dev, part).contains(TAKEN), "the filter lets only warnings pass");
     edit(dev, part, |config| config.process.log = None);

@@ -73,7 +73,7 @@ fn it_serves_with_one_cpu_1024_open_files_and_no_locked_memory() {
         &cpu,
     ]);
     let dev = assert_serves(start(options, cluster_dir()));
-    assert!(log(&dev, "node-1").contains("1024 files and connections may be open"));
+    assert!(log(&dev, "node-1").contains("open file limit (RLIMIT_NOFILE): 1024"));
 }
 
 /// A preloaded library makes `sched_getaffinity` report 64 CPUs, which is where Rust's standard library counts them.
@@ -168,7 +168,7 @@ fn it_serves_over_tcp_when_the_abstract_sockets_are_not_available() {
     };
     let _occupied = Vec::from_iter(dir.ports().range().map(occupy));
     let dev = assert_serves(start(DevOptions::new(cairn()), dir));
-    assert!(log(&dev, "node-1").contains("clients on this machine come over TCP"));
+    assert!(log(&dev, "node-1").contains("local clients will connect over TCP"));
     assert!(metric(&dev, "export", "cairn_client_device_handshakes_total") >= 2.0);
 }
 
@@ -200,7 +200,7 @@ fn it_serves_from_a_long_path_with_spaces_and_its_hints_can_be_pasted() {
         last.unwrap()
     };
     let status = hint("cairn.toml' status");
-    let restart = hint("start it again with: ");
+    let restart = hint("restart the process with: ");
     let restart = format!("{} --check", restart.split_once("with: ").unwrap().1);
     for command in [status, restart] {
         run(Command::new("sh").args(["-c", &command])).expect_success();
@@ -217,7 +217,7 @@ fn a_read_only_home_matters_only_if_the_cluster_is_to_be_there() {
     let mut command = Command::new(launcher[0]);
     let ran = run(command.args(&launcher[1..]).args([cairn(), "dev"]).current_dir(&home));
     assert!(
-        ran.status.code() == Some(1) && ran.err.contains("as --dir /"),
+        ran.status.code() == Some(1) && ran.err.contains("for example --dir /"),
         "{ran:?}"
     );
 

@@ -58,14 +58,17 @@ fn assert_old_key_opens_nothing(dev: &Dev, mut stolen: Credential, node: SocketA
         }
         .save(&dev.path().join("stolen"))
         .unwrap();
-        refused(dev, "--credential stolen volume list", "did not sign");
+        refused(dev, "--credential stolen volume list", "is not signed by this cluster");
     }
     let key = load(dev, "away.cairn").key.public().fingerprint();
     let mut answer = Vec::new();
     let ended = tls::connect(&thief, node, &[key], BOUND)
         .unwrap()
         .read_to_end(&mut answer);
-    assert!(String::from_utf8_lossy(&answer).contains("did not sign"), "{ended:?}");
+    assert!(
+        String::from_utf8_lossy(&answer).contains("is not signed by this cluster"),
+        "{ended:?}"
+    );
 }
 
 #[test]
@@ -103,7 +106,7 @@ fn the_root_is_replaced_under_load_and_waits_for_a_host_that_is_away() {
     refused(
         &dev,
         "--credential anna access rotate-root --out new",
-        "lacks the cluster key",
+        "does not contain the cluster key",
     );
     // The first files are lost on their way.
     ask(&dev, "access rotate-root --out lost");
@@ -116,34 +119,51 @@ fn the_root_is_replaced_under_load_and_waits_for_a_host_that_is_away() {
         &dev,
         2,
         "access rotate-root --finish --without typo",
-        "no credential and no node",
+        "credential or node `typo` not found",
     );
     let mut finish = dev.cairn(&["access", "rotate-root", "--finish", "--without", "dormant"]);
     let mut finish = Guarded::new(finish.stdout(Stdio::null()).spawn().unwrap());
     wait_missing(
         &dev,
         1,
-        &["node `node-3`", "the file of `anna`", "the file of `dormant`"],
+        &[
+            "node `node-3`",
+            "the credential file of `anna`",
+            "the credential file of `dormant`",
+        ],
     );
     dev.restart("node-3", &away);
-    wait_missing(&dev, 1, &["the file of `anna`", "the file of `dormant`"]);
+    wait_missing(
+        &dev,
+        1,
+        &["the credential file of `anna`", "the credential file of `dormant`"],
+    );
 
     let away = dev.kill("node-3");
     ask(&dev, "--credential anna access refresh");
     wait_missing(
         &dev,
         2,
-        &["node `node-3`", "the file of `anna`", "the file of `dormant`"],
+        &[
+            "node `node-3`",
+            "the credential file of `anna`",
+            "the credential file of `dormant`",
+        ],
     );
     ask(&dev, "--credential anna access refresh");
     let leader = format!("meta-{}", ask(&dev, "meta list")["leader_id"]);
     let line = dev.kill(&leader);
     dev.restart(&leader, &line);
-    wait_missing(&dev, 2, &["node `node-3`", "the file of `dormant`"]);
+    wait_missing(&dev, 2, &["node `node-3`", "the credential file of `dormant`"]);
     assert!(finish.child().try_wait().unwrap().is_none());
     dev.restart("node-3", &away);
     assert!(finish.wait(BOUND).unwrap().success());
-    says(&dev, 6, "access rotate-root --finish", "no replacement");
+    says(
+        &dev,
+        6,
+        "access rotate-root --finish",
+        "no root CA rotation is in progress",
+    );
 
     for file in [
         "operator.cairn",

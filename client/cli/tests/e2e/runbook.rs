@@ -195,7 +195,7 @@ fn a_mute_outlives_its_leader_and_ends_when_the_problem_gets_worse() {
         &dev,
         2,
         "health mute node-down 1h --why x",
-        "there is no problem `node-down` now",
+        "health problem `node-down` is not currently active",
     );
     dev.kill("node-3");
     let down = runbook.sees("node-down");
@@ -205,10 +205,10 @@ fn a_mute_outlives_its_leader_and_ends_when_the_problem_gets_worse() {
     wait_gauge(&dev, "volumes-degraded", 1.0);
     wait_gauge(&dev, "node-down", 1.0);
     for (line, words) in [
-        ("mute node-down:node-1 1h --why x", "no problem"),
+        ("mute node-down:node-1 1h --why x", "is not currently active"),
         ("mute node-down: 1h --why x", "after the colon"),
         ("mute node-down 400d --why x", "366 days"),
-        ("mute node-down 1h --why=", "say why"),
+        ("mute node-down 1h --why=", "a reason is required"),
         ("mute node-down 1h --why \x1b[2J", "control characters"),
         ("unmute node-down", "is not muted"),
     ] {
@@ -240,7 +240,7 @@ fn a_mute_outlives_its_leader_and_ends_when_the_problem_gets_worse() {
 
     ask(&dev, "health mute node-down 1s --why brief");
     wait_for(&dev, "events", |said| {
-        said.to_string().contains("no longer muted: its time is over")
+        said.to_string().contains("no longer muted: the mute expired")
     });
     ask(&dev, "health mute node-down 1h --why known");
     let line = dev.kill("node-2");
@@ -378,7 +378,7 @@ fn a_device_is_full() {
         ask(&dev, &format!("volume delete {name} --yes --force"));
     }
     let full = runbook.sees("pool-full").with("VOLUME", "rest");
-    wait_for(&dev, "status", |said| said.to_string().contains("refuses new data"));
+    wait_for(&dev, "status", |said| said.to_string().contains("rejects new data"));
     ask(&dev, "schedule set hourly --volume demo --every 1h --keep 2");
     runbook.sees("schedule-failing").with("VOLUME", "demo").follow(|| {
         full.follow(|| ());
@@ -429,7 +429,9 @@ fn a_tenant_at_its_quotas_is_no_problem_of_the_operator() {
 
     ask(&dev, "schedule set hourly --volume shop/v --every 1h --keep 2");
     wait_for(&dev, "status", |said| {
-        said.to_string().contains("scheduled snapshots fail") && said["waits"] == json!([])
+        said.to_string()
+            .contains("scheduled snapshots of volume `shop/v` are failing")
+            && said["waits"] == json!([])
     });
     is_only_the_tenants();
 }

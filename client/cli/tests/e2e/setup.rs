@@ -156,14 +156,18 @@ fn a_failed_check_changes_nothing_and_names_the_cure() {
     used.write_all_at(b"x", (256 << 20) - 1).unwrap();
     host.leaves_all("new --device disk --device used", 6, "used --blank`");
     host.leaves_all("new --device dsik", 6, "dsik does not exist");
-    host.leaves_all("new", 2, "Say --device");
-    host.leaves_all("new --role meta --device disk", 2, "needs role node");
-    host.leaves_all("join --device disk", 2, "no credential is given");
+    host.leaves_all("new", 2, "Pass --device");
+    host.leaves_all(
+        "new --role meta --device disk",
+        2,
+        "requires this host to have the role `node`",
+    );
+    host.leaves_all("join --device disk", 2, "no credential file is specified");
     host.leaves_all("new --device disk --dry-run", 0, "would create a cluster");
     let _taken = TcpListener::bind((host.ip, 7402)).unwrap();
-    host.leaves_all("new --device disk", 6, "7402 is taken");
+    host.leaves_all("new --device disk", 6, "7402 is already in use");
     host.ip = [192, 0, 2, 1].into();
-    host.leaves_all("new --device disk", 6, "`ip address` lists");
+    host.leaves_all("new --device disk", 6, "Run `ip address` to list");
     ends(host.cairn("doctor --prefix ."), 8, "not set up");
 }
 
@@ -189,7 +193,7 @@ fn a_second_run_adds_only_what_is_new_and_never_replaces_lost_metadata() {
     let other = Host::new(&network, 2);
     other.setup("new --role meta").expect_success();
     fs::copy(other.path("etc/cairn/meta.cairn"), host.path("other.cairn")).unwrap();
-    host.leaves_all("join other.cairn", 4, "A host serves one cluster");
+    host.leaves_all("join other.cairn", 4, "A host can belong to only one cluster");
     fs::remove_dir_all(host.path("var/lib/cairn/meta")).unwrap();
     host.leaves_all("new --device disk", 4, "`cairn meta recover`");
     fs::remove_dir_all(other.path("etc")).unwrap();
@@ -268,7 +272,7 @@ fn three_hosts(network: &Loopback) -> [Host; 3] {
     first.invite(&third, "host3-meta", "meta");
     first.invite(&third, "gone", "meta");
     first.cairn("access revoke gone --yes").expect_success();
-    third.leaves_all("join gone.cairn", 6, "`gone` is revoked");
+    third.leaves_all("join gone.cairn", 6, "`gone` has been revoked");
     if available(&[("faketime", "faketime")]) {
         let mut join = second.setup_command("join host2.cairn --device disk");
         ends(
@@ -316,7 +320,7 @@ fn three_hosts_are_set_up_and_only_one_may_leave_a_guest() {
     let is_missed = || {
         let ran = first.cairn("doctor --prefix .");
         assert_eq!(ran.status.code(), Some(8), "{ran:#?}");
-        ran.out.contains("does not hear this host's metadata server")
+        ran.out.contains("this host's metadata server is not online")
     };
     assert!(wait_until(WHOLE_BOUND, is_missed));
     let stays = |host: &Host, why: &str| {
@@ -327,22 +331,22 @@ fn three_hosts_are_set_up_and_only_one_may_leave_a_guest() {
         };
         assert!(wait_until(WHOLE_BOUND, says_why), "{why}");
     };
-    stays(&second, "would lose their majority");
+    stays(&second, "would lose quorum");
     first.start("meta");
 
     // A node can't speak for a metadata server.
     ends(
         third.cairn("serve linger --credential etc/cairn/node.cairn"),
         10,
-        "may not",
+        "is not permitted to",
     );
-    ends(second.cairn("serve linger"), 0, "no guest needs");
-    stays(&third, "volumes in use would stop (1)");
+    ends(second.cairn("serve linger"), 0, "no running guest depends on");
+    stays(&third, "volumes in use would become unavailable (1)");
     second.servers.clear();
     region.write_all(&mut guest).unwrap();
-    stays(&third, "volumes in use would stop (1)");
+    stays(&third, "volumes in use would become unavailable (1)");
     drop(guest);
-    ends(third.cairn("serve linger"), 0, "no guest needs");
+    ends(third.cairn("serve linger"), 0, "no running guest depends on");
 
     let name = format!("host2:{}[", second.path("disk").display());
     let export = first.read("export.log");

@@ -227,13 +227,13 @@ fn a_take_over_that_fails_costs_the_guests_of_the_other_process_nothing() {
     let mut reader = open(&dev, "a:reader");
     let mut moved = open(&dev, "b");
     reader.read(4096, 1);
-    let new = half_replace(&dev, &export, "beside its guest");
+    let new = half_replace(&dev, &export, "while a guest has it attached");
     let third = run(&mut command(&dev));
-    assert!(third.err.contains("another take-over"), "{third:?}");
-    let failures = export.log().matches("serves on").count();
+    assert!(third.err.contains("another takeover"), "{third:?}");
+    let failures = export.log().matches("this process continues to serve").count();
     moved_to(&new, &mut moved);
     drop(new);
-    export.expect_log("serves on", failures + 1);
+    export.expect_log("this process continues to serve", failures + 1);
     guest.write(0, b"two");
     assert_eq!(reader.read(0, 3), b"two");
     assert!(moved.try_read(0, 1).is_err());
@@ -241,7 +241,7 @@ fn a_take_over_that_fails_costs_the_guests_of_the_other_process_nothing() {
 
     // The old one dies.
     let mut moved = open(&dev, "b");
-    let new = half_replace(&dev, &export, "beside its guest");
+    let new = half_replace(&dev, &export, "while a guest has it attached");
     moved_to(&new, &mut moved);
     drop(export);
     assert_eq!(open(&dev, "a:guest").read(0, 3), b"two");
@@ -259,7 +259,7 @@ fn half_replace(dev: &Dev, old: &Export, why: &str) -> Export {
 fn moved_to(export: &Export, disk: &mut Connection) {
     let has_attached = || {
         disk.write(0, b"moved");
-        export.log().contains("attached")
+        export.log().contains("volume attached")
     };
     assert!(wait_until(PROGRAM_BOUND, has_attached), "{}", export.log());
 }
@@ -274,9 +274,9 @@ fn the_new_process_ends_at_each_message(dev: &Dev, export: &Export, guest: &mut 
         cluster: cluster.to_string(),
     };
     assert!(refusal(Impostor::connect(dev).send(&[0xff; 4])).contains("too long"));
-    assert!(refusal(Impostor::connect(dev).say(&hello(98..=99, ""))).contains("skip no release"));
+    assert!(refusal(Impostor::connect(dev).say(&hello(98..=99, ""))).contains("one release at a time"));
     let foreign = refusal(Impostor::connect(dev).say(&hello(1..=99, "")));
-    let cluster = foreign.split([',', ':']).nth(1).unwrap().trim();
+    let cluster = foreign.split(['(', ')']).nth(1).unwrap();
     for answers in 0.. {
         let mut new = Impostor::connect(dev);
         let welcome = new.say(&hello(1..=99, cluster));
@@ -284,7 +284,7 @@ fn the_new_process_ends_at_each_message(dev: &Dev, export: &Export, guest: &mut 
         // The guest goes on while the new process is silent, too.
         guest.write(4096, &[answers]);
         drop(new);
-        export.expect_log("serves on", usize::from(answers) + 4);
+        export.expect_log("this process continues to serve", usize::from(answers) + 4);
         assert_eq!(open(dev, "a:guest").read(4096, 1), [answers]);
         if matches!(last, Message::Connection(_)) {
             return;
@@ -297,10 +297,10 @@ fn a_volume_with_a_waiting_write_moves_later(dev: &Dev, old: Export, mut guest: 
     let nodes = ["node-1", "node-2", "node-3"].map(|node| dev.pid(node));
     nodes.into_iter().for_each(process::freeze);
     guest.submit(WRITE, 0, 4096, &[7; 4096]).unwrap();
-    let new = half_replace(dev, &old, "have not ended in time");
+    let new = half_replace(dev, &old, "did not complete in time");
     let mut second = nbd::hello(&socket(dev), PROGRAM_BOUND).unwrap();
     nbd::send_option(&mut second, 7, b"\0\0\0\x01b\0\0").unwrap();
-    new.expect_log("old process", 1);
+    new.expect_log("has not yet handed this volume over", 1);
     nodes.into_iter().for_each(process::resume);
     assert_eq!(guest.poll(ANSWER_BOUND).unwrap().unwrap().error, 0);
     old.expect_end();

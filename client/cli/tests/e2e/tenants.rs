@@ -73,8 +73,8 @@ fn each_tenant_has_its_own_names_and_lists_and_sees_only_public_snapshots_of_oth
     beta(0, "volume create vm1 2M --if-missing", "found existing volume beta/vm1");
     ends(&dev, 0, "trash restore alpha/vm1");
     beta(10, "volume create alpha/vm1 2M", "other tenants");
-    beta(2, "volume rename beta/vm1 alpha/vm1", "call it `beta/NAME`");
-    beta(3, "volume show vm1", "as `beta/vm1`");
+    beta(2, "volume rename beta/vm1 alpha/vm1", "a name of the form `beta/NAME`");
+    beta(3, "volume show vm1", "as in `beta/vm1`");
     beta(0, "volume copy beta/vm1 small --size 1M", "beta/small");
     says(&dev, 3, "volume create gamma/vm1 2M", "cairn tenant create gamma");
     ends(&dev, 0, "attach beta/vm1");
@@ -94,7 +94,7 @@ fn each_tenant_has_its_own_names_and_lists_and_sees_only_public_snapshots_of_oth
         let seen = ends(&dev, 0, &by(&dev, "beta", list));
         assert!(seen.contains("beta") && !seen.contains("alpha"), "{list}: {seen}");
     }
-    beta(3, "tenant show alpha", "there is no tenant");
+    beta(3, "tenant show alpha", "tenant `alpha` not found");
     share_one_snapshot(&dev);
 
     run_all(&dev, &["tenant set beta --iops 5000", "volume create beta/new 1M"]);
@@ -168,19 +168,19 @@ fn a_tenant_gets_no_more_than_its_quotas() {
     alpha(
         6,
         "volume create c 1M",
-        "quota of 2 volumes, has 2, and asks for 1 more",
+        "quota of 2 volumes (current: 2, requested: 1 more)",
     );
     alpha(
         6,
         "volume clone alpha/b@s c",
-        "ask an operator for `cairn tenant set alpha --volumes QUOTA`",
+        "ask an operator to run `cairn tenant set alpha --volumes QUOTA`",
     );
-    alpha(6, "snapshot create alpha/a@s", "quota of 1 snapshots, has 1");
+    alpha(6, "snapshot create alpha/a@s", "quota of 1 snapshots (current: 1,");
     alpha(6, "snapshot rollback alpha/b@s --yes", "--no-undo");
     alpha(
         6,
         "volume resize alpha/a +3M --force",
-        "quota of 20 MiB provisioned, has 18 MiB, and asks for 3 MiB",
+        "quota of 20 MiB provisioned (current: 18 MiB, requested: 3 MiB more)",
     );
     alpha(10, "tenant set alpha --volumes none", "role operator");
     alpha(0, "volume delete alpha/b --yes", "trash");
@@ -195,7 +195,7 @@ fn a_tenant_gets_no_more_than_its_quotas() {
     alpha(
         6,
         "volume create c 1M --profile gold",
-        "quota of 500 IOPS floors, has 300 IOPS, and asks for 300 IOPS more",
+        "quota of 500 IOPS floors (current: 300 IOPS, requested: 300 IOPS more)",
     );
     says(&dev, 6, "volume limit alpha/a --floor-iops 501", "--floors");
     says(&dev, 0, "tenant set alpha --iops 200", "200 of 500");
@@ -211,7 +211,7 @@ fn a_tenant_gets_no_more_than_its_quotas() {
     guest.write(0, &data(3));
     disk(&dev, "beta/a").write(0, &data(4));
     alpha(0, "tenant show alpha", "of 4 MiB (full)");
-    alpha(0, "status", "tenant `alpha` has used all of its quota");
+    alpha(0, "status", "tenant `alpha` has reached its space quota");
     alpha(6, "volume create c 1M", "cairn tenant set alpha --used");
 
     run_all(
@@ -236,7 +236,7 @@ fn a_tenant_gets_no_more_than_its_quotas() {
     assert!(guest.read(0, MIB) == data(3));
     assert_eq!(
         ends(&dev, 0, "events --limit 1000")
-            .matches("it can write new data again")
+            .matches("writes are accepted again")
             .count(),
         1
     );
@@ -277,7 +277,7 @@ fn a_locked_snapshot_survives_an_operator_full_devices_a_recovery_and_a_wrong_cl
     assert!(wait_until(WHOLE_BOUND, || locks(&dev)[1].is_some()));
     let promised = locks(&dev);
     try_to_destroy(&dev, "alpha/v@a");
-    says(&dev, 6, "snapshot lock alpha/v@a --until 1d", "only grows");
+    says(&dev, 6, "snapshot lock alpha/v@a --until 1d", "can only be extended");
     ends(&dev, 0, "snapshot rollback alpha/v@a --yes --force --no-undo");
 
     // The older volume in the trash would go first.

@@ -18,7 +18,12 @@ fn hosts_restart_in_turn_and_mixed_versions_are_a_problem() {
     let mut dev = start(&["vm1:16M"]);
     let mut guest = Connection::open(&dev.socket(), "vm1").unwrap();
     guest.write(0, &[1; 4096]);
-    says(&dev, 3, "upgrade wait nobody", "no process runs on `nobody`");
+    says(
+        &dev,
+        3,
+        "upgrade wait nobody",
+        "no Cairn process is running on `nobody`",
+    );
     for names in [["node-1", "node-2", "node-3"], ["meta/1", "meta/2", "meta/3"]] {
         let first = one_of_all_at_once(&dev, names);
         says(

@@ -29,13 +29,13 @@ fn status_names_the_volume_of_a_guest_that_waits_until_it_is_answered() {
         "{waits}"
     );
     let checked = run(&mut dev.cairn(&["status", "--check"]));
-    let problem = "guest-waits: a guest of `stuck` has waited";
+    let problem = "guest-waits: guest I/O on volume `stuck` has been blocked";
     assert!(
         !checked.status.success() && checked.out.contains(problem),
         "{checked:?}"
     );
     let shown = run(&mut dev.cairn(&["volume", "show", "stuck"])).expect_success();
-    assert!(shown.out.contains("s for replicas: too few"), "{shown:?}");
+    assert!(shown.out.contains("s, waiting for enough replicas"), "{shown:?}");
     assert!(wait_until(WHOLE_BOUND, || events(&dev).get("guest-waits") == Some(&1)));
     let waiting = |meta| metric(&dev, meta, "cairn_meta_volumes_waiting");
     let waiting = || ["meta-1", "meta-2", "meta-3"].into_iter().map(waiting).sum::<f64>();

@@ -234,14 +234,14 @@ mod tests {
         };
         assert_eq!(
             verdict(&well, Some(&volume(3, 2)), 0).1,
-            "All volumes are healthy. One host may fail."
+            "All volumes are healthy. The cluster can tolerate the failure of one host."
         );
         assert_eq!(verdict(&well, None, 0).1, "All volumes are healthy.");
         for fragile in [volume(1, 1), volume(2, 2), volume(3, 3)] {
             assert!(
                 verdict(&well, Some(&fragile), 0)
                     .1
-                    .ends_with("1 volume may stop if a host fails.")
+                    .ends_with("1 volume may become unavailable if a host fails.")
             );
         }
         let flaws: [fn(&mut ClusterStatus); 6] = [
@@ -266,7 +266,7 @@ mod tests {
             let mut status = well.clone();
             problem(&mut status);
             assert!(
-                !verdict(&status, Some(&volume(3, 2)), 0).1.contains("may fail"),
+                !verdict(&status, Some(&volume(3, 2)), 0).1.contains("can tolerate"),
                 "{status:?}"
             );
         }

@@ -102,8 +102,10 @@ fn a_connection_ends_with_its_certificate_and_survives_a_new_key_of_the_export()
     assert_eq!(world.identity.rotate(&renewed), Ok(true));
     world.identity.revoke([revoked.key().fingerprint]);
     assert!(second.is_closed() && third.is_closed());
-    assert_refused(open(&world, &revoked, "disk"), "this cluster knows no `vm`");
-    assert_refused(open(&world, &expiring, "disk"), "the credential `vm` ended on");
+    for words in ["credential `vm` (key ", "is unknown to this cluster"] {
+        assert_refused(open(&world, &revoked, "disk"), words);
+    }
+    assert_refused(open(&world, &expiring, "disk"), "credential `vm` expired on");
     first.write_at(0, &[1; 512]);
     world.change(|shared| shared.meta_down = true);
     assert_eq!(open(&world, &kept, "disk").unwrap().read_at(0, 512), [1; 512]);
@@ -116,12 +118,24 @@ fn a_certificate_counts_once_the_revoked_keys_are_known_and_only_for_what_it_nam
     config.access.plain_tcp = true;
     let world = World::of(owner(Role::Hypervisor, None), config);
     let guest = owner(Role::Guest, None);
-    assert_refused(open(&world, &guest, "disk"), "which certificates are revoked");
+    assert_refused(
+        open(&world, &guest, "disk"),
+        "not yet received the list of revoked certificates",
+    );
     world.identity.set_revoked_known();
     assert!(open(&world, &guest, "disk").is_ok());
-    assert_refused(open(&world, &guest, "other"), "yours is not for `other`");
-    assert_refused(open(&world, &guest, "none"), "yours is not for `none`");
-    assert_refused(open(&world, &owner(Role::Observer, None), "disk"), "`vm` is no guest");
+    assert_refused(
+        open(&world, &guest, "other"),
+        "no certificate that grants access to `other`",
+    );
+    assert_refused(
+        open(&world, &guest, "none"),
+        "no certificate that grants access to `none`",
+    );
+    assert_refused(
+        open(&world, &owner(Role::Observer, None), "disk"),
+        "`vm` does not have the guest role",
+    );
 }
 
 #[test]
@@ -131,7 +145,10 @@ fn neither_unauthenticated_peers_nor_one_guest_take_all_places() {
     let _held: Vec<Client> = (0..CONNECTIONS_PER_KEY_MAX)
         .map(|_| open(&world, &greedy, "disk").unwrap())
         .collect();
-    assert_refused(open(&world, &greedy, "disk"), "this certificate has 64 connections");
+    assert_refused(
+        open(&world, &greedy, "disk"),
+        "64 are already open with this certificate",
+    );
     let idle: Vec<TcpStream> = (0..2 * UNAUTHENTICATED_PER_ADDRESS_MAX)
         .map(|_| greeted(&world))
         .collect();

@@ -75,7 +75,7 @@ fn connections_that_have_moved_keep_their_places_until_they_end() {
     };
     let mut all: Vec<Client> = (0..CONNECTIONS_PER_VOLUME_MAX).map(|_| world.client()).collect();
     let refusal = try_one().err().expect("the share is used up");
-    assert!(refusal.contains("to this volume already"), "{refusal}");
+    assert!(refusal.contains("to this volume; close some"), "{refusal}");
     all.pop();
     wait("a place is free", || try_one().is_ok());
 }

@@ -188,7 +188,7 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
         attached(&identity, foreign)
             .unwrap_err()
             .to_string()
-            .contains("another cluster")
+            .contains("a different cluster")
     );
     let mut hole = response.clone();
     hole.groups = vec![group(1)];

@@ -238,7 +238,8 @@ async fn assign_device(call: Call, request: AssignDeviceRequest) -> Result<Assig
             cluster.leader.check_known(id, cluster.now)?;
             if cluster.leader.is_served(id, cluster.now) {
                 let message = format!(
-                    "device {device} is still served with credential `{}`: stop that storage node first",
+                    "{} is still served with credential `{}`: stop that storage node first",
+                    cluster.state.describe_device(id),
                     known.principal
                 );
                 return Err(Refusal::new(Code::DeviceElsewhere, message));

@@ -113,7 +113,8 @@ async fn scrub_devices(call: Call, request: ScrubDevicesRequest) -> Result<Scrub
         let ids = devices.iter().map(|uuid| device_named(cx.state, uuid));
         let ids: Vec<DeviceId> = ids.collect::<Result<_, _>>()?;
         if let Some(id) = ids.iter().find(|id| !cx.state.devices()[id].is_in_use()) {
-            let message = format!("device {id} is not in use: `cairn node show` lists the devices in use");
+            let device = cx.state.describe_device(id);
+            let message = format!("{device} is not in use: `cairn node show` lists the devices in use");
             return Err(Refusal::new(Code::DeviceNotFound, message));
         }
         ids.into_iter().for_each(|id| leader.request_scrub(id));

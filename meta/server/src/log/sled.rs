@@ -675,7 +675,7 @@ mod tests {
         });
         assert!(error.contains("checksum"), "a record in the wrong place: {error}");
         let error = tampered(|store| (3..=9).for_each(|index| drop(store.tree.remove(entry_key(index)).unwrap())));
-        assert!(error.contains("though 5 was committed"), "{error}");
+        assert!(error.contains("but index 5 was committed"), "{error}");
         let error = tampered(|store| {
             let path = store.dir.join("snapshot");
             let mut bytes = std::fs::read(&path).unwrap();
@@ -694,7 +694,7 @@ mod tests {
             put(&mut batch, IDENTITY_KEY, value);
             store.apply(batch).unwrap();
         });
-        assert!(error.contains("format 9"), "{error}");
+        assert!(error.contains("format version 9"), "{error}");
     }
 
     #[test]
@@ -722,7 +722,7 @@ mod tests {
             match found {
                 Ok(stored) => assert_eq!(stored, intact, "byte {place}"),
                 Err(error) => {
-                    assert!(!error.to_string().contains("in use"), "byte {place}: {error}");
+                    assert!(!error.to_string().contains("is locked"), "byte {place}: {error}");
                     refused += 1;
                 }
             }
@@ -755,7 +755,7 @@ mod tests {
             put_hard_state(&mut batch, &hard_state(9, 5));
             store.apply(batch).unwrap();
         });
-        assert!(error.contains("of term 1, the log of term 9"), "{error}");
+        assert!(error.contains("has term 1, but the log has term 9"), "{error}");
     }
 
     #[test]
@@ -791,6 +791,6 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let _store = fresh(dir.path());
         let error = SledLogStore::open(dir.path()).unwrap_err().to_string();
-        assert!(error.contains("in use"), "{error}");
+        assert!(error.contains("is locked"), "{error}");
     }
 }

@@ -323,12 +323,16 @@ async fn a_unauthenticated_peer_who_does_not_check_the_server_is_refused_in_mess
     let mut bare = forged(7, 8);
     bare.client_auth_cert_resolver = std::sync::Arc::new(Nothing);
     for (config, code, words) in [
-        (bare, Code::Unauthenticated, "no credential was given"),
-        (forged(7, 8), Code::Unauthenticated, "this cluster did not sign"),
+        (bare, Code::Unauthenticated, "no credential was provided"),
+        (
+            forged(7, 8),
+            Code::Unauthenticated,
+            "the certificate is not signed by this cluster",
+        ),
         (
             forged(8, 8),
             Code::ForeignCluster,
-            "this credential is for cluster 0808",
+            "cluster mismatch: a credential for cluster 0808",
         ),
     ] {
         let endpoint = Channel::from_shared(format!("http://{}", cluster.addresses[&1])).unwrap();

@@ -28,7 +28,7 @@ fn cluster() -> Fixture {
     old
 }
 
-fn restart(second: u64) -> RecoveryParams {
+pub(crate) fn restart(second: u64) -> RecoveryParams {
     RecoveryParams {
         cluster: ClusterId([9; 16]),
         incarnation: ClusterIncarnation::at(second, 77),
@@ -43,14 +43,14 @@ fn recovered(from: &State, second: u64) -> Fixture {
     Fixture(from.clone().recover(restart(second)).unwrap())
 }
 
-fn finish(lost: &[u8], accept_loss: &[VolumeId]) -> FinishRecovery {
+pub(crate) fn finish(lost: &[u8], accept_loss: &[VolumeId]) -> FinishRecovery {
     FinishRecovery {
         lost: lost.iter().map(|number| device(*number).uuid).collect(),
         accept_loss: accept_loss.to_vec(),
     }
 }
 
-fn holding(client: u8, volume: &VolumeReport) -> NoteHolding {
+pub(crate) fn holding(client: u8, volume: &VolumeReport) -> NoteHolding {
     NoteHolding {
         level: Default::default(),
         client: ClientId([client; 16]),
@@ -520,7 +520,7 @@ fn only_keys_that_are_not_revoked_return_and_only_until_the_end() {
 }
 
 /// What a member holds when it was told the table.
-fn told(old: &Fixture, id: VolumeId) -> VolumeReport {
+pub(crate) fn told(old: &Fixture, id: VolumeId) -> VolumeReport {
     let volume = &old.0.volumes[&id];
     let stamp = TableStamp {
         generation: volume.generation,

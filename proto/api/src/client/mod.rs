@@ -607,7 +607,7 @@ mod tests {
             .status()
             .await
             .unwrap_err();
-        assert!(error.to_string().contains("give at least one address"), "{error}");
+        assert!(error.to_string().contains("specify at least one address"), "{error}");
         let client = client_of(vec!["no address".into()]).with_deadline(Duration::from_millis(10));
         let error = client.list_nodes(ListNodesRequest::default()).await.unwrap_err();
         assert_eq!(error.code, Code::InvalidArgument, "{error}");
@@ -642,7 +642,7 @@ mod tests {
         let client = client_of(vec![address]).with_deadline(Duration::from_millis(300));
         let error = client.create_volume(CreateVolumeRequest::default()).await.unwrap_err();
         assert_eq!((error.code, error.outcome_unknown), (Code::Timeout, true));
-        assert!(error.to_string().contains("look before you ask again"), "{error}");
+        assert!(error.to_string().contains("check before you retry"), "{error}");
     }
 
     #[tokio::test]

@@ -404,6 +404,6 @@ fn a_list_of_an_unknown_view_is_not_believed() {
         world
             .notices
             .iter()
-            .any(|notice| notice.to_string().contains("unknown views"))
+            .any(|notice| notice.to_string().contains("unknown snapshots"))
     });
 }

@@ -37,7 +37,7 @@ async fn wrong_certificates_stolen_capabilities_and_revoked_keys_are_refused_in_
     let capability = whom.capability(2);
     assert_refused(
         &thief.ask(Message::Seal(Seal::new(capability))),
-        "this grant was made for another client",
+        "the access token was issued to another client",
     );
     node.revoke([other.key().fingerprint]);
     assert!(thief.is_closed());
@@ -46,10 +46,11 @@ async fn wrong_certificates_stolen_capabilities_and_revoked_keys_are_refused_in_
         expires_unix_s: Some(86_400),
         ..claims.clone()
     };
+    let revoked = format!("`h` (key {}) is unknown to this cluster", other.key().fingerprint);
     for (who, words) in [
-        (other, "knows no `h`"),
-        (member(&ClusterKey([1; 32]), &claims), "did not sign"),
-        (member(&KEY, &expired), "ended on"),
+        (other, revoked.as_str()),
+        (member(&ClusterKey([1; 32]), &claims), "is not signed by this cluster"),
+        (member(&KEY, &expired), "expired on"),
         (member(&KEY, &Claims::new("g", &[Role::Guest])), "is a guest"),
     ] {
         let mut client = Client::connect_as(served.address, &who);

@@ -99,7 +99,7 @@ async fn configurations_that_make_no_sense_are_refused_with_message() {
                 name: "a b".to_string(),
                 ..good.clone()
             },
-            "no name for a node",
+            "not a valid node name",
         ),
         (
             NodeConfig {
@@ -120,7 +120,7 @@ async fn configurations_that_make_no_sense_are_refused_with_message() {
                 listen: "0.0.0.0:0".parse().unwrap(),
                 ..good.clone()
             },
-            "every address",
+            "wildcard address",
         ),
         (
             NodeConfig {

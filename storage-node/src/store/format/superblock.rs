@@ -546,7 +546,7 @@ mod tests {
         let Probe::Foreign { description } = probe(&half, &last, GEOMETRY) else {
             panic!("it may have held data before")
         };
-        assert!(description.contains("formatting did not end"), "{description}");
+        assert!(description.contains("interrupted Cairn format"), "{description}");
         let short = DiskGeometry {
             blocks: BLOCKS - 1,
             ..GEOMETRY

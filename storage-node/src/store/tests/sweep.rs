@@ -281,7 +281,7 @@ fn what_a_rotten_leaf_or_index_page_had_is_free_after_the_next_opening() {
             .iter()
             .find(|damage| damage.kind == DamageKind::Leak);
         assert!(
-            leak.is_some_and(|leak| leak.description.contains("given back")),
+            leak.is_some_and(|leak| leak.description.contains("reclaimed when the node starts")),
             "{leak:?}"
         );
         let rig = reopen(rig);

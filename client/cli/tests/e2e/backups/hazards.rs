@@ -118,7 +118,7 @@ fn archives_are_cut(sh: &Shell) {
     sh.fails(
         "head -c 2M z.raw | cairn volume import - bad --format raw --size 4M",
         1,
-        "may be cut off",
+        "may be truncated",
     );
     for file in ["z.raw.gz", "z.raw.xz", "z.ova"] {
         let flip = format!("printf flip | dd of={file} bs=1 seek=$(($(stat -c %s {file}) / 2)) conv=notrunc");
@@ -134,8 +134,8 @@ fn increments_are_cut(sh: &Shell) {
     ));
     for length in ["4k", "1M", "2M", "-1"] {
         let file = format!("head -c {length} c2.qcow2 >part.qcow2; cairn volume import part.qcow2 --onto c-r");
-        sh.fails(&file, 1, "cut off");
-        sh.fails("cat part.qcow2 | cairn volume import - --onto c-r", 1, "is as before");
+        sh.fails(&file, 1, "truncated");
+        sh.fails("cat part.qcow2 | cairn volume import - --onto c-r", 1, "is unchanged");
         sh.ok("same c0.qcow2 c-r");
         assert_eq!(sh.json("volume show c-r")["size_bytes"], 8 << 20);
     }
@@ -152,7 +152,7 @@ fn increments_are_cut(sh: &Shell) {
         "damaged",
     );
     sh.ok("same c0.qcow2 c-r; cairn volume import c2.qcow2 --onto c-r; same c.raw c-r");
-    assert!(sh.ok("cairn snapshot list c-r").contains("there is no snapshot"));
+    assert!(sh.ok("cairn snapshot list c-r").contains("no snapshots"));
 }
 
 fn files_in_use_are_refused(sh: &Shell) {
@@ -201,7 +201,10 @@ fn loop_devices_in_use_are_refused(sh: &Shell) {
 
 fn guesses_are_told(sh: &Shell) {
     disk(sh, "g");
-    assert!(sh.ok("cairn volume import g g 2>&1").contains("counts as a raw disk"));
+    assert!(
+        sh.ok("cairn volume import g g 2>&1")
+            .contains("is treated as a raw disk")
+    );
     sh.ok(
         "qemu-img convert -f raw -O vpc -o force_size=on,subformat=fixed g fixed; cairn volume import fixed g1
            qemu-img convert -f raw -O vmdk g one.vmdk; qemu-img create -f vmdk two.vmdk 1M
@@ -213,12 +216,12 @@ fn guesses_are_told(sh: &Shell) {
     assert_eq!(sh.json("volume show g1")["size_bytes"], 4 << 20);
     assert!(
         sh.ok("cairn volume import lie.raw g4 2>&1")
-            .contains("seems to be a vmdk file")
+            .contains("appears to be a vmdk file")
     );
     for (file, words) in [
         ("two.ova", "--disk"),
         ("none", "disk"),
-        ("note", "no disk image"),
+        ("note", "not a supported disk image"),
         ("page", "web page"),
     ] {
         sh.fails(&format!("cairn volume import {file} bad"), 2, words);
@@ -233,8 +236,8 @@ fn exports_are_as_qemu_reads_them(sh: &Shell) {
          done"
     ));
     for (rest, words) in [
-        ("-o x.vmdk --format raw", "another format"),
-        ("-o x.raw.gz --format raw", "not compressed"),
+        ("-o x.vmdk --format raw", "does not match the format"),
+        ("-o x.raw.gz --format raw", "compressed file is not supported"),
         ("-o x.ova", "whole VM"),
         ("--since 0 --base e0.qcow2.gz -o x.qcow2", "unpacked"),
     ] {
@@ -243,11 +246,11 @@ fn exports_are_as_qemu_reads_them(sh: &Shell) {
     sh.fails(
         "cairn volume export e@1 --since 1 --base e1.qcow2 -o e0.qcow2 --force",
         2,
-        "replace its base",
+        "overwrite its base",
     );
     assert!(
         sh.ok("cairn volume export e@1 --since 0 --base far.qcow2 -o x.qcow2 2>&1")
-            .contains("not checked")
+            .contains("not verified")
     );
 }
 
@@ -261,8 +264,8 @@ fn merged_chains_restore_and_changed_bases_do_not(sh: &Shell) {
          qemu-io top.qcow2 -c 'write -P9 0 512'; qemu-img commit top.qcow2
          cairn volume import changed.qcow2 m-c"
     ));
-    sh.fails("cairn volume import m1.qcow2 --onto m-c", 6, "is not the disk");
-    sh.fails("cairn volume import m1.qcow2 --onto m-c --force", 1, "is as before");
+    sh.fails("cairn volume import m1.qcow2 --onto m-c", 6, "does not match the base");
+    sh.fails("cairn volume import m1.qcow2 --onto m-c --force", 1, "is unchanged");
     for base in ["changed.qcow2", "changed.raw", "merged.qcow2"] {
         sh.fails(
             &format!("cairn volume export m@1 --since 0 --base {base} -o no.qcow2"),
@@ -390,7 +393,7 @@ fn exports_and_copies_are_killed(sh: &Shell) {
         assert!(
             events
                 .lines()
-                .any(|it| it.contains(&holder) && it.contains("has detached volume")),
+                .any(|it| it.contains(&holder) && it.contains(" detached volume")),
             "{events}"
         );
     }

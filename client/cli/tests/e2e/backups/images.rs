@@ -41,7 +41,12 @@ fn all_formats_and_pipes(sh: &Shell) {
            cairn volume export secret -o - --format raw | tee piped | cairn volume import - piped --size $(stat -c %s a.raw)
            cmp a.raw piped; same a.raw piped; cairn volume import piped larger --size 1G; same a.raw larger",
     );
-    let warnings = Vec::from_iter(piped.err.lines().filter(|line| line.contains("is plaintext")));
+    let warnings = Vec::from_iter(
+        piped
+            .err
+            .lines()
+            .filter(|line| line.contains("but the exported image is not")),
+    );
     assert!(
         piped.status.success() && warnings.len() == 1 && warnings[0].contains("`secret`"),
         "{piped:?}"
@@ -87,16 +92,11 @@ fn bad_images_leave_nothing(sh: &Shell) {
            qemu-img create -f qcow2 -o data_file=elsewhere data.qcow2 1M
            qemu-img create -f vmdk -o subformat=monolithicFlat flat.vmdk 1M
            qemu-img create -f vmdk -F vmdk -b flat.vmdk backed.vmdk");
-    for file in [
-        "backed.qcow2",
-        "backed-sub.qcow2",
-        "data.qcow2",
-        "flat.vmdk",
-        "backed.vmdk",
-    ] {
+    for file in ["backed.qcow2", "backed-sub.qcow2", "flat.vmdk", "backed.vmdk"] {
         sh.fails(&format!("cairn volume import {file} bad"), 6, "other file");
     }
-    sh.fails("cairn volume import short.qcow2 bad", 1, "ends too early");
+    sh.fails("cairn volume import data.qcow2 bad", 6, "external data file");
+    sh.fails("cairn volume import short.qcow2 bad", 1, "unexpected end of file");
     sh.fails("cat private | cairn volume import - bad --size 512K", 2, "--size");
     sh.fails("true | cairn volume import - bad --size 1M", 1, "empty");
     assert!(
@@ -140,22 +140,26 @@ fn each_increment_equals_its_snapshot(sh: &Shell) {
     sh.fails(
         "cairn volume export v@3 --since 2 --base 1.qcow2 -o x.qcow2",
         6,
-        "another snapshot",
+        "a different snapshot",
     );
     sh.fails("cairn volume import 1.qcow2 x", 6, "--onto");
     sh.fails(
         "head -c -1 1.qcow2 | cairn volume import - --onto r",
         1,
-        "Volume `r` is as before",
+        "Volume `r` is unchanged",
     );
     sh.fails("cairn volume import 2.qcow2 --onto r", 6, "in order");
     sh.ok(
         "for n in 1 2; do cairn volume import $n.qcow2 --onto r; cairn snapshot create r@$n; same $n.qcow2 r@$n; done",
     );
-    sh.fails("cairn volume import 2.qcow2 --onto r", 6, "has this increment already");
+    sh.fails(
+        "cairn volume import 2.qcow2 --onto r",
+        6,
+        "already contains this incremental image",
+    );
     sh.ok("cairn snapshot rollback r@1 -y");
-    sh.fails("cairn volume import 3.qcow2 --onto r", 6, "is not the disk");
-    sh.fails("cairn volume import 3.qcow2 --onto r --force", 1, "is as before");
+    sh.fails("cairn volume import 3.qcow2 --onto r", 6, "does not match the base");
+    sh.fails("cairn volume import 3.qcow2 --onto r --force", 1, "is unchanged");
     sh.ok("same 1.qcow2 r; cairn snapshot rollback r@2 -y; cairn volume import 3.qcow2 --onto r; same v.raw r");
 }
 
@@ -186,9 +190,9 @@ fn an_import_says_how_to_free_a_volume_from_a_silent_guest(sh: &Shell) {
         6,
         &format!("{free} --force"),
     );
-    assert!(sh.ok(free).contains("nothing has changed"));
-    assert!(sh.ok(&format!("{free} --force")).contains("no longer has the disk"));
-    assert!(sh.ok("cairn events --volume back").contains("has lost the disk"));
+    assert!(sh.ok(free).contains("nothing was changed"));
+    assert!(sh.ok(&format!("{free} --force")).contains("has lost access to it"));
+    assert!(sh.ok("cairn events --volume back").contains("was evicted"));
     sh.fails("cairn volume import w1.qcow2 --onto back", 6, "may have changed");
     sh.ok("cairn volume import w1.qcow2 --onto back --force; same w.raw back");
 }

@@ -63,7 +63,7 @@ fn a_newcomer_follows_the_help(sh: &Shell) {
         "{delete_clone} -y; {delete} -y; cairn snapshot delete --all demo -y; same demo.raw demo"
     ));
     sh.fails(&format!("{delete} -y"), 3, "cairn snapshot list demo");
-    assert!(sh.ok(list).contains("there is no snapshot"));
+    assert!(sh.ok(list).contains("no snapshots"));
 }
 
 fn nightly_backups_restore(sh: &Shell) {
@@ -111,7 +111,7 @@ fn two_volumes_have_one_instant(sh: &Shell) {
         let taking = scope.spawn(|| {
             // On a busy machine the holders may answer too slowly. The command then takes nothing, and says so.
             wait_for(PROGRAM_BOUND, || {
-                Some(sh.run("cairn snapshot create a@x b@x")).filter(|ran| !ran.err.contains("answer too slowly"))
+                Some(sh.run("cairn snapshot create a@x b@x")).filter(|ran| !ran.err.contains("respond too slowly"))
             })
         });
         while !taking.is_finished() {
@@ -139,13 +139,13 @@ fn a_snapshot_goes_with_its_last_clone(sh: &Shell) {
            cairn volume clone u@1 u1; cairn volume clone u@1 u2",
     );
     let said = sh.ok("cairn snapshot delete u@1 --when-unused -y");
-    assert!(said.contains("after its last clone"), "{said}");
+    assert!(said.contains("once no clone depends on it"), "{said}");
     sh.fails("cairn volume clone u@1 u3", 3, "1");
     sh.ok("cairn volume delete u1 --now -y");
     let left = &sh.json("snapshot list u")["snapshots"][0];
     assert!(left["hidden"] == true && left["clones"] == 1, "{left}");
     sh.ok("same u.raw u2; cairn volume flatten u2; same u.raw u2");
-    assert!(sh.ok("cairn snapshot list u").contains("there is no snapshot"));
+    assert!(sh.ok("cairn snapshot list u").contains("no snapshots"));
 }
 
 fn the_leader_keeps_time(sh: &Shell) {

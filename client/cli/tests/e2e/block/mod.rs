@@ -107,7 +107,12 @@ async fn a_program_gets_one_device_for_each_request_and_hears_whether_there_is_d
     let _export = Guarded::new(export.stderr(Stdio::null()).spawn().unwrap());
     let _tidy = Tidy(&dev, at);
     assert!(wait_until(READY_BOUND, || dir.join("block").exists()));
-    says(&dev, 3, &format!("attach nothing --block=loop --dir {at}"), "no volume");
+    says(
+        &dev,
+        3,
+        &format!("attach nothing --block=loop --dir {at}"),
+        "volume `nothing` not found",
+    );
 
     let request = |disk| AttachRequest {
         driver: Driver::Loop,
@@ -157,7 +162,7 @@ async fn a_program_gets_one_device_for_each_request_and_hears_whether_there_is_d
     assert_eq!(block::retire(dir, &first.path).await.unwrap().state, State::Lost);
     let second = block::attach(dir, &by_name).await.unwrap().device;
     write().unwrap_err();
-    says(&dev, 2, &format!("detach demo --dir {at}"), "several devices");
+    says(&dev, 2, &format!("detach demo --dir {at}"), "several block devices");
     tools::run("blkdiscard", &[second.path.to_str().unwrap()]).unwrap();
     assert!(!block::attach(dir, &by_name).await.unwrap().has_data);
     drop(file);

@@ -280,11 +280,11 @@ b5_detach_refuses_a_device_in_use() {
   device=$(attach b5)
   mkfs.ext4 -q "$device"
   exec 7<"$device"
-  refused 'has it open' detach b5
+  refused 'is held open' detach b5
   exec 7<&-
   modprobe loop
   loop=$(losetup --find --show "$device")
-  refused 'has it open' detach b5
+  refused 'is held open' detach b5
   losetup --detach "$loop"
   mount --mkdir "$device" /mnt/b5
   refused mounted detach b5

@@ -150,7 +150,7 @@ fn read_pid(path: &Path) -> Option<u32> {
 #[test]
 fn a_volume_lives_from_its_creation_to_its_deletion() {
     let cluster = Cluster::start();
-    assert!(cluster.succeeds(&["volume", "list"]).contains("there is no volume"));
+    assert!(cluster.succeeds(&["volume", "list"]).contains("no volumes"));
     let text = cluster.fails(&["volume", "create", "demo", "1GiB"], 6);
     assert!(
         text.contains("can't create volume `demo`") && text.contains("3 "),
@@ -185,7 +185,7 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
 
     for (verb, size, now) in [("resize", "1.5GiB", "1.5 GiB"), ("resize", "+512M", "2 GiB")] {
         let said = cluster.succeeds(&["volume", verb, "demo", size]);
-        assert_eq!(said, format!("volume demo has {now} now\n"));
+        assert_eq!(said, format!("resized volume demo to {now}\n"));
     }
     assert_eq!(cluster.json(&["volume", "list"])["volumes"][0]["size_bytes"], 2 * GIB);
     let text = cluster.fails(&["volume", "resize", "demo", "1GiB"], 2);
@@ -194,12 +194,13 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
 
     let text = cluster.fails(&["volume", "delete", "demo"], 6);
     assert!(
-        text.contains("Put volume demo (2 GiB) into the trash?") && text.contains("--yes"),
+        text.contains("Move volume demo (2 GiB) to the trash?") && text.contains("--yes"),
         "{text}"
     );
     assert_eq!(
         cluster.succeeds(&["volume", "delete", "demo", "--yes", "--now"]),
-        "deleted volume demo\nIt was not encrypted: its data stays readable on the devices until it is overwritten.\n"
+        "deleted volume demo\n\
+         The volume was not encrypted: its data remains readable on the devices until it is overwritten.\n"
     );
     for args in [
         ["volume", "show", "demo"].as_slice(),
@@ -207,7 +208,7 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
         &["volume", "delete", "demo", "--yes"],
     ] {
         let text = cluster.fails(args, 3);
-        assert!(text.contains("there is no volume `demo`"), "{text}");
+        assert!(text.contains("volume `demo` not found"), "{text}");
     }
 }
 
@@ -253,7 +254,7 @@ fn wrong_names_and_sizes_are_refused_with_code_2() {
 #[test]
 fn nodes_and_the_state_of_the_cluster_are_shown() {
     let cluster = Cluster::start();
-    assert!(cluster.succeeds(&["node", "list"]).contains("there is no storage node"));
+    assert!(cluster.succeeds(&["node", "list"]).contains("no storage nodes"));
     cluster.register_nodes(2);
     let nodes = cluster.json(&["node", "list"]);
     let names: Vec<_> = nodes["nodes"]
@@ -271,7 +272,7 @@ fn nodes_and_the_state_of_the_cluster_are_shown() {
     assert!(
         cluster
             .fails(&["node", "show", "node-9"], 3)
-            .contains("there is no node `node-9`")
+            .contains("node `node-9` not found")
     );
 
     let status = cluster.json(&["status"]);
@@ -279,7 +280,7 @@ fn nodes_and_the_state_of_the_cluster_are_shown() {
     assert_eq!(status["leader_address"], cluster.address);
     let text = cluster.succeeds(&["status"]);
     assert!(
-        text.contains("1 of 1 up, meta 1 at") && text.contains("2 nodes"),
+        text.contains("1 of 1 up, leader is meta 1 at") && text.contains("2 nodes"),
         "{text}"
     );
 }
@@ -301,7 +302,11 @@ fn a_metadata_server_ends_in_order_and_starts_again_with_what_it_knew() {
         .output()
         .unwrap();
     assert_eq!(again.status.code(), Some(7), "{}", stderr(&again));
-    assert!(stderr(&again).contains("runs already as process"), "{}", stderr(&again));
+    assert!(
+        stderr(&again).contains("already running as process"),
+        "{}",
+        stderr(&again)
+    );
     assert_eq!(read_pid(&pid_file), Some(cluster.meta.id()));
     let other = cluster.path("other.pid");
     let mut again = program();
@@ -394,7 +399,7 @@ fn a_process_that_lacks_something_says_what() {
         "--log",
         "=x==",
     ]);
-    assert!(text.contains("is no filter for logs"), "{text}");
+    assert!(text.contains("is not a valid log filter"), "{text}");
 }
 
 #[test]
@@ -408,14 +413,14 @@ fn volumes_are_listed_by_prefix_and_in_pages() {
         |more: &[&str]| cluster.succeeds(&[&["volume", "list", "--prefix", "vm-", "--limit", "1"], more].concat());
     let first = list(&[]);
     assert!(
-        first.ends_with("go on with --after vm-1\n") && !first.contains("vm-2"),
+        first.ends_with("continue the list with --after vm-1\n") && !first.contains("vm-2"),
         "{first}"
     );
     let second = list(&["--after", "vm-1"]);
     assert!(second.contains("vm-2") && !second.contains("--after"), "{second}");
-    assert_eq!(list(&["--after", "vm-2"]), "no volume matches\n");
+    assert_eq!(list(&["--after", "vm-2"]), "no matching volumes\n");
     assert_eq!(
         Vec::from_iter(list(&["--sort", "used"]).lines().skip(2)),
-        ["there are more: raise --limit"]
+        ["more volumes exist: increase --limit to show them"]
     );
 }

@@ -114,7 +114,7 @@ fn a_directory_that_can_not_be_used_is_refused_with_message() {
     let file = dir.path().join("file");
     fs::write(&file, "").unwrap();
     let text = refused(&file, &[], 1);
-    assert!(text.contains("can't make the directory"), "{text}");
+    assert!(text.contains("can't create the directory"), "{text}");
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn a_node_that_can_not_start_ends_the_first_start_with_its_reason() {
     let before = fs::read(&device).unwrap();
     let text = refused(dir.path(), &["--metas", "1", "--nodes", "1", "--device-size", "1G"], 1);
     assert!(
-        text.contains("node-1") && text.contains("during the start; its log ends with"),
+        text.contains("node-1") && text.contains("during startup; last lines of its log"),
         "{text}"
     );
     assert!(text.contains("device-1"), "it does not name the device: {text}");

@@ -135,9 +135,9 @@ fn the_device_of_a_killed_cluster_is_read_and_a_flipped_bit_is_found_and_named()
         assert!(Instant::now() < end, "{}", json(0, &show));
     }
     let (_, err) = ends(7, &["device", "inspect", path]);
-    assert!(err.contains("another process uses it"), "{err}");
+    assert!(err.contains("in use by another process"), "{err}");
     let (_, err) = ends(7, &["device", "format", path]);
-    assert!(err.contains("another process uses it"), "{err}");
+    assert!(err.contains("in use by another process"), "{err}");
     drop(dev);
     wait_for_lock(&device);
 
@@ -214,7 +214,7 @@ fn the_device_of_a_killed_cluster_is_read_and_a_flipped_bit_is_found_and_named()
     assert!(damage["version"].as_str().unwrap().starts_with('v'), "{damage}");
     let (text, err) = ends(9, &["device", "inspect", copy, "--verify"]);
     assert!(text.contains("chunk 1 block 50 version v"), "{text}");
-    assert!(err.contains("1 damaged part"), "{err}");
+    assert!(err.contains("1 damaged item"), "{err}");
     let other = (id + 1).to_string();
     json(0, &["device", "inspect", copy, "--verify", "--volume", &other]);
 
@@ -250,7 +250,7 @@ fn what_is_no_device_is_said_and_ends_with_code_3() {
     let short = file("short", b"x");
     assert_eq!(json(3, &["device", "inspect", &short])["state"], "too_small");
     let (_, err) = ends(3, &["device", "inspect", &short]);
-    assert!(err.contains("it has 1 bytes"), "{err}");
+    assert!(err.contains("its size is 1 bytes"), "{err}");
     let (_, err) = ends(3, &["device", "inspect", dir.path().join("none").to_str().unwrap()]);
     assert!(err.contains("does not exist"), "{err}");
     let (_, err) = ends(3, &["device", "inspect", dir.path().to_str().unwrap()]);
@@ -298,7 +298,7 @@ fn a_device_that_holds_something_is_formatted_only_by_its_name() {
     assert_eq!((&found["blank"], &found["uuid"]), (&true.into(), &Value::Null));
     json(3, &["device", "inspect", path]);
     let (text, _) = ends(0, &["device", "format", path]);
-    assert!(text.contains("is blank"), "{text}");
+    assert!(text.contains("is now blank"), "{text}");
 
     // A mark that stands neither at the very start nor at the very end.
     let file = fs::File::options().write(true).open(path).unwrap();

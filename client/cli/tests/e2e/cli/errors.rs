@@ -85,7 +85,7 @@ fn failures_are_json_for_programs() {
         error["error"]["message"]
             .as_str()
             .unwrap()
-            .contains("no metadata server answers")
+            .contains("no metadata server is reachable")
     );
 }
 
@@ -116,12 +116,12 @@ fn a_wrong_configuration_file_is_refused_with_code_2() {
         assert_eq!(output.status.code(), Some(2), "{text:?}");
         stderr(&output)
     };
-    assert!(refused(None).contains("c.toml can't be read"));
-    assert!(refused(Some("version = 7\n")).contains("has version 7"));
+    assert!(refused(None).contains("can't read the configuration file c.toml"));
+    assert!(refused(Some("version = 7\n")).contains("has configuration version 7"));
     assert!(refused(Some("[cluster]\n")).contains("has no `version`"));
     let text = refused(Some("version = 1\n[cluster]\nmeat = []\n"));
     assert!(
-        text.contains("no key `meat`") && text.contains("did you mean `meta`?"),
+        text.contains("unknown key `meat`") && text.contains("did you mean `meta`?"),
         "{text}"
     );
 }
@@ -143,7 +143,7 @@ fn the_configuration_of_a_dev_cluster_is_found_in_the_working_directory() {
 fn wrong_command_lines_end_with_code_2_and_say_what_is_wrong() {
     let dir = tempfile::tempdir().unwrap();
     for (args, words) in [
-        (["volume", "create", "demo", "ten"].as_slice(), "is not a size"),
+        (["volume", "create", "demo", "ten"].as_slice(), "is not a valid size"),
         (&["volume", "create", "demo"], "<SIZE>"),
         (&["volume", "crate"], "exist: 'rename', 'create'"),
         (&["dev", "--volume", "demo"], "NAME:SIZE"),
@@ -214,7 +214,11 @@ fn a_build_with_planted_bugs_serves_only_with_one_that_is_named() {
             .output()
             .unwrap();
         assert_eq!(output.status.code(), Some(6), "{args:?}: {}", stderr(&output));
-        assert!(stderr(&output).contains("planted bugs"), "{}", stderr(&output));
+        assert!(
+            stderr(&output).contains("deliberately injected bugs"),
+            "{}",
+            stderr(&output)
+        );
     }
     assert!(!dir.path().join("d").exists());
 }

@@ -63,7 +63,7 @@ fn attack_an_operator(dev: &Dev) {
     assert_answer(
         fetch(session.request("").args(["--header", "Host: rebound.example"])),
         403,
-        "no other name",
+        "invalid host name",
     );
     for origin in [
         "Origin:",
@@ -74,7 +74,7 @@ fn attack_an_operator(dev: &Dev) {
         assert_answer(
             fetch(session.request("do").args(["--header", origin, "--data", CREATE])),
             403,
-            "foreign origin",
+            "cross-origin request refused",
         );
     }
     assert_answer(
@@ -85,7 +85,7 @@ fn attack_an_operator(dev: &Dev) {
     assert_answer(
         session.post("do", "what=create&name=--help&size=1M"),
         400,
-        "begins with a dash",
+        "must not begin with a dash",
     );
     assert_answer(
         session.post("do", "what=delete&on=demo&confirm=dem"),
@@ -123,10 +123,14 @@ fn observe(dev: &Dev, browser: &Browser) {
     }
     let session = Session::open(&console.word_after("Open "));
     for form in [CREATE, "what=delete&on=demo&confirm=demo", "what=scrub&on=node-1"] {
-        assert_answer(session.post("do", form), 403, "is an observer and may not");
+        assert_answer(
+            session.post("do", form),
+            403,
+            "has role observer and is not permitted to",
+        );
     }
     ends(dev, 0, "access revoke watcher --yes");
-    assert!(!session.sees("volumes", "Not allowed").contains("demo"));
+    assert!(!session.sees("volumes", "Permission denied").contains("demo"));
     assert_eq!(session.get("devices").0, 403);
 }
 
@@ -144,7 +148,7 @@ fn serve_a_tenant(dev: &Dev, browser: &Browser) {
         dev,
         10,
         &format!("{serve} --credential {with_key}"),
-        "has the cluster key",
+        "contains the cluster key",
     );
     let console = Server::start(
         dev.cairn(&["--credential", &file])
@@ -153,8 +157,8 @@ fn serve_a_tenant(dev: &Dev, browser: &Browser) {
     );
     let by_address = console.word_after("serving the console on ");
     let url = by_address.replace("127.0.0.1", "localhost");
-    assert_answer(fetch(&mut curl(&url.replace("https", "http"))), 400, "speaks TLS");
-    assert_answer(fetch(curl(&by_address).arg("--insecure")), 403, "no other name");
+    assert_answer(fetch(&mut curl(&url.replace("https", "http"))), 400, "requires TLS");
+    assert_answer(fetch(curl(&by_address).arg("--insecure")), 403, "invalid host name");
 
     browser.open(&format!("{url}?token={TOKEN}"));
     browser.submit(&[("token", &TOKEN[1..])]);

@@ -12,7 +12,7 @@ use super::{has_tools, word_after};
 use crate::support::cluster::{ends, json, says};
 use crate::support::start;
 
-const ALL_WELL: &str = "All volumes are healthy. One host may fail.";
+const ALL_WELL: &str = "All volumes are healthy. The cluster can tolerate the failure of one host.";
 
 #[test]
 fn an_operator_works_and_follows_faults_in_a_browser() {
@@ -21,7 +21,7 @@ fn an_operator_works_and_follows_faults_in_a_browser() {
     }
     let mut dev = start(&["demo:64M"]);
     let browser = Browser::start(true);
-    browser.open(&word_after("the console is at ", || dev.output()));
+    browser.open(&word_after("the web console is at ", || dev.output()));
     browser.sees("h1", ALL_WELL);
     assert_eq!(browser.eval("document.cookie"), "");
     manage_volumes(&dev, &browser);
@@ -96,7 +96,7 @@ fn watch_a_guest(dev: &Dev, browser: &Browser) {
     browser.screenshots("volume");
     browser.click("Back up");
     browser.submit(&[]);
-    browser.sees("tbody", "used since then");
+    browser.sees("tbody", "used since this backup");
     browser.sees("main", "backup vm1@");
     browser.screenshots("backups");
     browser.click("Exports");
@@ -120,7 +120,7 @@ fn lose_a_node(dev: &mut Dev, browser: &Browser) {
 
     browser.click("Problems");
     browser.click("code=node-down");
-    browser.sees("article", "A storage node sends no heartbeat");
+    browser.sees("article", "A storage node is not sending heartbeats");
     browser.sees("article pre", "node-2");
     browser.sees(".note", "conf/node-N.toml");
     browser.screenshots("problem");
@@ -143,7 +143,7 @@ fn lose_a_node(dev: &mut Dev, browser: &Browser) {
     browser.click("Problems");
     browser.click("code=node-down");
     dev.restart("node-2", &line);
-    browser.sees("main", "does not report this problem now");
+    browser.sees("main", "This problem is not currently reported");
     browser.click("Overview");
     browser.sees("h1", ALL_WELL);
 }
@@ -164,13 +164,13 @@ fn maintain_a_node(dev: &Dev, browser: &Browser) {
 fn lose_the_metadata_servers(dev: &Dev, browser: &Browser) {
     let majority = ["meta-1", "meta-2"].map(|part| dev.pid(part));
     majority.into_iter().for_each(process::freeze);
-    browser.sees("#away", "This is what the console knew");
+    browser.sees("#away", "Showing cached data from");
     browser.click("Volumes");
     browser.sees("tbody", "vm2");
     browser.sees("#away", " ago.");
     browser.screenshots("away");
     browser.click("What to do");
-    browser.sees("article", "No majority of the metadata servers");
+    browser.sees("article", "The metadata servers have no quorum");
     browser.click("Overview");
     browser.sees("h1", "unknown");
     majority.into_iter().for_each(process::resume);

@@ -83,14 +83,14 @@ fn a_call_that_waits_says_for_what_and_a_dead_guest_holds_up_no_deletion() {
     let mut guest = disk(&dev, "held");
     write(&mut guest, 1);
     process::freeze(dev.pid("export"));
-    hasty.refuses(&snapshot("s", &held), Aborted, "waits for");
+    hasty.refuses(&snapshot("s", &held), Aborted, "waiting for");
     hasty.refuses(&expand(&held, 8 * MIB), Aborted, "which has attached volume `held`");
     csi.taken("t", &other);
     process::resume(dev.pid("export"));
     csi.taken("s", &held);
 
     process::freeze(dev.pid("meta-1"));
-    hasty.refuses(&delete(&other), Aborted, "waits for the metadata servers (127.");
+    hasty.refuses(&delete(&other), Aborted, "waiting for the metadata servers (127.");
     process::resume(dev.pid("meta-1"));
 
     dev.kill("export");
@@ -131,7 +131,7 @@ fn a_class_sets_profile_tenant_and_key_and_quotas_and_locks_hold() {
     let foreign = csi.made(&create("foreign"));
     assert_eq!(own.twice(&GetCapacityRequest::default()).available_capacity, 4 * MIB);
     own.refuses(&expand(&restored, 9 * MIB), ResourceExhausted, "quota");
-    own.refuses(&clone("x", &foreign), NotFound, "no volume");
+    own.refuses(&clone("x", &foreign), NotFound, "not found: see `cairn volume list`");
     own.refuses(
         &create("x").but(|it| it.parameters = texts("tenant=beta")),
         PermissionDenied,

@@ -38,7 +38,7 @@ fn bad_creations(csi: &Client, a: &str, b: &str) {
         it.name.clear() => InvalidArgument "`name`";
         it.name = "n".repeat(129) => InvalidArgument "128 bytes";
         it.name = "a\x1b".into() => InvalidArgument "control characters";
-        it.name = "demo".into() => AlreadyExists "CSI has not created it";
+        it.name = "demo".into() => AlreadyExists "not created by CSI";
         it.volume_capabilities.clear() => InvalidArgument "`volume_capabilities`";
         it.volume_capabilities[0].access_type = None => InvalidArgument "`access_type`";
         it.volume_capabilities[0].access_mode = None => InvalidArgument "`access_mode`";
@@ -52,15 +52,15 @@ fn bad_creations(csi: &Client, a: &str, b: &str) {
         it.capacity_range = range(5000, 6000) => OutOfRange "4 KiB";
         it.capacity_range = range(0, 1) => OutOfRange "4 KiB";
         it.capacity_range = range(i64::MAX, 0) => OutOfRange "256 TiB";
-        it.parameters = texts("colour=red") => InvalidArgument "`colour` is unknown";
+        it.parameters = texts("colour=red") => InvalidArgument "unknown parameter `colour`";
         it.parameters = texts("replicas=0") => InvalidArgument "1 to 5";
         it.parameters = texts("replicas=5") => ResourceExhausted "5 replicas";
         it.parameters = texts("failureDomain=town") => InvalidArgument "rack";
         it.parameters = texts("kek=") => InvalidArgument "`kek`";
-        it.parameters = texts("kek=a/b") => InvalidArgument "name of a key";
-        it.parameters = texts("profile=none") => InvalidArgument "no profile";
-        it.parameters = texts("profile=none replicas=2") => InvalidArgument "leave them out";
-        it.parameters = texts("tenant=none") => InvalidArgument "no tenant";
+        it.parameters = texts("kek=a/b") => InvalidArgument "a key name must";
+        it.parameters = texts("profile=none") => InvalidArgument "profile `none` not found";
+        it.parameters = texts("profile=none replicas=2") => InvalidArgument "omit them";
+        it.parameters = texts("tenant=none") => InvalidArgument "tenant `none` not found";
         it.mutable_parameters = texts("iops=1") => InvalidArgument "mutable";
         it.volume_content_source = Some(Default::default()) => InvalidArgument "volume_content_source";
         *it = clone("new", "") => InvalidArgument "`volume_id`";
@@ -72,7 +72,7 @@ fn bad_creations(csi: &Client, a: &str, b: &str) {
         it.capacity_range = range(0, MIB) => AlreadyExists "4194304 bytes";
         it.parameters = texts("replicas=2") => AlreadyExists "`replicas`";
         it.parameters = texts("kek=default") => AlreadyExists "`kek`";
-        *it = clone("a", b) => AlreadyExists "another source";
+        *it = clone("a", b) => AlreadyExists "a different source";
     }
     assert_eq!(
         csi.made(&create("a").but(|it| it.capacity_range = range(MIB, 8 * MIB))),
@@ -123,7 +123,7 @@ fn validation(csi: &Client, volume: &str) {
     assert!(available(Mode::Unknown) > 0 && available(Mode::MultiNodeMultiWriter) == 0);
     table! { csi, it = any;
         it.parameters = texts("colour=red") => InvalidArgument "`colour`";
-        it.parameters = texts("profile=none") => InvalidArgument "no profile";
+        it.parameters = texts("profile=none") => InvalidArgument "profile `none` not found";
     }
 }
 
@@ -166,7 +166,7 @@ fn snapshots(csi: &Client, a: &str, b: &str) {
         it.name.clear() => InvalidArgument "`name`";
         it.source_volume_id.clear() => InvalidArgument "`source_volume_id`";
         it.parameters = texts("colour=red") => InvalidArgument "`colour`";
-        it.source_volume_id = b.into() => AlreadyExists "of `a`";
+        it.source_volume_id = b.into() => AlreadyExists "exists for `a`";
     }
     table! { csi, it = ListSnapshotsRequest::default();
         it.max_entries = -1 => InvalidArgument "negative";
@@ -177,11 +177,11 @@ fn snapshots(csi: &Client, a: &str, b: &str) {
     assert_eq!(csi.snapshots("", &ids[3]), ids[3..]);
     assert!(csi.snapshots(a, &ids[3]).is_empty());
     csi.made(&restore("restored", &ids[0]));
-    csi.refuses(&restore("restored", &ids[1]), AlreadyExists, "another source");
+    csi.refuses(&restore("restored", &ids[1]), AlreadyExists, "a different source");
     csi.refuses(&delete_snapshot(""), InvalidArgument, "`snapshot_id`");
     for id in &ids {
         csi.twice(&delete_snapshot(id));
-        csi.refuses(&restore("late", id), NotFound, "no snapshot");
+        csi.refuses(&restore("late", id), NotFound, "not found: see `cairn snapshot list`");
     }
     // The name is free again, and a late deletion spares its new owner.
     let namesake = csi.taken("s", a);
@@ -202,7 +202,7 @@ fn groups(csi: &Client, a: &str, b: &str) {
     table! { csi, it = group("g", &[a, b]);
         it.name.clear() => InvalidArgument "`name`";
         it.source_volume_ids.clear() => InvalidArgument "`source_volume_ids`";
-        it.source_volume_ids.truncate(1) => AlreadyExists "of `a`, `b`";
+        it.source_volume_ids.truncate(1) => AlreadyExists "exists for `a`, `b`";
         it.source_volume_ids = vec![a.into(); 65] => FailedPrecondition "at most 64";
     }
     let deletion = delete_group(&taken);
@@ -212,19 +212,19 @@ fn groups(csi: &Client, a: &str, b: &str) {
     };
     table! { csi, it = deletion;
         it.group_snapshot_id.clear() => InvalidArgument "`group_snapshot_id`";
-        it.snapshot_ids.clear() => InvalidArgument "lacks `snapshot_ids`";
-        it.snapshot_ids.truncate(1) => InvalidArgument "not the members";
-        it.snapshot_ids.push(before[0].clone()) => InvalidArgument "not the members";
+        it.snapshot_ids.clear() => InvalidArgument "`snapshot_ids` is missing";
+        it.snapshot_ids.truncate(1) => InvalidArgument "does not match the members";
+        it.snapshot_ids.push(before[0].clone()) => InvalidArgument "does not match the members";
     }
     table! { csi, it = question;
         it.group_snapshot_id.clear() => InvalidArgument "`group_snapshot_id`";
-        it.group_snapshot_id = "fake".into() => NotFound "no group snapshot";
-        it.snapshot_ids.truncate(1) => InvalidArgument "not the members";
+        it.group_snapshot_id = "fake".into() => NotFound "group snapshot `fake` not found";
+        it.snapshot_ids.truncate(1) => InvalidArgument "does not match the members";
     }
     csi.refuses(
         &delete_snapshot(&deletion.snapshot_ids[0]),
         InvalidArgument,
-        "part of the group",
+        "part of group snapshot",
     );
     csi.twice(&deletion.but(|it| it.group_snapshot_id = "fake".into()));
     assert_eq!(csi.twice(&question).group_snapshot, Some(taken));
@@ -233,7 +233,8 @@ fn groups(csi: &Client, a: &str, b: &str) {
     assert_eq!(csi.snapshots("", ""), before);
 
     let namesake = csi.twice(&group("g", &[b])).group_snapshot.unwrap();
-    csi.refuses(&question, NotFound, "no group snapshot");
+    let gone = format!("group snapshot `{}` not found", question.group_snapshot_id);
+    csi.refuses(&question, NotFound, &gone);
     csi.twice(&deletion);
     assert_eq!(csi.snapshots(b, ""), delete_group(&namesake).snapshot_ids);
 }
@@ -302,7 +303,7 @@ fn bad_mounts(csi: &Client, id: &str, [staging, target]: &[String; 2]) {
     };
     table! { csi, it = stage;
         it.volume_id.clear() => InvalidArgument "`volume_id`";
-        it.volume_id = "fake".into() => NotFound "no volume";
+        it.volume_id = "fake".into() => NotFound "volume `fake` not found";
         it.staging_target_path.clear() => InvalidArgument "`staging_target_path`";
         it.staging_target_path = "relative".into() => InvalidArgument "absolute";
         it.volume_capability = None => InvalidArgument "`volume_capability`";
@@ -317,7 +318,7 @@ fn bad_mounts(csi: &Client, id: &str, [staging, target]: &[String; 2]) {
     };
     table! { csi, it = publish;
         it.volume_id.clear() => InvalidArgument "`volume_id`";
-        it.volume_id = "fake".into() => NotFound "no volume";
+        it.volume_id = "fake".into() => NotFound "volume `fake` not found";
         it.target_path.clear() => InvalidArgument "`target_path`";
         it.staging_target_path.clear() => FailedPrecondition "`staging_target_path`";
         it.volume_capability = None => InvalidArgument "`volume_capability`";
@@ -351,7 +352,7 @@ fn nothing_mounted(csi: &Client, id: &str, [staging, target]: &[String; 2]) {
     };
     table! { csi, it = statistics;
         it.volume_id.clear() => InvalidArgument "`volume_id`";
-        it.volume_id = "fake".into() => NotFound "no volume";
+        it.volume_id = "fake".into() => NotFound "volume `fake` not found";
         it.volume_path.clear() => InvalidArgument "`volume_path`";
         it.volume_path = "some/path".into() => NotFound "some/path";
     }
@@ -362,7 +363,7 @@ fn nothing_mounted(csi: &Client, id: &str, [staging, target]: &[String; 2]) {
     };
     table! { csi, it = expansion;
         it.volume_id.clear() => InvalidArgument "`volume_id`";
-        it.volume_id = "fake".into() => NotFound "no volume";
+        it.volume_id = "fake".into() => NotFound "volume `fake` not found";
         it.volume_path.clear() => InvalidArgument "`volume_path`";
         it.volume_path = "some/path".into() => NotFound "some/path";
         it.capacity_range = range(-1, 0) => InvalidArgument "negative";

@@ -44,7 +44,7 @@ pub(super) fn a_copy_has_the_content_and_a_key_of_its_own(dev: &Dev) {
         let [first, second] = ["c1", "c2"].map(|volume| thief::by_openssl(dev, volume, 0, "same"));
         assert_ne!(first, second);
     }
-    assert!(must(dev, "volume show c2").contains("encrypted under the key `default`"));
+    assert!(must(dev, "volume show c2").contains("encrypted with key `default`"));
     assert!(must(dev, "volume delete c2 --yes --now").contains("only with the key `default`"));
 }
 
@@ -52,7 +52,7 @@ pub(super) fn a_copy_that_fails_leaves_nothing(dev: &Dev) {
     assert_failed(
         &ask(dev, "volume copy c0 c4 --encrypt --kek none"),
         6,
-        "volume `c4.copying` needs the key `none`",
+        "volume `c4.copying` needs the key-encryption key `none`",
     );
     assert_failed(&ask(dev, "volume copy c0 c1"), 4, "already");
     assert_eq!(shown(dev, "c1")["key"]["kek"], "default");
@@ -72,7 +72,7 @@ pub(super) fn a_copy_that_fails_leaves_nothing(dev: &Dev) {
     assert!(wait_until(WHOLE_BOUND, || began.exists()));
     guest.write(0, &block("guest"));
     fs::write(go, "").unwrap();
-    assert_failed(&copy.join().unwrap(), 6, "came during the copy");
+    assert_failed(&copy.join().unwrap(), 6, "attached during the copy");
 
     let refused = ask(dev, "volume copy c0 c4 --encrypt");
     assert_failed(&refused, 6, "is in use by ");

@@ -59,7 +59,11 @@ fn interrupt(dev: &Dev, source: &str, target: &str) -> u64 {
     process::resume(copy.pid());
     assert_eq!(copy.wait(WHOLE_BOUND).unwrap().code(), Some(1));
     assert!(said().contains("again to resume"), "{}", said());
-    assert_failed(&ask(dev, &format!("volume show {target}")), 3, "no volume");
+    assert_failed(
+        &ask(dev, &format!("volume show {target}")),
+        3,
+        &format!("volume `{target}` not found"),
+    );
     progress(dev, target)
 }
 
@@ -93,12 +97,12 @@ fn a_copy_waits_for_the_end_of_a_guest_whose_connection_has_broken() {
     };
     assert!(wait_until(WHOLE_BOUND, || is_away(shown(dev, "vm"))));
     let refused = ask(dev, "volume copy vm a --encrypt");
-    assert_failed(&refused, 6, "has not said goodbye");
-    assert!(refused.err.contains("take a snapshot"), "{refused:#?}");
+    assert_failed(&refused, 6, "has not disconnected cleanly");
+    assert!(refused.err.contains("create a snapshot"), "{refused:#?}");
 
     let (mut copy, log) = start_copy(dev, "vm", "a");
     let said = || fs::read_to_string(&log).unwrap();
-    assert!(wait_until(WHOLE_BOUND, || said().contains("to say goodbye")));
+    assert!(wait_until(WHOLE_BOUND, || said().contains("to disconnect from volume `vm`")));
     drop(guest);
     assert!(copy.wait(WHOLE_BOUND).unwrap().success(), "{}", said());
     assert_eq!(connect(dev, "a").read(0, 4096), block("last"));
@@ -107,7 +111,7 @@ fn a_copy_waits_for_the_end_of_a_guest_whose_connection_has_broken() {
 fn a_copy_by_the_command_resumes(dev: &Dev) {
     interrupt(dev, "vm", "a");
     let done = interrupt(dev, "vm", "a");
-    assert_failed(&ask(dev, "volume copy vm a --encrypt --size 1G"), 4, "another size");
+    assert_failed(&ask(dev, "volume copy vm a --encrypt --size 1G"), 4, "a different size");
     let copy = json(dev, &["volume", "copy", "vm", "a", "--encrypt"]);
     assert_eq!(copy["copied_bytes"], DATA_BYTES - done);
     assert!(
@@ -127,7 +131,7 @@ fn a_copy_by_the_cluster_resumes(dev: &Dev) {
     assert_failed(&ask(dev, "volume copy a b --decrypt"), 4, "already");
     assert_failed(&ask(dev, "volume copy vm b --size 1G"), 4, "already");
     nodes.for_each(|(_, pid)| process::resume(*pid));
-    assert!(again.err.contains("resuming the copy of vm as it was at"), "{again:#?}");
+    assert!(again.err.contains("resuming the copy of vm as of"), "{again:#?}");
     assert_eq!(serde_json::from_str::<Value>(&again.out).unwrap()["id"], first["id"]);
     assert_copied(dev, "b");
 }
@@ -144,13 +148,13 @@ fn a_copy_does_not_resume_after_a_change(dev: &Dev) {
     must(dev, "snapshot create vm@old");
     interrupt(dev, "vm", "c");
     write("vm");
-    refused("vm", "has had a guest");
+    refused("vm", "was used by a guest");
     interrupt(dev, "vm", "c");
     must(dev, "snapshot rollback vm@old --yes");
-    refused("vm", "a rollback");
+    refused("vm", "rolled back");
     interrupt(dev, "vm@old", "c");
     write("vm");
     interrupt(dev, "vm@old", "c");
     write("c.copying");
-    refused("vm@old", "somebody has used that volume");
+    refused("vm@old", "a client used the target volume");
 }

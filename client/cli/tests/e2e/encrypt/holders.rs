@@ -18,7 +18,8 @@ pub(super) fn a_host_without_the_kek_is_told_so_and_takes_nothing(dev: &Dev, oth
     assert!(cairn_testkit::nbd::Connection::open(&other.dir.join("sock"), "vm1").is_err());
     let mut guest = connect(dev, "vm1");
     guest.write(0, &block("guest"));
-    let words = "volume `vm1` needs the key `default`: add [keys.default] ";
+    let words = "volume `vm1` needs the key-encryption key `default`: the key is not configured on this host: add \
+                 [keys.default] ";
     if tools::available(&[("qemu-io", "qemu-utils")]) {
         let uri = format!("nbd+unix:///vm1?socket={}/sock", other.dir.display());
         let qemu = run(Command::new("qemu-io").args(["-f", "raw", "-c", "write 0 4k", &uri]));
@@ -70,11 +71,15 @@ pub(super) fn a_probe_that_cannot_get_the_key_leaves_the_holder_alone(dev: &Dev,
 pub(super) fn a_new_kek_comes_and_the_old_one_goes_beside_a_guest(dev: &Dev, other: &Host) {
     let mut guest = connect(dev, "rotated");
     guest.write(4096, &block("before"));
-    assert_failed(&ask(dev, "volume rekey rotated --kek new"), 6, "needs the key `new`");
+    assert_failed(
+        &ask(dev, "volume rekey rotated --kek new"),
+        6,
+        "needs the key-encryption key `new`",
+    );
     assert_failed(&ask(dev, "volume rekey plain --kek old"), 2, "is not encrypted");
-    assert_failed(&create_kek(dev, "old"), 4, "exists already");
+    assert_failed(&create_kek(dev, "old"), 4, "already exists");
     create_kek(dev, "new").expect_success();
-    assert!(must(dev, "volume rekey rotated --kek new").contains("Keep the key `old` until"));
+    assert!(must(dev, "volume rekey rotated --kek new").contains("Keep the old key `old` until"));
     fs::remove_file(kek_file(dev, "old")).unwrap();
 
     // The guest's host needs no KEK at all while the volume is open.

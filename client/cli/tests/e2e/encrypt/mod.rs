@@ -44,7 +44,10 @@ fn encrypted_volumes_are_read_with_their_keys_and_in_no_other_way() {
     // One volume whose key is destroyed does not keep the others from starting.
     fs::remove_file(kek_file(&dev, "new")).unwrap();
     let mut dev = dev.kill_all_and_start_again().unwrap();
-    assert!(dev.output().contains("volume `rotated` needs the key `new`"));
+    assert!(
+        dev.output()
+            .contains("volume `rotated` needs the key-encryption key `new`")
+    );
     assert_eq!(connect(&dev, "raced").read(0, BLOCK), block("first"));
 }
 

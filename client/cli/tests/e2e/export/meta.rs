@@ -206,7 +206,12 @@ async fn a_place_that_is_taken_is_refused_with_message() {
         .await
         .unwrap_err();
     assert!(matches!(second, ExportError::Listen(ListenError::InUse(_))), "{second}");
-    assert!(second.to_string().contains("another process serves there"), "{second}");
+    assert!(
+        second
+            .to_string()
+            .contains("another process is listening on this socket"),
+        "{second}"
+    );
     let path = meta.socket();
     assert!(
         blocking(move || size_of(&path, "demo")).await.is_some(),

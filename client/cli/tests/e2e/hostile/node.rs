@@ -167,7 +167,7 @@ async fn only_a_signature_shows_that_the_metadata_is_old_and_doubt_stops_no_back
     assert!(wait_until(WHOLE_BOUND, || backups
         .read_dir()
         .is_ok_and(|mut files| files.next().is_some())));
-    assert!(doubt(&dev).unwrap().contains("about volume `demo`"));
+    assert!(doubt(&dev).unwrap().contains("metadata for volume `demo`"));
     assert!(!unconfirmed(&dev, "demo")[0]);
 }
 
@@ -189,5 +189,5 @@ fn a_signed_table_shows_that_the_metadata_is_old() {
     dev.restart("meta-1", &line);
     assert!(wait_until(WHOLE_BOUND, || run(&mut dev.cairn(&["status"]))
         .out
-        .contains("about volume `demo`")));
+        .contains("metadata for volume `demo`")));
 }

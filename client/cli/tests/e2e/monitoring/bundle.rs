@@ -63,7 +63,7 @@ fn a_bundle_has_all_hosts_and_no_key_no_token_and_no_guest_data() {
         files["bundle.json"]
     );
     for (name, words, count) in [
-        ("/log.txt", " starts", 8),
+        ("/log.txt", " starting", 8),
         ("/log.txt", "TRACE", 0),
         ("/metrics.txt", "cairn_build_info", 8),
         ("/process.txt", "MemTotal", 8),
@@ -72,7 +72,7 @@ fn a_bundle_has_all_hosts_and_no_key_no_token_and_no_guest_data() {
         ("/config.toml", "[stores.local]", 8),
         ("/config.toml", "file://", 0),
         ("status.json", "rebuild_after_ms", 4),
-        ("events.json", "`locked` was created", 1),
+        ("events.json", "volume `locked` created", 1),
     ] {
         let found = files
             .iter()
@@ -97,14 +97,14 @@ fn a_bundle_has_all_hosts_and_no_key_no_token_and_no_guest_data() {
         .credential
         .unwrap();
     let files = bundle(&dev, "denied", &format!(" --credential {}", hypervisor.display()));
-    assert!(files["bundle.json"].contains("may not collect") && !files.contains_key("meta/1/log.txt"));
+    assert!(files["bundle.json"].contains("is not permitted to collect") && !files.contains_key("meta/1/log.txt"));
 
     let typo = dev.path().join("typo");
     says(
         &dev,
         3,
         &format!("support-bundle {} --only nod-1", typo.display()),
-        "no node or export `nod-1`",
+        "no node or export named `nod-1`",
     );
     assert!(!typo.exists());
 
@@ -117,7 +117,9 @@ fn a_bundle_has_all_hosts_and_no_key_no_token_and_no_guest_data() {
     dev.kill("meta-3");
     assert!(wait_until(WHOLE_BOUND, || json(&dev, &["status"])["leader_id"].is_null()));
     let files = bundle(&dev, "leaderless", "");
-    assert!(files["bundle.json"].contains("no metadata server leads") && files.contains_key("meta/1/log.txt"));
+    assert!(
+        files["bundle.json"].contains("the metadata servers have no leader") && files.contains_key("meta/1/log.txt")
+    );
 }
 
 /// The export gets tokens, logs all it can, and quotes one of the tokens in an error.

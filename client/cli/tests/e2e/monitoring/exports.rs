@@ -40,9 +40,9 @@ fn an_export_that_is_down_under_a_guest_is_a_problem_until_it_returns_or_the_gue
         &format!("explain stop {name}"),
         "guests that would lose their disk  vm1: ",
     );
-    says(&dev, 6, &format!("export remove {name}"), "is up");
-    says(&dev, 3, "export remove nobody", "no export `nobody`");
-    says(&dev, 3, "explain stop nobody", "no node or export `nobody`");
+    says(&dev, 6, &format!("export remove {name}"), "is still up");
+    says(&dev, 3, "export remove nobody", "export `nobody` not found");
+    says(&dev, 3, "explain stop nobody", "node or export `nobody` not found");
 
     // An orderly stop leaves no attachment that could tell of the guest.
     let pid = dev.pid("export");
@@ -50,7 +50,7 @@ fn an_export_that_is_down_under_a_guest_is_a_problem_until_it_returns_or_the_gue
     assert!(wait_until(WHOLE_BOUND, || !is_running(pid) && !is_held(&dev, "vm1")));
     let seen = Runbook::of(&dev).sees("export-down");
     assert_eq!(seen.subject(), name);
-    says(&dev, 8, "status --check", "guests can't reach `vm1`");
+    says(&dev, 8, "status --check", "guests can't access `vm1`");
     a_new_leader_never_says_that_all_is_well(&mut dev);
     seen.on("export").follow(|| ());
     assert_eq!((wait_state(&dev, 0, "up"), &exports(&dev)[1]), (name, &Value::Null));
@@ -70,9 +70,9 @@ fn an_export_that_is_down_under_a_guest_is_a_problem_until_it_returns_or_the_gue
     assert_eq!(Runbook::of(&dev).sees("export-down").subject(), second);
     ends(&dev, 0, &format!("export remove {second}"));
     assert!(!ends(&dev, 0, "status").contains("export-down"));
-    says(&dev, 0, "events", &format!("export `{second}` was removed"));
+    says(&dev, 0, "events", &format!("export `{second}` removed"));
     ends(&dev, 0, "access revoke export --yes");
-    says(&dev, 0, "export list", "there is no export");
+    says(&dev, 0, "export list", "no exports");
 }
 
 #[test]
@@ -90,7 +90,12 @@ fn the_guests_on_the_host_of_a_node_would_stop_with_it() {
     guest.write(0, &[7; 4096]);
     wait_healthy(&dev);
     ends(&dev, 0, "explain stop node-1");
-    says(&dev, 6, "explain stop node-3", "the guests of 1 volume would stop");
+    says(
+        &dev,
+        6,
+        "explain stop node-3",
+        "the guests (VMs) using 1 volume would lose access",
+    );
     assert_eq!(
         json(&dev, &["explain", "stop", "node-1", &host])["stopped"]["names"][0],
         "vm1"

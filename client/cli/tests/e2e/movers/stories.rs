@@ -207,7 +207,12 @@ fn encryption_and_clones(dev: &Dev) {
 
     // BK13
     fs::remove_file(kek).unwrap();
-    says(dev, 6, "backup create clone --to local", "needs the key `own`");
+    says(
+        dev,
+        6,
+        "backup create clone --to local",
+        "needs the key-encryption key `own`",
+    );
     says(dev, 6, "backup restore clone@latest clone3", "--decrypt");
     assert!(restores(dev, "clone@latest clone3 --decrypt", &clone)["key"].is_null());
     assert_eq!(
@@ -314,7 +319,7 @@ fn damage_in_the_cluster(dev: &Dev) {
     for node in ["node-1", "node-2", "node-3"] {
         crate::damage::rot(&device_file(dev, node), &[&vm.bytes[8192..12288]]);
     }
-    says(dev, 9, "backup create rot --to local", "lacks 4 KiB");
+    says(dev, 9, "backup create rot --to local", "is incomplete: 4 KiB");
     says(dev, 9, "backup restore rot@latest rot2", "8192");
     says(dev, 0, "backup restore rot@latest rot2 --skip-damaged", "8192");
     vm.bytes[8192..12288].fill(0);

@@ -89,7 +89,7 @@ fn memory_without_a_page_ends_only_its_connection() {
     }
     let small = memory(MIB, MemfdFlags::empty()).unwrap();
     attack(&small, &|| ftruncate(&small, 0).unwrap());
-    wait_logged(&dev, "export", ["evil", "memory is missing"]);
+    wait_logged(&dev, "export", ["evil", "can't access a page of guest memory"]);
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn a_full_eventfd_holds_up_nobody() {
     hypervisor.send(SET_VRING_CALL, &[0], Some(&call));
     assert!(!hypervisor.is_served());
     another_vm_starts_and_writes(&dev);
-    wait_logged(&dev, "export", ["evil", "eventfd is full"]);
+    wait_logged(&dev, "export", ["evil", "eventfd counter is full"]);
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn one_client_gets_only_its_share_of_the_nbd_connections() {
     let held = hoard(&dev.socket());
     Connection::open(&dev.socket(), "good").unwrap().write(0, &[7; 4096]);
     assert_eq!(held.len(), 64);
-    wait_logged(&dev, "export", ["`evil`", "to this volume already"]);
+    wait_logged(&dev, "export", ["`evil`", "already has 64 to this volume"]);
 
     let config = dev.path().join("cairn.toml");
     let section = "[export]\nnbd_unix = 'small.sock'\nnbd_connections = 10\n";

@@ -47,7 +47,7 @@ fn nodes_and_exports_refuse_the_cluster_key() {
     ] {
         let (code, text) = outcome(dir.path(), line);
         assert!(
-            code == Some(10) && text.contains("has the cluster key"),
+            code == Some(10) && text.contains("contains the cluster key"),
             "{line}: {text}"
         );
     }

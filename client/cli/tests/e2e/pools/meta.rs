@@ -41,9 +41,9 @@ fn the_open_calls_of_a_key_have_a_bound_and_a_deadline() {
     let has_ended = wait_until(BOUND, || {
         let taken = resident(pid).unwrap().peak.saturating_sub(before) / MIB;
         assert!(taken < 100, "one key has taken {taken} MiB");
-        has_logged(&dev, "meta-1", ["mallory", "not complete in time"])
+        has_logged(&dev, "meta-1", ["mallory", "timed out while receiving the request"])
     });
-    assert!(has_ended && has_logged(&dev, "meta-1", ["mallory", "too many open calls"]));
+    assert!(has_ended && has_logged(&dev, "meta-1", ["mallory", "too many concurrent requests"]));
     runtime
         .block_on(MetaClient::of(&credential).list_volumes(Default::default()))
         .expect("it has its share again");

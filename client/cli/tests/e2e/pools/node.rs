@@ -135,7 +135,7 @@ fn frames_that_trickle_hold_only_their_keys_share_and_the_log_names_it() {
         if held > 0 && !std::mem::replace(&mut has_written, true) {
             guest.write(0, &[8; 64 << 10]);
         }
-        has_written && has_logged(&dev, "node-1", ["`mallory`", "does not end"])
+        has_written && has_logged(&dev, "node-1", ["`mallory`", "partially received frame"])
     });
     assert!(is_named, "{}", log_of(&dev, "node-1"));
 }

@@ -115,7 +115,7 @@ impl TlsExport {
         assert!(info.out.contains("with TLS"), "{info:#?}");
         assert_eq!(listed(Command::new("nbdinfo").arg(self.uri(&self.right, ""))), ["vm1"]);
         assert!(
-            !self.export.log().contains("NBD connection was closed"),
+            !self.export.log().contains("NBD connection closed"),
             "{}",
             self.export.log()
         );
@@ -125,7 +125,7 @@ impl TlsExport {
         let plain = |port| format!("nbd://127.0.0.1:{port}/vm1");
         assert_refused(
             Command::new("qemu-img").arg("info").arg(plain(self.export.port())),
-            "this export wants TLS",
+            "this export requires TLS",
         );
         assert_refused(
             Command::new("nbdcopy").arg(plain(self.export.port())).arg("null:"),
@@ -139,15 +139,15 @@ impl TlsExport {
         self.assert_denied(
             &self.directory("absent", None),
             "vm1",
-            "this export wants a certificate: ",
+            "this export requires a client certificate: ",
         );
-        self.assert_denied(&self.right, "vm2", "yours is not for `vm2`");
+        self.assert_denied(&self.right, "vm2", "no certificate that grants access to `vm2`");
         // The export lacks this volume's key. The guest must learn neither that, nor that the volume exists.
         run(&mut self
             .dev
             .cairn(&["volume", "create", "secret", "8M", "--encrypt", "--kek", "absent"]))
         .expect_success();
-        self.assert_denied(&self.right, "secret", "yours is not for `secret`");
+        self.assert_denied(&self.right, "secret", "no certificate that grants access to `secret`");
         let ours = self.authority();
         let mut claims = self.claims();
 
@@ -159,14 +159,14 @@ impl TlsExport {
             ours.root_certificate().pem() + &foreign.root_certificate().pem(),
         )
         .unwrap();
-        self.assert_denied(&dir, "vm1", "this credential is for cluster");
+        self.assert_denied(&dir, "vm1", "cluster mismatch: a credential for cluster");
 
         // QEMU does not even show these two, so the export's words are in its log.
         let forged = Authority::new(ours.cluster(), &ClusterKey([7; 32])).issue(&claims, &[]);
         claims.expires_unix_s = Some(86_400);
         for (name, credential, words) in [
-            ("forged", forged, "this cluster did not sign the certificate"),
-            ("expired", ours.issue(&claims, &[]), "ended on 1970-01-02"),
+            ("forged", forged, "the certificate is not signed by this cluster"),
+            ("expired", ours.issue(&claims, &[]), "expired on 1970-01-02"),
         ] {
             let dir = self.directory(name, Some(&credential));
             self.assert_denied(&dir, "vm1", "certificate");
@@ -184,13 +184,13 @@ impl TlsExport {
         run(Command::new("nbdinfo").arg("--size").arg(self.uri(&old, "vm2"))).expect_success();
         run(&mut self.dev.cairn(&["volume", "delete", "vm2", "--yes"])).expect_success();
         run(&mut self.dev.cairn(&["volume", "create", "vm2", "8M"])).expect_success();
-        self.assert_denied(&old, "vm2", "yours is not for `vm2`");
+        self.assert_denied(&old, "vm2", "no certificate that grants access to `vm2`");
         // The export would fail to find this key. The refusal must not tell of it.
         run(&mut self
             .dev
             .cairn(&["volume", "create", "vm4", "8M", "--encrypt", "--kek", "none"]))
         .expect_success();
-        self.assert_denied(&old, "vm4", "yours is not for `vm4`");
+        self.assert_denied(&old, "vm4", "no certificate that grants access to `vm4`");
     }
 
     fn shuts_out_a_revoked_guest(&mut self) {
@@ -203,11 +203,11 @@ impl TlsExport {
         assert!(wait_until(PROGRAM_BOUND, || is_held(&self.dev, "vm3")));
         let began = Instant::now();
         run(&mut self.dev.cairn(&["access", "revoke", "stolen", "--yes"])).expect_success();
-        let words = "this cluster knows no `stolen`";
+        let words = "credential `stolen` (key ";
         assert!(wait_until(PROGRAM_BOUND, || self
             .export
             .log()
-            .contains(&format!("was closed: {words}"))));
+            .contains(&format!("connection closed: {words}"))));
         println!("the revoked guest lost its connection after {:?}", began.elapsed());
         assert!(wait_until(PROGRAM_BOUND, || !is_held(&self.dev, "vm3")));
         assert_eq!(

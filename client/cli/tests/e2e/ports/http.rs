@@ -33,9 +33,12 @@ fn metrics_need_tls_and_a_token_except_on_loopback() {
 
     let token = dev.path().join("token");
     let mut export = dev.cairn(&["serve", "export", "--nbd-tcp", "127.0.0.1:0", "--metrics", "0.0.0.0:0"]);
-    assert_refused(&mut export, "need a token");
+    assert_refused(&mut export, "requires a token");
     export.arg("--http-token-file").arg(&token);
-    for (mode, text, words) in [(0o644, TOKEN, "can be read by others"), (0o600, "\n", "has no token")] {
+    for (mode, text, words) in [
+        (0o644, TOKEN, "can be read by others"),
+        (0o600, "\n", "does not contain a valid token"),
+    ] {
         atomic_file::write(&token, mode, text).unwrap();
         let ran = run(&mut export);
         assert!(ran.status.code() == Some(2) && ran.err.contains(words), "{ran:#?}");

@@ -90,7 +90,10 @@ fn another_user_needs_the_sockets_group_and_gets_only_its_volumes() {
             .arg(&config),
     );
     run(&mut write_as(nobody, GROUP, &socket, "vm-a1")).expect_success();
-    assert_refused(&mut write_as(nobody, GROUP, &socket, "vm-b"), "may not open `vm-b`");
+    assert_refused(
+        &mut write_as(nobody, GROUP, &socket, "vm-b"),
+        "is not permitted to open `vm-b`",
+    );
     assert_refused(
         &mut write_as(OTHER, GROUP, &socket, "vm-a1"),
         "add the user to [export.users]",

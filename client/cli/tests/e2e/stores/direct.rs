@@ -77,7 +77,7 @@ fn a_reader_without_our_code_gets_the_same(sh: &Shell) {
 fn another_store_in_its_place_is_refused(inside: &Shell, sh: &Shell) {
     let backup = "cairn backup create db --to nas";
     sh.ok("mv nas real; mkdir nas");
-    inside.fails(backup, 6, "whether it is mounted");
+    inside.fails(backup, 6, "that the directory is mounted");
     inside.ok("cairn store init nas --yes");
     inside.fails(backup, 6, "store-missing");
     sh.ok("rm -r nas; mv early nas");

@@ -154,7 +154,7 @@ fn a_locked_bucket_has_no_plaintext_and_survives_the_theft_of_its_secret() {
         6,
         "store-missing",
     );
-    sh.fails("cairn store init s3 --yes", 4, "a deleted store");
+    sh.fails("cairn store init s3 --yes", 4, "a deleted backup store");
     assert_eq!(
         sh.json("backup list --store s3 --as-of $(cat before)")["backups"]
             .as_array()

@@ -17,8 +17,8 @@ fn only_init_makes_a_store_and_only_where_nothing_is() {
     let (_dir, sh) = host("");
     sh.fails("cairn store init nas --yes", 2, "no section [stores.nas]");
     sh.ok(CONFIGURE);
-    sh.fails("cairn store init nas", 6, "copy outside the cluster");
-    sh.fails(LIST, 6, "whether it is mounted");
+    sh.fails("cairn store init nas", 6, "copy of this key outside the cluster");
+    sh.fails(LIST, 6, "that the directory is mounted");
     sh.ok("mkdir nas; touch nas/holiday.jpg");
     sh.fails(LIST, 6, "store-missing");
     sh.fails("cairn store init nas --yes", 4, "holiday.jpg");
@@ -29,7 +29,7 @@ fn only_init_makes_a_store_and_only_where_nothing_is() {
     sh.fails("cairn store init nas --yes", 4, "cairn-store");
     sh.ok(LIST);
     sh.ok(r#"sed -i -E 's/("format": ?)1/\177/' nas/cairn-store"#);
-    sh.fails(LIST, 6, "format 77");
+    sh.fails(LIST, 6, "format version 77");
 }
 
 /// BK1
@@ -135,5 +135,5 @@ fn a_busy_server_is_asked_again_and_a_strange_one_is_not_believed() {
     );
     // The page of a proxy does not mean that an object is gone.
     fails(vec![(404, "<html>no such host</html>".into())], 1, "404 Not Found");
-    fails(vec![(206, "x".repeat(9 << 20)); 3], 5, "too long");
+    fails(vec![(206, "x".repeat(9 << 20)); 3], 5, "response is too large");
 }

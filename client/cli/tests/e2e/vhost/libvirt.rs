@@ -111,7 +111,7 @@ fn a_snapshot_is_cut_between_freeze_and_thaw_or_says_why_not() {
     let _export = start_export(&dev);
     let take = |names: &[&str]| json(&dev, &[&["snapshot", "create", "--freeze"], names].concat())["snapshots"].clone();
     let failure = |name| take(&[name])[0]["freeze_failure"].as_str().unwrap().to_string();
-    assert_eq!(failure("demo@unused"), "no guest uses the volume");
+    assert_eq!(failure("demo@unused"), "no guest is using the volume");
     let mut disks = ["demo", "log"].map(|name| connect_again(|| Client::connect(&socket(&dev, name), 1, 1, 4096)));
     let mut write = |byte| {
         for disk in &mut disks {
@@ -143,8 +143,16 @@ fn a_snapshot_is_cut_between_freeze_and_thaw_or_says_why_not() {
         serve(last_word);
         taking.join().unwrap()
     };
-    assert!(take_with(&["demo@both", "log@both"], "thawed").out.contains(", frozen"));
-    assert!(take_with(&["demo@late"], "too late").err.contains("leave it: too late"));
+    assert!(
+        take_with(&["demo@both", "log@both"], "thawed")
+            .out
+            .contains(", with guest file systems frozen")
+    );
+    assert!(
+        take_with(&["demo@late"], "too late")
+            .err
+            .contains("could not be frozen: too late")
+    );
     let image = dev.path().join("both.raw");
     run(dev.cairn(&["volume", "export", "log@both", "-o"]).arg(&image)).expect_success();
     assert_eq!(fs::read(image).unwrap()[..4096], [2; 4096]);

@@ -279,7 +279,7 @@ fn other_protocols_are_disconnected_with_a_reason() {
     assert_eq!(
         end,
         Some(HandshakeAction::Close(CloseReason::TooLong {
-            what: "an option",
+            what: "an NBD option",
             length: u32::MAX
         }))
     );

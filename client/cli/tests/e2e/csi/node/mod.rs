@@ -176,7 +176,7 @@ fn c2_data_is_never_formatted(rig: &mut Rig) {
         .made(&clone("copy", &raw.id).but(|it| it.capacity_range = None));
     for (id, kind) in [(&raw.id, "ext4"), (&copy, "xfs")] {
         let stage = raw.used_as(kind, SHARED).stage().but(|it| it.volume_id.clone_from(id));
-        rig.csi.refuses(&stage, FailedPrecondition, "has data");
+        rig.csi.refuses(&stage, FailedPrecondition, "contains data");
     }
     rig.up(&raw);
     rig.sh("has data.a precious 54321; cmp -n 1M /mnt/data.a /dev/zero");
@@ -186,8 +186,11 @@ fn c2_data_is_never_formatted(rig: &mut Rig) {
     rig.up(&disk);
     rig.sh("put files.a precious");
     rig.down(&disk);
-    rig.csi
-        .refuses(&disk.used_as("ext4", SHARED).stage(), FailedPrecondition, "has xfs");
+    rig.csi.refuses(
+        &disk.used_as("ext4", SHARED).stage(),
+        FailedPrecondition,
+        "already contains xfs",
+    );
     fails_once(rig, &disk, "pread64:error=EIO", "can't read");
     rig.up(&disk.used_as("", SHARED));
     rig.sh("has files.a precious");
@@ -236,10 +239,10 @@ fn c4_a_new_pod_gets_no_dead_mount(rig: &mut Rig) {
     let evict = "evict $name";
     let shut_down = "xfs_io -x -c shutdown /mnt/$name";
     for (name, kind, fault, words) in [
-        ("lost1", "ext4", evict, "lost"),
-        ("lost2", "raw", evict, "lost"),
-        ("down1", "ext4", shut_down, "has failed"),
-        ("down2", "xfs", shut_down, "has failed"),
+        ("lost1", "ext4", evict, "has failed permanently"),
+        ("lost2", "raw", evict, "has failed permanently"),
+        ("down1", "ext4", shut_down, "file system has failed"),
+        ("down2", "xfs", shut_down, "file system has failed"),
         (
             "forced",
             "xfs",
@@ -328,7 +331,7 @@ fn c10_a_slow_call_says_why_and_holds_up_no_other_volume(rig: &Rig) {
     let slow = rig.disk("slow", "xfs");
     let fast = rig.disk("fast", "ext4");
     rig.sh("mkfifo /run/go; wrap mkfs.xfs 'cat /run/go'");
-    await_pending(rig, &slow.stage(), "waits for mkfs.xfs");
+    await_pending(rig, &slow.stage(), "waiting for mkfs.xfs");
     await_pending(rig, &slow.unstage(), "NodeStageVolume");
     rig.up(&fast);
     rig.down(&fast);
@@ -362,7 +365,7 @@ fn a_mount_outlives_the_export(rig: &Rig) {
     let disk = rig.disk("patient", "ext4");
     rig.up(&disk);
     rig.sh("kill_export; (put patient.a waited && touch /run/written) &>/dev/null &");
-    rig.await_trouble(&disk, "I/O waits");
+    rig.await_trouble(&disk, "I/O is blocked");
     rig.csi.twice(&disk.publish("a"));
     rig.sh("test ! -e /run/written; start_export; await test -e /run/written; has patient.a waited");
     assert!(!rig.condition(&disk, "a").abnormal);

@@ -19,7 +19,8 @@ const WORKER: &str = "iou-";
 pub struct WakeUps(BTreeMap<(i32, i32), (String, u64)>);
 
 impl WakeUps {
-    /// Up to now, of these processes: their threads' voluntary context switches. Threads that the kernel has made for a ring stand for themselves.
+    /// Up to now, of these processes: their threads' voluntary context switches. Threads that the kernel has made for a
+    /// ring stand for themselves.
     pub fn now(roles: &[Role]) -> WakeUps {
         let mut threads = BTreeMap::new();
         for (role, pid) in roles {

@@ -136,8 +136,8 @@ const HISTOGRAMS: [(&str, &str, &str); 7] = [
 pub struct Stages {
     /// The load's own, its socket, and the export's decoding and encoding.
     pub front_us: f64,
-    /// From the decoded request to the complete answer, without the devices' answers: order, split, encode, wake-ups. Less than
-    /// nothing when the answer that completes an I/O comes earlier than answers do on the average.
+    /// From the decoded request to the complete answer, without the devices' answers: order, split, encode, wake-ups.
+    /// Less than nothing when the answer that completes an I/O comes earlier than answers do on the average.
     pub client_us: f64,
     /// Both ways over the network, with the node's decoding, encoding and wake-ups.
     pub network_us: f64,
@@ -159,7 +159,8 @@ impl Counted {
         Counted(HISTOGRAMS.into_iter().map(one).collect())
     }
 
-    /// Where the time of the I/O between the two went, which took `mean_us` for the load. `None` when nothing was counted.
+    /// Where the time of the I/O between the two went, which took `mean_us` for the load. `None` when nothing was
+    /// counted.
     pub fn until(&self, after: &Counted, mean_us: f64, is_read: bool) -> Option<Stages> {
         let mean = |key: &str| {
             let (sum, count) = self.0[key];

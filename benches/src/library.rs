@@ -38,7 +38,8 @@ impl Library {
 
     /// Opens a volume, or a snapshot as `VOLUME@NAME`, in a new client.
     pub fn open_as(credential: &Credential, name: &str) -> anyhow::Result<Library> {
-        // A thread that speaks to the metadata servers also while no load runs; the load has the thread of whoever measures.
+        // A thread that speaks to the metadata servers also while no load runs; the load has the thread of whoever
+        // measures.
         let metas = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let metas = metas.map_err(no_runtime)?;
         let client = metas.block_on(Client::start(credential, "bench"));
@@ -95,8 +96,8 @@ impl Library {
 }
 
 impl Drop for Library {
-    /// The last volume of a client waits for the client's end. Without its runtime the client could release nothing, and
-    /// its thread would keep its memory for some seconds.
+    /// The last volume of a client waits for the client's end. Without its runtime the client could release nothing,
+    /// and its thread would keep its memory for some seconds.
     fn drop(&mut self) {
         if Arc::strong_count(&self.metas) == 1 {
             let _ = self.metas.block_on(self.client.clone().shut_down());

@@ -35,7 +35,8 @@ struct Arguments {
 enum Benches {
     /// The fio matrix on every target in turn. Example: cargo run --release -p cairn-benches -- fio --rounds 5
     Fio(FioArguments),
-    /// A volume through the library beside the same through NBD. Example: cargo run --release -p cairn-benches -- volume --rounds 5
+    /// A volume through the library beside the same through NBD. Example: cargo run --release -p cairn-benches --
+    /// volume --rounds 5
     Volume(VolumeArguments),
     /// What an idle cluster costs, and an I/O as work grows. Example: cargo run --release -p cairn-benches -- scale
     Scale(ScaleArguments),
@@ -59,7 +60,8 @@ enum Benches {
     Stall(StallArguments),
     /// What guests feel of a rebuild. Example: cargo run --release -p cairn-benches -- rebuild --size 2G
     Rebuild(RebuildArguments),
-    /// The store of one device beside the device itself. Example: cargo run --release -p cairn-benches -- store --rounds 5
+    /// The store of one device beside the device itself. Example: cargo run --release -p cairn-benches -- store
+    /// --rounds 5
     Store(StoreArguments),
     /// What the index of a dense TiB costs, in counts. Example: cargo run --release -p cairn-benches -- index
     Index(store::index::IndexOptions),
@@ -88,8 +90,8 @@ struct ScaleArguments {
     /// Seconds per case.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=3600))]
     runtime: u32,
-    /// Bytes of the small volume; the large one has a hundred times as many, of which three replicas are written twice: that takes
-    /// room for six hundred times as many.
+    /// Bytes of the small volume; the large one has a hundred times as many, of which three replicas are written twice:
+    /// that takes room for six hundred times as many.
     #[arg(long, default_value = "16M")]
     size: ByteSize,
     /// Volumes of the cluster with many.
@@ -110,7 +112,8 @@ struct StallArguments {
     /// Only faults whose name contains one of these, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Then Ceph under the same load, with one of its OSDs frozen and killed; takes Debian's packages of Ceph, and root.
+    /// Then Ceph under the same load, with one of its OSDs frozen and killed; takes Debian's packages of Ceph, and
+    /// root.
     #[arg(long)]
     ceph: bool,
     #[command(flatten)]

@@ -66,8 +66,8 @@ const fn case(name: &'static str, rw: &'static str, bs: &'static str, depth: u32
     Case { name, rw, bs, depth }
 }
 
-/// The cases, in the order in which they run: the first reads find what was written sequentially, the last ones what random writes have scattered
-/// where a target never writes in place.
+/// The cases, in the order in which they run: the first reads find what was written sequentially, the last ones what
+/// random writes have scattered where a target never writes in place.
 pub const CASES: [Case; 10] = [
     case("seqwrite-1m-qd8", "write", "1M", 8),
     case("seqread-order-qd8", "read", "1M", 8),
@@ -211,8 +211,8 @@ fn in_turn(up: &[Up], round: u32) -> impl Iterator<Item = &Up> {
     up[first..].iter().chain(&up[..first])
 }
 
-/// Writes the whole span, untimed, so that reads never meet holes and overwrites never allocate for the first time. Then as much at random as
-/// a device holds: a target that never writes in place has been everywhere on it only then.
+/// Writes the whole span, untimed, so that reads never meet holes and overwrites never allocate for the first time.
+/// Then as much at random as a device holds: a target that never writes in place has been everywhere on it only then.
 fn fill(up: &Up, size: ByteSize) -> anyhow::Result<()> {
     let device = format!("--io_size={}", device_size(size).0);
     let size = format!("--size={}", size.0);
@@ -235,8 +235,8 @@ fn fill(up: &Up, size: ByteSize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes durable whatever the device under `dir` still has in its volatile cache. Targets whose writes are not durable leave much there: the
-/// first flush of whoever came next would pay for it, with up to half a second.
+/// Makes durable whatever the device under `dir` still has in its volatile cache. Targets whose writes are not durable
+/// leave much there: the first flush of whoever came next would pay for it, with up to half a second.
 fn empty_cache(dir: &Path) -> anyhow::Result<()> {
     let flushed = tempfile::tempfile_in(dir).and_then(|mut file| {
         file.write_all(&[1; 4096])?;
@@ -301,7 +301,8 @@ fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime_s: u32) -> 
     })
 }
 
-/// What the export has measured until now, as late as [`calls::settle`] says; `None` of a target without one, or when it does not say.
+/// What the export has measured until now, as late as [`calls::settle`] says; `None` of a target without one, or when
+/// it does not say.
 fn counted(up: &Up) -> Option<Counted> {
     let metrics = up.cluster.as_ref()?.metrics("export").ok()?;
     Some(Counted::of(&metrics))

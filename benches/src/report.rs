@@ -28,8 +28,8 @@ pub fn line(sample: &Sample) -> String {
     )
 }
 
-/// The table: medians of each target, then the first target's rate as a part of each other's, round by round: the median
-/// of the rounds' ratios, and the lowest and highest.
+/// The table: medians of each target, then the first target's rate as a part of each other's, round by round: the
+/// median of the rounds' ratios, and the lowest and highest.
 pub fn table(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> String {
     let mut out = String::new();
     let mut header = format!("{:<18}", "case");

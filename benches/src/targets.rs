@@ -50,8 +50,8 @@ pub enum Kind {
     Raw,
     /// The same, each write durable when answered (`O_DSYNC`).
     RawDsync,
-    /// Three such files, each with a writer of its own at the depth of the case: what three durable copies cost at the least. Its
-    /// rate is that of all three together.
+    /// Three such files, each with a writer of its own at the depth of the case: what three durable copies cost at the
+    /// least. Its rate is that of all three together.
     RawDsync3,
     /// The same file as `raw`, over NBD by `qemu-nbd --cache=none`. A write is not durable when answered.
     QemuNbd,
@@ -152,7 +152,8 @@ pub fn bring_up(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &
     let mut roles = Vec::new();
     let mut target = Target::File(image.clone());
     if kind == Kind::RawDsync3 {
-        // One file for each writer; fio makes them, and they are written in full before anything is measured, as all are.
+        // One file for each writer; fio makes them, and they are written in full before anything is measured, as all
+        // are.
         fs::remove_file(&image).map_err(failed)?;
         target = Target::FilePerJob(files.path().to_path_buf());
     }
@@ -204,7 +205,8 @@ pub fn bring_up(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &
     })
 }
 
-/// The size of each device of a cluster for a volume of this size. Ceph's are larger still, by the room that an OSD wants for itself.
+/// The size of each device of a cluster for a volume of this size. Ceph's are larger still, by the room that an OSD
+/// wants for itself.
 pub fn device_size(volume: ByteSize) -> ByteSize {
     ByteSize((volume.0 * 8).max(256 << 20))
 }

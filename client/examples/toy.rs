@@ -1,7 +1,7 @@
 //! A whole frontend, with a protocol of text lines on a Unix socket. It passes the suite that all frontends must pass.
 //!
-//! `cargo run --example toy -- cairn-data/export.cairn toy.sock demo`, then `nc -U toy.sock`. Each answer is `ok NUMBER`
-//! or `error MESSAGE`, and answers come as their requests end.
+//! `cargo run --example toy -- cairn-data/export.cairn toy.sock demo`, then `nc -U toy.sock`. Each answer is `ok
+//! NUMBER` or `error MESSAGE`, and answers come as their requests end.
 //!
 //! | request | number in the answer |
 //! |---|---|

@@ -21,6 +21,7 @@ use crate::state::model::{DeviceState, Group, Holder, Node, Spread, Volume};
 use crate::state::principals::Principal;
 use crate::state::{Refusal, State, events, labels, model};
 
+/// Creates an `invalid-argument` error.
 pub fn invalid(message: impl Into<String>) -> Refusal {
     Refusal::new(Code::InvalidArgument, message)
 }
@@ -34,6 +35,7 @@ pub fn page_size(limit: u32) -> usize {
     }
 }
 
+/// Parses the 16 bytes of a UUID. `what` names the field in the error message.
 pub fn uuid(bytes: &[u8], what: &str) -> Result<[u8; 16], Refusal> {
     bytes
         .try_into()
@@ -46,10 +48,12 @@ pub fn parse<T: FromStr>(text: &str, what: &str) -> Result<T, Refusal> {
         .map_err(|_| invalid(format!("{what} `{text:.64}` is not a valid UUID")))
 }
 
+/// Parses the id that makes the retries of a request idempotent, which is a UUID.
 pub fn request_id(text: &str) -> Result<[u8; 16], Refusal> {
     parse(text, "the request id").map(|id: ClientId| id.0)
 }
 
+/// Formats 16 bytes as a UUID.
 pub fn uuid_text(bytes: [u8; 16]) -> String {
     ClientId(bytes).to_string()
 }
@@ -59,14 +63,17 @@ pub fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_string())
 }
 
+/// Parses the 16 bytes that identify one start of a client process.
 pub fn client_id(bytes: &[u8]) -> Result<ClientId, Refusal> {
     uuid(bytes, "the client id").map(ClientId)
 }
 
+/// Parses the 16 bytes that identify one start of a storage node's process.
 pub fn run_id(bytes: &[u8]) -> Result<[u8; 16], Refusal> {
     uuid(bytes, "the process run id")
 }
 
+/// Parses a cluster id. Empty `bytes` give `None`.
 pub fn cluster_id(bytes: &[u8]) -> Result<Option<ClusterId>, Refusal> {
     if bytes.is_empty() {
         Ok(None)
@@ -75,15 +82,18 @@ pub fn cluster_id(bytes: &[u8]) -> Result<Option<ClusterId>, Refusal> {
     }
 }
 
+/// Parses a device id, which must be present.
 pub fn device_id(id: Option<&internal::DeviceId>) -> Result<DeviceId, Refusal> {
     let id = id.ok_or_else(|| invalid("the device id is missing from the request"))?;
     DeviceId::try_from(id).map_err(|error| invalid(error.to_string()))
 }
 
+/// Parses a list of device ids. Fails if any is malformed.
 pub fn device_ids(ids: &[internal::DeviceId]) -> Result<Vec<DeviceId>, Refusal> {
     ids.iter().map(|id| device_id(Some(id))).collect()
 }
 
+/// Checks that `number` is in the range of a volume's generations (its fencing tokens).
 pub fn generation(number: u32) -> Result<Generation, Refusal> {
     Generation::new(number).ok_or_else(|| {
         invalid(format!(
@@ -93,12 +103,14 @@ pub fn generation(number: u32) -> Result<Generation, Refusal> {
     })
 }
 
+/// Checks that `number` is in the range of a volume's replica group indexes.
 pub fn group_index(number: u32) -> Result<GroupIndex, Refusal> {
     u8::try_from(number)
         .map(GroupIndex)
         .map_err(|_| invalid(format!("group index {number} is out of range")))
 }
 
+/// Parses the id or name by which a request selects a volume. One of them must be present.
 pub fn selector(volume: Option<admin::VolumeSelector>) -> Result<VolumeRef, Refusal> {
     match volume.and_then(|volume| volume.by) {
         Some(admin::volume_selector::By::Id(id)) => Ok(VolumeRef::Id(VolumeId(id))),
@@ -108,11 +120,13 @@ pub fn selector(volume: Option<admin::VolumeSelector>) -> Result<VolumeRef, Refu
     }
 }
 
+/// Converts a volume's wrapped encryption key. A missing key becomes an empty one.
 pub fn volume_key(key: Option<admin::VolumeKey>) -> model::VolumeKey {
     let admin::VolumeKey { kek, wrapped } = key.unwrap_or_default();
     model::VolumeKey { kek, wrapped }
 }
 
+/// Parses the failure domain across which replicas are spread. The default is the host.
 pub fn spread(number: i32) -> Result<Spread, Refusal> {
     match admin::FailureDomain::try_from(number) {
         Ok(admin::FailureDomain::Unspecified | admin::FailureDomain::Host) => Ok(Spread::Host),
@@ -125,6 +139,7 @@ pub fn spread(number: i32) -> Result<Spread, Refusal> {
     }
 }
 
+/// Converts the failure domain across which replicas are spread to its API value.
 pub fn to_failure_domain(spread: Spread) -> admin::FailureDomain {
     match spread {
         Spread::Device => admin::FailureDomain::Device,
@@ -134,12 +149,14 @@ pub fn to_failure_domain(spread: Spread) -> admin::FailureDomain {
     }
 }
 
+/// Converts a node's room, rack and host, and removes control characters from them.
 pub fn domain(domain: Option<admin::Location>) -> model::FailureDomain {
     let admin::Location { room, rack, host } = domain.unwrap_or_default();
     let [room, rack, host] = [room, rack, host].map(|text| FreeText(&text).to_line());
     model::FailureDomain { room, rack, host }
 }
 
+/// Extracts the part of a device's heartbeat that is committed to the replicated state.
 pub fn device_report(report: &internal::DeviceHeartbeat) -> Result<DeviceReport, Refusal> {
     Ok(DeviceReport {
         id: device_id(report.id.as_ref())?,
@@ -202,6 +219,7 @@ fn to_device_ids(ids: &[DeviceId]) -> Vec<internal::DeviceId> {
     ids.iter().copied().map(internal::DeviceId::from).collect()
 }
 
+/// Builds the API message for a volume from the replicated state alone, without usage, health or placement.
 pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
     let attachment = |holder: &Holder| admin::Attachment {
         client_id: holder.client.to_string(),
@@ -278,6 +296,7 @@ pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
     }
 }
 
+/// Builds the unsigned API message for a replica group's configuration.
 pub fn to_group(index: GroupIndex, group: &Group) -> internal::GroupConfig {
     internal::GroupConfig {
         rebuilding: to_device_ids(&group.rebuilding),
@@ -285,6 +304,7 @@ pub fn to_group(index: GroupIndex, group: &Group) -> internal::GroupConfig {
     }
 }
 
+/// Builds the API message for a volume's health. Lists its healthy groups only if `healthy_too` is set.
 pub fn to_volume_health(condition: &VolumeCondition, state: &State, healthy_too: bool) -> admin::VolumeHealth {
     let name = state
         .volumes()
@@ -324,6 +344,7 @@ fn to_domain(domain: &model::FailureDomain) -> admin::Location {
     admin::Location { room, rack, host }
 }
 
+/// Builds the API message for a schedule, without the volume or label that it applies to.
 pub fn to_schedule(name: &str, schedule: &labels::Schedule) -> admin::Schedule {
     admin::Schedule {
         name: name.to_string(),
@@ -336,6 +357,7 @@ pub fn to_schedule(name: &str, schedule: &labels::Schedule) -> admin::Schedule {
     }
 }
 
+/// Builds the API message with all cluster settings.
 pub fn to_settings(state: &State) -> admin::Settings {
     admin::Settings {
         rebuild_after_ms: Some(state.settings().rebuild_after_ms),
@@ -409,6 +431,7 @@ fn to_repair(repair: &Repair, state: &State) -> admin::Repair {
     }
 }
 
+/// Builds the API message for an event, and renders its text.
 pub fn to_event(id: u64, event: &events::Event) -> admin::Event {
     let by = event.by.as_ref();
     admin::Event {
@@ -517,6 +540,7 @@ pub fn routes_of<'a>(groups: impl Iterator<Item = &'a Group>, cluster: &ClusterV
     devices_of(groups).into_iter().filter_map(route).collect()
 }
 
+/// Lists the devices of each replica group of volume `id`, with their states.
 pub fn to_placement(cluster: &ClusterView<'_>, id: VolumeId) -> admin::Placement {
     let replica = |id: &DeviceId| {
         let device = cluster.state.devices().get(id);
@@ -543,6 +567,7 @@ pub fn to_placement(cluster: &ClusterView<'_>, id: VolumeId) -> admin::Placement
     }
 }
 
+/// Builds the API message for a storage node with the given `devices`.
 pub fn to_node(id: NodeId, node: &Node, cluster: &ClusterView<'_>, devices: Vec<admin::Device>) -> admin::Node {
     let is_up = cluster.state.principals.contains_key(&node.principal) && cluster.leader.is_alive(id, cluster.now);
     admin::Node {
@@ -570,6 +595,7 @@ pub fn addresses(cluster: &ClusterView<'_>) -> Vec<String> {
     cluster.leader.addresses(cluster.state, cluster.status.id, cluster.now)
 }
 
+/// Describes each metadata server. Only the leader knows the others' progress in the log.
 pub fn members(cluster: &ClusterView<'_>) -> Vec<admin::Member> {
     let leads = cluster.status.leader == cluster.status.id;
     let member = |(id, member): (&u64, &model::Member)| {
@@ -608,6 +634,7 @@ pub fn device_named(state: &State, uuid: &str) -> Result<DeviceId, Refusal> {
     Ok(*id)
 }
 
+/// Returns until when node `id` is in maintenance, if it is.
 pub fn maintenance_of(state: &State, id: NodeId) -> Maintenance {
     let node = state.nodes().get(&id);
     Maintenance {
@@ -617,6 +644,7 @@ pub fn maintenance_of(state: &State, id: NodeId) -> Maintenance {
     }
 }
 
+/// Parses a device's or client's record of a volume. Does not check its signatures.
 pub fn found_volume(volume: &internal::FoundVolume) -> Result<VolumeReport, Refusal> {
     VolumeReport::try_from(volume)
         .map_err(|error| invalid(format!("invalid report for volume {}: {error}", volume.volume_id)))
@@ -629,6 +657,7 @@ pub fn single_line(text: &str, bytes_max: usize) -> String {
     FreeText(&Vec::from_iter(lines).join(" ")).to_line()
 }
 
+/// Returns the version and length of the list of revoked keys, by which a node knows what to fetch.
 pub fn revoked_list(state: &State) -> RevokedList {
     let step = state.root_step().unwrap_or_default();
     RevokedList {
@@ -638,6 +667,7 @@ pub fn revoked_list(state: &State) -> RevokedList {
     }
 }
 
+/// Rejects a request that names more than `limit` snapshots.
 pub fn check_count(count: usize, limit: usize) -> Result<(), Refusal> {
     if count <= limit {
         Ok(())

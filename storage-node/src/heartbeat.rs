@@ -538,7 +538,8 @@ fn bytes(blocks: u64) -> u64 {
 }
 
 impl HeldReplica {
-    /// Converts the replica to its entry in an inventory. `volumes` has the device's records of its volumes, sorted by id.
+    /// Converts the replica to its entry in an inventory. `volumes` has the device's records of its volumes, sorted by
+    /// id.
     pub fn to_message(&self, volumes: &[VolumeReport]) -> internal::HeldGroup {
         let at = volumes.binary_search_by_key(&self.group.volume, |record| record.volume);
         let record = at.ok().map(|at| &volumes[at]);

@@ -99,8 +99,8 @@ impl Rig<'_> {
         }))
     }
 
-    /// Bytes that nodes read for clients while `work` runs. Repairs do not count: a slow copy may still catch up with the
-    /// writes from before.
+    /// Bytes that nodes read for clients while `work` runs. Repairs do not count: a slow copy may still catch up with
+    /// the writes from before.
     pub(super) fn bytes_read(&self, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
         let bytes = self.counted("cairn_node_read_bytes_total", "class=\"guest\"", work)?;
         // Zero would meet every aim.

@@ -110,7 +110,8 @@ impl<D: Disk> Driven<D> {
         }
     }
 
-    /// Writes zeroes to a block while nothing else is in flight: a record in the log and an entry of the index are all there is to it.
+    /// Writes zeroes to a block while nothing else is in flight: a record in the log and an entry of the index are all
+    /// there is to it.
     ///
     /// # Errors
     /// The store refused, in words.

@@ -89,8 +89,8 @@ impl Outcome {
         Spread::of(self.of(case, side).map(|sample| figure(&sample.figures)))
     }
 
-    /// The table: medians of the rounds of each side, and the store's rate as a part of the others', round by round: the
-    /// median of the rounds' ratios, the lowest and the highest. Then the facts, then the aims.
+    /// The table: medians of the rounds of each side, and the store's rate as a part of the others', round by round:
+    /// the median of the rounds' ratios, the lowest and the highest. Then the facts, then the aims.
     pub fn table(&self) -> String {
         let mut out = String::new();
         let header = format!(

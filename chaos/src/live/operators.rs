@@ -26,8 +26,8 @@ use crate::checker::pattern::{SECTORS_PER_BLOCK, ZEROES, fill, writer_of};
 
 /// How long one step may take, with a server missing.
 const STEP_BOUND: Duration = Duration::from_secs(60);
-/// How long it may take, with no node away, until all volumes have all replicas: the holder of one may have died, and is
-/// given a minute.
+/// How long it may take, with no node away, until all volumes have all replicas: the holder of one may have died, and
+/// is given a minute.
 const WHOLE_BOUND: Duration = Duration::from_secs(120);
 /// The pause before something is asked once more.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -419,8 +419,8 @@ impl World {
         )))
     }
 
-    /// Who takes a node away waits until the one before has all replicas again: a volume whose second replica goes meanwhile
-    /// has no quorum.
+    /// Who takes a node away waits until the one before has all replicas again: a volume whose second replica goes
+    /// meanwhile has no quorum.
     fn wait_whole(&self, next: Part) -> Result<(), Failure> {
         let lacks = || -> Vec<String> {
             let problems = self.cluster.problems().into_iter();

@@ -102,8 +102,8 @@ pub fn quantiles(spans: &[Duration]) -> (u64, u64, u64) {
     (at(0), at(millis.len() / 2), at(millis.len().saturating_sub(1)))
 }
 
-/// The faults of these names, all if there are none; the first name that is no fault's. A name that is a fault's own means that
-/// fault alone, one of the catalogue all faults that are of its kind.
+/// The faults of these names, all if there are none; the first name that is no fault's. A name that is a fault's own
+/// means that fault alone, one of the catalogue all faults that are of its kind.
 pub fn chosen(only: &[String]) -> Result<Vec<&'static Fault>, String> {
     for name in only {
         if !steps::all().any(|fault| fault.name == name || fault.catalogue == name) {

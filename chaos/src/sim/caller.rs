@@ -42,8 +42,8 @@ pub struct Caller {
 pub type Ended = (u64, Option<Answer>);
 
 impl Caller {
-    /// A caller of these many metadata servers. `first_id` is above all that an earlier run of the process used, so that
-    /// answers to its calls are not taken for others.
+    /// A caller of these many metadata servers. `first_id` is above all that an earlier run of the process used, so
+    /// that answers to its calls are not taken for others.
     pub fn new(members: u8, first_id: u64) -> Caller {
         Caller {
             members,

@@ -138,8 +138,8 @@ impl Disk {
         self.lie = Some(lie);
     }
 
-    /// Whether it has ever lied about a write: a part of its log may be missing, so that it is refused when it is opened, or has forgotten
-    /// the last of it.
+    /// Whether it has ever lied about a write: a part of its log may be missing, so that it is refused when it is
+    /// opened, or has forgotten the last of it.
     pub fn has_lied(&self) -> bool {
         self.lied
     }

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use cairn_meta::state::State;
 use cairn_meta::state::model::{DeviceState, Group};
-use cairn_proto::ids::Generation;
-use cairn_proto::ids::{GroupId, VolumeId};
+use cairn_proto::ids::{Generation, GroupId, VolumeId};
 use cairn_proto::replication::MemberRole;
 
 use super::actors::Actor;
@@ -23,9 +22,9 @@ const CONVERGE_BOUND: Duration = Duration::from_secs(120);
 /// early may have to pause.
 const CONVERGE_UNHELD_BOUND: Duration = Duration::from_secs(420);
 /// Virtual time in which replicas must stand where they should. Meta moves a copy that stands too close to another one
-/// when all who have a part in it were heard of for a minute; it looks every ten seconds and lets two replicas move at a
-/// time, so nine groups take 50 s more. As much again is for the replicas themselves, which those who hold the volume, or
-/// a repair worker, have to make.
+/// when all who have a part in it were heard of for a minute; it looks every ten seconds and lets two replicas move at
+/// a time, so nine groups take 50 s more. As much again is for the replicas themselves, which those who hold the
+/// volume, or a repair worker, have to make.
 const PLACES_BOUND: Duration = Duration::from_secs(220);
 /// It is looked again whether all is well after this time at the most.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
@@ -39,8 +38,8 @@ pub(super) enum Goal {
     Members,
     /// And they hold the same blocks.
     Blocks,
-    /// And nobody is about who could say so by himself: meta knows that each volume was given back with all its replicas
-    /// equal.
+    /// And nobody is about who could say so by himself: meta knows that each volume was given back with all its
+    /// replicas equal.
     Settled,
     /// Members stand in distinct failure domains, and not on nodes that are to hold nothing, wherever that is possible.
     Places,
@@ -198,8 +197,8 @@ impl World {
         !self.losses.holds(Process::Node(node)) && !self.is_draining(state, node)
     }
 
-    /// How many replicas of a group could stand apart: in so many failure domains there is a node that runs, and has one
-    /// or may be given one.
+    /// How many replicas of a group could stand apart: in so many failure domains there is a node that runs, and has
+    /// one or may be given one.
     pub(super) fn places(&self, state: &State, there: &[u8]) -> usize {
         let able = (0..self.options.nodes).filter(|node| there.contains(node) || self.may_hold(state, *node));
         let domains: BTreeSet<u8> = able.map(|node| self.domain(node)).collect();

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn_proto::ids::NodeId;
-use cairn_proto::ids::{DeviceId, VolumeId};
+use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use cairn_testkit::rng::{Rng, mix};
 
@@ -323,7 +322,8 @@ impl World {
         Ok(())
     }
 
-    /// The node that stays away or is slow: the same one for the whole run, so that the others are never at fault for that.
+    /// The node that stays away or is slow: the same one for the whole run, so that the others are never at fault for
+    /// that.
     pub(super) fn victim(&self) -> u8 {
         let first = self.options.nodes - self.options.late_nodes;
         (mix(self.options.seed) % u64::from(first)) as u8
@@ -545,8 +545,8 @@ impl World {
             .collect()
     }
 
-    /// Of nodes no clock jumps: that none does by itself, only together with the time that a host was suspended, is what
-    /// read grants rest on.
+    /// Of nodes no clock jumps: that none does by itself, only together with the time that a host was suspended, is
+    /// what read grants rest on.
     fn jump_clock(&mut self) -> Result<(), Broken> {
         let candidates = self.alive(|process| !matches!(process, Process::Node(_)));
         if candidates.is_empty() {
@@ -580,8 +580,8 @@ impl World {
         self.later(span, Strike::Mend(node));
     }
 
-    /// A device has no room for new data from now on, or has some again. A node finds that out when it opens the device, as if somebody else's
-    /// data had come to it or gone meanwhile.
+    /// A device has no room for new data from now on, or has some again. A node finds that out when it opens the
+    /// device, as if somebody else's data had come to it or gone meanwhile.
     pub(super) fn fill(&mut self, node: u8, is_full: bool) {
         if !self.setup.fill(node, is_full) {
             return;

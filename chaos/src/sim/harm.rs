@@ -149,8 +149,8 @@ impl World {
         })
     }
 
-    /// Whether a volume for which one replica is enough, or all that it has, has a group with no more than one in sync, on
-    /// a device that fails or lies, among those of these blocks.
+    /// Whether a volume for which one replica is enough, or all that it has, has a group with no more than one in sync,
+    /// on a device that fails or lies, among those of these blocks.
     fn has_one_bad_copy(&self, of: VolumeId, blocks: &Range<u64>) -> bool {
         let Some(volume) = self.volumes.iter().find(|volume| volume.created.id == of) else {
             return false;

@@ -66,7 +66,8 @@ impl World {
         status.ok_or_else(|| "there is no leader".to_string())
     }
 
-    /// Counts the groups that have fewer replicas in sync, on running nodes with working disks, than their volume wants.
+    /// Counts the groups that have fewer replicas in sync, on running nodes with working disks, than their volume
+    /// wants.
     fn degraded_groups(&self, state: &State) -> u64 {
         let is_working = |node: &u8| match &self
             .slots

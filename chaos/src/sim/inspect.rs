@@ -293,8 +293,9 @@ impl Opened {
     }
 }
 
-/// The first difference between two replicas, in words. Blocks of one that is `rotten` may be damaged, as long as they are
-/// known to be of the same version, or of a newer one that nobody was told of (`is_open` says so of a chunk and a block in it).
+/// The first difference between two replicas, in words. Blocks of one that is `rotten` may be damaged, as long as they
+/// are known to be of the same version, or of a newer one that nobody was told of (`is_open` says so of a chunk and a
+/// block in it).
 pub fn difference(
     (a, a_rotten): (&Held, bool),
     (b, b_rotten): (&Held, bool),

@@ -258,8 +258,8 @@ impl World {
         Some(newest)
     }
 
-    /// How many replicas of something acknowledged may be gone: one, if a member in sync of a group of this volume was on
-    /// a device that is no more, or the device of one has lied. There is never more than one at a time.
+    /// How many replicas of something acknowledged may be gone: one, if a member in sync of a group of this volume was
+    /// on a device that is no more, or the device of one has lied. There is never more than one at a time.
     pub(super) fn replicas_lost(&self, volume: VolumeId) -> usize {
         let has_lied = |node: u8| self.disks[usize::from(node)].has_lied();
         let is_known = self.meta_states().count() == usize::from(self.options.metas)

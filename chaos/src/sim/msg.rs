@@ -5,12 +5,10 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use cairn_api::Code;
-use cairn_api::internal;
+use cairn_api::{Code, internal};
 use cairn_client::core::api::ChainEnd;
 use cairn_meta::leader::MemberInfo;
-use cairn_meta::state::command::Command;
-use cairn_meta::state::command::RegisterNode;
+use cairn_meta::state::command::{Command, RegisterNode};
 use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Layer, NodeId, VolumeId};

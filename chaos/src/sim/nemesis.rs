@@ -33,8 +33,8 @@ macro_rules! kinds {
 }
 
 impl FaultKind {
-    /// Whether it comes only in seeds that are made for it: it harms what lies on a device, so that not everything else may
-    /// go wrong at the same time.
+    /// Whether it comes only in seeds that are made for it: it harms what lies on a device, so that not everything else
+    /// may go wrong at the same time.
     pub fn is_harm(self) -> bool {
         use FaultKind as F;
         matches!(self, F::BitRot | F::LostWrite | F::Misdirected | F::StaleSector) || self.is_loss()

@@ -352,8 +352,8 @@ impl Options {
         quorum.filter(|_| is_chosen).unwrap_or(self.nodes)..self.nodes
     }
 
-    /// All volumes have so many replicas, or one in every place that there is from the start; two at least where devices
-    /// are lost or lie.
+    /// All volumes have so many replicas, or one in every place that there is from the start; two at least where
+    /// devices are lost or lie.
     pub fn set_copies(&mut self, copies: u8) {
         let copies = copies.min(self.places()).max(self.copies_min());
         for volume in &mut self.volumes {
@@ -392,7 +392,8 @@ impl Options {
         }
     }
 
-    /// Whether this is one of the ordinary seeds that try [`use_vhost`](Self::use_vhost): every ninth, if it has faults.
+    /// Whether this is one of the ordinary seeds that try [`use_vhost`](Self::use_vhost): every ninth, if it has
+    /// faults.
     pub(super) fn draws_vhost(&self) -> bool {
         self.seed % 9 == 6 && self.has_faults()
     }
@@ -516,7 +517,8 @@ impl Options {
             match rng.below(20) {
                 0..7 => {
                     volume.set_copies(2);
-                    // What one replica alone has may be lost with the next device, unless losses wait for it to be copied.
+                    // What one replica alone has may be lost with the next device, unless losses wait for it to be
+                    // copied.
                     volume.allow_single_replica |= self.loss && !self.race && rng.permille(250);
                 }
                 7 => volume.set_copies(least),
@@ -528,8 +530,8 @@ impl Options {
         }
     }
 
-    /// Room for losses: more nodes, time for replicas to be made anew, and no volume that one replica is enough for, since
-    /// that may be the one that is lost.
+    /// Room for losses: more nodes, time for replicas to be made anew, and no volume that one replica is enough for,
+    /// since that may be the one that is lost.
     fn lose(&mut self, rng: &mut Rng) {
         (self.nodes, self.racks) = *rng.pick(&[(3, 0), (4, 0), (5, 0), (6, 0), (6, 3), (7, 4), (7, 4)]);
         self.rebuild_after = Duration::from_secs(*rng.pick(&[1, 6, 10]));

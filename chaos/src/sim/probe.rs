@@ -16,8 +16,8 @@ use crate::checker::history::{Broken, Op, OpKind, OpNumber};
 use crate::checker::pattern::{SECTORS_PER_BLOCK, ZEROES, writer_of};
 
 impl World {
-    /// After the first operation of an attachment: enough devices would remember its generation if all power failed now,
-    /// or an older holder could go on.
+    /// After the first operation of an attachment: enough devices would remember its generation if all power failed
+    /// now, or an older holder could go on.
     pub(super) fn probe_seal(&mut self, session: usize, generation: Generation) -> Result<(), Broken> {
         let session = &mut self.sessions[session];
         if generation == Generation::NONE || session.seal_probed == Some(generation) {
@@ -120,8 +120,8 @@ impl World {
     }
 
     /// The nodes in sync by the newest configuration of a group that any metadata server has applied: while that is not
-    /// known to the holder, writes have the quorum of both. `None` while some of the servers can't be looked at, or all have
-    /// just started and know of no group yet.
+    /// known to the holder, writes have the quorum of both. `None` while some of the servers can't be looked at, or all
+    /// have just started and know of no group yet.
     pub(super) fn in_sync_nodes(&self, group: GroupId) -> Option<Vec<u8>> {
         if self.meta_states().count() < usize::from(self.options.metas) {
             return None;
@@ -137,8 +137,8 @@ impl World {
         )
     }
 
-    /// Whether a block has the operation's content, or what may have replaced it: something that was not answered before
-    /// the operation was called.
+    /// Whether a block has the operation's content, or what may have replaced it: something that was not answered
+    /// before the operation was called.
     pub(super) fn covers(&self, op: &Op, block: u64, content: &Bytes) -> Result<(), String> {
         let first = block * SECTORS_PER_BLOCK as u64;
         for (i, number) in (first..).take(SECTORS_PER_BLOCK).enumerate() {

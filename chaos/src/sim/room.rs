@@ -4,8 +4,9 @@ use super::world::{Session, World};
 use crate::checker::history::{Broken, OpKind};
 
 impl World {
-    /// Whether a session has a write under way that needs a device without room. Where each write needs all replicas the guest is told so; but if
-    /// something of the write may still show, it waits for room ("Full devices" in proto/DESIGN.md), and whatever the guest asks for waits behind it.
+    /// Whether a session has a write under way that needs a device without room. Where each write needs all replicas
+    /// the guest is told so; but if something of the write may still show, it waits for room ("Full devices" in
+    /// proto/DESIGN.md), and whatever the guest asks for waits behind it.
     pub(super) fn waits_for_room(&self, session: &Session) -> bool {
         let full = self.setup.full_nodes();
         let volume = &self.volumes[session.volume].created.volume;
@@ -23,7 +24,8 @@ impl World {
         })
     }
 
-    /// The device that stayed full has room again: from here on nothing waits for that, and all replicas must become equal.
+    /// The device that stayed full has room again: from here on nothing waits for that, and all replicas must become
+    /// equal.
     pub(super) fn free_devices(&mut self) -> Result<(), Broken> {
         let full = self.setup.full_nodes();
         if full.is_empty() {

@@ -23,7 +23,8 @@ use crate::checker::history::{Broken, Checked, Op};
 const SET_UP_BOUND: Duration = Duration::from_secs(60);
 /// Virtual time in which, after everything has healed, all I/O must complete.
 const COMPLETE_BOUND: Duration = Duration::from_secs(60);
-/// Further time for a clone that has waited for the dead holder of its origin. Meta needs a minute to be sure of a death.
+/// Further time for a clone that has waited for the dead holder of its origin. Meta needs a minute to be sure of a
+/// death.
 const DISPLACED_BOUND: Duration = Duration::from_secs(20);
 /// Virtual time that an operation may take while only one node is at fault: a take-over waits for read grants and for
 /// the members that it will eject, and asks meta.
@@ -432,7 +433,8 @@ impl World {
         Err(self.broken("all I/O completes once everything has healed", words.join("; ")))
     }
 
-    /// Whether an origin of this clone has a holder that is no living guest, and devices that may not know its snapshot.
+    /// Whether an origin of this clone has a holder that is no living guest, and devices that may not know its
+    /// snapshot.
     fn has_orphaned_origin(&self, volume: usize) -> bool {
         let Some(state) = self.newest_state() else { return false };
         let origin_of = |id: &VolumeId| Some(state.volumes().get(id)?.history.origin?.volume);
@@ -553,7 +555,8 @@ impl World {
         })
     }
 
-    /// How long an operation may take while one node is at fault; as long as that lasts where each write needs all replicas.
+    /// How long an operation may take while one node is at fault; as long as that lasts where each write needs all
+    /// replicas.
     fn wait_bound(&self, volume: VolumeId) -> Option<Duration> {
         let known = self.volumes.iter().find(|known| known.created.id == volume)?;
         let volume = &known.created.volume;

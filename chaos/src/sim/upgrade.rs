@@ -12,9 +12,8 @@ use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::message::{Envelope, Message};
 use cairn_testkit::rng::Rng;
 
-use super::actors::Input;
 use super::actors::operator::Wish;
-use super::actors::{Actor, Ctx, Output};
+use super::actors::{Actor, Ctx, Input, Output};
 use super::faulting::Strike;
 use super::options::Options;
 use super::process::Process;

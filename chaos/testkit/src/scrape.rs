@@ -9,8 +9,8 @@ const ANSWER_BOUND: Duration = Duration::from_secs(10);
 /// No process shows more.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// All metrics of the process whose endpoint has this address, in Prometheus' text format. A process that falls silent within its
-/// answer is an error; what came before is lost.
+/// All metrics of the process whose endpoint has this address, in Prometheus' text format. A process that falls silent
+/// within its answer is an error; what came before is lost.
 pub fn scrape(address: impl ToSocketAddrs) -> std::io::Result<String> {
     let mut text = Vec::new();
     fetch(address, &mut text)?;

@@ -65,9 +65,9 @@ fn a_cluster_is_upgraded_goes_back_and_finishes_the_same_twice() {
 
 #[test]
 fn an_attachment_that_follows_its_own_breaks_no_promise() {
-    // Each was called broken once: a flush answered before the second is served, a read answered by it, a single replica
-    // that was moved as damaged as it was, and a write called before the first that ended with an error under the
-    // second.
+    // Each was called broken once: a flush answered before the second is served, a read answered by it, a single
+    // replica that was moved as damaged as it was, and a write called before the first that ended with an error under
+    // the second.
     for seed in [604, 20642, 20495, 5_003_049] {
         assert_kept(&run(Options::of_seed(seed), Keep::Hash).0);
     }

@@ -204,7 +204,8 @@ impl ExportServer {
         }
     }
 
-    /// Returns the ids under which the metadata servers know this export and each of its threads. See [`DriverHandle::ids`].
+    /// Returns the ids under which the metadata servers know this export and each of its threads. See
+    /// [`DriverHandle::ids`].
     pub fn ids(&self) -> &[[u8; 16]] {
         self.running.ids()
     }

@@ -429,9 +429,9 @@ pub enum ChainEnd {
 }
 
 impl ChainEnd {
-    /// Determines how a clone's chain of origin snapshots ends. `origin_size` is the size of the origin that the
-    /// chain's last available volume refers to, or `None` if that volume is not a clone. `is_gone` says whether that
-    /// origin is permanently lost.
+    /// Determines what a clone reads where none of its available parent snapshots has data: zeroes, or a further parent
+    /// that is missing for now or, if `is_gone`, lost for good. `origin_size` is the size of that further parent, or
+    /// `None` if there is none.
     pub fn of(origin_size: Option<ByteSize>, is_gone: bool) -> ChainEnd {
         match (origin_size, is_gone) {
             (None, _) => ChainEnd::Complete,

@@ -44,8 +44,8 @@ impl HeldResponses {
         !self.devices.is_empty()
     }
 
-    /// Returns whether `response` can skip `classify`: it is a read or write response, and no device's responses are being
-    /// held back.
+    /// Returns whether `response` can skip `classify`: it is a read or write response, and no device's responses are
+    /// being held back.
     pub(super) fn can_bypass(&self, response: &Event) -> bool {
         let is_io = |message: &Message| matches!(message, Message::Durable(_) | Message::ReadAnswer(_));
         !self.is_holding() && matches!(response, Event::Response { message, .. } if is_io(message))

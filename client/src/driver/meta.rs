@@ -333,7 +333,8 @@ async fn run_job(client: MetaClient, identity: &Identity, job: Job) -> Command {
                 (Ok(reply), Ok(Some(key))) => {
                     match recovery::describe_key(&client, identity, core_request.id, reply).await {
                         Ok(reply) => (Ok(reply), Ok(Some(key))),
-                        // Keep the draft instead of using the key: a metadata recovery may lose a key that no device has.
+                        // Keep the draft instead of using the key: a metadata recovery may lose a key that no device
+                        // has.
                         Err(error) => (Err(error), Ok(None)),
                     }
                 }

@@ -196,7 +196,8 @@ pub enum GuestAction {
 /// returned. `T` is the caller's operation type.
 #[derive(Clone, Debug)]
 pub enum Effect<T> {
-    /// Start the operation. If it has [`RequiredAccess::Write`], call [`Gate::written`](super::Gate::written) when it has ended.
+    /// Start the operation. If it has [`RequiredAccess::Write`], call [`Gate::written`](super::Gate::written) when it
+    /// has ended.
     Start(SessionId, RequiredAccess, T),
     /// Fail the operation with this error.
     Fail(T, VolumeError),

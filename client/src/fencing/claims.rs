@@ -26,8 +26,8 @@ pub(super) struct LeaveNotice {
 /// or a notice that a VM has left.
 pub(super) struct PendingClaim {
     claim: Claim,
-    /// The guest session on whose behalf the disk is requested; `None` if the request is a notice that a guest has
-    /// left.
+    /// The guest session that waits for the result. `None` if none waits, because the request only tells the metadata
+    /// service that a guest has disconnected.
     session: Option<SessionId>,
     /// If this request reports that a guest has stopped for a live migration, the session to notify once the metadata
     /// servers have recorded that.

@@ -4,9 +4,9 @@
 //! after the other. A piece that writes part of a block first reads the block, and then writes all of it (rule 15). A
 //! piece of zeroes first checks whether its blocks are already blank, and if so writes nothing (rule 54).
 //!
-//! Reading order: [`api`] (the interface to exports), `piece` (splitting), `range_lock` (overlaps), this file, `assemble`
-//! (conversion between blocks and bytes), `read_ahead` (read-ahead), `no_space` (waiting for free space), `throttle`
-//! (rate limits), [`crypt`] (encryption).
+//! Reading order: [`api`] (the interface to exports), `piece` (splitting), `range_lock` (overlaps), this file,
+//! `assemble` (conversion between blocks and bytes), `read_ahead` (read-ahead), `no_space` (waiting for free space),
+//! `throttle` (rate limits), [`crypt`] (encryption).
 
 pub mod api;
 mod assemble;

@@ -83,8 +83,8 @@ impl Backups {
         }
     }
 
-    /// Writes `backup` to all directories, and logs any errors. Returns the Unix time in seconds at which all of them last
-    /// received a backup.
+    /// Writes `backup` to all directories, and logs any errors. Returns the Unix time in seconds at which all of them
+    /// last received a backup.
     fn store(&self, now_s: u64, backup: &Backup) -> u64 {
         // Create only the server's own directory. A missing `backup_to` may be a disk that is not mounted.
         let _ = fs::create_dir(&self.dirs[0]);

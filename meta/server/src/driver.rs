@@ -18,8 +18,8 @@
 //! 2. On the caller's turn, the driver checks that it is the leader, builds the command with the handler's `make`
 //!    closure, and proposes it under a new `Ticket`.
 //! 3. The node flushes, replicates and applies the entry. The driver publishes new revocations and audit lines.
-//! 4. The node emits `MetaAction::Completed` for the ticket. The driver runs the handler's `then` closure, and sends the
-//!    result back to the handler.
+//! 4. The node emits `MetaAction::Completed` for the ticket. The driver runs the handler's `then` closure, and sends
+//!    the result back to the handler.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError};
@@ -355,7 +355,8 @@ pub(crate) struct Driver {
     reads: BTreeMap<Ticket, (Option<Fingerprint>, Query)>,
     fair_queue: FairQueue<Fingerprint, Event>,
     last_housekeeping: Time,
-    /// The leader's own proposals in flight: maps each Raft ticket to the id under which the leader expects the outcome.
+    /// The leader's own proposals in flight: maps each Raft ticket to the id under which the leader expects the
+    /// outcome.
     own_proposals: BTreeMap<Ticket, ProposalId>,
     /// Metric for the duration of the Raft processing passes that had work to do.
     drive_seconds: DurationHistogram,

@@ -12,8 +12,7 @@ use std::time::Duration;
 
 use cairn_api::admin::*;
 use cairn_api::internal::*;
-use cairn_api::{CODE_KEY, ClientError, LEADER_KEY};
-use cairn_api::{Code, MetaClient};
+use cairn_api::{CODE_KEY, ClientError, Code, LEADER_KEY, MetaClient};
 use cairn_proto::capability::{Capability, ClusterKey, Rights};
 use cairn_proto::codec::Reader;
 use cairn_proto::ids::{ClusterId, DeviceUuid};

@@ -115,8 +115,8 @@ impl Transport {
         }
     }
 
-    /// Fetches a Raft snapshot over a separate connection, so that heartbeats are not delayed. Sends [`Event::SnapshotFetched`]
-    /// to the driver when done.
+    /// Fetches a Raft snapshot over a separate connection, so that heartbeats are not delayed. Sends
+    /// [`Event::SnapshotFetched`] to the driver when done.
     pub(crate) fn fetch_snapshot(&self, address: String, offer: Vec<u8>) {
         tracing::info!(%address, "fetching the Raft snapshot from the leader");
         let handle = self.handle.clone();

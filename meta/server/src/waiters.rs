@@ -1,4 +1,5 @@
-//! The channels to clients and callers that wait for the leader's output. They live here because the leader does no I/O.
+//! The channels to clients and callers that wait for the leader's output. They live here because the leader does no
+//! I/O.
 
 use std::collections::BTreeMap;
 

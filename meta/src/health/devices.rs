@@ -43,7 +43,7 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
     let name = cluster.state.describe_device(id);
     if cluster.state.is_device_revoked(device) {
         let text = format!(
-            "{name} is excluded from the cluster because credential `{}` was revoked: its replicas are being rebuilt \
+            "{name} is excluded from the cluster because credential `{}` was revoked: its replicas must be rebuilt \
              on other devices",
             device.principal
         );

@@ -1,7 +1,6 @@
 //! Publishes the cluster's health as Prometheus gauges.
 
-use cairn_api::ProblemCode;
-use cairn_api::admin;
+use cairn_api::{ProblemCode, admin};
 
 use crate::health::volumes::conditions;
 use crate::leader::ClusterView;

@@ -1,5 +1,5 @@
-//! The health checks behind `cairn status`. Each is a pure function from a [`ClusterView`] to problems, in the file of its
-//! subject. `survey` below calls all of them.
+//! The health checks behind `cairn status`. Each is a pure function from a [`ClusterView`] to problems, in the file of
+//! its subject. `survey` below calls all of them.
 //!
 //! A problem has a stable code, a subject (such as a node or a volume), an extent that grows when it gets worse, and a
 //! message that says what to do. Start times and mutes are added by the leader, in `leader/problems.rs`.

@@ -1,4 +1,5 @@
-//! The capacity and balance of each storage pool, and the health checks about them: full devices and misplaced replicas.
+//! The capacity and balance of each storage pool, and the health checks about them: full devices and misplaced
+//! replicas.
 
 use cairn_api::ProblemCode;
 use cairn_api::admin::*;

@@ -83,7 +83,7 @@ pub(super) fn check(
             Problem::new(
                 ProblemCode::NoSpare,
                 format!(
-                    "{} replicas of {} are lost, and no other device can hold them: add a node, or bring the failed \
+                    "lost replicas: {}, of {}. No other device can hold them: add a node, or bring the failed \
                      nodes back online. See `cairn explain heal` for details",
                     totals.no_spare,
                     that(no_spare)

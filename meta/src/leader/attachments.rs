@@ -4,8 +4,7 @@ use cairn_api::internal::AttachmentAdvice;
 use cairn_api::internal::*;
 use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, Revision, VolumeId};
 
-use crate::convert;
-use crate::convert::{attachment_report, client_id, invalid};
+use crate::convert::{self, attachment_report, client_id, invalid};
 use crate::leader::heal::AttachmentReport;
 use crate::leader::{ClusterView, Context, Leader};
 use crate::limits::ATTACHMENT_REPORTS_MAX;
@@ -29,8 +28,11 @@ impl Leader {
                 "at most {ATTACHMENT_REPORTS_MAX} attachments can be reported at a time"
             )));
         }
-        let reports: Result<Vec<_>, Refusal> = request.reports.iter().map(attachment_report).collect();
-        let reports = reports?;
+        let reports = request
+            .reports
+            .iter()
+            .map(attachment_report)
+            .collect::<Result<Vec<_>, _>>()?;
 
         cx.check_leader()?;
         for wait in request.waits {
@@ -51,12 +53,10 @@ impl Leader {
         Ok(ReportAttachmentsResponse {
             advice: advice.collect(),
             digest: match request.digest {
-                Some(raw_report) => self.observations.handle_digest(
-                    &access.name,
-                    client_id(&raw_report.client_id)?,
-                    raw_report.sum,
-                    cx.now,
-                ),
+                Some(digest) => {
+                    self.observations
+                        .handle_digest(&access.name, client_id(&digest.client_id)?, digest.sum, cx.now)
+                }
                 None => 0,
             },
             members: convert::addresses(&self.view(cx)),

@@ -1,7 +1,7 @@
 //! Completes the commands of callers with what only the leader knows, such as which devices are down.
 //!
-//! The state machine is deterministic, so it can't look at heartbeats. Such facts become arguments of the command before
-//! it is proposed.
+//! The state machine is deterministic, so it can't look at heartbeats. Such facts become arguments of the command
+//! before it is proposed.
 
 use cairn_proto::ids::{DeviceUuid, GroupId};
 
@@ -48,7 +48,8 @@ impl Leader {
                     device.displace = may_displace(&self.view(cx), &register.name, device.id.uuid)?;
                 }
             }
-            // Only exports that are down are removed, so forgetting their last report changes nothing if the command fails.
+            // Only exports that are down are removed, so forgetting their last report changes nothing if the command
+            // fails.
             Command::RegisterExport(RegisterExport { evict: Some(name), .. })
             | Command::RemoveExport(RemoveExport { name }) => drop(self.exports.remove(name)),
             _ => {}

@@ -1,5 +1,5 @@
-//! What the leader knows about each device from heartbeats: whether it is up, its usage, scrub status and inventory (its
-//! list of replicas). Decides which reports are committed to the Raft log, and when an inventory is read again.
+//! What the leader knows about each device from heartbeats: whether it is up, its usage, scrub status and inventory
+//! (its list of replicas). Decides which reports are committed to the Raft log, and when an inventory is read again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -264,8 +264,8 @@ impl Leader {
         self.devices.all.get(device).map(|device| &device.report)
     }
 
-    /// Like `unresponsive`, returns the devices that should get no new replicas, but only once this leader knows whether each
-    /// device is up. A new leader initially assumes that all are.
+    /// Like `unresponsive`, returns the devices that should get no new replicas, but only once this leader knows
+    /// whether each device is up. A new leader initially assumes that all are.
     ///
     /// # Errors
     /// This leader does not know the status of every device yet.
@@ -278,8 +278,9 @@ impl Leader {
         Ok(self.unresponsive(state, now))
     }
 
-    /// Like [`known_unresponsive`](Self::known_unresponsive), but a large cluster caches the result for a second across volume
-    /// creations. A device that fails within that second is no different from one that fails just after the creation.
+    /// Like [`known_unresponsive`](Self::known_unresponsive), but a large cluster caches the result for a second across
+    /// volume creations. A device that fails within that second is no different from one that fails just after the
+    /// creation.
     pub(crate) fn recently_unresponsive(&mut self, state: &State, now: Time) -> Result<Vec<DeviceId>, Refusal> {
         if let Some((at, unresponsive)) = &self.devices.cached_unresponsive
             && state.devices().len() > EAGER_DEVICES_MAX

@@ -63,7 +63,8 @@ impl Disks {
         response.filter(|_| on)
     }
 
-    /// Records the responses `reported` from `node` about locator LEDs, and returns its devices whose LEDs should be on.
+    /// Records the responses `reported` from `node` about locator LEDs, and returns its devices whose LEDs should be
+    /// on.
     pub(crate) fn sync_leds(
         &mut self,
         state: &State,

@@ -8,8 +8,7 @@ use cairn_proto::planted::Planted;
 use cairn_proto::tasks::Task;
 use cairn_proto::time::Time;
 
-use crate::health;
-use crate::health::rebuild_estimate;
+use crate::health::{self, rebuild_estimate};
 use crate::leader::heal::HealSettings;
 use crate::leader::retention::{PlanInputs, Queues};
 use crate::leader::snapshot_jobs::Proposal;

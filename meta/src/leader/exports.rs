@@ -11,8 +11,8 @@ use crate::state::exports::{Export, RegisterExport};
 use crate::state::{Refusal, exports};
 
 impl Leader {
-    /// Records that `export` is alive and returns its name. Returns `None` if the export is unknown, or has restarted or
-    /// changed its version, and so must first be registered in the replicated state.
+    /// Records that `export` is alive and returns its name. Returns `None` if the export is unknown, or has restarted
+    /// or changed its version, and so must first be registered in the replicated state.
     pub fn handle_export_report(&mut self, cx: &Context<'_>, export: &Export, is_first: bool) -> Option<String> {
         let name = cx.state.name_of_export(export)?.clone();
         let known = cx.state.exports.get(&name)?;
@@ -20,7 +20,8 @@ impl Leader {
             self.exports.insert(name.clone(), cx.now);
             return Some(name);
         }
-        // Two processes with one identity must not overwrite each other's record every second. The newer process keeps it.
+        // Two processes with one identity must not overwrite each other's record every second. The newer process keeps
+        // it.
         (!is_first && self.view(cx).export_state(&name) != State::Down).then_some(name)
     }
 
@@ -51,8 +52,8 @@ impl ClusterView<'_> {
     }
 }
 
-/// Builds the command that registers `export`. If its principal has too many exports, one that is down and has no guests
-/// is evicted.
+/// Builds the command that registers `export`. If its principal has too many exports, one that is down and has no
+/// guests is evicted.
 pub fn registration(cluster: &ClusterView<'_>, export: Export) -> Result<RegisterExport, Refusal> {
     let state = cluster.state;
     let mut evict = None;

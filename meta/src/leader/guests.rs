@@ -94,8 +94,8 @@ impl GuestReports {
 }
 
 impl Leader {
-    /// Records an export's report about the VMs on its host. The response has its orders to freeze or thaw file systems,
-    /// and the names of new volumes.
+    /// Records an export's report about the VMs on its host. The response has its orders to freeze or thaw file
+    /// systems, and the names of new volumes.
     ///
     /// # Errors
     /// This server is not the leader, or the report is malformed or too large.
@@ -137,8 +137,8 @@ impl Leader {
         Ok(response)
     }
 
-    /// Records an export's `responses` to orders to freeze or thaw a VM's file systems for a snapshot. Returns the orders
-    /// that are still pending for that export.
+    /// Records an export's `responses` to orders to freeze or thaw a VM's file systems for a snapshot. Returns the
+    /// orders that are still pending for that export.
     fn freeze_orders(&mut self, access: &Access, export: ExportId, responses: &[FreezeAnswer]) -> Vec<FreezeOrder> {
         let jobs = &mut self.snapshot_jobs;
         for order in jobs.freeze_orders(&access.name, export) {

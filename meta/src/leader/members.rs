@@ -1,5 +1,5 @@
-//! What the leader knows about the other metadata servers from their Raft messages: whether they are up, their addresses,
-//! clocks and versions.
+//! What the leader knows about the other metadata servers from their Raft messages: whether they are up, their
+//! addresses, clocks and versions.
 
 use std::time::Duration;
 
@@ -43,8 +43,8 @@ pub(crate) struct SeenMember {
 }
 
 impl Leader {
-    /// Records that metadata server `from` has sent a Raft message. Followers record this too, since they need the other
-    /// servers' clocks.
+    /// Records that metadata server `from` has sent a Raft message. Followers record this too, since they need the
+    /// other servers' clocks.
     pub fn handle_member_message(&mut self, from: u64, info: MemberInfo, now: Time) {
         let MemberInfo {
             address,

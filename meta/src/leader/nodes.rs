@@ -13,8 +13,7 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 use cairn_proto::volume_report::VolumeReport;
 
-use crate::convert;
-use crate::convert::{device_id, device_report, group_index, invalid, revoked_list, run_id, single_line};
+use crate::convert::{self, device_id, device_report, group_index, invalid, revoked_list, run_id, single_line};
 use crate::leader::devices::InventoryStamp;
 use crate::leader::retention::ViewBytes;
 use crate::leader::{ClusterView, Context, Leader};
@@ -28,8 +27,8 @@ use crate::state::{Outcome, Refusal};
 
 impl Leader {
     /// Records that the process `run` of a node has registered, once that command has been applied with `outcome`.
-    /// `last_volumes` has, for each device, the highest volume id for which it has shown a signed configuration. The caller
-    /// fills in the `incarnation` of the response.
+    /// `last_volumes` has, for each device, the highest volume id for which it has shown a signed configuration. The
+    /// caller fills in the `incarnation` of the response.
     pub fn handle_registered(
         &mut self,
         cx: &Context<'_>,
@@ -77,8 +76,9 @@ impl Leader {
         }
     }
 
-    /// Processes a storage node's heartbeat on the leader, whether it came directly or was forwarded by a Raft follower,
-    /// and builds the response. `incarnation` is this server's signed incarnation record, which the response carries.
+    /// Processes a storage node's heartbeat on the leader, whether it came directly or was forwarded by a Raft
+    /// follower, and builds the response. `incarnation` is this server's signed incarnation record, which the response
+    /// carries.
     ///
     /// # Errors
     /// This server is not the leader, the request is malformed, or the node must register again.
@@ -195,8 +195,8 @@ impl Leader {
     }
 
     /// Compares one page of a device's inventory with the state, and returns the replicas that the device should drop.
-    /// `cx` must come from a linearizable read that began after the request arrived. `proof` is the part of the request's
-    /// proof that the root key has signed.
+    /// `cx` must come from a linearizable read that began after the request arrived. `proof` is the part of the
+    /// request's proof that the root key has signed.
     ///
     /// # Errors
     /// This server is not the leader, or the device is not the sender's.
@@ -305,7 +305,8 @@ impl Leader {
 }
 
 impl ClusterView<'_> {
-    /// Returns the lists that a node must enforce: the volumes of tenants that are over quota, and the public snapshots.
+    /// Returns the lists that a node must enforce: the volumes of tenants that are over quota, and the public
+    /// snapshots.
     ///
     /// # Errors
     /// This server is not the leader, or has not computed the lists yet.
@@ -365,6 +366,7 @@ fn is_own(cluster: &ClusterView<'_>, access: &Access, node: NodeId, device: &Dev
     known.is_some_and(|known| known.node == node && known.principal == access.name)
 }
 
+/// Fails unless `device` belongs to `node` and to the caller's principal.
 pub fn check_own(cluster: &ClusterView<'_>, access: &Access, node: NodeId, device: &DeviceId) -> Result<(), Refusal> {
     if is_own(cluster, access, node, device) {
         return Ok(());

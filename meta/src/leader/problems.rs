@@ -1,5 +1,5 @@
-//! Tracks the health problems over time: when each was first seen, and which mutes (an operator's silencing of a problem)
-//! still apply. The checks themselves are in [`health`].
+//! Tracks the health problems over time: when each was first seen, and which mutes (an operator's silencing of a
+//! problem) still apply. The checks themselves are in [`health`].
 
 use std::collections::BTreeMap;
 
@@ -37,8 +37,8 @@ impl Leader {
         status
     }
 
-    /// Annotates each health problem in `status` with the time at which it was first seen and with the operator's mute, if
-    /// one covers it. Moves muted problems and those of severity `Notice` to `status.notices`.
+    /// Annotates each health problem in `status` with the time at which it was first seen and with the operator's mute,
+    /// if one covers it. Moves muted problems and those of severity `Notice` to `status.notices`.
     fn classify(&mut self, cx: &Context<'_>, access: &Access, status: &mut ClusterStatus) {
         let now_ms = self.view(cx).clocks().stamp_ms();
         let tracker = &mut self.problems;
@@ -48,8 +48,8 @@ impl Leader {
         let sees_all = access.tenants.is_empty() && access.permits(Rpc::GetVolume, "", false);
         for (key, mute) in &cx.state.settings().mutes {
             if let Some(cause) = mute_end_reason(key, mute, &status.problems, now_ms) {
-                // A restricted caller sees other subjects than the operator who set the mute, so its view must not end the
-                // mute.
+                // A restricted caller sees other subjects than the operator who set the mute, so its view must not end
+                // the mute.
                 if sees_all && cx.is_leader && !tracker.ended.iter().any(|end| end.key == *key) {
                     tracker.ended.push(EndMute {
                         key: key.clone(),
@@ -72,8 +72,8 @@ impl Leader {
         (status.problems, status.notices) = std::mem::take(&mut status.problems).into_iter().partition(counts);
     }
 
-    /// Evaluates the health problems periodically, even when no client requests the status. This records when each problem
-    /// started, ends mutes (operators' silencings) that no longer apply, and updates the problem metric.
+    /// Evaluates the health problems periodically, even when no client requests the status. This records when each
+    /// problem started, ends mutes (operators' silencings) that no longer apply, and updates the problem metric.
     pub(super) fn review_problems(&mut self, cx: &Context<'_>) {
         let access = health::operator();
         let mut status = health::with_problems(&self.view(cx), &access);
@@ -95,6 +95,7 @@ fn key_of(problem: &Problem) -> Key {
     (problem.code.clone(), problem.subject.clone())
 }
 
+/// Whether `problem` has this code and subject. An empty subject matches every subject.
 pub fn matches_key((code, subject): &Key, problem: &Problem) -> bool {
     *code == problem.code && (subject.is_empty() || *subject == problem.subject)
 }
@@ -109,6 +110,7 @@ fn mute_end_reason(key: &Key, mute: &Mute, problems: &[Problem], now_ms: u64) ->
     }
 }
 
+/// Builds the API message for an operator's mute of a health problem.
 pub fn to_mute(key: &Key, mute: &Mute) -> admin::Mute {
     let (code, subject) = key.clone();
     admin::Mute {

@@ -106,8 +106,8 @@ impl Leader {
         Ok(ReportReadingResponse {})
     }
 
-    /// Records that a client is about to read a snapshot of volume `id`. If the volume's devices may not know that snapshot
-    /// yet, the leader has a repair worker tell them.
+    /// Records that a client is about to read a snapshot of volume `id`. If the volume's devices may not know that
+    /// snapshot yet, the leader has a repair worker tell them.
     pub fn handle_snapshot_opened(&mut self, cx: &Context<'_>, id: VolumeId) {
         self.observations.record_reader(cx.state, id, cx.now);
     }

@@ -25,13 +25,14 @@ pub(crate) struct RootSteps {
 }
 
 impl Leader {
-    /// Records the step of a root key rotation that metadata server `id` has reached. The owner reports its own step too.
+    /// Records the step of a root key rotation that metadata server `id` has reached. The owner reports its own step
+    /// too.
     pub fn record_root_step(&mut self, id: u64, step: RootStep) {
         self.root_steps.members.insert(id, step);
     }
 
-    /// Records that a client has opened its `Watch` stream to this server. A rotation waits for such a client even if it
-    /// holds no volume.
+    /// Records that a client has opened its `Watch` stream to this server. A rotation waits for such a client even if
+    /// it holds no volume.
     pub fn handle_watch_opened(&mut self, client: ClientId, principal: String) {
         self.watchers.insert((client, principal));
     }

@@ -12,8 +12,8 @@ use crate::state::access::{Access, Caller};
 use crate::state::command::VolumeRef;
 
 impl Leader {
-    /// Starts a snapshot or rollback on behalf of `by`, or returns its progress if it is already known. The caller repeats
-    /// the request until it has a result.
+    /// Starts a snapshot or rollback on behalf of `by`, or returns its progress if it is already known. The caller
+    /// repeats the request until it has a result.
     pub fn submit_snapshot_job(&mut self, cx: &Context<'_>, by: Option<Caller>, request: JobRequest) -> Progress {
         self.snapshot_jobs.submit(cx.state, cx.now, by, request)
     }
@@ -25,9 +25,9 @@ impl Leader {
         }
     }
 
-    /// Builds the `CreateSnapshots` response for the committed snapshots `names`. A snapshot counts as taken only once its
-    /// devices have confirmed that they hold all its data and accept no further writes to it (rule T2). Until then the
-    /// response has only `waits_for`.
+    /// Builds the `CreateSnapshots` response for the committed snapshots `names`. A snapshot counts as taken only once
+    /// its devices have confirmed that they hold all its data and accept no further writes to it (rule T2). Until then
+    /// the response has only `waits_for`.
     pub fn poll_confirmation(
         &mut self,
         cx: &Context<'_>,

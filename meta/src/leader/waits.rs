@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn_api::admin;
-use cairn_api::admin::{GuestWait, WaitReason};
+use cairn_api::admin::{self, GuestWait, WaitReason};
 use cairn_api::internal::WaitReport;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::DEVICE_FULL_PERCENT;

@@ -52,6 +52,8 @@ pub fn store(cluster: &ClusterView<'_>, wanted: &str) -> Result<String, Refusal>
     Err(Refusal::new(Code::NoMover, message))
 }
 
+/// Builds the query that a mover runs against a store's catalog. `is_own` says whether the caller may see the
+/// requested volume in this cluster.
 pub fn build_query(
     cluster: &ClusterView<'_>,
     request: ListBackupsRequest,
@@ -89,6 +91,7 @@ pub fn build_query(
     })
 }
 
+/// Lists the backup stores that the state or a running mover knows.
 pub fn stores(cluster: &ClusterView<'_>) -> Stores {
     let stores = names(cluster).into_iter().map(|name| {
         let known = cluster.state.backups.stores.get(name);
@@ -110,6 +113,7 @@ pub fn stores(cluster: &ClusterView<'_>) -> Stores {
     }
 }
 
+/// Builds the API message for the error of a backup job.
 pub fn to_failure(failure: &backups::JobFailureReason) -> JobFailure {
     JobFailure {
         code: failure.code.clone(),
@@ -117,6 +121,7 @@ pub fn to_failure(failure: &backups::JobFailureReason) -> JobFailure {
     }
 }
 
+/// Describes the backup jobs `ids`, and what each queued one waits for. Skips unknown ids.
 pub fn to_jobs(cluster: &ClusterView<'_>, ids: impl IntoIterator<Item = u64>) -> Vec<Job> {
     let first = BTreeSet::from_iter(first_in_lane(cluster.state).map(|(id, _)| *id));
     let known = |id| {

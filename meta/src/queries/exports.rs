@@ -29,6 +29,7 @@ pub(crate) fn guests(cluster: &ClusterView<'_>, access: &Access, volumes: &BTree
     }))
 }
 
+/// Describes an export, with those of its guests that the caller may see.
 pub fn to_export(cluster: &ClusterView<'_>, access: &Access, (name, export): (&String, &exports::Export)) -> Export {
     let volumes = cluster.state.volumes_of_export(export);
     let last_seen = cluster.leader.export_seen_at(name);

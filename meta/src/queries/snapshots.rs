@@ -47,6 +47,7 @@ pub(crate) fn is_unconfirmed(cluster: &ClusterView<'_>, id: VolumeId, snapshot: 
     snapshot.is_unconfirmed() && cluster.leader.observations().frozen_cut(cluster.state, id) < snapshot.cut
 }
 
+/// Describes a snapshot with its space usage. `None` if volume `id` has no snapshot with the number `layer`.
 pub fn to_snapshot(cluster: &ClusterView<'_>, id: VolumeId, layer: Layer) -> Option<admin::Snapshot> {
     let volume = cluster.state.volumes().get(&id)?;
     let snapshot = volume.history.snapshots.get(&layer)?;

@@ -3,8 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_api::admin;
-use cairn_api::admin::{ExplainStopRequest, ExplainStopResponse, VolumeNames};
+use cairn_api::admin::{self, ExplainStopRequest, ExplainStopResponse, VolumeNames};
 use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 
 use crate::convert::{device_named, members};

@@ -19,6 +19,7 @@ pub fn is_usage_known(cluster: &ClusterView<'_>) -> bool {
         || working.all(|(id, _)| heal.usage.has_full_report(id))
 }
 
+/// Describes a tenant, or returns `None` if it does not exist. Omits its used bytes unless `is_usage_known`.
 pub fn to_tenant(cluster: &ClusterView<'_>, name: &str, is_usage_known: bool) -> Option<Tenant> {
     let tenant = cluster.state.tenants().get(name)?;
     let has = cluster.state.quota_usage(name);

@@ -55,6 +55,7 @@ impl ClusterView<'_> {
         Ok(servers)
     }
 
+    /// Names the `servers`, and says until when their restart is reserved.
     pub fn describe_restart(&self, servers: &BTreeSet<Server>) -> Restart {
         let reserved = servers.iter().filter_map(|it| self.state.upgrade.reserved.get(it));
         Restart {
@@ -104,6 +105,7 @@ fn server_of(who: ProcessRef<'_>) -> Option<Server> {
     }
 }
 
+/// Returns the progress of an upgrade, with one page of the processes whose names sort after `after`.
 pub fn upgrade(cluster: &ClusterView<'_>, after: &str) -> Upgrade {
     let state = cluster.state;
     let next = cluster.next_level();

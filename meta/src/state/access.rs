@@ -79,7 +79,7 @@ table! {
     ListExports:       All      All      No         No          No     No   No   No    "list exports";
     GetUpgrade:        All      All      No         No          No     No   No   No    "list processes";
     ListDevices:       All      All      No         No          No     No   No   No    "list devices";
-    ExplainStop:       All      All      No         No          No     No   No   No    "check what would stop";
+    ExplainStop:       All      All      No         No          No     No   No   No    "check the impact of stopping a host";
     ExplainHeal:       All      Own      No         No          No     No   No   No    "diagnose replicas";
     ExplainSlow:       All      Own      Own        Own         No     No   No   No    "diagnose slow volumes";
     GetLoadHistory:    All      Own      Own        Own         No     No   No   No    "view the load history";

@@ -300,6 +300,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
+    /// Iterates over the records of the device `uuid`: one for each time that it was formatted.
     pub fn devices_with(&self, uuid: DeviceUuid) -> impl Iterator<Item = (&DeviceId, &Device)> {
         self.devices.range(incarnation_range(uuid))
     }

@@ -66,6 +66,7 @@ impl Export {
 }
 
 impl State {
+    /// Returns the export `name`. Fails if it is not registered.
     pub fn export(&self, name: &str) -> Result<&Export, Refusal> {
         self.exports.get(name).ok_or_else(|| {
             let message = format!("export `{name}` not found: see `cairn export list`");

@@ -331,6 +331,7 @@ impl VolumeAttributes {
 }
 
 impl LabelSchedule {
+    /// Whether the schedule backs up the cluster's metadata, and not the volumes with a label.
     pub fn is_of_metadata(&self) -> bool {
         self.key.is_empty()
     }
@@ -403,6 +404,7 @@ fn check_count(count: usize, max: usize, what: &str) -> Result<(), Refusal> {
     }
 }
 
+/// Returns a copy of `map` with the `edits` applied.
 pub fn edited<T: Clone>(map: &BTreeMap<String, T>, edits: &Edits<T>) -> BTreeMap<String, T> {
     let mut map = map.clone();
     for (key, edit) in edits {

@@ -251,6 +251,7 @@ fn update_counts<K: Ord + Clone>(
 }
 
 impl State {
+    /// Returns the secondary indexes of the state.
     pub fn lookup(&self) -> &Tables {
         &self.lookup.tables
     }

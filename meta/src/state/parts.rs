@@ -13,6 +13,7 @@ use crate::state::codec::Codec;
 use crate::state::map::Map;
 use crate::state::snapshot::{STATE_FORMAT, StateError};
 
+/// Writes a stream of records in checksummed parts.
 pub struct PartWriter<'a> {
     out: &'a mut dyn Write,
     part: Vec<u8>,
@@ -20,6 +21,7 @@ pub struct PartWriter<'a> {
 }
 
 impl<'a> PartWriter<'a> {
+    /// Starts a stream that begins with `magic`.
     pub fn new(out: &'a mut dyn Write, magic: &[u8; 8]) -> io::Result<Self> {
         out.write_all(&[&magic[..], &STATE_FORMAT.to_le_bytes()].concat())?;
         Ok(PartWriter {
@@ -29,6 +31,7 @@ impl<'a> PartWriter<'a> {
         })
     }
 
+    /// Appends one record.
     pub fn record(&mut self, record: &impl Codec) -> io::Result<()> {
         if self.part.len() >= PART_BYTES {
             self.end_part()?;
@@ -74,6 +77,7 @@ pub struct PartReader<'a> {
 }
 
 impl<'a> PartReader<'a> {
+    /// Starts to read a stream. Fails unless it begins with `magic`.
     pub fn new(input: &'a mut dyn Read, magic: &[u8; 8]) -> Result<Self, StateError> {
         let mut reader = PartReader {
             input,
@@ -92,6 +96,7 @@ impl<'a> PartReader<'a> {
         }
     }
 
+    /// Decodes the next record.
     pub fn record<T: Codec>(&mut self) -> Result<T, StateError> {
         if self.unread == 0 {
             self.next_part()?;
@@ -115,6 +120,7 @@ impl<'a> PartReader<'a> {
         Ok(map)
     }
 
+    /// Checks that the stream ends here.
     pub fn finish(mut self) -> Result<(), StateError> {
         if self.unread == 0 {
             self.next_part()?;

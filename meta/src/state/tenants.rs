@@ -362,6 +362,7 @@ fn size(bytes: u128) -> String {
     ByteSize(bytes.try_into().unwrap_or(u64::MAX)).to_string()
 }
 
+/// Returns the error for an unknown tenant.
 pub fn no_tenant(name: &str) -> Refusal {
     let name = String::from_iter(name.escape_debug().take(TENANT_BYTES_MAX));
     let message = format!("tenant `{name}` not found: an operator can create it with `cairn tenant create {name}`");

@@ -108,7 +108,8 @@ impl GroupConfig {
         }
     }
 
-    /// Decodes a configuration. Checks only the list lengths; [`validation_error`](Self::validation_error) validates their content.
+    /// Decodes a configuration. Checks only the list lengths; [`validation_error`](Self::validation_error) validates
+    /// their content.
     pub fn decode(reader: &mut Reader<'_>) -> Result<GroupConfig, DecodeError> {
         let epoch = Epoch(reader.u64()?);
         let origin = Provenance::decode(reader)?;

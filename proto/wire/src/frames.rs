@@ -94,8 +94,8 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
         [data, &mut stage[..bytes]]
     }
 
-    /// Records that `count` bytes were received into the buffers returned by [`spare_buffers`](FrameReader::spare_buffers), filling them
-    /// in order.
+    /// Records that `count` bytes were received into the buffers returned by
+    /// [`spare_buffers`](FrameReader::spare_buffers), filling them in order.
     pub fn received(&mut self, mut count: usize) {
         if let Some(begun) = &mut self.partial {
             let for_data = count.min(begun.data.len() - begun.filled);

@@ -1,10 +1,10 @@
 //! The TLS layer between a socket and the plaintext of a connection. It does no I/O, so every kind of driver can use
 //! it.
 //!
-//! - To receive, read from the socket into [`RecordBuffer::spare_buffer`], then call [`Tls::read`] until it returns 0. Decrypted
-//!   bytes can be buffered here while the socket is empty, so read before you wait for the socket.
-//! - To send, queue plaintext in an [`Outbox`], call [`Encryption::encrypt`], and send [`Encryption::ready`]. Do this after each
-//!   handshake step too, because the handshake produces its own messages.
+//! - To receive, read from the socket into [`RecordBuffer::spare_buffer`], then call [`Tls::read`] until it returns 0.
+//!   Decrypted bytes can be buffered here while the socket is empty, so read before you wait for the socket.
+//! - To send, queue plaintext in an [`Outbox`], call [`Encryption::encrypt`], and send [`Encryption::ready`]. Do this
+//!   after each handshake step too, because the handshake produces its own messages.
 
 use std::io::{self, IoSlice, Read as _, Write as _};
 use std::sync::Arc;

@@ -39,8 +39,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         match self.committed_cut(volume, layer) {
             None => Ok(()),
             Some(_) => Err(unauthorized(format!(
-                "layer {layer} of volume {volume} is a snapshot, which clients can't write to: its blocks must be \
-                 copied directly from another replica"
+                "write rejected: snapshot {layer} of volume {volume} is read-only, and only \
+                 another device may repair it"
             ))),
         }
     }

@@ -115,7 +115,8 @@ pub trait ReplicaStore {
 }
 
 impl DeviceHost {
-    /// Returns the block range of the device file that the caller should preallocate now. See [`Store::prealloc_request`].
+    /// Returns the block range of the device file that the caller should preallocate now. See
+    /// [`Store::prealloc_request`].
     pub fn room_wanted(&self, now: Time) -> Option<Range<u64>> {
         self.store.prealloc_request(now)
     }

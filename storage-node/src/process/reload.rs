@@ -20,8 +20,8 @@ pub(super) struct ReloadState {
     vacant: BTreeSet<usize>,
 }
 
-/// Validates `new` as a replacement for the configuration `old`, before it is sent to [`Node::watch_config`]. May block on
-/// the file system.
+/// Validates `new` as a replacement for the configuration `old`, before it is sent to [`Node::watch_config`]. May block
+/// on the file system.
 ///
 /// # Errors
 /// `new` is not a valid configuration, or a newly listed device does not exist: a misspelt path must not remove a

@@ -199,9 +199,9 @@ impl Store {
         self.engine().and_then(|engine| engine.prealloc_request(now))
     }
 
-    /// Responds to [`Store::prealloc_request`]: all blocks before `end` are preallocated. If that is less than requested,
-    /// the device counts as full until more is preallocated. Returns `true` if this call has newly made the device
-    /// full.
+    /// Responds to [`Store::prealloc_request`]: all blocks before `end` are preallocated. If that is less than
+    /// requested, the device counts as full until more is preallocated. Returns `true` if this call has newly made the
+    /// device full.
     pub fn set_preallocated(&mut self, now: Time, end: u64) -> bool {
         match &mut self.inner {
             Inner::Running(engine) => engine.set_preallocated(now, end),

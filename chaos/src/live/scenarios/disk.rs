@@ -84,8 +84,8 @@ fn harm_one(run: &mut Run, effect: Effect, span: Duration) -> Result<(), Failure
     run.heal()
 }
 
-/// These lose power. Either the processes go first, or their devices do while they can't notice: then what they have under
-/// way on their devices is lost in the middle.
+/// These lose power. Either the processes go first, or their devices do while they can't notice: then what they have
+/// under way on their devices is lost in the middle.
 pub(super) fn cut(run: &mut Run, parts: &[Part], by: Option<CutBy>) -> Result<(), Failure> {
     let devices_first = run.rng.permille(500);
     if devices_first {

@@ -9,7 +9,8 @@ use crate::live::report::{Failure, FailureKind};
 use crate::live::run::{Run, WELL_BOUND};
 use crate::live::steps::before;
 
-/// How long a node may take until it holds nothing: some hundred megabytes at the rate of replicas that nobody is in need of.
+/// How long a node may take until it holds nothing: some hundred megabytes at the rate of replicas that nobody is in
+/// need of.
 const EMPTY_BOUND: Duration = Duration::from_secs(180);
 /// How long it may hold on its device what is copied elsewhere.
 const DROP_BOUND: Duration = Duration::from_secs(60);
@@ -19,13 +20,14 @@ const HEARTBEATS: Duration = Duration::from_secs(6);
 const AWAY: Duration = Duration::from_secs(3);
 /// The volume that tells that a node takes replicas again.
 const PROBE: &str = "drained";
-/// Volumes that are created until one has a replica on it: the emptiest nodes are taken, and there may be a few as empty.
+/// Volumes that are created until one has a replica on it: the emptiest nodes are taken, and there may be a few as
+/// empty.
 const PROBES: usize = 8;
 /// `cairn` was refused as things are now.
 const REFUSED: i32 = 6;
 
-/// A node is emptied under load, holds nothing then, and can be stopped with nobody noticing. Back and no longer drained it
-/// is given replicas.
+/// A node is emptied under load, holds nothing then, and can be stopped with nobody noticing. Back and no longer
+/// drained it is given replicas.
 pub(super) fn drain(run: &mut Run) -> Result<(), Failure> {
     with_a_spare(run)?;
     before(run)?;
@@ -97,8 +99,8 @@ fn wait_empty(run: &mut Run, node: Part) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Stops it when its device holds nothing any more. It drops what it held as it is told to, with a heartbeat, and can't be
-/// looked into while it runs.
+/// Stops it when its device holds nothing any more. It drops what it held as it is told to, with a heartbeat, and can't
+/// be looked into while it runs.
 fn stop_empty(run: &mut Run, node: Part) -> Result<(), Failure> {
     let begun = Instant::now();
     loop {

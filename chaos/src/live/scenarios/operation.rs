@@ -57,8 +57,8 @@ fn add_node(run: &mut Run) -> Result<(), Failure> {
     run.load(Duration::from_secs(3))
 }
 
-/// A node that holds replicas is away for longer than guests like, and for less than it takes until its replicas are made
-/// anew, again and again.
+/// A node that holds replicas is away for longer than guests like, and for less than it takes until its replicas are
+/// made anew, again and again.
 fn node_gone(run: &mut Run) -> Result<(), Failure> {
     for _ in 0..3 {
         before(run)?;

@@ -11,11 +11,9 @@ use cairn_api::internal::{self, FoundVolume, HeartbeatRequest, HeldGroup, Report
 use cairn_meta::convert;
 use cairn_meta::leader::{Context, Leader};
 use cairn_meta::state::access::Access;
-use cairn_meta::state::command::Command;
-use cairn_meta::state::command::{ConfigureGroups, ConfirmSnapshots, GroupChange, VolumeRef};
+use cairn_meta::state::command::{Command, ConfigureGroups, ConfirmSnapshots, GroupChange, VolumeRef};
 use cairn_meta::state::model::State;
-use cairn_proto::ids::NodeId;
-use cairn_proto::ids::{DeviceId, Generation, GroupId, Version};
+use cairn_proto::ids::{DeviceId, Generation, GroupId, NodeId, Version};
 use cairn_proto::marks::Mark;
 use cairn_testkit::rng::Rng;
 

@@ -5,8 +5,7 @@ use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cairn_api::Code;
-use cairn_api::internal;
+use cairn_api::{Code, internal};
 use cairn_meta::limits::NODE_HEARTBEAT_MS;
 use cairn_meta::state::Outcome;
 use cairn_meta::state::command::{DeviceRegistration, RegisterNode};

@@ -185,7 +185,8 @@ impl OperatorActor {
         self.draining.insert(call, (node, drain));
     }
 
-    /// A node is to be empty, or not any more. Where its replicas have no other place it is refused, which an operator bears.
+    /// A node is to be empty, or not any more. Where its replicas have no other place it is refused, which an operator
+    /// bears.
     fn drained(&mut self, ctx: &mut Ctx<'_>, (node, asked): (NodeId, bool), answer: Option<Answer>) {
         let wanted = self.drains.get(&node).copied();
         match answer {

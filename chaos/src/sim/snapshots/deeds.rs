@@ -14,8 +14,7 @@ use cairn_testkit::rng::Rng;
 use super::Taken;
 use crate::checker::history::Broken;
 use crate::sim::actors::meta::Order;
-use crate::sim::options::BYTES_PER_GROUP;
-use crate::sim::options::Focus;
+use crate::sim::options::{BYTES_PER_GROUP, Focus};
 use crate::sim::world::World;
 
 /// Deeds in the phase with faults, on average.

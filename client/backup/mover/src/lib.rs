@@ -9,8 +9,8 @@
 //! 3. A restore is an import: the leader gives the new volume its name once all data is durable, and otherwise deletes
 //!    it.
 //!
-//! Reading order: `scheduler` (main loop), `job` (retries and the final report), `backup`, `restore`, `maintenance` (jobs that
-//! need only the store), `adapter` (access to snapshots and volumes), `stores`.
+//! Reading order: `scheduler` (main loop), `job` (retries and the final report), `backup`, `restore`, `maintenance`
+//! (jobs that need only the store), `adapter` (access to snapshots and volumes), `stores`.
 
 #![forbid(unsafe_code)]
 #![allow(

@@ -57,8 +57,8 @@ pub(crate) fn block_on<F: Future>(command: F) -> F::Output {
         .block_on(command)
 }
 
-/// Runs `request` against the metadata servers and blocks until it finishes. `doing` names the action for the error message
-/// "can't …".
+/// Runs `request` against the metadata servers and blocks until it finishes. `doing` names the action for the error
+/// message "can't …".
 fn call<T>(
     global: &Global,
     doing: &str,

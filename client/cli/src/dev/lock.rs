@@ -174,7 +174,8 @@ mod tests {
         }
     }
 
-    /// Runs `sh serve ROLE --config FILE`, where `serve` is a script: from outside it looks as a part of the cluster does.
+    /// Runs `sh serve ROLE --config FILE`, where `serve` is a script: from outside it looks as a part of the cluster
+    /// does.
     fn stand_in(layout: &Layout, role: &str, config: &Path) -> std::process::Child {
         let mut command = Command::new("sh");
         command

@@ -146,8 +146,8 @@ fn a_node_that_was_away_becomes_complete_again() {
     stamped.check(&mut nbd);
 }
 
-/// A volume is attached, with a node missing, from nothing: it is served within seconds by those that are there, and the
-/// missing one is filled up when it is back.
+/// A volume is attached, with a node missing, from nothing: it is served within seconds by those that are there, and
+/// the missing one is filled up when it is back.
 #[test]
 fn a_volume_is_attached_without_a_node_and_that_is_filled_up_when_it_is_back() {
     let mut dev = start(&["demo:64M"]);

@@ -79,8 +79,9 @@ fn remove(cluster: &mut Cluster, id: u8) {
     );
 }
 
-/// A fourth metadata server is added, the one that leads is removed, and then all that there were at first, while a guest writes: it
-/// notices nothing. An export that goes on running knows the new ones, and those who begin anew find them.
+/// A fourth metadata server is added, the one that leads is removed, and then all that there were at first, while a
+/// guest writes: it notices nothing. An export that goes on running knows the new ones, and those who begin anew find
+/// them.
 #[test]
 fn metadata_servers_are_added_and_removed_one_by_one_until_all_are_others_and_no_guest_notices() {
     let dir = tempfile::tempdir_in(std::env::temp_dir()).unwrap();

@@ -239,7 +239,8 @@ fn a_short_absence_moves_no_copy_and_the_node_gets_only_what_it_missed() {
     assert!(held_on(&dev, &spare).is_empty());
 }
 
-/// Waits until all replicas have answered so many writes. Two replicas acknowledge a write, so the third may still lack it.
+/// Waits until all replicas have answered so many writes. Two replicas acknowledge a write, so the third may still lack
+/// it.
 fn wait_for_all_replicas(dev: &Dev, writes: u64) {
     // The export publishes both figures together, now and then. The first one shows that the second one is new.
     let is_new = || metric(dev, "export", "cairn_client_operation_seconds_count") >= writes as f64;

@@ -130,8 +130,8 @@ impl Controller {
         })
     }
 
-    /// Runs the mutating operation `work` while holding the lock (`VolumeGuard`) for `key`, so that calls for one volume are
-    /// serialised.
+    /// Runs the mutating operation `work` while holding the lock (`VolumeGuard`) for `key`, so that calls for one
+    /// volume are serialised.
     async fn change<T, F>(
         &self,
         call: Call,

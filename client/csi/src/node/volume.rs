@@ -28,8 +28,8 @@ use crate::v1::{CapacityRange, NodeExpandVolumeResponse, NodeGetVolumeStatsRespo
 const MOUNTED: &str = "csi";
 const RAW: &str = "csi-raw";
 
-/// A volume on this host, together with the lock (`VolumeGuard`) that permits working on it. All methods block the calling
-/// thread.
+/// A volume on this host, together with the lock (`VolumeGuard`) that permits working on it. All methods block the
+/// calling thread.
 pub(super) struct Volume {
     pub(super) id: VolumeHandle,
     pub(super) guard: VolumeGuard,

@@ -1,7 +1,8 @@
 //! Exposes volumes as block devices of this host, using the kernel's NBD client. See rules B1 to B7 in `DESIGN.md`.
 //!
-//! Reading order: this file (public types), `control_client` (client side of the control requests), `devices` (server side),
-//! `supervisor` (lifecycle of one device), `connection` (its I/O), `record` (its persistent state), and `kernel`.
+//! Reading order: this file (public types), `control_client` (client side of the control requests), `devices` (server
+//! side), `supervisor` (lifecycle of one device), `connection` (its I/O), `record` (its persistent state), and
+//! `kernel`.
 
 mod connection;
 mod control_client;

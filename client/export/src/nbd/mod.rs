@@ -1,7 +1,7 @@
 //! Server for the Network Block Device (NBD) protocol.
 //!
-//! Reading order: [`protocol`] (state machines without I/O), `acceptor` (accepts connections), `connection` (socket I/O),
-//! `channel` (TLS).
+//! Reading order: [`protocol`] (state machines without I/O), `acceptor` (accepts connections), `connection` (socket
+//! I/O), `channel` (TLS).
 
 pub mod protocol;
 

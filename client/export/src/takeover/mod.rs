@@ -1,8 +1,8 @@
 //! Live take-over: a new export process takes the connections of the old one, one volume at a time. See rules T1 to T6
 //! in `DESIGN.md`.
 //!
-//! Reading order: `message` (the protocol), `old` and `new` (the two sides), `registry` (pausing connections), `channel`
-//! (the socket).
+//! Reading order: `message` (the protocol), `old` and `new` (the two sides), `registry` (pausing connections),
+//! `channel` (the socket).
 
 mod channel;
 mod message;

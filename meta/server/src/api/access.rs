@@ -5,8 +5,7 @@ use std::ops::Bound;
 
 use cairn_api::admin::*;
 use cairn_api::{Code, admin};
-use cairn_meta::convert;
-use cairn_meta::convert::{invalid, page_size};
+use cairn_meta::convert::{self, invalid, page_size};
 use cairn_meta::leader::ClusterView;
 use cairn_meta::state::access::{Access, Rpc};
 use cairn_meta::state::command::{Command, VolumeRef};

@@ -226,7 +226,8 @@ impl ServiceContext {
             refusals.retain(|_, (at, _)| is_recent(at));
         }
         if refusals.len() < REFUSED_CALLERS_MAX {
-            tracing::warn!(by = key.0, from = %visitor.from, reason = code.as_str(), count, "request refused: {message}");
+            let reason = code.as_str();
+            tracing::warn!(by = key.0, from = %visitor.from, reason, count, "request refused: {message}");
             refusals.insert(key, (Instant::now(), 0));
         }
     }

@@ -1,8 +1,7 @@
 //! The gRPC service `Cluster`: status, events, settings, metadata backups and removal of metadata servers.
 
 use cairn_api::admin::*;
-use cairn_meta::convert;
-use cairn_meta::convert::{page_size, to_event};
+use cairn_meta::convert::{self, page_size, to_event};
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::members::check_remaining_quorum;
 use cairn_meta::metadata_backup::Backup;

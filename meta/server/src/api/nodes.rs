@@ -5,8 +5,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use cairn_api::Code;
 use cairn_api::admin::*;
-use cairn_meta::convert::to_device;
-use cairn_meta::convert::{device_named, invalid, maintenance_of, page_size, parse, to_node};
+use cairn_meta::convert::{device_named, invalid, maintenance_of, page_size, parse, to_device, to_node};
 use cairn_meta::leader::ClusterView;
 use cairn_meta::limits::{DEVICES_PER_NODE_MAX, PAGE_MAX};
 use cairn_meta::queries;

@@ -4,8 +4,7 @@
 use std::collections::BTreeSet;
 
 use cairn_api::admin::*;
-use cairn_meta::convert;
-use cairn_meta::convert::invalid;
+use cairn_meta::convert::{self, invalid};
 use cairn_meta::limits::PAGE_MAX;
 use cairn_meta::state::command::{EndRootStep, NoteRootStep, RotateRoot};
 use cairn_trust::limits::CERTIFICATE_BYTES_MAX;

@@ -102,7 +102,8 @@ impl Method {
     }
 }
 
-/// The responses of a server-streaming call. With a bare `BoxStream`, rustc can't prove that the call's future is `Send`.
+/// The responses of a server-streaming call. With a bare `BoxStream`, rustc can't prove that the call's future is
+/// `Send`.
 struct ResponseStream(BoxStream<Bytes>);
 
 impl Stream for ResponseStream {

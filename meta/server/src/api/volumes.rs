@@ -6,8 +6,9 @@ use std::ops::Bound::{Excluded, Included};
 use cairn_api::admin;
 use cairn_api::admin::*;
 use cairn_api::names::METADATA;
-use cairn_meta::convert::to_schedule;
-use cairn_meta::convert::{invalid, page_size, parse, spread, to_failure_domain, to_placement, to_volume, volume_key};
+use cairn_meta::convert::{
+    invalid, page_size, parse, spread, to_failure_domain, to_placement, to_schedule, to_volume, volume_key,
+};
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::readers::check_not_open;
 use cairn_meta::limits::{DEFAULT_REPLICAS, FLATTEN_FREE_PERCENT_MIN, PAGE_BYTES_MAX, PAGE_MAX, PAGE_VISITS_MAX};

@@ -1,8 +1,7 @@
 //! Handles the messages of movers (the processes that copy data to and from backup stores): their reports, their polls
 //! for work, and the results of jobs and queries.
 
-use cairn_api::admin;
-use cairn_api::admin::{JobFailure, RestoreOptions};
+use cairn_api::admin::{self, JobFailure, RestoreOptions};
 use cairn_api::internal::CatalogQuery;
 use cairn_api::internal::*;
 use cairn_api::limits::{DAMAGED_SERIES_MAX, JOB_TEXT_BYTES_MAX, STORES_MAX};
@@ -94,14 +93,15 @@ impl Leader {
         let Ok(job) = cx.state.backups.job(id) else { return };
         let has_failed = job.end.as_ref().is_some_and(|end| end.failure.is_some());
         let result = if has_failed { "failed" } else { "done" };
-        metrics::counter!("cairn_meta_jobs_ended_total", "kind" => job.spec.kind.to_proto().as_str(), "result" => result).increment(1);
+        let kind = job.spec.kind.to_proto().as_str();
+        metrics::counter!("cairn_meta_jobs_ended_total", "kind" => kind, "result" => result).increment(1);
         if let Some(owner) = job.spec.owner {
             watch.survey.visit(cx.state, &watch.movers, owner, now_ms);
         }
     }
 
-    /// Returns the jobs that the caller's `request` has enqueued. Asks the devices to confirm the snapshots for which those
-    /// jobs wait.
+    /// Returns the jobs that the caller's `request` has enqueued. Asks the devices to confirm the snapshots for which
+    /// those jobs wait.
     pub fn poll_backup_request(
         &mut self,
         cx: &Context<'_>,

@@ -3,8 +3,8 @@
 //! reports it has received.
 //!
 //! Safety does not depend on these decisions. [`State::apply`] checks every change of a group, and
-//! [`Observations::displaceable`] determines which holder a repair worker may displace. A wrong decision only costs time or a
-//! surplus replica.
+//! [`Observations::displaceable`] determines which holder a repair worker may displace. A wrong decision only costs
+//! time or a surplus replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

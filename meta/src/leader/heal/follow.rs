@@ -1,5 +1,5 @@
-//! Keeps the leader's in-memory `Observations` consistent with the replicated state. Works on the differences between two
-//! copies of the state, so the cost depends on the changes and not on the cluster's size.
+//! Keeps the leader's in-memory `Observations` consistent with the replicated state. Works on the differences between
+//! two copies of the state, so the cost depends on the changes and not on the cluster's size.
 
 use cairn_proto::ids::{DeviceId, GuestTurn, VolumeId};
 use cairn_proto::time::Time;

@@ -50,8 +50,8 @@ impl Leader {
         Ok(response)
     }
 
-    /// Removes expired performance samples before a new load report is stored. Returns the response to that report, which
-    /// tells the sender how often to report.
+    /// Removes expired performance samples before a new load report is stored. Returns the response to that report,
+    /// which tells the sender how often to report.
     fn expire_samples(&mut self, cx: &Context<'_>) -> Result<ReportLoadResponse, Refusal> {
         cx.check_leader()?;
         let state = cx.state;

@@ -172,8 +172,8 @@ impl SnapshotJobs {
         };
     }
 
-    /// Starts working on `request`, or returns its status if it is already known. The job is abandoned [`JOB_REQUEST_TTL_MS`]
-    /// after the last call.
+    /// Starts working on `request`, or returns its status if it is already known. The job is abandoned
+    /// [`JOB_REQUEST_TTL_MS`] after the last call.
     pub fn submit(&mut self, state: &State, now: Time, by: Option<Caller>, request: JobRequest) -> Progress {
         let id = request.id();
         if !self.jobs.contains_key(&id) {

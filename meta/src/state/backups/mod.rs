@@ -309,6 +309,7 @@ impl JobKind {
         }
     }
 
+    /// Returns the RPC whose permission a caller needs for a job of this kind.
     pub fn rpc(self) -> Rpc {
         match self {
             JobKind::Backup => Rpc::CreateBackups,
@@ -339,6 +340,7 @@ impl JobSpec {
 }
 
 impl BackupState {
+    /// Returns the open or ended job `id`. Fails if it is unknown, or has been dropped from the history.
     pub fn job(&self, id: u64) -> Result<&Job, Refusal> {
         self.open
             .get(&id)

@@ -100,6 +100,7 @@ impl State {
         order.restore.as_ref().map_or(Ok(()), |it| self.check_restore(it))
     }
 
+    /// Checks that a restore with these options could create its target volume.
     pub fn check_restore(&self, restore: &RestoreOptions) -> Result<(), Refusal> {
         let target = &restore.target;
         let partial = format!("{}{RESTORING}", restore.target);

@@ -215,7 +215,8 @@ impl State {
             return at_risk.try_for_each(|it| {
                 it.check_unlocked(
                     &volume.name,
-                    "the replicas found after the metadata recovery cannot be discarded before then",
+                    "the replicas that the metadata recovery found may be its last ones, so they \
+                     can't be discarded yet",
                 )
             });
         }

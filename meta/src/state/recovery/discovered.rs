@@ -106,8 +106,8 @@ impl DiscoveredVolume {
         configs.flat_map(|config| config.devices().chain(config.rescue.iter().copied()))
     }
 
-    /// Returns how completely the reported replicas cover the volume. `reported` is the set of devices that have finished
-    /// reporting.
+    /// Returns how completely the reported replicas cover the volume. `reported` is the set of devices that have
+    /// finished reporting.
     pub fn coverage(&self, reported: &BTreeSet<DeviceId>) -> Coverage {
         let is_complete =
             |volume: &Volume| indexes(volume).all(|index| self.complete_config(volume, index, reported).is_some());

@@ -1,9 +1,9 @@
 //! Recovers lost metadata from the devices, the holders and an optional backup. `proto/RULES.md` has the rules M1 to
 //! M10, each with the data loss that it prevents.
 //!
-//! [`State::recover`] takes every volume out of service and turns it into a [`DiscoveredVolume`] record. Devices and holders then
-//! report what they know (`report.rs`). Finally the operator puts the volumes back into service (`finish.rs`).
-//! Invariants:
+//! [`State::recover`] takes every volume out of service and turns it into a [`DiscoveredVolume`] record. Devices and
+//! holders then report what they know (`report.rs`). Finally the operator puts the volumes back into service
+//! (`finish.rs`). Invariants:
 //!
 //! 1. A volume id is always in exactly one state: served, found, unknown, deleted, or not yet allocated.
 //! 2. Only the commands of this module see a found volume. So nothing attaches, reconfigures, heals or drops it.

@@ -4,8 +4,7 @@
 use std::collections::BTreeSet;
 
 use cairn_api::Code;
-use cairn_proto::keys::PublicKey;
-use cairn_proto::keys::{Fingerprint, REVOKED_KEYS_MAX};
+use cairn_proto::keys::{Fingerprint, PublicKey, REVOKED_KEYS_MAX};
 use cairn_trust::{Role, Roles};
 
 use crate::state::access::Caller;

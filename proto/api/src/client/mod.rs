@@ -613,8 +613,8 @@ mod tests {
         assert_eq!(error.code, Code::InvalidArgument, "{error}");
     }
 
-    /// So the reads in flight are answered when the log of the leader fails. Another member leads a moment later, and a client that is
-    /// just attaching need not give up.
+    /// So the reads in flight are answered when the log of the leader fails. Another member leads a moment later, and a
+    /// client that is just attaching need not give up.
     #[test]
     fn a_member_that_has_stopped_is_no_reason_to_give_up() {
         let reply = |code: &'static str| {

@@ -295,8 +295,9 @@ impl Group {
         self.decide_early(cx, read);
     }
 
-    /// Advances a read issued during the replica comparison, once all queried members have responded or timed out:
-    /// completes it, queries more members, or defers it.
+    /// Decides what to do with a read that the guest issued while the replicas were still being compared after an
+    /// attach, once all queried replicas have responded or timed out: return the data, query more replicas, or wait for
+    /// the comparison.
     fn decide_early(&mut self, cx: &mut Context, read: u64) {
         let state = self.io.early.reads.get(&read);
         let Some(state) = state.filter(|state| matches!(state.stage, Stage::Reading)) else {

@@ -8,8 +8,8 @@
 //! - `seal`: when members are compared, and when the group is served; `compare`: which copies make them equal
 //! - `early`: guest I/O during the comparison
 //! - `write`: when a write is acknowledged (`acknowledge`); `undo`: when it fails
-//! - `read`: which member is read, and when no replica can be read (`read_out_of_members`); `confirm`: whether the result
-//!   may be returned; `blank`: whether zeroes must be written
+//! - `read`: which member is read, and when no replica can be read (`read_out_of_members`); `confirm`: whether the
+//!   result may be returned; `blank`: whether zeroes must be written
 //! - `inform`: which members count towards quorums
 //! - `copy`: which blocks are copied to a member, and from which source
 //! - `views`: the effects of snapshots; `flatten`: copying a clone's origin

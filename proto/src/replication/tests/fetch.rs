@@ -238,8 +238,8 @@ fn nothing_is_written_for_a_holder_that_was_superseded_while_it_was_fetched() {
     );
 }
 
-/// Until a group is served its members are waited for, and who holds it up must be seen at once: no copy of that time is a
-/// matter between two members.
+/// Until a group is served its members are waited for, and who holds it up must be seen at once: no copy of that time
+/// is a matter between two members.
 #[test]
 fn before_a_group_is_served_the_coordinator_copies_itself() {
     let mut world = behind(usual());

@@ -256,7 +256,8 @@ fn a_fresh_attachment_lets_a_device_take_the_place_of_a_lost_one_without_which_n
     check_exchanged(&mut world, h, 0);
 }
 
-/// One replica is enough, only device 0 is in sync, and its copy is to move to device 2. Returns how many are in sync then.
+/// One replica is enough, only device 0 is in sync, and its copy is to move to device 2. Returns how many are in sync
+/// then.
 fn copies_after_a_move_of_the_only_one(planted: Planted) -> usize {
     let mut world = World::new(1, Faults::default(), ReplicationLimits { planted, ..usual() });
     world.meta.quorums.allow_single_replica = true;

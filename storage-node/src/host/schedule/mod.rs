@@ -1,8 +1,8 @@
 //! The I/O scheduler, which decides which request is submitted to the store next, and when. See "Fairness" in
 //! DESIGN.md.
 //!
-//! Fair queueing can only choose among requests that are still waiting here. So [`depth`], [`repair_throttle`] and [`listings`]
-//! hold back requests that would otherwise fill the device ahead of a guest.
+//! Fair queueing can only choose among requests that are still waiting here. So [`depth`], [`repair_throttle`] and
+//! [`listings`] hold back requests that would otherwise fill the device ahead of a guest.
 
 mod depth;
 mod listings;

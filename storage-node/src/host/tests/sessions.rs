@@ -408,8 +408,8 @@ fn answers_to_a_connection_that_is_gone_are_dropped() {
     assert_eq!(world.host.status().requests, 0);
 }
 
-/// Meta sees a replica that no configuration names and says to drop it. It becomes a member again, and is filled. Then what
-/// meta said arrives.
+/// Meta sees a replica that no configuration names and says to drop it. It becomes a member again, and is filled. Then
+/// what meta said arrives.
 #[test]
 fn a_replica_that_was_named_again_meanwhile_is_not_dropped() {
     let mut world = World::new();
@@ -433,8 +433,8 @@ fn a_replica_that_was_named_again_meanwhile_is_not_dropped() {
     assert_eq!(world.host.inventory(), [HeldReplica { epoch, ..held() }]);
 }
 
-/// A device has lost a part of its index, so nobody can compare it, and it was ejected. To be filled again it begins anew; but
-/// only when a later configuration says that it joins, and once.
+/// A device has lost a part of its index, so nobody can compare it, and it was ejected. To be filled again it begins
+/// anew; but only when a later configuration says that it joins, and once.
 #[test]
 fn a_replica_whose_index_is_lost_begins_anew_when_it_joins_again() {
     let mut world = World::new();

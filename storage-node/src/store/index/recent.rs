@@ -2,9 +2,9 @@
 //! listed without reading index pages.
 //!
 //! Invariant, for each group: every block whose version is above the group's *floor* has either an exact change with
-//! that version in the list, or a [`ChangeKind::Lookup`] on its page with at least that version. An outdated exact change is
-//! overruled by a change with a higher version, or by a `Lookup` with at least its version. The order of changes is
-//! therefore irrelevant, and any change may be dropped if the floor is raised to its version.
+//! that version in the list, or a [`ChangeKind::Lookup`] on its page with at least that version. An outdated exact
+//! change is overruled by a change with a higher version, or by a `Lookup` with at least its version. The order of
+//! changes is therefore irrelevant, and any change may be dropped if the floor is raised to its version.
 //!
 //! The list is a queue of segments. Writes are appended to the last segment, which is sorted when it is full. When the
 //! list is full, the oldest segment is dropped, so the history of all groups reaches equally far back in time.
@@ -418,7 +418,8 @@ impl Index {
         if let Some(replica) = self.replicas.get_mut(&at.group) {
             (replica.newest, replica.top) = (replica.newest.max(version), replica.top.max(at.layer));
         }
-        // A copy may replace a higher version. Its `Lookup` entry must overrule that change and stay in the list as long.
+        // A copy may replace a higher version. Its `Lookup` entry must overrule that change and stay in the list as
+        // long.
         let replaced = match kind == ChangeKind::Lookup && !self.planted.is(Planted::RecentTrustsReplicas) {
             true => self.layers_of(at.key()).map(|(_, chunk)| chunk.newest).max(),
             false => None,

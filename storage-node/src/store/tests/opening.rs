@@ -37,8 +37,8 @@ fn a_long_log_is_read_ahead_and_index_pages_for_many_batches_together() {
     );
 }
 
-/// A group's replica goes and comes back while its leaf is the only one in memory: the leaf that takes its range over has to
-/// be read in the middle of what is applied together.
+/// A group's replica goes and comes back while its leaf is the only one in memory: the leaf that takes its range over
+/// has to be read in the middle of what is applied together.
 #[test]
 fn a_leaf_that_takes_over_the_range_of_another_is_read_when_it_is_needed() {
     let limits = StoreLimits {
@@ -140,8 +140,9 @@ fn left(rig: &Rig, at: DeviceBlock, content: &[u8; BLOCK_BYTES]) -> MemoryDevice
     device
 }
 
-/// The batch that ends recovery ends in zeroes as the record does whose place it takes: of both writes together the first may
-/// become whole. It was never acknowledged, and the recovery that did not believe it had not told anybody yet.
+/// The batch that ends recovery ends in zeroes as the record does whose place it takes: of both writes together the
+/// first may become whole. It was never acknowledged, and the recovery that did not believe it had not told anybody
+/// yet.
 #[test]
 fn a_torn_record_that_the_end_of_recovery_has_made_whole_is_a_batch_in_flight_as_before() {
     let mut rig = Rig::new(20_000, StoreLimits::default(), 1);

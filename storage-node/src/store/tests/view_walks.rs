@@ -1,4 +1,5 @@
-//! Random walks through snapshots, deletions and rollbacks: while pages are left to remove, and while replay loses some.
+//! Random walks through snapshots, deletions and rollbacks: while pages are left to remove, and while replay loses
+//! some.
 
 use cairn_proto::block::BlockState;
 use cairn_proto::disk::{DeviceBlock, DiskOp};

@@ -129,8 +129,8 @@ impl Image {
     }
 
     /// Returns a copy of the device in which structure `number` is overwritten with `content`. Shorter content leaves
-    /// the remaining bytes unchanged, and longer content is truncated. If `fix_crcs` is set, the structure's CRC and the
-    /// references to it are fixed up.
+    /// the remaining bytes unchanged, and longer content is truncated. If `fix_crcs` is set, the structure's CRC and
+    /// the references to it are fixed up.
     pub fn with(&self, number: usize, content: &[u8], fix_crcs: bool) -> MemoryDevice {
         let mut changed = BTreeMap::from([(number, self.structures[number].clone())]);
         let target = changed.get_mut(&number).expect("it was just put there");

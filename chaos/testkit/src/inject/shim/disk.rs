@@ -425,7 +425,8 @@ impl<M: Media, T> Disk<M, T> {
         Ok(())
     }
 
-    /// Takes all rules away; what waited is done now, in its order. The power stays as it is, and so does harm that was done.
+    /// Takes all rules away; what waited is done now, in its order. The power stays as it is, and so does harm that was
+    /// done.
     pub fn heal(&mut self) -> Vec<(T, Answer)> {
         self.rules.clear();
         let waiting = std::mem::take(&mut self.waiting);
@@ -487,7 +488,8 @@ impl<M: Media, T> Disk<M, T> {
         self.cache.flush()
     }
 
-    /// Flips so many bits where there is data, within `range` if there is one. Gives how many: none where there is no data.
+    /// Flips so many bits where there is data, within `range` if there is one. Gives how many: none where there is no
+    /// data.
     ///
     /// # Errors
     /// Of the backing file.

@@ -20,7 +20,8 @@ const DEVICE_INODE: INodeNo = INodeNo(2);
 /// Whatever is known of the file may change by commands: nothing is cached.
 const TTL: Duration = Duration::ZERO;
 
-/// From the writing to the end of the flush of a write that is to be durable: as on a real device, the power can go between the two.
+/// From the writing to the end of the flush of a write that is to be durable: as on a real device, the power can go
+/// between the two.
 const FLUSH_TIME: Duration = Duration::from_millis(1);
 
 /// The pending FUSE reply for a request to the simulated disk.

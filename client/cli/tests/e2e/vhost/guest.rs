@@ -17,7 +17,8 @@ fn boot(guest: &Guest, socket: &Path, awaits_another: bool) -> Vm {
     Vm::on(guest, &format!("{VHOST_USER}{}", socket.display()), &[], awaits_another)
 }
 
-/// Names another build of `cairn`. Then it and this build take turns at being the export, as in an upgrade and its way back.
+/// Names another build of `cairn`. Then it and this build take turns at being the export, as in an upgrade and its way
+/// back.
 const OTHER_BUILD: &str = "CAIRN_OTHER_BUILD";
 
 #[test]

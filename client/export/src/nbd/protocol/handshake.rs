@@ -112,8 +112,8 @@ pub enum HandshakeAction {
     Send(Vec<u8>),
     /// Look up the names of all exports and pass them to [`Handshake::supply_exports`].
     ListExports,
-    /// Look up the named export and pass the result to [`Handshake::supply_description`]. An empty name means the default
-    /// export, if there is one.
+    /// Look up the named export and pass the result to [`Handshake::supply_description`]. An empty name means the
+    /// default export, if there is one.
     Describe(String),
     /// Look up the dirty bitmaps of the named export and pass them to [`Handshake::supply_bitmaps`].
     ListBitmaps(String),

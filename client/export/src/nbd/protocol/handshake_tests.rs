@@ -7,8 +7,8 @@ const INFO: ExportInfo = ExportInfo {
     read_only: false,
 };
 
-/// Runs a handshake on `input`, cut into pieces of `step` bytes, with one export `disk`. Gives what was sent, and how it
-/// ended.
+/// Runs a handshake on `input`, cut into pieces of `step` bytes, with one export `disk`. Gives what was sent, and how
+/// it ended.
 fn run(input: &[u8], step: usize) -> (Vec<u8>, Option<HandshakeAction>) {
     run_on(&mut Handshake::new(), input, step)
 }

@@ -133,8 +133,8 @@ fn put_chunk(out: &mut Outbox, flags: u16, kind: u16, cookie: u64, length: usize
     out.push_small(head);
 }
 
-/// Queues a structured read reply. All-zero buffers are sent as holes, unless `unfragmented` requires a single chunk. The zero
-/// check is cheap compared with sending, because it stops at the first non-zero block of each buffer.
+/// Queues a structured read reply. All-zero buffers are sent as holes, unless `unfragmented` requires a single chunk.
+/// The zero check is cheap compared with sending, because it stops at the first non-zero block of each buffer.
 fn read_chunks(out: &mut Outbox, cookie: u64, mut offset: u64, pieces: Vec<Bytes>, unfragmented: bool) {
     let mut runs: Vec<(bool, usize, Vec<Bytes>)> = Vec::with_capacity(1);
     for piece in pieces.into_iter().filter(|piece| !piece.is_empty()) {

@@ -9,8 +9,7 @@ use cairn_meta::convert::{invalid, non_empty, page_size};
 use cairn_meta::limits::{JOB_PAGE_MAX, PAGE_MAX, VOLUMES_AT_ONCE_MAX};
 use cairn_meta::queries::backups::{to_failure, to_jobs};
 use cairn_meta::state::access::Rpc;
-use cairn_meta::state::backups;
-use cairn_meta::state::backups::{METADATA_ID, tenant_of};
+use cairn_meta::state::backups::{self, METADATA_ID, tenant_of};
 use cairn_proto::ids::VolumeId;
 use tonic::Status;
 

@@ -3,8 +3,7 @@
 
 use cairn_api::FreeText;
 use cairn_api::internal::*;
-use cairn_meta::convert::found_volume;
-use cairn_meta::convert::{cluster_id, device_id, domain, invalid, run_id};
+use cairn_meta::convert::{cluster_id, device_id, domain, found_volume, invalid, run_id};
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::nodes::{check_node, check_own};
 use cairn_meta::limits::{ADDRESSES_MAX, DEVICES_PER_NODE_MAX, INVENTORY_PAGE_MAX};

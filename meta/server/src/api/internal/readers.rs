@@ -2,8 +2,7 @@
 
 use cairn_api::admin;
 use cairn_api::internal::*;
-use cairn_meta::convert::to_volume;
-use cairn_meta::convert::{generation, routes_of, to_group};
+use cairn_meta::convert::{generation, routes_of, to_group, to_volume};
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::keys::ReadTarget;
 use cairn_meta::queries::snapshots::{layer_of, to_snapshot};

@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use cairn_api::internal::{HeartbeatRequest, HeartbeatResponse, RelayRequest, RelayResponse, RelayedHeartbeat};
 use cairn_api::{Code, MetaClient};
-use cairn_meta::convert;
-use cairn_meta::convert::invalid;
+use cairn_meta::convert::{self, invalid};
 use cairn_meta::limits::{RELAY_BATCH_MAX, RELAY_INTERVAL_MS, RELAY_SHARE_MAX, RELAY_TIMEOUT_MS, RELAY_TURN_MAX};
 use cairn_meta::state::Refusal;
 use cairn_meta::state::access::{Caller, Rpc};

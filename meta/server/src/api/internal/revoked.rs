@@ -3,11 +3,9 @@
 use std::collections::BTreeSet;
 
 use cairn_api::internal::{GetRevokedRequest, GetRevokedResponse, RevokedList};
-use cairn_meta::convert::invalid;
-use cairn_meta::convert::revoked_list;
+use cairn_meta::convert::{invalid, revoked_list};
 use cairn_meta::state::command::RestoreRevoked;
-use cairn_proto::revoked;
-use cairn_proto::revoked::{PAGE_KEYS_MAX, PAGES_PER_CALL_MAX};
+use cairn_proto::revoked::{self, PAGE_KEYS_MAX, PAGES_PER_CALL_MAX};
 use tonic::Status;
 
 use crate::api::call::{Call, refusal_status};

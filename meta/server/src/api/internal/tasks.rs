@@ -3,10 +3,8 @@
 
 use std::time::Duration;
 
-use cairn_api::internal;
-use cairn_api::internal::{AnswerTaskRequest, CloseSpansRequest, EndAttemptRequest, Notice, WatchRequest};
-use cairn_meta::convert;
-use cairn_meta::convert::{generation, invalid};
+use cairn_api::internal::{self, AnswerTaskRequest, CloseSpansRequest, EndAttemptRequest, Notice, WatchRequest};
+use cairn_meta::convert::{self, generation, invalid};
 use cairn_meta::leader::snapshot_jobs::{JobRequest, Progress};
 use cairn_meta::limits::{JOB_REQUEST_WAIT_MS, NOTICE_TASKS_MAX, PAGE_MAX, TASKS_QUEUED_MAX, WATCH_INTERVAL_MS};
 use cairn_meta::state::Outcome;
@@ -21,8 +19,8 @@ use tonic::Status;
 use crate::api::call::{Call, ServiceContext, refusal_status};
 use crate::process::lock;
 
-/// Submits `request`, a snapshot or rollback request, to the snapshot scheduler and waits up to `JOB_REQUEST_WAIT_MS`. Returns
-/// `None` once the request is complete, or else a description of what the leader is still waiting for.
+/// Submits `request`, a snapshot or rollback request, to the snapshot scheduler and waits up to `JOB_REQUEST_WAIT_MS`.
+/// Returns `None` once the request is complete, or else a description of what the leader is still waiting for.
 pub(crate) async fn submit_and_wait(call: &Call, request: JobRequest) -> Result<Option<String>, Status> {
     call.check_audit_share()?;
     let end = Instant::now() + Duration::from_millis(JOB_REQUEST_WAIT_MS);

@@ -30,9 +30,9 @@ impl ResyncComparison {
         self.source
     }
 
-    /// Restarts the source's and the target's block lists at `chunk` under a new `id`, because a deleted snapshot's
-    /// blocks now belong to its successor, which invalidates lists in progress (rule V16). Earlier chunks that were
-    /// equal in every snapshot are still equal.
+    /// Restarts the comparison of the two replicas at `chunk`, under the new request id `id`. Needed when a snapshot is
+    /// deleted during the comparison: its blocks move to the next snapshot, so the block lists in flight are out of
+    /// date (rule V16). The chunks before `chunk` stay equal, and are not compared again.
     pub(crate) fn repeat_chunk(&mut self, id: u64, chunk: ChunkIndex) {
         self.id = id;
         self.streams = [ListStream::from_chunk(chunk), ListStream::from_chunk(chunk)];

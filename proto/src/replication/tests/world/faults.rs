@@ -131,8 +131,8 @@ impl World {
         held.state.content = Content::Data(checksum);
     }
 
-    /// Ends all faults and lets the last holder come to rest. Everything it was asked must end, even if one device stays full, and
-    /// when that has room too all of its members must become complete.
+    /// Ends all faults and lets the last holder come to rest. Everything it was asked must end, even if one device
+    /// stays full, and when that has room too all of its members must become complete.
     pub(in crate::replication::tests) fn heal(&mut self) {
         (self.meta.down, self.faults.meta) = (false, false);
         self.cut.clear();
@@ -151,8 +151,8 @@ impl World {
         self.come_to_rest(|world| world.is_complete(world.holders.len() - 1));
     }
 
-    /// Lets things go on until the holder has sent such a message to each of these devices, and takes these messages off
-    /// their ways.
+    /// Lets things go on until the holder has sent such a message to each of these devices, and takes these messages
+    /// off their ways.
     pub(in crate::replication::tests) fn catch<const N: usize>(
         &mut self,
         h: usize,

@@ -624,3 +624,21 @@ fn a_device_goes_on_if_a_superblock_of_the_new_level_can_not_be_written() {
 fn a_write_beyond_a_lost_growth_ends_when_the_volume_can_grow_again() {
     assert_kept_in_an_upgrade(80_154_532);
 }
+
+#[test]
+fn schedules_the_trash_and_backups_run_with_wrong_clocks_and_the_same_twice() {
+    let reports = [1, 5, 6].map(|seed| run(Options::with_schedules(seed), Keep::Hash).0);
+    reports.iter().for_each(assert_kept);
+    for name in [
+        "scheduled-taken",
+        "scheduled-deleted",
+        "expired",
+        "purged",
+        "jobs-ended",
+    ] {
+        let has_it = |report: &Report| report.stats.snapshots.contains_key(name);
+        assert!(reports.iter().any(has_it), "no seed has {name}");
+    }
+    assert!(reports.iter().any(|it| it.stats.faults.contains_key("wrong-clock")));
+    assert_eq!(run(Options::with_schedules(1), Keep::Hash).0.hash, reports[0].hash);
+}

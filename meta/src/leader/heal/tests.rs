@@ -11,12 +11,14 @@ mod unequal_replicas;
 
 use std::time::Duration;
 
+use cairn_api::Code;
 use cairn_proto::ids::*;
 use cairn_proto::replication::GroupPhase;
 use cairn_proto::time::Time;
 
 use super::observations::{AttachmentReport, GroupReport, Observations, Progress};
 use super::{HealSettings, decide};
+use crate::leader::testing::{OWN_ID, Rig};
 use crate::limits::*;
 use crate::state::command::*;
 use crate::state::events::EventKind;
@@ -24,6 +26,16 @@ use crate::state::model::*;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
 
 const NODES: u8 = 5;
+
+/// Returns the command that creates volume `v` with one replica.
+fn single_replica(size_bytes: u64) -> CreateVolume {
+    CreateVolume {
+        replicas: 1,
+        write_quorum: 1,
+        allow_single_replica: true,
+        ..create("v", size_bytes)
+    }
+}
 
 /// A cluster with its leader, and a clock.
 struct Story {
@@ -481,6 +493,30 @@ fn a_repair_worker_whose_node_dies_is_followed_by_another() {
         Some(generation)
     );
     story.attach(9, true);
+}
+
+#[test]
+fn a_newly_elected_leader_refuses_a_repair_worker_without_a_task() {
+    let mut rig = Rig::new(3);
+    rig.apply(create("v", GIB));
+    rig.apply(attach("v", 1, false));
+    rig.fixture.release(VolumeId(1), false);
+    rig.pass(UNEQUAL_REPLICAS_PAUSE_MS / 1000 + 2);
+    let attach_worker = |rig: &mut Rig, number| {
+        let caller = rig.node(number).caller.clone();
+        let mut command = Command::from(Attach {
+            repair_worker: true,
+            ..attach("v", 9, false)
+        });
+        let prepared = rig.call_as(&caller, |leader, cx, access| {
+            leader.prepare_command(cx, access, &mut command)
+        });
+        prepared.map_err(|refusal| refusal.code)
+    };
+    assert_eq!(attach_worker(&mut rig, 1), Ok(()), "node 1 has the task");
+    assert_eq!(attach_worker(&mut rig, 2), Err(Code::Denied));
+    rig.elect(OWN_ID);
+    assert_eq!(attach_worker(&mut rig, 1), Err(Code::Denied));
 }
 
 #[test]

@@ -7,8 +7,10 @@ use cairn_proto::tasks::Reply;
 
 use super::*;
 use crate::leader::heal::{HealSettings, decide};
-use crate::limits::{FREEZE_RESPONSE_MS, HOLD_BACK_MS, HOLDER_SILENCE_MS};
-use crate::state::command::{Attach, FlattenVolume};
+use crate::limits::{
+    FREEZE_RESPONSE_MS, HOLD_BACK_MS, HOLDER_SILENCE_MS, UNEQUAL_REPLICAS_PAUSE_MS, URGENT_TASKS_PER_NODE_MAX,
+};
+use crate::state::command::{Attach, CreateVolume, FlattenVolume};
 use crate::state::guests::CurrentGuest;
 use crate::state::history::tests::{V, W, clone};
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device};
@@ -113,6 +115,35 @@ impl Story {
         self.pass(1);
     }
 
+    /// Lets a second pass, and plays the repair workers. Each attaches its volume and releases it a second later,
+    /// unless it takes part in a snapshot attempt.
+    fn run_workers(&mut self) {
+        for id in Vec::from_iter(self.view.tasks.keys().copied()) {
+            let volume = self.fixture.0.volumes()[&id].clone();
+            if volume.is_held_for_guest() {
+                let command = Attach {
+                    repair_worker: true,
+                    displace: self.view.displaceable(id, &self.fixture.0, self.now),
+                    ..attach(&volume.name, 9, false)
+                };
+                self.fixture.apply(command).unwrap();
+            } else if let Some(task) = self.tasks.get(&id).filter(|task| task.generation == volume.generation) {
+                self.snapshot_jobs.handle_response(TaskResponse {
+                    volume: id,
+                    generation: task.generation,
+                    number: task.views.last_number,
+                    reply: Reply::Ready {
+                        cut: Version::end_of(task.generation),
+                        size_bytes: GIB,
+                    },
+                });
+            } else if volume.holder.is_some() {
+                self.fixture.release(id, true);
+            }
+        }
+        self.pass(1);
+    }
+
     fn is_refused(&self, code: Code) -> bool {
         matches!(&self.progress, Some(Progress::Refused(refusal)) if refusal.code == code)
     }
@@ -214,6 +245,58 @@ fn a_repair_worker_takes_the_snapshot_of_a_dead_holder_under_a_new_number() {
 }
 
 #[test]
+fn a_snapshot_covers_more_volumes_of_dead_holders_than_a_node_has_repair_workers() {
+    let mut story = Story::new(&[]);
+    story.fixture.release(V, true);
+    story.fixture.release(W, true);
+    let mut names = Vec::new();
+    for number in 0..=URGENT_TASKS_PER_NODE_MAX {
+        let name = format!("x{number}");
+        let on_node_1 = CreateVolume {
+            replicas: 1,
+            write_quorum: 1,
+            allow_single_replica: true,
+            silent: vec![device(2), device(3)],
+            ..create(&name, GIB)
+        };
+        story.fixture.apply(on_node_1).unwrap();
+        story.fixture.apply(attach(&name, 1, false)).unwrap();
+        names.push((story.fixture.0.find(&by_name(&name)).unwrap().0, "s".to_string()));
+    }
+    story.pass(HOLDER_SILENCE_MS / 1000 + 1);
+    story.wish = Some(JobRequest::Snapshots {
+        names,
+        details: SnapshotOptions::default(),
+    });
+    story.pass(1);
+    assert_eq!(story.view.tasks_of(NodeId(1)).len(), URGENT_TASKS_PER_NODE_MAX);
+    (0..10).for_each(|_| story.run_workers());
+    assert_eq!(story.progress, Some(Progress::Done));
+}
+
+#[test]
+fn a_snapshot_of_several_volumes_starts_over_when_one_at_rest_is_rolled_back() {
+    let mut story = Story::new(&[]);
+    story.fixture.release(V, true);
+    let earlier = story.fixture.take(V, "earlier");
+    story.wish = Some(JobRequest::Snapshots {
+        names: vec![(V, "s".to_string()), (W, "s".to_string())],
+        details: SnapshotOptions::default(),
+    });
+    story.pass(1);
+    let first_number = story.tasks[&W].views.last_number;
+    story.fixture.apply(story.fixture.rollback(earlier, false)).unwrap();
+    story.ready(W);
+    assert!(
+        story.fixture.history().named("s").is_none(),
+        "the cut of `w` may be older than the rollback of `v`"
+    );
+    assert!(story.tasks[&W].views.last_number > first_number);
+    story.ready(W);
+    assert_eq!(story.progress, Some(Progress::Done));
+}
+
+#[test]
 fn nobody_goes_on_before_all_have_closed_and_a_late_release_starts_over() {
     let only_one_has_closed = |planted| {
         let mut story = Story::new(&[V, W]);
@@ -289,6 +372,28 @@ fn a_forced_rollback_waits_until_a_repair_worker_has_fenced_the_guest() {
         (story.tasks[&V].step, &story.fixture.history().rollback),
         (Step::Settle, &None)
     );
+    story.fixture.release(V, true);
+    story.pass(1);
+    assert_eq!(story.progress, Some(Progress::Done));
+}
+
+#[test]
+fn a_forced_rollback_renews_the_task_of_a_repair_worker_that_the_guest_has_just_displaced() {
+    let mut story = Story::new(&[]);
+    let snapshot = story.fixture.take(V, "s");
+    story.fixture.release(V, false);
+    story.pass(UNEQUAL_REPLICAS_PAUSE_MS / 1000 + 1);
+    story.worker_attaches();
+    // No healing round runs between the guest's attachment and its eviction.
+    story.fixture.apply(attach("v", 1, false)).unwrap();
+    story.wish = Some(JobRequest::RollBack(story.fixture.rollback(snapshot, true)));
+    story.pass(1);
+    assert_eq!(
+        story.view.tasks[&V].generation_seen,
+        story.fixture.0.volumes()[&V].generation,
+        "a node runs each task only once"
+    );
+    story.worker_attaches();
     story.fixture.release(V, true);
     story.pass(1);
     assert_eq!(story.progress, Some(Progress::Done));

@@ -1,7 +1,5 @@
 //! Balancing, levels of fullness, profiles, and their explanations. Devices have 1 TiB, and full groups 3 % of that.
 
-use cairn_api::Code;
-
 use super::*;
 use crate::leader::heal::balance::Phase;
 use crate::leader::heal::explain::{Diagnosis, explain};
@@ -15,12 +13,18 @@ const V: VolumeId = VolumeId(1);
 impl Story {
     /// A node in each of these racks, and a full volume of so many groups with a guest.
     fn filled(racks: &[&str], groups: u64) -> Story {
+        let story = Story::filled_with(racks, create("v", groups * 32 * GIB));
+        assert_eq!(story.fixture.0.groups().len() as u64, groups);
+        story
+    }
+
+    /// The same with another volume.
+    fn filled_with(racks: &[&str], volume: CreateVolume) -> Story {
         let mut story = Story::new();
         (story.fixture, story.alive) = (Fixture::new(0), vec![]);
         story.view.reset(story.now);
         racks.iter().for_each(|rack| story.add(rack));
-        story.fixture.apply(create("v", groups * 32 * GIB)).unwrap();
-        assert_eq!(story.fixture.0.groups().len() as u64, groups);
+        story.fixture.apply(volume).unwrap();
         story.attach(1, false);
         story.measure();
         story
@@ -206,6 +210,16 @@ fn replicas_leave_a_closed_device_against_the_weights_and_do_not_come_back() {
         (story.settle(), story.counts(), story.settle()),
         (6, vec![27, 27, 27, 6], 0)
     );
+}
+
+#[test]
+fn a_single_replica_does_not_move_back_before_its_new_device_has_reported_its_space() {
+    let mut story = Story::filled_with(&[""; 2], single_replica(32 * GIB));
+    // With these weights, the replica fills 31 % of device 1, or 12 % of device 2.
+    story.set(1, 10, None);
+    story.set(2, 25, None);
+    let moves: usize = (0..60).map(|_| story.move_for_a_second()).sum();
+    assert_eq!((moves, story.counts()), (1, vec![0, 1]));
 }
 
 #[test]

@@ -176,6 +176,68 @@ fn a_move_whose_target_is_lost_begins_anew_towards_the_host_that_the_copy_leaves
     assert_eq!(story.group().moving.map(|moving| moving.to), Some(device(6)));
 }
 
+fn put_on_one_host(story: &mut Story, host: &str, numbers: [u8; 2]) {
+    for number in numbers {
+        let devices = vec![registration(device(number))];
+        let registered = node(&format!("n{number}"), ["", "", host], devices);
+        story.fixture.apply(registered).unwrap();
+    }
+}
+
+#[test]
+fn the_lost_target_of_a_drain_does_not_block_the_rebuild_of_another_replica() {
+    let mut story = Story::new();
+    put_on_one_host(&mut story, "a", [2, 4]);
+    put_on_one_host(&mut story, "b", [3, 5]);
+    story.attach(1, false);
+    drain(&mut story, 2, true).unwrap();
+    story.pass_with(None, 2);
+    story.dies(3);
+    story.dies(4);
+    story.configure(&[1, 2], &[]);
+    assert_eq!(story.group().moving.map(|moving| moving.to), Some(device(4)));
+    story.pass_with(None, 70);
+    assert_eq!((story.group().moving, story.group().stale), (None, vec![device(5)]));
+}
+
+/// Source and target of a move are both lost. Device 5 shares a host with the source, so it can replace only that one.
+#[test]
+fn a_lost_member_without_a_spare_does_not_block_the_rebuild_of_another_replica() {
+    let mut story = Story::new();
+    put_on_one_host(&mut story, "a", [3, 5]);
+    story.attach(1, false);
+    drain(&mut story, 3, true).unwrap();
+    story.pass_with(None, 2);
+    story.dies(3);
+    story.dies(4);
+    story.configure(&[1, 2], &[]);
+    drain(&mut story, 3, false).unwrap();
+    assert_eq!(
+        (story.group().moving, story.group().stale),
+        (None, vec![device(4), device(3)])
+    );
+    story.pass_with(None, 70);
+    assert_eq!(story.group().stale, [device(5)]);
+}
+
+#[test]
+fn the_only_replica_of_a_thin_volume_is_drained_to_a_device_smaller_than_the_volume() {
+    let mut story = Story::of(single_replica(GIB));
+    let report = |number| DeviceReport {
+        id: device(number),
+        capacity_bytes: GIB / 2,
+        used_bytes: GIB / 16,
+        commit_seq: CommitSeq(0),
+        failed: false,
+        trouble: String::new(),
+    };
+    let devices = (1..=NODES).map(report).collect();
+    story.fixture.apply(ReportDevices { devices }).unwrap();
+    drain(&mut story, 1, true).unwrap();
+    story.pass(3);
+    assert_eq!(story.group().moving.map(|moving| moving.from), Some(device(1)));
+}
+
 #[test]
 fn a_volume_that_nobody_holds_is_moved_by_a_repair_worker() {
     let mut story = Story::new();

@@ -188,6 +188,21 @@ fn only_an_equal_digest_shows_that_a_guest_lives() {
 }
 
 #[test]
+fn a_digest_does_not_hide_a_dead_guest_if_dead_after_is_short() {
+    let mut story = Story::with_held(1);
+    let dead_after_ms = COMMAND_SILENCE_MS / 2;
+    let settings = ChangeSettings {
+        dead_after_ms: Some(dead_after_ms),
+        ..Default::default()
+    };
+    story.fixture.apply(settings).unwrap();
+    assert_eq!(story.visits(|story| story.pass_with_digest(1, 20)), 0);
+    let visits = story.visits(|story| story.pass(dead_after_ms / 1000));
+    assert!(story.is_dead());
+    assert!(visits > 0, "healing has inspected the volume");
+}
+
+#[test]
 fn a_digest_hides_neither_news_nor_a_late_report() {
     let mut story = Story::with_held(2);
     let sum = |story: &mut Story| story.view.handle_digest("", CLIENT, 0, story.now);

@@ -15,7 +15,7 @@ use cairn_proto::volume_report::VolumeReport;
 use crate::leader::ClusterView;
 use crate::leader::heal::condition::{GroupCondition, Repair, RepairState, VolumeCondition};
 use crate::leader::heal::{AttachmentReport, GroupReport, Progress};
-use crate::limits::{PAGE_MAX, REPORTED_MEMBERS_MAX};
+use crate::limits::{PAGE_MAX, REPORTED_MEMBERS_MAX, TEXT_BYTES_MAX};
 use crate::state::command::{DeviceReport, VolumeRef};
 use crate::state::model::{DeviceState, Group, Holder, Node, Spread, Volume};
 use crate::state::principals::Principal;
@@ -164,7 +164,7 @@ pub fn device_report(report: &internal::DeviceHeartbeat) -> Result<DeviceReport,
         used_bytes: report.used_bytes,
         commit_seq: CommitSeq(report.commit_seq),
         failed: report.failed,
-        trouble: FreeText(&String::from_iter(report.trouble.chars().take(64))).to_line(),
+        trouble: single_line(&report.trouble, TEXT_BYTES_MAX),
     })
 }
 

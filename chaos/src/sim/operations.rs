@@ -119,7 +119,7 @@ mod tests {
             loss: false,
             race: false,
             model_store: false,
-            faulty: Duration::from_secs(8),
+            faulty: Duration::from_secs(16),
             ending: Ending::Released,
             ..Options::of_seed(seed)
         };

@@ -642,3 +642,17 @@ fn schedules_the_trash_and_backups_run_with_wrong_clocks_and_the_same_twice() {
     assert!(reports.iter().any(|it| it.stats.faults.contains_key("wrong-clock")));
     assert_eq!(run(Options::with_schedules(1), Keep::Hash).0.hash, reports[0].hash);
 }
+
+#[test]
+fn a_drain_that_takes_effect_late_is_ended_too() {
+    let given = Given {
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(90_010_910, given, Keep::Hash).0);
+}
+
+#[test]
+fn a_repair_task_may_outlast_its_volume() {
+    assert_kept(&run(Options::with_schedules(90_016_963), Keep::Hash).0);
+}

@@ -376,6 +376,7 @@ impl Driver {
         transport: Transport,
         handle: &Handle,
         audit: Option<AuditLog>,
+        planted: Planted,
     ) -> Driver {
         let leader = Leader::new(LeaderConfig {
             address: local.address.clone(),
@@ -383,7 +384,7 @@ impl Driver {
             program: local.program.clone(),
             started_at: Time::ZERO,
             started_unix_ms: unix_ms(),
-            planted: Planted::Nothing,
+            planted,
         });
         Driver {
             leader,

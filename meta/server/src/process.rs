@@ -178,7 +178,15 @@ async fn run_until(
     });
     let transport = Transport::new(handle.clone(), local.clone());
     let backups = Arc::new(Backups::new(&config, id));
-    let driver = Driver::new(local.clone(), node, events, transport, &handle, audit.transpose()?);
+    let driver = Driver::new(
+        local.clone(),
+        node,
+        events,
+        transport,
+        &handle,
+        audit.transpose()?,
+        config.planted,
+    );
     let (ended, end) = oneshot::channel();
     let thread = std::thread::Builder::new().name(format!("meta-{id}")).spawn(move || {
         // The receiver is gone if the gRPC service exited first.

@@ -241,7 +241,7 @@ impl<L: LogStore> MetaNode<L> {
     ///
     /// # Errors
     /// `feature-level` if the level is too low.
-    pub fn check_may_propose(&self, command: &Command) -> Result<(), Refusal> {
+    fn check_may_propose(&self, command: &Command) -> Result<(), Refusal> {
         if self.config.planted.is(Planted::EarlyCommand) {
             return Ok(());
         }

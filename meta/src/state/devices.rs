@@ -7,13 +7,21 @@ use crate::limits::{
     ADDRESSES_MAX, DEVICES_MAX, DEVICES_PER_NODE_MAX, DEVICES_PER_PRINCIPAL_MAX, NAME_BYTES_MAX, NODES_MAX,
     NODES_PER_PRINCIPAL_MAX, REPORTS_MAX, TEXT_BYTES_MAX,
 };
-use crate::state::command::{DeviceRegistration, RegisterNode, ReportDevices};
+use crate::state::command::{DeviceRegistration, DeviceReport, RegisterNode, ReportDevices};
 use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::model::{Device, DeviceState, Node, State};
 use crate::state::nodes::DeviceAttributes;
 use crate::state::recovery::{NO_NODE, NO_RUN};
 use crate::state::upgrade::ProcessRef;
 use crate::state::{DeviceOutcome, Outcome, Refusal, is_name};
+
+impl DeviceReport {
+    /// Returns the beginning of the device's error, which is all that the replicated state keeps of it. The leader
+    /// shows the full text from the latest heartbeat.
+    pub(crate) fn stored_trouble(&self) -> String {
+        self.trouble.chars().take(TEXT_BYTES_MAX / 4).collect()
+    }
+}
 
 impl State {
     pub(super) fn register_node(&mut self, time_ms: u64, by: &str, command: &RegisterNode) -> Result<Outcome, Refusal> {
@@ -278,7 +286,7 @@ impl State {
             device.used_bytes = report.used_bytes;
             device.commit_seq = device.commit_seq.max(report.commit_seq);
             if !device.lost_writes {
-                device.problem = report.trouble.chars().take(TEXT_BYTES_MAX / 4).collect();
+                device.problem = report.stored_trouble();
             }
             let (before, after) = match (device.state, report.failed) {
                 (before @ (DeviceState::Active | DeviceState::Failed), true) => (before, DeviceState::Failed),

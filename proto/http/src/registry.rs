@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(text.matches("# TYPE").count(), 1, "{text}");
         let mut rest = &text[..];
         for line in [
-            "# HELP cairn_node_request_seconds The time",
+            "# HELP cairn_node_request_seconds Request latency",
             "# TYPE cairn_node_request_seconds histogram",
             "cairn_node_request_seconds_bucket{op=\"read\",le=\"0.00001\"} 2",
             "cairn_node_request_seconds_bucket{op=\"read\",le=\"0.000025\"} 3",

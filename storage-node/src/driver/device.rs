@@ -576,7 +576,10 @@ mod tests {
         assert!(description.contains("QCOW2"), "{description}");
         drop(device);
         // What does not begin at the start of a disk is seen too.
-        for (at, magic, name) in [(64 << 10, b"x".as_slice(), "something"), (65_600, b"_BHRfS_M", "Btrfs")] {
+        for (at, magic, name) in [
+            (64 << 10, b"x".as_slice(), "unrecognized data"),
+            (65_600, b"_BHRfS_M", "Btrfs"),
+        ] {
             file.set_len(0).unwrap();
             file.set_len(4 << 20).unwrap();
             file.write_all_at(magic, at).unwrap();

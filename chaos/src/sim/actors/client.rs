@@ -532,6 +532,8 @@ impl ClientActor {
                 self.arrive(ctx, volume, placed.volume.guests.turn);
                 ctx.out.push(Output::Opened(volume));
             }
+            // A repair task may be older than the deletion of its volume.
+            Some(Answer::Volume(None)) if is_repair => ctx.out.push(Output::Closed(volume)),
             Some(Answer::Volume(None)) => ctx.out.push(Output::Broken(format!("volume {id} is unknown to meta"))),
             _ if is_repair => self.wish(ctx, Wish::Repair(volume, id)),
             _ => self.wish(ctx, Wish::Open(volume, id)),

@@ -420,10 +420,17 @@ impl World {
         if self.options.recoveries == 0 || self.lost_growths().is_empty() {
             return Ok(());
         }
-        self.make_room()?;
         let has_no_drain = |state: &State| state.nodes().values().all(|node| node.draining.is_none());
-        if !self.run_until(WAIT_BOUND, |world| world.newest_state().is_some_and(has_no_drain))? {
-            return Err(self.broken("an operator can end a drain", "a node still drains".to_string()));
+        let end = self.now() + WAIT_BOUND;
+        // An earlier request to drain a node may still be in flight, and take effect after the first attempt.
+        loop {
+            self.make_room()?;
+            if self.run_until(UNDRAIN_AFTER, |world| world.newest_state().is_some_and(has_no_drain))? {
+                break;
+            }
+            if self.now() >= end {
+                return Err(self.broken("an operator can end a drain", "a node still drains".to_string()));
+            }
         }
         self.grow_again()
     }

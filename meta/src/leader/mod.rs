@@ -71,7 +71,7 @@ pub struct LeaderConfig {
 
 /// The soft state and the duties of the metadata leader.
 ///
-/// The replicated [`State`] holds what must survive a crash. `Leader` holds what is only true now, and is too
+/// The replicated `State` holds what must survive a crash. `Leader` holds what is only true now, and is too
 /// short-lived for the Raft log: which nodes and clients are up, their latest reports, the other servers' clocks, and
 /// the work in progress. Every metadata server has one, and it is cleared at each election. A new leader therefore
 /// gives every process time to report before it considers any dead.

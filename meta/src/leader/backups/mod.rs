@@ -1,11 +1,11 @@
 //! The leader's part in backups to external stores. This module does no I/O and keeps nothing durable: the jobs are in
 //! the replicated state.
 //!
-//! - [`movers`] leases jobs to movers, the processes that copy the data.
-//! - [`jobs`] handles the movers' messages, and [`monitor`] runs the periodic work.
-//! - [`queries`] forwards requests to list a store's backups to the movers.
-//! - [`due`] determines which backups and sweeps are due.
-//! - [`survey`] finds the backup series that are late or failing.
+//! - `movers` leases jobs to movers, the processes that copy the data.
+//! - `jobs` handles the movers' messages, and `monitor` runs the periodic work.
+//! - `queries` forwards requests to list a store's backups to the movers.
+//! - `due` determines which backups and sweeps are due.
+//! - `survey` finds the backup series that are late or failing.
 
 pub(crate) mod due;
 pub(crate) mod jobs;

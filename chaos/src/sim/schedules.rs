@@ -45,7 +45,7 @@ const BACKUPS: &str = "backups";
 const EXPIRING: &str = "expiring-";
 /// Time for which a deleted volume stays in the trash, and for which a snapshot with a lifetime stays.
 const KEPT: Duration = Duration::from_secs(150);
-/// How early a deletion may be: clocks that differ by less count as agreeing, and either may be used.
+/// Time by which a deletion may be early: clocks that differ by less count as agreeing, and either may be used.
 const TOLERANCE: Duration = Duration::from_millis(CLOCK_TOLERANCE_MS);
 /// The errors of wrong clocks, in seconds. Each is beyond the tolerance.
 const CLOCK_ERRORS_S: [i64; 6] = [-172_800, -3600, -200, 200, 3600, 172_800];

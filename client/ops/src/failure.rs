@@ -153,8 +153,8 @@ impl Failure {
 /// Hint text that explains that the metadata servers need a quorum.
 const MAJORITY: &str = "a majority of them must be running and able to reach each other. Run `cairn status` to see \
      which are down. Volumes that are already in use continue to serve I/O.";
-const OTHER_CLUSTER: &str = "Check that the cluster is running. Start a local one with `cairn dev`, or select another one with --credential \
-     or --config.";
+const OTHER_CLUSTER: &str = "Check that the cluster is running. Start a local one with `cairn dev`, or select \
+    another one with --credential or --config.";
 
 fn kind_of(code: Code) -> FailureKind {
     match code {

@@ -261,7 +261,8 @@ impl Link {
                 let _ = self.handle.try_send(Event::Rejected(refusal));
             }
             Some(_) => {
-                tracing::warn!(to = self.to, address = %self.address, "a peer metadata server rejects Raft messages: {}", status.message())
+                tracing::warn!(to = self.to, address = %self.address, "a peer metadata server rejects Raft messages: \
+                     {}", status.message())
             }
             None => tracing::debug!(to = self.to, address = %self.address, "Raft connection closed: {status}"),
         }

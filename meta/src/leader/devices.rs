@@ -1,4 +1,4 @@
-//! What the leader knows about each device from heartbeats: whether it is up, its usage, scrub status and inventory
+//! The leader's record of each device, from heartbeats: whether it is up, its usage, scrub status and inventory
 //! (its list of replicas). Decides which reports are committed to the Raft log, and when an inventory is read again.
 
 use std::collections::{BTreeMap, BTreeSet};

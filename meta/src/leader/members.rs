@@ -1,4 +1,4 @@
-//! What the leader knows about the other metadata servers from their Raft messages: whether they are up, their
+//! The leader's record of the other metadata servers, from their Raft messages: whether they are up, their
 //! addresses, clocks and versions.
 
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::state::devices::is_address;
 use crate::state::model::State;
 use crate::state::upgrade::Program;
 
-/// What a metadata server says about itself with each Raft message.
+/// The sender's address, clock and version, which accompany each Raft message.
 #[derive(Clone, Debug, Default)]
 pub struct MemberInfo {
     /// Address at which other processes reach the server.

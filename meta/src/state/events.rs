@@ -351,9 +351,9 @@ record! {
         pub device: Option<DeviceId>,
         /// The affected node, or the device's node at the time of the event.
         pub node: Option<NodeId>,
-        /// What happened; rendered by [`Event::message`].
+        /// The fields of the event's message; rendered by [`Event::message`].
         pub details: EventDetails,
-        /// Why it happened; rendered by [`Event::cause`].
+        /// The cause of the event; rendered by [`Event::cause`].
         pub cause: Option<EventCause>,
         /// The affected tenant, or the volume's tenant.
         pub tenant: String,

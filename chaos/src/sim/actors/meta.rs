@@ -89,7 +89,7 @@ enum Waiter {
 pub struct MetaActor {
     node: MetaNode<MemoryLogStore>,
     leader: Leader,
-    /// What this server says about itself with each Raft message, except its clock.
+    /// The sender information that accompanies each of this server's Raft messages, without the wall clock.
     info: Rc<MemberInfo>,
     planted: Planted,
     cluster: ClusterId,

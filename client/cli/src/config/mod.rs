@@ -121,8 +121,8 @@ impl Config {
         // Commands find a configuration in the working directory, where another user may have put it.
         let is_own = [0, rustix::process::geteuid().as_raw()].contains(&found.uid()) && found.mode() & 0o002 == 0;
         if !is_own && !config.keys.is_empty() {
-            let message = "the file is writable by another user, which is unsafe because [keys] can specify commands to run: \
-                 fix this with chown or chmod o-w";
+            let message = "the file is writable by another user, which is unsafe because [keys] can specify commands \
+                to run: fix this with chown or chmod o-w";
             return Err(read(std::io::Error::other(message)));
         }
         let absolute = std::path::absolute(path).map_err(read)?;

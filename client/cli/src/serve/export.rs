@@ -64,7 +64,8 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
         .then(|| rustix::process::configure_io_flusher_behavior(true));
     super::run("export", &settings, |shutdown| async move {
         if let Some(Err(error)) = flusher {
-            tracing::warn!(%error, "block devices can hang under memory pressure: grant the export process CAP_SYS_RESOURCE");
+            tracing::warn!(%error, "block devices can hang under memory pressure: grant the export process \
+                 CAP_SYS_RESOURCE");
         }
         reloader.spawn();
         super::check_level(&meta).await?;

@@ -84,7 +84,8 @@ impl Reloader {
             match self.reload() {
                 Ok(()) => tracing::info!("SIGHUP: configuration reloaded"),
                 Err(failure) => {
-                    tracing::error!(target: diagnostics::PRIVATE_LOG, "SIGHUP: reload failed, the configuration is unchanged: {failure}")
+                    tracing::error!(target: diagnostics::PRIVATE_LOG, "SIGHUP: reload failed, the configuration is \
+                         unchanged: {failure}")
                 }
             }
         }

@@ -343,9 +343,10 @@ impl Explainer<'_> {
         let state = self.state;
         let device = &repair.device;
         match (repair.state, repair.remaining_ms) {
-            (RepairState::AwaitingReturn, None) => {
-                diagnosis("maintenance", "the replica's node is in maintenance, so the replica is not rebuilt")
-            }
+            (RepairState::AwaitingReturn, None) => diagnosis(
+                "maintenance",
+                "the replica's node is in maintenance, so the replica is not rebuilt",
+            ),
             (RepairState::AwaitingReturn, Some(ms)) => diagnosis(
                 "device-down",
                 format!(
@@ -356,7 +357,8 @@ impl Explainer<'_> {
             )
             .advise(format!("Bring {} back online", state.describe_device(device))),
             _ if self.availability.is_up(device) && state.devices()[device].fullness() == Fullness::Full => {
-                diagnosis("device-full", "the replica's device is full").advise("Add a device, or delete unneeded volumes and snapshots")
+                diagnosis("device-full", "the replica's device is full")
+                    .advise("Add a device, or delete unneeded volumes and snapshots")
             }
             (RepairState::Comparing | RepairState::Copying, _) => {
                 diagnosis("copying", self.describe_progress(id, repair))
@@ -365,11 +367,13 @@ impl Explainer<'_> {
                 diagnosis(
                     "awaits-client",
                     match self.availability.is_lost(device) {
-                        true => "the replica's device is lost. The volume's client will mark the replica out of sync, and it \
-                         will then be rebuilt on another device",
+                        true => {
+                            "the replica's device is lost. The volume's client will mark the replica out of sync, \
+                             and it will then be rebuilt on another device"
+                        }
                         false => {
-                            "the volume's client will resync the replica once it has connected to the device. It resyncs \
-                         only a few replicas at a time"
+                            "the volume's client will resync the replica once it has connected to the device. It \
+                             resyncs only a few replicas at a time"
                         }
                     },
                 )

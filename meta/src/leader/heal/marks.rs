@@ -313,7 +313,8 @@ impl Observations {
                 .holder
                 .as_ref()
                 .map(|holder| holder.principal.as_str());
-            tracing::warn!(group = %id, device = %joiner, client, "snapshot data on a new replica does not match the other replicas: check the client that copied it");
+            tracing::warn!(group = %id, device = %joiner, client, "snapshot data on a new replica does not match the \
+                 other replicas: check the client that copied it");
         }
         Some(query.expected.is_some() && response.frozen >= walk.cut)
     }

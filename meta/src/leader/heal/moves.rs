@@ -192,8 +192,8 @@ fn spreads(
             Some((*from, spares.choose_uncached(&vacancy, able)?))
         });
         if let Some(places) = chosen {
-            let cause = "spreading replicas: this one shares a host, rack or room with another, and a device further away \
-                 has free space";
+            let cause = "spreading replicas: this one shares a host, rack or room with another, and a device further \
+                away has free space";
             commands.push(begin(load, id, group, places, cause));
         }
     }

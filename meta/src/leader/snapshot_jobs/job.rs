@@ -197,8 +197,8 @@ impl Job {
                 self.end_attempt(turn);
             }
             NextStep::ResumedEarly => {
-                let message = "the volumes' clients respond too slowly to take all snapshots at the same instant: try again, \
-                     or snapshot the volumes one by one";
+                let message = "the volumes' clients respond too slowly to take all snapshots at the same instant: \
+                    try again, or snapshot the volumes one by one";
                 return Err(Refusal::new(Code::NotAtOneInstant, message));
             }
             NextStep::GroupBlocked(id, group) => {

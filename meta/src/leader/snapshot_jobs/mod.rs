@@ -96,7 +96,7 @@ pub enum Action {
 /// The leader's scheduler for snapshot and rollback requests. It coordinates the clients that have attached the
 /// volumes.
 ///
-/// It owns one `Job` for each request in progress, and the pending change notifications for clients. It does no I/O,
+/// Owns one `Job` for each request in progress, and the pending change notifications for clients. It does no I/O,
 /// reads no clock and keeps nothing durable: after a leader change, callers repeat their requests.
 ///
 /// Inputs:

@@ -32,7 +32,7 @@ record! {
     /// A client that has attached a volume.
     pub struct ClientName {
         pub id: ClientId,
-        /// Where the client runs, as the client reported it; may be empty.
+        /// Host and process of the client, as it reported them; may be empty.
         pub host: String,
         /// Generation of the client's attachment.
         pub generation: Generation,
@@ -55,7 +55,7 @@ record! {
 }
 
 variants! {
-    /// What happened, with one variant for each message.
+    /// The fields of an event, with one variant for each message.
     pub enum EventDetails {
         /// A message that was rendered when the event was written, because feature level 1 stores only text.
         Text { kind: EventKind, text: String } = 1,
@@ -182,7 +182,7 @@ variants! {
 }
 
 variants! {
-    /// Why an event happened.
+    /// The cause of an event.
     pub enum EventCause {
         /// Free text, such as a reason in a command or an error. At feature level 1, every cause is stored this way.
         Text { text: String } = 1,

@@ -18,7 +18,7 @@ impl Story {
         story
     }
 
-    /// The same with another volume.
+    /// Builds the same filled cluster, but with `volume` as its volume.
     fn filled_with(racks: &[&str], volume: CreateVolume) -> Story {
         let mut story = Story::new();
         (story.fixture, story.alive) = (Fixture::new(0), vec![]);

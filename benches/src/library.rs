@@ -64,7 +64,7 @@ impl Library {
         })
     }
 
-    /// Takes the attachment of all of it, from whoever has it.
+    /// Attaches the volume, and reads from each of its groups.
     pub fn attach(&self) -> anyhow::Result<()> {
         let size = self.volume.size().0;
         self.metas.block_on(async {

@@ -188,7 +188,7 @@ fault("process", "meta-lost", "all metadata is lost; other servers take its plac
     fault(
         "network",
         "one-way",
-        "one direction between two processes is cut",
+        "one direction between two processes is cut, briefly or for good",
         Injected::Yes,
         PAUSE,
     )
@@ -331,6 +331,7 @@ fault("process", "meta-lost", "all metadata is lost; other servers take its plac
         PAUSE,
     )
     .live(),
+    fault("cluster", "twin", "a host is cloned, and a second node claims a device", Injected::Yes, NOTHING),
     fault("cluster", "node-lost", "a node is gone for good", Injected::Yes, PAUSE).live(),
     fault(
         "cluster",

@@ -17,6 +17,7 @@
 use std::any::Any;
 use std::io;
 
+use cairn_proto::guests::Verdict;
 use cairn_proto::ids::{GuestName, Layer, RingPosition, VolumeId};
 pub use mio::Interest;
 pub use mio::event::Event as FileEvent;
@@ -28,6 +29,7 @@ pub use crate::driver::mailbox::{Address, Waiter};
 pub use crate::driver::meta::snapshots::{BaseRelation, Bases};
 pub use crate::driver::volumes::{DiskId, disk_id};
 pub use crate::fencing::api::{DeviceState, PlugPolicy};
+pub use crate::volume::api::Waiver;
 use crate::volume::api::{VolumeError, VolumeOp, VolumeReply};
 
 /// A protocol handler run by the driver: either one guest connection with at most one open volume, or a listener that
@@ -50,6 +52,12 @@ pub trait Frontend: Send + 'static {
     /// Returns whether the guest may open this volume. If not, the volume is reported as [not
     /// found](OpenError::NotFound), and no key is fetched.
     fn may_open(&self, _volume: &VolumeDescription) -> bool {
+        false
+    }
+
+    /// Returns whether the guest is already running, as after a restart of the export. If its volume can't be opened
+    /// without an encryption key, the guest is then reported as blocked.
+    fn has_running_guest(&self) -> bool {
         false
     }
 
@@ -93,6 +101,8 @@ pub enum Event {
     /// The metadata servers have recorded that this frontend's guest has stopped for a live migration, so the
     /// migration's target can now get the disk.
     HandedOver,
+    /// The result of [`Context::check_admission`].
+    Admission(Result<Verdict, MetaError>),
     /// The state of the [block device](Context::begin_device) has changed.
     Device(DeviceState),
     /// Another thread of this process requests an I/O operation. Unlike `Message`, this needs no allocation.

@@ -28,6 +28,7 @@ pub mod driver;
 pub mod fencing;
 pub mod frontend;
 pub mod keys;
+pub mod paths;
 pub mod planted;
 pub mod repair_worker;
 pub mod volume;

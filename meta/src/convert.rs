@@ -10,6 +10,7 @@ use cairn_proto::checksum::element_hash;
 use cairn_proto::ids::*;
 use cairn_proto::ids::{ClientId, DeviceId, DeviceUuid, NodeId, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, GROUPS_PER_VOLUME_MAX};
+use cairn_proto::replication::{OnFull, Room};
 use cairn_proto::volume_report::VolumeReport;
 
 use crate::leader::ClusterView;
@@ -18,6 +19,7 @@ use crate::leader::heal::{AttachmentReport, GroupReport, Progress};
 use crate::limits::{PAGE_MAX, REPORTED_MEMBERS_MAX, TEXT_BYTES_MAX};
 use crate::state::command::{DeviceReport, VolumeRef};
 use crate::state::model::{DeviceState, Group, Holder, Node, Spread, Volume};
+use crate::state::on_full::ON_FULL_LEVEL;
 use crate::state::principals::Principal;
 use crate::state::{Refusal, State, events, labels, model};
 
@@ -219,6 +221,41 @@ fn to_device_ids(ids: &[DeviceId]) -> Vec<internal::DeviceId> {
     ids.iter().copied().map(internal::DeviceId::from).collect()
 }
 
+/// Converts an `on_full` setting to its API value.
+pub fn to_on_full(on_full: OnFull) -> admin::OnFull {
+    match on_full {
+        OnFull::Auto => admin::OnFull::Auto,
+        OnFull::Wait => admin::OnFull::Wait,
+        OnFull::Error => admin::OnFull::Error,
+    }
+}
+
+/// Parses the `on_full` field of a request from a caller at feature level `caller`; `None` if it is unspecified. For a
+/// caller at level 1, `error` is the default, which it sends unrequested, and so it means `auto`.
+///
+/// # Errors
+/// The value is unknown.
+pub fn on_full(number: i32, caller: cairn_proto::level::Level) -> Result<Option<OnFull>, Refusal> {
+    match admin::OnFull::try_from(number) {
+        Ok(admin::OnFull::Unspecified) => Ok(None),
+        Ok(admin::OnFull::Error) if caller >= ON_FULL_LEVEL => Ok(Some(OnFull::Error)),
+        Ok(admin::OnFull::Auto | admin::OnFull::Error) => Ok(Some(OnFull::Auto)),
+        Ok(admin::OnFull::Wait) => Ok(Some(OnFull::Wait)),
+        Err(_) => Err(invalid(
+            "invalid value for `on_full`: expected `auto`, `wait` or `error`",
+        )),
+    }
+}
+
+/// Converts a group's forecast of free space to its API value.
+pub fn to_room(room: Room) -> internal::Room {
+    match room {
+        Room::Unknown => internal::Room::Unspecified,
+        Room::Expected => internal::Room::Expected,
+        Room::Exhausted => internal::Room::Exhausted,
+    }
+}
+
 /// Builds the API message for a volume from the replicated state alone, without usage, health or placement.
 pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
     let attachment = |holder: &Holder| admin::Attachment {
@@ -261,10 +298,8 @@ pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
         replicas: volume.replicas.into(),
         write_quorum: volume.write_quorum.into(),
         allow_single_replica: volume.allow_single_replica,
-        on_full: match volume.waits_when_full {
-            true => admin::OnFull::Wait.into(),
-            false => admin::OnFull::Error.into(),
-        },
+        on_full: to_on_full(volume.on_full).into(),
+        effective_on_full: to_on_full(volume.on_full).into(),
         limits: admin::Limits::of(volume.qos.effective()),
         own_limits: admin::Limits::of(volume.qos.own),
         checksum_algorithm: volume.checksum as u32,
@@ -284,12 +319,14 @@ pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
         profile: non_empty(&volume.profile),
         medium: None,
         coverage: None,
+        guest_keeps_size: None,
         generation: volume.generation.get(),
         attachment: volume.holder.as_ref().map(attachment),
         replicas_missing: None,
         health: None,
         placement: None,
         shared: volume.guests.shared,
+        tcp_takeover: None,
         guest_turn: volume.guests.turn.0,
         guest: volume.guests.named().cloned().map(admin::Guest::from),
         created_unix_ms: volume.created_ms,
@@ -323,6 +360,7 @@ pub fn to_volume_health(condition: &VolumeCondition, state: &State, healthy_too:
         groups_unavailable: count(|group| group.below_quorum),
         groups_comparing: count(|group| group.compared_percent.is_some()),
         wait: None,
+        errors: Vec::new(),
         groups: groups.map(to_group_health).collect(),
         damaged: condition.damaged,
         repair_worker: condition.repair_worker,
@@ -428,12 +466,18 @@ fn to_repair(repair: &Repair, state: &State) -> admin::Repair {
         remaining_bytes: bytes(repair.lacking_blocks),
         bytes_per_second: repair.bytes_per_second.filter(|rate| *rate > 0),
         remaining_ms: repair.remaining_ms,
+        outlook: admin::RebuildOutlook::Unspecified.into(),
     }
 }
 
 /// Builds the API message for an event, and renders its text.
 pub fn to_event(id: u64, event: &events::Event) -> admin::Event {
+    use events::EventDetails::{ProblemEnded, ProblemStarted};
     let by = event.by.as_ref();
+    let problem = match &event.details {
+        ProblemStarted { problem, .. } | ProblemEnded { problem } => Some(problem),
+        _ => None,
+    };
     admin::Event {
         id,
         unix_ms: event.time_ms,
@@ -449,10 +493,13 @@ pub fn to_event(id: u64, event: &events::Event) -> admin::Event {
         by: by.map(|by| by.name.clone()),
         by_key: by.map(|by| by.key.to_string()),
         from: by.and_then(|by| non_empty(&by.from)),
+        severity: admin::EventSeverity::from(event.severity()).into(),
+        problem: problem.map(|it| it.code.clone()),
+        subject: problem.and_then(|it| non_empty(&it.subject)),
     }
 }
 
-fn device_state(id: &DeviceId, device: &model::Device, cluster: &ClusterView<'_>) -> admin::State {
+pub(crate) fn device_state(id: &DeviceId, device: &model::Device, cluster: &ClusterView<'_>) -> admin::State {
     match device.state {
         DeviceState::Replaced => admin::State::Replaced,
         DeviceState::Removed => admin::State::Removed,
@@ -502,6 +549,7 @@ pub fn to_device(id: &DeviceId, cluster: &ClusterView<'_>) -> Option<admin::Devi
         io_engine: cluster.leader.io_engine(id).map(str::to_string),
         scrub: cluster.leader.scrub(id),
         memory: cluster.leader.memory(id),
+        disks: cluster.disk_health(id).to_vec(),
         error: reported.or_else(|| non_empty(&device.problem)),
     })
 }

@@ -85,6 +85,14 @@ pub const FORECAST_SLOPES_MIN: usize = 3;
 pub const BALANCE_POINTS: (u64, u64) = (10, 5);
 /// Lower and upper bound on the number of concurrent balancing moves, which is otherwise 1 % of all groups.
 pub const BALANCE_MOVES: (usize, usize) = (8, 256);
+/// Maximum number of concurrent moves of empty replicas. Such a move copies nothing, so the other limits do not apply.
+pub const BALANCE_EMPTY_MOVES: usize = 64;
+/// A replica counts as nearly empty if it uses at most its group's size divided by this number. Formatting a volume
+/// writes a little to each group.
+pub const NEARLY_EMPTY_DIVISOR: u64 = 16;
+/// Number of consecutive balancing rounds that must find no move off a full device before writes to it fail. Each round
+/// looks at a sample of the replicas and devices.
+pub const RELIEF_ROUNDS: u32 = 3;
 /// Maximum number of concurrent balancing moves from or to one device.
 pub const BALANCE_MOVES_PER_DEVICE: usize = 2;
 /// Number of devices that a balancing round samples from each category: the fullest, the emptiest, those at
@@ -315,6 +323,26 @@ pub const EAGER_DEVICES_MAX: usize = 64;
 pub const ROOM_REPLICAS_MAX: usize = 4096;
 /// Time without a heartbeat after which a storage node counts as down.
 pub const NODE_SILENCE_MS: u64 = 5000;
+/// Number of times that a process must report between the claims of another for its identity, to prove that the two are
+/// twins. Fewer reports could be delayed messages of a process that has ended.
+pub const TWIN_PROOF_REPORTS: u32 = 3;
+/// Minimum time in milliseconds for which a process must have claimed an identity before it is reported as a twin.
+pub const TWIN_PROOF_MS: u64 = 2000;
+/// Silence in milliseconds after which an identity passes to a process that has run at the same time as its owner. It
+/// exceeds the time that a restart takes.
+pub const TWIN_OVERLAP_WAIT_MS: u64 = 30_000;
+/// Time in milliseconds after its last claim for which a rejected process is remembered and reported.
+pub const RIVAL_KEPT_MS: u64 = 15_000;
+/// Maximum number of twins in the replicated state, and of contested claims that a server tracks.
+pub const TWINS_MAX: usize = 1024;
+/// One principal's share of [`TWINS_MAX`].
+pub const TWINS_PER_PRINCIPAL_MAX: usize = 256;
+/// Minimum number of hosts for the problem `no-rebuild-room`. With fewer, three replicas can't be rebuilt in any case.
+pub const HEADROOM_HOSTS_MIN: usize = 4;
+/// Number of hosts whose loss the check for `no-rebuild-room` examines: those with the most data.
+pub const HEADROOM_HOSTS_MAX: usize = 32;
+/// Number of replicas of each medium that the check for `no-rebuild-room` visits.
+pub const HEADROOM_GROUPS_MAX: usize = 4096;
 /// Time without a Raft message after which a metadata server counts as down.
 pub const MEMBER_SILENCE_MS: u64 = 3000;
 /// Time for which a host counts as stopped after its shutdown was approved. By then its node and its metadata server
@@ -358,7 +386,9 @@ pub const RING_EVENTS_KEPT: usize = 1024;
 /// them out.
 pub const CALLER_EVENTS_KEPT: usize = 16;
 /// Number of stored cluster events above which the ring buffers are trimmed to their size.
-pub const EVENTS_STORED_MAX: usize = EVENTS_KEPT + 5 * RING_EVENTS_KEPT;
+pub const EVENTS_STORED_MAX: usize = EVENTS_KEPT + 7 * RING_EVENTS_KEPT;
+/// Maximum number of stored events at feature level 1, which has two ring buffers fewer.
+pub const LEVEL_1_EVENTS_STORED_MAX: usize = EVENTS_KEPT + 5 * RING_EVENTS_KEPT;
 /// Default and minimum time for which a device may be down before its replicas are rebuilt elsewhere. Below the
 /// minimum, a node restart would trigger rebuilds.
 pub const REBUILD_AFTER_MS: (u64, u64) = (600_000, 1000);
@@ -418,6 +448,49 @@ pub const SPARE_SEARCHES_MAX: usize = 256;
 pub const UNHEALTHY_MAX: usize = 100;
 /// Maximum number of problems with the same code in one response. One extra entry counts the rest.
 pub const PROBLEMS_PER_CODE_MAX: usize = 32;
+/// Maximum number of volumes that one health problem lists, each of which gets a series of the problem metric.
+pub const PROBLEM_VOLUMES_MAX: usize = 10;
+/// Maximum length in bytes of the message that is stored for an open health problem.
+pub const PROBLEM_MESSAGE_BYTES_MAX: usize = 512;
+/// Maximum number of starts, and of ends, of health problems that one review records.
+pub const PROBLEM_CHANGES_MAX: usize = 64;
+/// Time for which a health problem must be absent before it ends: at first, and at most if it keeps returning.
+pub const PROBLEM_END_DELAY_MS: std::ops::RangeInclusive<u64> = 15_000..=600_000;
+/// Time after its end within which the return of a health problem counts as flapping.
+pub const FLAP_MEMORY_MS: u64 = 600_000;
+/// Maximum number of ended health problems that the leader remembers in order to detect flapping.
+pub const FLAPS_TRACKED_MAX: usize = 1024;
+/// Time that a new leader gets to detect an open health problem again: one that follows from periodic reports, and one
+/// that follows from a survey of all volumes or from a rare operation.
+pub const PROBLEM_RELEARN_MS: (u64, u64) = (30_000, 600_000);
+/// Time without a leader from which `no-leader` is sent to receivers, and recorded afterwards.
+pub const NO_LEADER_REPORTED_MS: u64 = 20_000;
+/// Maximum number of receivers of notifications.
+pub const RECEIVERS_MAX: usize = 16;
+/// Maximum length in bytes of a receiver's name.
+pub const RECEIVER_NAME_BYTES_MAX: usize = 64;
+/// Maximum length in bytes of a receiver's URL or password.
+pub const RECEIVER_SECRET_BYTES_MAX: usize = 2048;
+/// Maximum size in bytes of a receiver's CA certificates.
+pub const RECEIVER_CA_BYTES_MAX: usize = 16 << 10;
+/// Maximum number of recipients of a mail receiver.
+pub const MAIL_RECIPIENTS_MAX: usize = 16;
+/// Default time between two requests to a heartbeat URL.
+pub const HEARTBEAT_INTERVAL_MS: u64 = 60_000;
+/// Permitted times between two requests to a heartbeat URL.
+pub const HEARTBEAT_INTERVAL_MS_RANGE: std::ops::RangeInclusive<u64> = 1000..=86_400_000;
+/// Number of pending notifications of one receiver above which those about ended problems are dropped.
+pub const NOTIFICATIONS_PENDING_MAX: usize = 256;
+/// Maximum number of notifications in one mail or Slack message.
+pub const NOTIFICATION_BATCH_MAX: usize = 20;
+/// Interval at which a server checks for deliveries that are due.
+pub const DELIVERY_POLL_MS: u64 = 500;
+/// Timeout for one delivery to a receiver, from the DNS lookup to the response.
+pub const DELIVERY_TIMEOUT_MS: u64 = 10_000;
+/// Pause after a failed delivery: the first, which doubles with each further failure, and the longest.
+pub const DELIVERY_RETRY_MS: std::ops::RangeInclusive<u64> = 1000..=60_000;
+/// Number of consecutive failed deliveries that raise the problem `receiver-failing`.
+pub const DELIVERY_FAILURES_MIN: u32 = 3;
 /// Maximum number of muted health problems in a cluster.
 pub const MUTES_MAX: usize = 64;
 /// Allowed range for the time for which an operator may mute (silence) a health problem.
@@ -448,6 +521,15 @@ pub const ATTACHMENT_REPORTS_MAX: usize = 64;
 pub const REPORTED_MEMBERS_MAX: usize = 16;
 /// Time for which a guest still counts as blocked on I/O after its client last reported that it was blocked.
 pub const WAIT_SILENCE_MS: u64 = 5000;
+/// Time after its last repetition at which the leader forgets a report of a guest's errors. What was committed stays.
+pub const ERROR_REPORT_SILENCE_MS: u64 = 10_000;
+/// Maximum number of reports of waits, and of uncommitted errors, that the leader keeps for one volume. Reports from
+/// credentials of tenants are counted separately.
+pub const REPORTERS_PER_VOLUME_MAX: usize = 16;
+/// Maximum number of reports of guests' errors in one command.
+pub const ERRORS_PER_COMMAND_MAX: usize = 256;
+/// Maximum number of records of errors for one volume. Each covers one guest and one cause.
+pub const GUEST_ERRORS_PER_VOLUME_MAX: usize = 8;
 /// Maximum number of guests with blocked I/O that each get their own cluster event in one batch. One extra event counts
 /// the rest.
 pub const WAIT_EVENTS_MAX: usize = 8;
@@ -496,6 +578,27 @@ pub const SLOW_EXAMINED_MAX: usize = 100;
 pub const SLOW_NAMED_MAX: usize = 20;
 /// Minimum network round-trip time that `explain slow` reports as a cause of slowness.
 pub const SLOW_NETWORK_US: u64 = 2000;
+/// Factor by which a volume's latency must exceed its usual latency under the same load for the volume to count as
+/// slow.
+pub const SLOW_VOLUME_FACTOR: f32 = 20.0;
+/// Factor above which a volume's latency is examined for a cause. A sample with a cause does not become usual.
+pub const SLOW_VOLUME_SUSPECT_FACTOR: f32 = 4.0;
+/// Latency in microseconds below which a volume never counts as slow.
+pub const SLOW_VOLUME_HARMLESS_US: f32 = 10_000.0;
+/// Request size in bytes above which a volume's expected latency grows in proportion.
+pub const SLOW_VOLUME_REQUEST_BYTES: f32 = 65_536.0;
+/// Time for which a disk or a link must have slowed a volume down before the problem `volume-slow` is raised.
+pub const SLOW_VOLUME_AFTER: Duration = Duration::from_secs(30);
+/// Maximum number of slow volumes that the cluster status names.
+pub const SLOW_VOLUMES_SHOWN_MAX: usize = 10;
+/// Maximum number of replicas on devices that are down for which one status request searches a spare device.
+pub const REBUILD_OUTLOOKS_MAX: usize = 64;
+/// Maximum number of failed optional parts in the report of one process.
+pub const IMPAIRMENTS_MAX: usize = 16;
+/// Maximum stored length in bytes of the description of a failed optional part.
+pub const IMPAIRMENT_BYTES_MAX: usize = 512;
+/// Number of reports about failed optional parts per second above which the leader lengthens their interval.
+pub const IMPAIRMENT_REPORTS_PER_SECOND: u32 = 100;
 /// Maximum number of causes of slowness reported for one volume.
 pub const CAUSES_MAX: usize = 5;
 /// A cause of slowness is reported only if it accounts for at least `1 / CAUSE_PARTS` of the latency or of a device's
@@ -515,6 +618,28 @@ pub const NEIGHBOURS_PERCENT: u32 = 60;
 /// volume counts as dead, so that a storage node may take the volume over and repair it. A live client never reaches
 /// the timeout: it reports every 10 s, and the storage nodes continuously report its open connections.
 pub const HOLDER_SILENCE_MS: u64 = 60_000;
+/// Time for which a network path to a running process must have failed to be a problem.
+pub const PATH_PROBLEM_MS: u64 = 10_000;
+/// Time after which a client's report about its connections expires. It is repeated every 2 to 4 s.
+pub const PATH_REPORT_SILENCE_MS: u64 = 10_000;
+/// Pause between the rounds of checks of a process that has a failing path. Other processes pause twice as long.
+pub const PATH_CHECK_INTERVAL_MS: u32 = 5000;
+/// Number of nodes and exports for each of which the pause between checks grows by [`PATH_CHECK_INTERVAL_MS`].
+pub const PATH_CHECKERS_PER_INTERVAL: usize = 500;
+/// Time that a round of checks and its report may take.
+pub const PATH_CHECK_MS_MAX: u64 = 20_000;
+/// Number of paths that a process checks in one round, besides those that fail.
+pub const PATH_TARGETS_PER_ROUND: usize = 4;
+/// Maximum number of paths that `cairn doctor` checks.
+pub const PATH_TARGETS_LISTED_MAX: usize = 2048;
+/// Maximum number of clients for which one process reports its paths.
+pub const PATH_CLIENTS_MAX: usize = 256;
+/// Maximum number of reports of failing paths that the leader keeps for clients.
+pub const PATH_REPORTS_MAX: usize = 8192;
+/// Maximum number of reports of failing paths that the leader keeps for the clients of one principal.
+pub const PATH_REPORTS_PER_PRINCIPAL_MAX: usize = 1024;
+/// Maximum number of attached groups, and of unhealthy ones, that a healing round searches for unreachable replicas.
+pub const PATH_GROUPS_MAX: usize = 8192;
 /// Allowed range of the setting `dead-after`.
 pub const DEAD_AFTER_MS_RANGE: std::ops::RangeInclusive<u64> = NODE_SILENCE_MS..=7 * 86_400_000;
 /// Time without a report after which a storage node that has attached a volume to repair it counts as dead, so that
@@ -568,6 +693,39 @@ pub const FOUND_REPLICAS_MAX: usize = 64;
 pub const CLIENTS_RETURN_MS: (u64, u64) = (3000, 30_000);
 /// Maximum time that dropping the Raft log store waits for `sled` to release its lock.
 pub const LOG_CLOSE_MS: u64 = 30_000;
+
+/// Interval in milliseconds at which a server measures its file system, refills its reserve, or checks for room to
+/// start.
+pub const DISK_CHECK_MS: u64 = 500;
+/// Share of a file system's bytes or inodes, in percent, below which its free space is low (`meta-disk-low`).
+pub const DISK_LOW_PERCENT: u64 = 20;
+/// Free bytes that are never low, whatever their share, unless [`DISK_LOW_SNAPSHOTS`] needs more.
+pub const DISK_LOW_BYTES: u64 = 4 << 30;
+/// Free inodes that are never low, whatever their share.
+pub const DISK_LOW_INODES: u64 = 10_000;
+/// Number of Raft snapshots that must fit into the free space. Each hourly backup is as large as a snapshot.
+pub const DISK_LOW_SNAPSHOTS: u64 = 12;
+/// Free bytes, beyond the size of a Raft snapshot, below which a file system is full (`meta-disk-full`). Refilling the
+/// reserve leaves this much.
+pub const DISK_FULL_BYTES: u64 = 16 << 20;
+/// Free inodes below which a file system is full. Refilling the reserve leaves this many.
+pub const DISK_FULL_INODES: u64 = 64;
+/// Bytes that a server keeps allocated beyond the end of its Raft log.
+pub const LOG_RESERVE_BYTES: u64 = 16 << 20;
+/// Total bytes of the files of a server's reserve, in addition to twice the size of its Raft snapshot.
+pub const RESERVE_BYTES: u64 = 32 << 20;
+/// Number of files in a server's reserve. Each also holds an inode.
+pub const RESERVE_FILES: u64 = 32;
+/// Free bytes that a server provides for a write of its Raft log or snapshot, beyond the expected size.
+pub const WRITE_BYTES: u64 = 1 << 20;
+/// Free inodes that a server provides for a write, or for its start.
+pub const WRITE_INODES: u64 = 2;
+/// Free bytes that a server needs to start.
+pub const START_BYTES: u64 = 1 << 20;
+/// First and longest pause, in milliseconds, before a Raft snapshot that found no space is written again.
+pub const SNAPSHOT_SPACE_PAUSES_MS: (u64, u64) = (50, 10_000);
+/// Interval in seconds at which a failed metadata backup is repeated.
+pub const BACKUP_RETRY_S: u64 = 600;
 /// Interval between automatic metadata backups, in seconds.
 pub const BACKUP_INTERVAL_S: u64 = 3600;
 /// Delay in seconds before the first automatic metadata backup, and between attempts while there is no leader.
@@ -745,6 +903,24 @@ pub const HOLDER_WANTED_MS: u64 = 10_000;
 pub const READER_SILENCE_MS: u64 = 15_000;
 /// Time for which a report about the VMs on a host, sent by the export process that serves their volumes, stays valid.
 pub const GUEST_REPORT_SILENCE_MS: u64 = 15_000;
+/// Time without a sign of life after which a new guest may take a guest's volume (rule D10): 20 s, plus two of the
+/// intervals at which an export reports.
+pub const GUEST_SILENCE_MS: u64 = 22_000;
+/// Time from a new guest's first claim until a sign of life proves that the old guest is alive. If the old guest had
+/// just ended, its export reports that within this time.
+pub const GUEST_CONFIRM_MS: u64 = 4000;
+/// Time for which an export's report that a guest is gone stays valid. A guest with an ID may reconnect.
+pub const GUEST_GONE_VALID_MS: u64 = 2000;
+/// Time without a claim after which the leader forgets that a new guest is waiting for a volume.
+pub const CONTENDER_SILENCE_MS: u64 = 5000;
+/// Maximum number of new guests whose waiting time the leader tracks for one volume. Further ones wait for a free slot.
+pub const CONTENDERS_MAX: usize = 64;
+/// Maximum number of client ids that the leader keeps from one report of an export.
+pub const EXPORT_CLIENTS_MAX: usize = 256;
+/// Time for which a repeated refusal of the same guest is not logged as another event.
+pub const REFUSAL_EVENT_PAUSE_MS: u64 = 60_000;
+/// Number of the newest events that are searched for such a refusal.
+pub const REFUSAL_EVENTS_SEARCHED: usize = 64;
 /// Two per-principal limits on the leader's tracking of exports, the processes that serve volumes to VMs: the number of
 /// exports whose last report time it keeps, and the number whose lists of plugged-in volumes and dead VMs it keeps.
 pub const GUEST_REPORTS_MAX: (usize, usize) = (8192, 128);

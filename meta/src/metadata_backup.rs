@@ -23,12 +23,12 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Writes the content of a backup file.
+    /// Writes the content of a backup file. The URLs and passwords of receivers are left out.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut head = PartWriter::new(out, HEAD)?;
         head.record(&self.time_ms)?;
         head.finish()?;
-        self.state.write(out)
+        self.state.without_secrets().write(out)
     }
 
     /// Decodes the content of a backup file.

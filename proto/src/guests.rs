@@ -1,5 +1,7 @@
 //! Types for ensuring that only one guest uses a disk: the claim that an export sends to meta on behalf of a guest, and
-//! meta's ruling on it. See RULES.md, D1 to D8.
+//! meta's ruling on it. See RULES.md, D1 to D12.
+
+use std::net::IpAddr;
 
 use ring::digest::{Context, SHA256};
 
@@ -37,6 +39,21 @@ pub struct Claim {
     pub may_wait: bool,
 }
 
+/// The circumstances of a [`Claim`] that decide whether it may take the disk from a living guest (rules D10 and D11).
+/// Ignored below feature level 2.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ClaimTerms {
+    /// Whether an operator has requested that the guest take the disk in any case.
+    pub is_forced: bool,
+    /// Whether the guest is a VM that was started to receive the memory of another one: the target of a live migration,
+    /// or a restore.
+    pub is_incoming: bool,
+    /// Whether the guest connects over TCP.
+    pub is_tcp: bool,
+    /// Whether the guest is still connecting. Its [`ClaimKind::Query`] then only predicts the verdict of a later claim.
+    pub is_connecting: bool,
+}
+
 /// Identity of a user of a volume: one start of a VM or tool, as described by the process that serves the volume to it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Guest {
@@ -47,8 +64,8 @@ pub struct Guest {
     /// Process id of the VM or tool on the host that serves the volume to it. Set only if it is identified by its
     /// process.
     pub process: Option<u32>,
-    /// For a block device whose VM may be live-migrated: an id of that VM that stays the same across migrations, so
-    /// that the metadata service can recognize the migration target (rule D8).
+    /// An id of the guest's VM that stays the same across live migrations, so that the metadata service can recognize
+    /// the migration target (rules D8 and D11). For a TCP guest without a name, a hash of its address.
     pub family: Option<Family>,
     /// Human-readable description of the guest; at most
     /// [`GUEST_MESSAGE_BYTES_MAX`](crate::limits::GUEST_MESSAGE_BYTES_MAX) bytes.
@@ -59,7 +76,7 @@ pub struct Guest {
 /// sent on the wire and stored, so they must not change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClaimKind {
-    /// Take the disk, even from another guest.
+    /// Take the disk, unless a living guest has it (rule D10).
     Take = 1,
     /// Request read access while another VM, served by the same exporting process, keeps ownership of the disk. If
     /// there is no such VM, take ownership of the disk.
@@ -68,8 +85,8 @@ pub enum ClaimKind {
     ReadAlongside = 3,
     /// Take the disk only if it is not in use.
     TakeIfUnused = 4,
-    /// Requests no access and changes nothing. A response proves that the metadata servers can commit to their Raft
-    /// log.
+    /// Requests no access. A response proves that the metadata servers can commit to their Raft log. If a living guest
+    /// keeps the disk, the verdict is the one that `Take` would get.
     Query = 5,
     /// Notice that the VM or tool has disconnected cleanly from the process that serves the volume to it.
     Disconnect = 6,
@@ -100,8 +117,11 @@ pub enum Verdict {
     /// The requester is a live-migration target. It may read the volume without fencing the source VM, and may take the
     /// disk later (rule D8).
     Following,
-    /// The request is denied because another VM or tool keeps the disk (rule D7). The message identifies that user.
+    /// The request is denied because another VM or tool keeps the disk (rules D7, D10 and D12). The message
+    /// identifies that user.
     Busy(String),
+    /// Another guest has the disk, and the leader does not know yet whether it is alive. The request must be repeated.
+    Contested,
     /// The guest has lost the disk. The message says who took it, and when.
     Lost(String),
     /// Nothing was granted: the request asked for no access, or was based on stale state.
@@ -174,6 +194,16 @@ impl Family {
     /// Derives a `Family`, the id that a running VM keeps across its live migrations, from an ID string.
     pub fn of_id(id: &str) -> Family {
         Family(hash(&[b"family", id.as_bytes()]))
+    }
+
+    /// Derives the family of a VM from the value of QEMU's option `-uuid`.
+    pub fn of_vm_uuid(uuid: &str) -> Family {
+        Family(hash(&[b"uuid", uuid.to_ascii_lowercase().as_bytes()]))
+    }
+
+    /// Derives the family of a TCP guest that has no name from its address.
+    pub fn of_address(address: IpAddr) -> Family {
+        Family(hash(&[b"address", address.to_canonical().to_string().as_bytes()]))
     }
 }
 

@@ -27,6 +27,10 @@ pub const VOLUME_NAME_BYTES_MAX: usize = 128;
 /// Maximum number of VMs and tools that the metadata service remembers as having lost a volume to another user, in
 /// order to reject them if they return.
 pub const LOST_GUESTS_MAX: usize = 64;
+/// Maximum number of clients that a node lists in a heartbeat because they have pinged its devices (rule D10).
+pub const PINGING_CLIENTS_MAX: usize = 1024;
+/// Time for which a device lists a client after a ping, in milliseconds. Longer than the interval between two pings.
+pub const PING_LISTED_MS: u64 = 3000;
 /// Maximum length of a guest's human-readable description.
 pub const GUEST_MESSAGE_BYTES_MAX: usize = 128;
 /// Maximum length of the name of a key-encryption key.

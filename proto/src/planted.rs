@@ -211,6 +211,11 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: a VM is considered dead as soon as the process that serves its disk detaches from the volume (rule
     /// D7).
     ReleaseIsDeath = ("release-is-death", "meta"),
+    /// Planted bug: a new VM takes the disk from a living guest (rule D10).
+    GuestTakesAtOnce = ("guest-takes-at-once", "meta"),
+    /// Planted bug: a guest counts as dead as soon as the leader has no recent sign of life from it, also right after
+    /// an election or a release (rule D10).
+    NoNewsIsDeath = ("no-news-is-death", "meta"),
     /// Planted bug: replicas that are placed too close together (in one failure domain) are not moved apart.
     LeftClose = ("left-close", "meta"),
     /// Planted bug: a node that is being drained keeps its replicas.
@@ -223,6 +228,13 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     BalanceOvershoots = ("balance-overshoots", "meta"),
     /// Planted bug: replicas are never moved from fuller devices to emptier ones.
     LeftUnbalanced = ("left-unbalanced", "meta"),
+    /// Planted bug: empty replicas are never moved off devices on which thin volumes may still write too much (rule
+    /// L5).
+    UnwrittenIgnored = ("unwritten-ignored", "meta"),
+    /// Planted bug: a write fails for lack of space although the leader has not ruled out making room (rule L6).
+    RoomIgnored = ("room-ignored", "client"),
+    /// Planted bug: a write fails for lack of space although its guest would see only a generic I/O error.
+    FullFailsGuest = ("full-fails-guest", "client"),
     /// Planted bug: a lost replica that is needed for the write quorum is never replaced.
     LeftLost = ("left-lost", "meta"),
     /// Planted bug: no replacement device is assigned for a replica that rejects the client's requests to compare it
@@ -242,8 +254,32 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: a metadata server keeps its first reading of another server's wall clock, so it still reports that
     /// clock as wrong after it has been corrected.
     WrongClockRemembered = ("wrong-clock-remembered", "meta"),
+    /// Planted bug: a client does not test its connections while its guests are idle (rule NP1).
+    IdlePathUnwatched = ("idle-path-unwatched", "client"),
+    /// Planted bug: the leader ignores the results of the periodic checks of network paths (rule NP1).
+    PathChecksIgnored = ("path-checks-ignored", "meta"),
+    /// Planted bug: a replica that its client can't reach is never replaced (rule NP2).
+    UnreachableKept = ("unreachable-kept", "meta"),
+    /// Planted bug: replicas are replaced although it is their client that is cut off (rule NP3).
+    CutOffMoves = ("cut-off-moves", "meta"),
+    /// Planted bug: a device that the volume's client can't reach is chosen as a spare (rule NP4).
+    UnreachableSpareChosen = ("unreachable-spare-chosen", "meta"),
+    /// Planted bug: a volume's repair is left to a node that can't reach its replicas (rule NP5).
+    WorkerCutOff = ("worker-cut-off", "meta"),
+    /// Planted bug: a process gets the identity of another one that still reports (rule W1).
+    LastClaimWins = ("last-claim-wins", "meta"),
+    /// Planted bug: a twin that was seen beside its original gets the device while the original restarts (rule W2).
+    TwinForgotten = ("twin-forgotten", "meta"),
+    /// Planted bug: a copy of a device that lacks commits is taken for the device after a move (rule W3).
+    StaleCopyMoves = ("stale-copy-moves", "meta"),
     /// Planted bug: the health status does not count replica groups that lack a replica as degraded.
     DegradedNotReported = ("degraded-not-reported", "meta"),
+    /// Planted bug: the leader settles a report of a guest's errors without committing it (rule E1).
+    ErrorNotCommitted = ("error-not-committed", "meta"),
+    /// Planted bug: a client does not report that a guest's write has failed for lack of space (rule E1).
+    SpaceErrorUnreported = ("space-error-unreported", "client"),
+    /// Planted bug: a client reports a blocked guest only once, so the leader lets the report expire (promise 9).
+    WaitReportedOnce = ("wait-reported-once", "client"),
     /// Planted bug: after a metadata recovery, new volume ids continue directly from the highest known one.
     IdsNotRaised = ("ids-not-raised", "meta"),
     /// Planted bug: after a metadata recovery, fencing tokens continue directly from the highest known one, so one may

@@ -43,6 +43,8 @@ pub struct NodeConfig {
     /// Memory budget shared by all devices of the node, for their block indexes and their lists of recent writes (used
     /// to compare replicas quickly): see [`memory`].
     pub memory: ByteSize,
+    /// Directory with the reports of `smartctl` about the disks: see [`smart`](crate::smart).
+    pub smart_dir: PathBuf,
     /// Limits that only tests and unusual machines need to change.
     pub limits: NodeLimits,
 }

@@ -19,9 +19,11 @@ const SECTOR_BYTES: u64 = 512;
 const VPD_HEADER_BYTES: usize = 4;
 
 /// A result that a background thread fills in when it finishes.
-type BackgroundResult<T> = Arc<OnceLock<T>>;
+pub(crate) type BackgroundResult<T> = Arc<OnceLock<T>>;
 
-fn run_in_background<T: Send + Sync + 'static>(work: impl FnOnce() -> T + Send + 'static) -> BackgroundResult<T> {
+pub(crate) fn run_in_background<T: Send + Sync + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> BackgroundResult<T> {
     let result = BackgroundResult::default();
     let shared = result.clone();
     if let Err(error) = std::thread::Builder::new().spawn(move || shared.set(work()).is_ok()) {

@@ -4,9 +4,11 @@
 mod load;
 mod policy;
 mod recovery;
+mod rejected;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use cairn_api::client::Heartbeats;
@@ -15,6 +17,7 @@ use cairn_api::{ClientError, Code, MetaClient, admin, internal};
 use cairn_proto::ids::{ClusterIncarnation, DeviceId, Epoch, Generation, GroupId, GroupIndex, VolumeId};
 use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::limits::PINGING_CLIENTS_MAX;
 use cairn_proto::message::Holder;
 use cairn_proto::planted::Planted;
 use cairn_proto::volume_report::VolumeReport;
@@ -27,6 +30,7 @@ use crate::hardware::DiskHardware;
 use crate::host::{HeldReplica, HostStatus, ScrubStatus};
 use crate::process::RepairTasks;
 use crate::process::device::{Device, Phase, random};
+use crate::smart::SmartMonitor;
 
 /// Heartbeat interval used until the metadata service sets one.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -42,8 +46,6 @@ const REPAIR_TASKS_MAX: usize = 4;
 const TROUBLE_BYTES_MAX: usize = 256;
 /// Time after which an unresponsive device thread makes its device count as failed, until the thread responds again.
 const THREAD_TIMEOUT: Duration = Duration::from_secs(60);
-/// Delay before registering again after learning that another process has registered under this node's name.
-const SUPERSEDED_PAUSE: Duration = Duration::from_secs(10);
 
 /// Registers the node with the metadata service and sends its heartbeats. Errors are logged and retried but never
 /// fatal, because serving data does not depend on these calls.
@@ -54,6 +56,10 @@ pub(crate) struct Reporter {
     advertised: String,
     domain: admin::Location,
     run: [u8; 16],
+    /// Distinguishes a restart of this node from a twin.
+    instance_id: u64,
+    /// The devices that were rejected as copies, by their paths.
+    rejected: BTreeMap<PathBuf, internal::RegisterDevice>,
     /// The node id that the metadata service assigned at registration, and the devices that were registered. `None` if
     /// the node must register.
     registered: Option<(u64, Vec<DeviceId>)>,
@@ -62,6 +68,7 @@ pub(crate) struct Reporter {
     lost_writes: Vec<DeviceId>,
     interval: Duration,
     disks: DiskHardware,
+    smart: SmartMonitor,
     load: load::LoadReporter,
     usage: BTreeMap<DeviceId, usage::ReportedUsage>,
     heartbeats: Heartbeats,
@@ -83,7 +90,12 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    pub(crate) fn new(config: &NodeConfig, meta: MetaClient, repair_tasks: watch::Sender<RepairTasks>) -> Reporter {
+    pub(crate) fn new(
+        config: &NodeConfig,
+        instance_id: u64,
+        meta: MetaClient,
+        repair_tasks: watch::Sender<RepairTasks>,
+    ) -> Reporter {
         Reporter {
             meta,
             repair_tasks,
@@ -96,10 +108,13 @@ impl Reporter {
             },
             // The fallback is not expected to be used: without randomness, the process would have failed earlier.
             run: random().unwrap_or([1; 16]),
+            instance_id,
+            rejected: BTreeMap::new(),
             registered: None,
             lost_writes: Vec::new(),
             interval: INTERVAL,
             disks: DiskHardware::default(),
+            smart: SmartMonitor::new(&config.smart_dir),
             load: load::LoadReporter::new(),
             usage: BTreeMap::new(),
             heartbeats: Heartbeats::default(),
@@ -134,6 +149,7 @@ impl Reporter {
     /// Makes the node register with the metadata service again before its next heartbeat, because a device's port may
     /// have changed.
     pub(crate) fn reset_registration(&mut self) {
+        self.rejected.clear();
         self.registered = None;
     }
 
@@ -150,6 +166,9 @@ impl Reporter {
             .filter(|device| device.is_running())
             .filter_map(id_of)
             .collect();
+        let paths = devices.iter().filter_map(|it| Some((id_of(it)?, it.path.as_path())));
+        self.smart.tick(&Vec::from_iter(paths));
+        self.report_rejected(devices).await;
         if served.is_empty() && self.registered.is_none() {
             return;
         }
@@ -182,7 +201,6 @@ impl Reporter {
             Code::NodeNotFound => self.registered = None,
             Code::NodeSuperseded => {
                 self.registered = None;
-                self.interval = SUPERSEDED_PAUSE;
                 tracing::error!(
                     node = self.name,
                     "another process has registered under this node's name: give each node a unique name ({error})"
@@ -197,6 +215,18 @@ impl Reporter {
                 node = self.name, %error,
                 "can't send a heartbeat to the metadata servers; the node continues to serve I/O"
             );
+        }
+    }
+
+    fn registration(&self, devices: Vec<internal::RegisterDevice>) -> internal::RegisterNodeRequest {
+        internal::RegisterNodeRequest {
+            name: self.name.clone(),
+            run_id: self.run.to_vec(),
+            instance_id: self.instance_id,
+            location: Some(self.domain.clone()),
+            devices,
+            version: cairn_api::version().to_string(),
+            feature_level: FEATURE_LEVEL.0,
         }
     }
 
@@ -221,36 +251,25 @@ impl Reporter {
                 cluster_id: opened.identity.cluster.0.to_vec(),
             });
         }
+        // Without a device the leader could not recognize a twin, which would then take the name of its original.
+        if registrations.is_empty() && self.registered.is_none() {
+            return Ok(());
+        }
         let response = self
             .meta
-            .register_node(internal::RegisterNodeRequest {
-                name: self.name.clone(),
-                run_id: self.run.to_vec(),
-                location: Some(self.domain.clone()),
-                devices: registrations,
-                version: cairn_api::version().to_string(),
-                feature_level: FEATURE_LEVEL.0,
-            })
+            .register_node(self.registration(registrations.clone()))
             .await?;
         self.check_response(&response.incarnation, devices)?;
-        tracing::info!(
-            node = self.name,
-            id = response.node_id,
-            devices = pending.len(),
-            "registered"
-        );
         let confirmed = self.lost_writes.len();
         for outcome in response.devices {
-            let Some(device) = devices.iter_mut().find(|device| {
-                outcome
-                    .id
-                    .as_ref()
-                    .is_some_and(|id| id_of(device).map(internal::DeviceId::from).as_ref() == Some(id))
-            }) else {
+            let sent = registrations.iter().find(|it| it.id == outcome.id);
+            let is_meant = |device: &&mut Device| id_of(device).map(internal::DeviceId::from) == outcome.id;
+            let Some((sent, device)) = sent.zip(devices.iter_mut().find(is_meant)) else {
                 continue;
             };
             if !outcome.code.is_empty() {
-                device.refuse(outcome.message);
+                pending.retain(|id| Some(*id) != id_of(device));
+                self.handle_withheld(device, sent, outcome);
             } else if let Some(id) = id_of(device).filter(|id| outcome.forgot && !self.lost_writes.contains(id)) {
                 self.lost_writes.push(id);
                 tracing::error!(
@@ -259,8 +278,11 @@ impl Reporter {
                 );
             }
         }
-        pending.retain(|id| devices.iter().filter_map(id_of).any(|served| served == *id));
-        self.registered = (self.lost_writes.len() == confirmed).then_some((response.node_id, pending));
+        let id = response.node_id;
+        if id != 0 {
+            tracing::info!(node = self.name, id, devices = pending.len(), "registered");
+        }
+        self.registered = (id != 0 && self.lost_writes.len() == confirmed).then_some((id, pending));
         self.usage.clear();
         self.set_interval(response.heartbeat_interval_ms);
         Ok(())
@@ -272,15 +294,17 @@ impl Reporter {
         };
         let reports = devices
             .iter()
-            .filter_map(|device| report_of(device, &self.disks))
+            .filter_map(|device| report_of(device, &self.disks, &self.smart))
             .collect();
         self.heartbeats.held.set(live_attachments(devices));
         let request = internal::HeartbeatRequest {
             node_id,
             run_id: self.run.to_vec(),
+            instance_id: self.instance_id,
             devices: reports,
             lights: self.disks.led_results(),
             damaged: damaged_volumes(devices),
+            pinging_clients: pinging_clients(devices),
             root_step: self.meta.identity().step_reached().0,
             marks: marks(devices, &std::mem::take(&mut self.mark_queries)).await,
             ..internal::HeartbeatRequest::default()
@@ -288,6 +312,7 @@ impl Reporter {
         let response = self.heartbeats.send(&self.meta, request).await?;
         let incarnation = self.check_response(&response.incarnation, devices)?;
         self.meta.set_endpoints(response.members.clone());
+        self.registered.take_if(|_| response.register_again);
         self.mark_queries.clone_from(&response.send_marks);
         self.set_interval(response.heartbeat_interval_ms);
         self.publish_repair_tasks(node_id, &response.repair_tasks);
@@ -450,6 +475,7 @@ async fn marks(devices: &[Device], pending: &[internal::Mark]) -> Vec<internal::
 /// `THREAD_TIMEOUT`.
 fn mark_status_stale(last: &mut HostStatus, trouble: Option<&str>, silence: Duration) {
     last.held.clear();
+    last.pinging_clients.clear();
     if let Some(trouble) = trouble {
         last.failed = Some(trouble.to_string());
     } else if silence >= THREAD_TIMEOUT {
@@ -459,7 +485,7 @@ fn mark_status_stale(last: &mut HostStatus, trouble: Option<&str>, silence: Dura
 }
 
 /// Builds the heartbeat entry of a device. Returns `None` if the device has never reported a status.
-fn report_of(device: &Device, disks: &DiskHardware) -> Option<internal::DeviceHeartbeat> {
+fn report_of(device: &Device, disks: &DiskHardware, smart: &SmartMonitor) -> Option<internal::DeviceHeartbeat> {
     let status = device.last_status.as_ref()?;
     let mut report = internal::DeviceHeartbeat {
         id: Some(id_of(device)?.into()),
@@ -471,6 +497,7 @@ fn report_of(device: &Device, disks: &DiskHardware) -> Option<internal::DeviceHe
         failed: status.failed.is_some(),
         trouble: status.failed.clone().unwrap_or_default(),
         hardware: disks.hardware(&id_of(device)?),
+        disks: smart.health(&id_of(device)?),
         write_cache: write_cache(device.write_cache).into(),
         io_engine: device.opened.map_or("", |opened| opened.io_engine.as_str()).to_string(),
         scrub: Some(wire_scrub(&status.scrub)),
@@ -493,6 +520,17 @@ fn report_of(device: &Device, disks: &DiskHardware) -> Option<internal::DeviceHe
 fn live_attachments(devices: &[Device]) -> BTreeSet<Holder> {
     let statuses = devices.iter().filter_map(|device| device.last_status.as_ref());
     statuses.flat_map(|status| status.held.iter().copied()).collect()
+}
+
+/// Returns the ids of the holders that have just pinged any of `devices`.
+fn pinging_clients(devices: &[Device]) -> Vec<Vec<u8>> {
+    let statuses = devices.iter().filter_map(|device| device.last_status.as_ref());
+    let clients = BTreeSet::from_iter(statuses.flat_map(|status| &status.pinging_clients));
+    clients
+        .into_iter()
+        .take(PINGING_CLIENTS_MAX)
+        .map(|client| client.0.to_vec())
+        .collect()
 }
 
 /// Returns the volumes with damaged blocks on any of the devices. Failed devices are skipped: they cannot be repaired
@@ -614,6 +652,7 @@ mod tests {
             fetch_peers: 0,
             fetched_bytes: 0,
             held: vec![Holder { volume, generation }],
+            pinging_clients: Vec::new(),
             damaged_volumes: vec![volume],
             scrub: ScrubStatus::default(),
             memory: Default::default(),

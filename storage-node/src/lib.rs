@@ -6,6 +6,7 @@ mod hardware;
 mod heartbeat;
 pub mod host;
 pub mod process;
+pub mod smart;
 pub mod store;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

@@ -134,7 +134,8 @@ impl Node {
     /// The node has no device left to serve.
     pub async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), NodeError> {
         let meta = self.meta.clone();
-        let mut reporter = Reporter::new(&self.config, self.meta.clone(), self.repair_tasks.clone());
+        let instance_id = cairn_api::instance::of_listener(self.address());
+        let mut reporter = Reporter::new(&self.config, instance_id, self.meta.clone(), self.repair_tasks.clone());
         let outcome = tokio::select! {
             biased;
             () = shutdown => Ok(()),

@@ -187,7 +187,7 @@ fn creation(number: u32) -> CreateVolume {
         replicas: 3,
         write_quorum: 2,
         allow_single_replica: false,
-        waits_when_full: false,
+        on_full: Default::default(),
         kek: None,
         spread: Spread::Host,
         profile: String::new(),

@@ -153,7 +153,9 @@ impl Cluster {
                 Action::Closed { .. }
                 | Action::Report(_)
                 | Action::Digest(_)
+                | Action::Paths(_)
                 | Action::Waits(_)
+                | Action::Errors(_)
                 | Action::TaskResponse(_)
                 | Action::Incarnation(_)
                 | Action::Notice { .. }

@@ -50,8 +50,8 @@ fn ports(run: &Run, member: &Identity) -> Vec<Port> {
     tcp.into_iter().map(Port::Tcp).chain(inner).chain(exports).collect()
 }
 
-/// A volume for unauthenticated peers who know the words: who reads it takes it over, which guests of the others must
-/// not suffer from.
+/// A volume for unauthenticated peers that speak NBD. They become its guests, which must not affect the guests of other
+/// volumes.
 const VOLUME: &str = "s";
 const VOLUME_BYTES: &str = "32M";
 

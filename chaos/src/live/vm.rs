@@ -232,6 +232,14 @@ impl Vm {
     /// # Errors
     /// As of [`Vm::poll`].
     pub fn finish(&mut self) -> Result<(), Failure> {
+        // On a busy host the first machine may still be booting, and has not made the file system yet.
+        let deadline = Instant::now() + CHECK_BOUND;
+        let is_booting = |it: &Machine| !it.console().contains("GUEST synced ");
+        while self.boots == 1 && self.machine.as_ref().is_some_and(is_booting) && Instant::now() < deadline {
+            stop::check()?;
+            self.poll()?;
+            std::thread::sleep(LOOK_INTERVAL);
+        }
         if matches!(self.stage, Stage::Works(_)) {
             self.power_off();
             self.check();

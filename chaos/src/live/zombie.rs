@@ -1,6 +1,6 @@
-//! Fencing test with two exports and one volume. The first export is frozen in mid-write, a second one takes over the
-//! volume, and the first resumes. Nothing that the first does from then on may be acknowledged or become visible, and
-//! its guests' reads must return current data or an error.
+//! Fencing test with two exports and one volume. The first export is frozen in mid-write, its guest is evicted, a
+//! second export takes over the volume, and the first resumes. Nothing that the first does from then on may be
+//! acknowledged or become visible, and its guests' reads must return current data or an error.
 //!
 //! The checker's rule "one writer at a time" detects an acknowledgement, and its ordering of attachments detects
 //! content that appears late. A read through an older attachment must fit the volume's single history like any other
@@ -88,6 +88,12 @@ fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
     old_guests.iter().for_each(Guest::expect_fence);
     let begun = Instant::now();
     run.start(new)?;
+    if !run.cluster.ask(&["volume", "evict", NAME, "--yes"]).is_success() {
+        return Err(Failure::new(
+            FailureKind::Operation,
+            "the first holder's guest can't be evicted",
+        ));
+    }
     let place = run.place(NEW);
     let guest = |k: u64| {
         Guest::start(

@@ -49,7 +49,10 @@ impl Sizes {
     }
 
     fn drawn(&self, volume: u64, index: u8) -> u64 {
-        (1 + mix(self.seed ^ (volume << 40) ^ (u64::from(index) << 32)) % 3) * UNIT_BYTES
+        let drawn = mix(self.seed ^ (volume << 40) ^ (u64::from(index) << 32));
+        // Thin volumes have groups that were never written.
+        let is_empty = index > 0 && (drawn >> 32).is_multiple_of(2);
+        if is_empty { 0 } else { (1 + drawn % 3) * UNIT_BYTES }
     }
 
     /// The capacity of a device. The smallest is 80 % full with a replica of every group, so each repair has a place.
@@ -84,6 +87,17 @@ fn shared_fate(state: &State, group: &Group, leaving: &DeviceId, device: &Device
         others.clone().filter(|(a, b)| a.rack == b.rack).count(),
         others.filter(|(a, b)| a == b).count(),
     ]
+}
+
+/// Returns the bytes that `device` would hold if its volumes were completely written.
+fn promised(state: &State, device: &DeviceId) -> u64 {
+    let groups = state
+        .groups()
+        .iter()
+        .filter(|(_, group)| group.in_sync.contains(device));
+    groups
+        .map(|(id, _)| state.volumes()[&id.volume].group_bytes(id.index))
+        .sum()
 }
 
 fn is_less_safe(state: &State, group: &Group, from: &DeviceId, to: &DeviceId) -> bool {
@@ -187,6 +201,7 @@ impl World {
     }
 
     /// A safe move between devices that differ by over 10 points, after which the emptier one is still not the fuller.
+    /// For an empty replica, the levels are those that the devices may reach, and the unwritten part of them (rule L5).
     fn helpful_move(&self, state: &State, sizes: &Sizes, id: GroupId, group: &Group) -> Option<String> {
         let is_usable = |device: &DeviceId| {
             self.setup
@@ -203,7 +218,7 @@ impl World {
             _ => false,
         });
         let bytes = sizes.of_group(id);
-        if bytes == 0 || is_damaged || state.unhealthy_groups().contains(&id) || !group.in_sync.iter().all(is_usable) {
+        if is_damaged || state.unhealthy_groups().contains(&id) || !group.in_sync.iter().all(is_usable) {
             return None;
         }
         let level = |device: &DeviceId, bytes: u64| {
@@ -217,8 +232,20 @@ impl World {
         let (from, to) = pairs.find(|(from, to)| {
             let high = sizes.on(state, from);
             let low = sizes.on(state, to);
-            level(from, high) > level(to, low) + 10.1
-                && level(from, high - bytes) >= level(to, low + bytes)
+            let evens_out = |high: u64, low: u64, bytes: u64| {
+                level(from, high) > level(to, low) + 10.1
+                    && level(from, high.saturating_sub(bytes)) >= level(to, low + bytes)
+            };
+            let [from_all, to_all] = [from, to].map(|device| promised(state, device));
+            let size = state.volumes()[&id.volume].group_bytes(id.index);
+            let helps = match bytes {
+                0 => {
+                    evens_out(from_all, to_all, size)
+                        && evens_out(from_all.saturating_sub(high), to_all.saturating_sub(low), size)
+                }
+                _ => evens_out(high, low, bytes),
+            };
+            helps
                 && !is_less_safe(state, group, from, to)
                 && (self.options.racks == 0 || shared_fate(state, group, from, to)[0] == 0)
         })?;

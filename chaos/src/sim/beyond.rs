@@ -70,6 +70,15 @@ impl World {
         }
     }
 
+    /// Ends all drains if a group can't be served. Without a race, a device is lost only while there is a spare, but a
+    /// drain that begins before the leader knows of the loss can take that spare away.
+    pub(super) fn undrain_for_lost_devices(&mut self) -> Result<(), Broken> {
+        if self.options.race || self.groups_short_of(|node| self.losses.gone.contains(&node)).is_empty() {
+            return Ok(());
+        }
+        self.make_room()
+    }
+
     /// The group of a block of a volume.
     pub(super) fn group_at(&self, volume: usize, block: u64) -> GroupId {
         let created = &self.volumes[volume].created;

@@ -7,6 +7,7 @@ use cairn_proto::planted::Planted;
 
 use super::nemesis::FaultKind;
 use super::options::{Ending, Focus, Options, Plot, VolumeOptions};
+use super::partitions::Partition;
 use super::run;
 use super::trace::Keep;
 
@@ -27,6 +28,20 @@ pub struct Found {
 fn is_about(planted: Planted, options: &Options) -> bool {
     match planted {
         Planted::LostTooEarly => options.rot,
+        _ if OF_TWINS.contains(&planted) => options.twins,
+        Planted::IdlePathUnwatched => Partition::of(options) == Some(Partition::OneNode),
+        Planted::UnreachableKept => Partition::of(options) == Some(Partition::OneNode) && options.nodes > 3,
+        Planted::UnreachableSpareChosen => Partition::of(options) == Some(Partition::NoSpare) && options.nodes == 4,
+        Planted::PathChecksIgnored | Planted::WorkerCutOff => Partition::of(options) == Some(Partition::NodeCutOff),
+        // A client that is cut off ejects nothing, so only a member that can't be ejected may be replaced.
+        Planted::CutOffMoves => {
+            Partition::of(options) == Some(Partition::ClientCutOff)
+                && options.volumes.iter().any(VolumeOptions::needs_all_replicas)
+        }
+        Planted::ErrorNotCommitted | Planted::SpaceErrorUnreported => {
+            options.faults.weights[FaultKind::Full as usize] > 0
+        }
+        Planted::WaitReportedOnce => options.has_faults() && !options.lonely && !options.loss,
         // A group must stay degraded to the end.
         Planted::DegradedNotReported => options.loss && options.nodes == 3,
         // A new group must have other members than the old ones.
@@ -43,6 +58,8 @@ fn is_about(planted: Planted, options: &Options) -> bool {
         Planted::NoWriteBack => options.faults.weights[FaultKind::Split as usize] > 0,
         Planted::SettledUnseen | Planted::LeftUnsettled | Planted::LeftUntold => options.ending != Ending::Held,
         Planted::BalanceCloser => options.sizes.is_some_and(|sizes| sizes.racks > 0),
+        Planted::FullFailsGuest => options.faults.weights[FaultKind::Full as usize] > 0 && options.names,
+        Planted::RoomIgnored => options.faults.weights[FaultKind::Full as usize] > 0,
         Planted::LeftClose => options.racks > 0 && options.faults.weights[FaultKind::Swapped as usize] > 0,
         Planted::LeftOnDrained => options.faults.weights[FaultKind::Drain as usize] > 0,
         Planted::AheadUnconfirmed => options.faults.weights[FaultKind::TakeOver as usize] > 0 && options.clients > 1,
@@ -86,12 +103,17 @@ const OF_RECOVERY: &[Planted] = &[
     Planted::NewGroupUnannounced,
 ];
 
+/// Bugs that show only where a host is cloned.
+const OF_TWINS: &[Planted] = &[Planted::LastClaimWins, Planted::TwinForgotten, Planted::StaleCopyMoves];
+
 /// Bugs that show only where guests are block devices.
 const OF_DEVICES: &[Planted] = &[
     Planted::DeviceTakesAtOnce,
     Planted::ReleaseIsDeath,
     Planted::FamilyIgnored,
     Planted::FollowerTakesEarly,
+    Planted::GuestTakesAtOnce,
+    Planted::NoNewsIsDeath,
 ];
 
 /// What users must do with snapshots to show a bug; `None` for bugs that need no snapshots.
@@ -122,43 +144,64 @@ fn focus_of(planted: Planted) -> Option<Focus> {
 /// A seed that has shown the bug, where not every few seeds do: it is tried first.
 fn known_seed(planted: Planted) -> Option<u64> {
     match planted {
-        Planted::SkipDataChecksum => Some(219),
-        Planted::GenerationIgnored => Some(16),
-        Planted::JoinerCounted => Some(77),
-        Planted::ProposeBeforeRepair => Some(322),
-        Planted::LostTooEarly => Some(94),
-        Planted::LateRepairIgnored => Some(675),
-        Planted::SettledUnseen => Some(27),
-        Planted::NameOfRun => Some(66),
-        Planted::ReleaseIsGoodbye => Some(5),
-        Planted::LeftClose => Some(1422),
-        Planted::LeftOnDrained => Some(25),
-        Planted::LeftLost => Some(27),
-        Planted::HandoverIgnored => Some(63),
-        Planted::AheadUnconfirmed => Some(265),
+        Planted::SkipDataChecksum => Some(370),
+        Planted::ReuseTooEarly => Some(10),
+        Planted::ForgetTombstones => Some(13),
+        Planted::GenerationIgnored => Some(21),
+        Planted::SealNotDurable => Some(9),
+        Planted::GrantIgnored => Some(16),
+        Planted::ChecksumUnverified => Some(42),
+        Planted::FetchAckedEarly => Some(31),
+        Planted::NewGroupBelowCut => Some(13),
+        Planted::SkipReconcile => Some(5),
+        Planted::IgnoreFenced => Some(6),
+        Planted::ResyncByHighest => Some(8),
+        Planted::JoinerCounted => Some(147),
+        Planted::ProposeBeforeRepair => Some(325),
         Planted::StaleReadAfterTakeOver => Some(16),
         Planted::AnswerUnverified => Some(21),
-        Planted::SkipReconcile => Some(14),
-        Planted::GenerationsNotRaised => Some(61),
-        Planted::OldCapabilityTaken => Some(30),
-        Planted::AckBeforeAllClosed => Some(1056),
-        Planted::ReusedNumber => Some(105),
-        Planted::RepairSkipsDescendants => Some(16),
-        Planted::ChangeBeforeRemove => Some(131),
-        Planted::CloneDiscardsAsAbsence => Some(12),
-        Planted::HoldersOfOneLayer => Some(5),
-        Planted::ResyncByHighest => Some(8),
-        Planted::LateWriteBuffered => Some(50),
-        Planted::LeftUntold => Some(55),
-        Planted::NewGroupUnannounced => Some(267),
-        Planted::BalanceCloser => Some(15),
-        Planted::DigestUnchecked => Some(56),
-        Planted::RepairWithoutTask => Some(6),
-        Planted::ChecksumUnverified => Some(40),
-        Planted::FetchAckedEarly => Some(20),
-        Planted::OldConfigTaken => Some(20),
+        Planted::LostTooEarly => Some(94),
+        Planted::BlankAfterWrite => Some(14),
+        Planted::StableTooEarly => Some(11),
+        Planted::LateRepairIgnored => Some(835),
+        Planted::NoWriteBack => Some(18),
         Planted::JoinerToldStable => Some(21),
+        Planted::SettledUnseen => Some(27),
+        Planted::NameOfRun => Some(66),
+        Planted::ReleaseIsGoodbye => Some(25),
+        Planted::HandoverIgnored => Some(62),
+        Planted::AheadUnconfirmed => Some(296),
+        Planted::LeftUnsettled => Some(9),
+        Planted::ReleaseIsDeath => Some(6),
+        Planted::NoNewsIsDeath => Some(6),
+        Planted::LeftClose => Some(224),
+        Planted::LeftOnDrained => Some(25),
+        Planted::BalanceCloser => Some(6),
+        Planted::LeftUnbalanced => Some(6),
+        Planted::UnwrittenIgnored => Some(11),
+        Planted::FullFailsGuest => Some(452),
+        Planted::LeftLost => Some(27),
+        Planted::DigestUnchecked => Some(56),
+        Planted::StaleCopyMoves => Some(58),
+        Planted::ErrorNotCommitted => Some(4),
+        Planted::SpaceErrorUnreported => Some(4),
+        Planted::WaitReportedOnce => Some(21),
+        Planted::RepairSkipsDescendants => Some(16),
+        Planted::ChangeBeforeRemove => Some(125),
+        Planted::LateWriteBuffered => Some(52),
+        Planted::OlderTableTaken => Some(19),
+        Planted::CopyAcrossMerge => Some(12),
+        Planted::HoldersOfOneLayer => Some(12),
+        Planted::AckBeforeAllClosed => Some(360),
+        Planted::CloneDiscardsAsAbsence => Some(12),
+        Planted::ReusedNumber => Some(105),
+        Planted::LeftUntold => Some(55),
         Planted::AdmittedUnconfirmed => Some(16),
+        Planted::RepairWithoutTask => Some(7),
+        Planted::OldConfigTaken => Some(6),
+        Planted::OldCapabilityTaken => Some(30),
+        Planted::NewGroupUnannounced => Some(1021),
+        Planted::GenerationsNotRaised => Some(86),
         _ => None,
     }
 }
@@ -179,6 +222,7 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         _ => Options::of_seed(seed),
     };
     options.planted = planted;
+    options.twins = OF_TWINS.contains(&planted) && options.suits_twins();
     options.upgrade = planted == Planted::EarlyCommand;
     options.hostile = matches!(
         planted,
@@ -189,7 +233,10 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
             | Planted::AdmittedUnconfirmed
             | Planted::RepairWithoutTask
     );
-    options.names &= matches!(planted, Planted::NameOfRun | Planted::ReleaseIsGoodbye);
+    options.names &= matches!(
+        planted,
+        Planted::NameOfRun | Planted::ReleaseIsGoodbye | Planted::FullFailsGuest
+    );
     if let focus @ Some(_) = focus_of(planted) {
         options.use_snapshots(focus);
     }
@@ -199,9 +246,15 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
     }
     if matches!(
         planted,
-        Planted::BalanceCloser | Planted::BalanceOvershoots | Planted::LeftUnbalanced
+        Planted::BalanceCloser | Planted::BalanceOvershoots | Planted::LeftUnbalanced | Planted::UnwrittenIgnored
     ) {
         options.use_space();
+    }
+    if matches!(
+        planted,
+        Planted::ErrorNotCommitted | Planted::SpaceErrorUnreported | Planted::FullFailsGuest | Planted::RoomIgnored
+    ) {
+        options.faults.weights[FaultKind::Full as usize] *= 10;
     }
     if planted == Planted::HandoverIgnored {
         options.use_vhost();
@@ -230,6 +283,15 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
     }
     if OF_RECOVERY.contains(&planted) {
         options.lose_metadata();
+    } else if matches!(planted, Planted::FullFailsGuest | Planted::RoomIgnored) {
+        // One full device is then enough to refuse a write.
+        options.set_copies(2);
+    } else if planted == Planted::CutOffMoves {
+        options.set_copies(2);
+        options
+            .volumes
+            .iter_mut()
+            .for_each(|it| it.allow_single_replica = false);
     } else if planted != Planted::LeftLost {
         options.set_copies(3);
     }

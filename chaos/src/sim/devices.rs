@@ -1,5 +1,6 @@
 //! Simulated guests that are block devices (D7, D8). A virtualization platform starts them while other guests are still
-//! running, migrates them, and evicts them.
+//! running, migrates them, and evicts them. Some of its guests are VMs that may take a disk only from a dead guest
+//! (D10).
 //!
 //! The checkers compare every change of a volume's guest in the metadata with what the guests have actually done.
 
@@ -27,6 +28,11 @@ use crate::checker::pattern::SECTORS_PER_BLOCK;
 const DEAD_AFTER: Duration = Duration::from_secs(5);
 /// A guest lives for sure if it was never silent for so long. The rest of `DEAD_AFTER` is for late heartbeats.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
+/// A guest that has written within this time must keep its disk from a VM (D10). The rest of the 20 s is for reports
+/// that come late.
+const VM_SILENCE_MIN: Duration = Duration::from_secs(5);
+/// Share of the new guests that are such VMs.
+const VM_PERMILLE: u32 = 150;
 /// How long a migration copies memory, and how long its source stays afterwards, at the most.
 const MIGRATION_STEP: Duration = Duration::from_millis(2500);
 
@@ -58,6 +64,8 @@ struct Seen {
     /// Its last sign of life, and whether meta may have believed it dead at some time in this turn.
     alive_at: Time,
     was_silent: bool,
+    /// The longest time without a sign of life in this turn.
+    longest_silence: Duration,
 }
 
 pub(super) struct Devices {
@@ -168,7 +176,11 @@ impl World {
         let named = &mut self.names.guests[session];
         if self.options.devices && self.busy && named.first_session == session {
             named.comes_back = devices.rng.permille(350);
-            if !devices.all.contains_key(&session) && !devices.rng.permille(devices.forced_permille) {
+            let is_new = !devices.all.contains_key(&session);
+            // A VM takes the disk from any guest until the cluster has the new feature level.
+            if is_new && !self.options.upgrade && devices.rng.permille(VM_PERMILLE) {
+                named.is_forced = false;
+            } else if is_new && !devices.rng.permille(devices.forced_permille) {
                 let is_forced = devices.rng.permille(devices.forced_permille);
                 let family = devices.rng.permille(800).then_some(session);
                 devices.add(session, is_forced, family, None);
@@ -408,6 +420,7 @@ impl World {
             && seen.last == Some(self.names.guests[session].first_session)
         {
             seen.was_silent |= now >= seen.alive_at + SILENCE_MIN;
+            seen.longest_silence = seen.longest_silence.max(now.saturating_since(seen.alive_at));
             seen.alive_at = now;
         }
     }
@@ -434,16 +447,41 @@ impl World {
         for (id, record) in records {
             let mut seen = self.devices.seen.remove(&id).unwrap_or_default();
             seen.was_silent |= record.is_displaced || self.now() >= seen.alive_at + SILENCE_MIN;
+            seen.longest_silence = seen.longest_silence.max(self.now().saturating_since(seen.alive_at));
             if record.turn.0 == seen.record.turn.0 + 1 {
                 self.check_grant(&seen, &record)?;
+                self.check_grant_to_vm(&seen, &record)?;
             }
             if record.turn != seen.record.turn {
                 (seen.last, seen.alive_at, seen.was_silent) = (owner_in(&record), self.now(), false);
+                seen.longest_silence = Duration::ZERO;
             } else if seen.record.is_displaced && !record.is_displaced && record.guest.is_some() {
                 self.count_device("device-attached-again");
             }
             self.devices.seen.insert(id, Seen { record, ..seen });
         }
+        Ok(())
+    }
+
+    fn check_grant_to_vm(&mut self, before: &Seen, after: &Guests) -> Result<(), Broken> {
+        let Some(guest) = owner_in(after).filter(|guest| !self.names.guests[*guest].is_forced) else {
+            return Ok(());
+        };
+        let Some(loser) = owner_in(&before.record).filter(|loser| *loser != guest) else {
+            self.count_device("vm-took-vacant");
+            return Ok(());
+        };
+        let has_lost = before
+            .record
+            .name()
+            .is_some_and(|name| after.lost_names().contains(&name));
+        if has_lost && before.longest_silence < VM_SILENCE_MIN && !before.record.is_displaced {
+            let silence = before.longest_silence;
+            let detail =
+                format!("guest {guest} has taken the disk of guest {loser}, whose longest pause was {silence:?}");
+            return Err(self.broken("a VM takes no disk from a living guest", detail));
+        }
+        self.count_device("vm-took-from-dead");
         Ok(())
     }
 

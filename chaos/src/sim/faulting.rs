@@ -16,6 +16,8 @@ use super::split::Play;
 use super::world::{Event, GROWN_BLOCKS, SessionPhase, World};
 use crate::checker::history::Broken;
 
+/// Share of the seeds with full devices in which all devices fill at once, so that guests wait or get `ENOSPC`.
+const ALL_FULL_PERMILLE: u32 = 500;
 /// How often it is looked whether each volume is in use.
 const KEEP_INTERVAL: Duration = Duration::from_millis(150);
 
@@ -61,6 +63,8 @@ pub(super) enum Strike {
     },
     /// The play about split holders goes on.
     Play,
+    /// A host is cloned.
+    Twin,
     /// The operator installs another program for a process.
     Upgrade,
 }
@@ -186,6 +190,7 @@ impl World {
             Strike::Undrain(node) => self.drain(node, false)?,
             Strike::Race { kind, node, looks } => self.race(kind, node, looks),
             Strike::Play => self.go_on_playing()?,
+            Strike::Twin => self.start_twin()?,
             Strike::Upgrade => self.install_next()?,
         }
         Ok(())
@@ -228,6 +233,7 @@ impl World {
             FaultKind::PowerAll => self.kill_all(true),
             FaultKind::Freeze => self.freeze(),
             FaultKind::Isolate => self.isolate(),
+            FaultKind::OneWay if self.faulting.rng.permille(300) => self.cut_data_path(),
             FaultKind::OneWay => {
                 if let Some((a, b)) = self.pair() {
                     self.block(vec![(a, b)]);
@@ -289,13 +295,7 @@ impl World {
             FaultKind::ClockJump => self.jump_clock()?,
             FaultKind::ReadError => self.device_errors(true),
             FaultKind::WriteError => self.device_errors(false),
-            FaultKind::Full => {
-                let node = self.faulting.rng.index(self.disks.len()) as u8;
-                self.fill(node, true);
-                // Often for what is left of the run.
-                let span = self.span() * *self.faulting.rng.pick(&[1, 4, 100]);
-                self.later(span, Strike::Free(node));
-            }
+            FaultKind::Full => self.fill_devices(),
             FaultKind::BitRot => self.rot(),
             FaultKind::LostWrite => self.lie(true),
             FaultKind::Misdirected => self.lie(false),
@@ -385,7 +385,9 @@ impl World {
         let alive = self.slots.iter().filter(|(_, slot)| slot.actor.is_some());
         alive
             .map(|(process, _)| *process)
-            .filter(|process| !matches!(process, Process::Operator | Process::OldMeta(_)) && of(process))
+            .filter(|process| {
+                !matches!(process, Process::Operator | Process::OldMeta(_) | Process::Twin) && of(process)
+            })
             .collect()
     }
 
@@ -435,6 +437,26 @@ impl World {
         }
         let span = self.span();
         self.later(span, Strike::Unblock(ways));
+    }
+
+    /// Cuts one direction between a node and a client, a repair worker or another node, for as long as faults last.
+    fn cut_data_path(&mut self) {
+        let rng = &mut self.faulting.rng;
+        let node = rng.index(self.options.nodes.into()) as u8;
+        let other = (node + 1 + rng.index(usize::from(self.options.nodes).max(2) - 1) as u8) % self.options.nodes;
+        let client = Process::Client(rng.index(self.options.clients.into()) as u8);
+        let peer = *rng.pick(&[client, client, Process::RepairWorker(other), Process::Node(other)]);
+        let node = Process::Node(node);
+        let (from, to) = *rng.pick(&[(peer, node), (node, peer)]);
+        self.note(format_args!(
+            "the path from {from} to {to} is cut until everything heals"
+        ));
+        let now = self.now();
+        self.net.block(now, from, to, true);
+        // Seeds about recovery wait for guests and nodes before everything heals, so their faults must end.
+        if self.options.recoveries > 0 {
+            self.later(self.options.faulty, Strike::Unblock(vec![(from, to)]));
+        }
     }
 
     fn isolate(&mut self) {
@@ -593,6 +615,17 @@ impl World {
             self.kill(process, false);
             let at = self.now() + RESTART_PAUSE;
             self.schedule.at(at, Event::Nemesis(Strike::Restart(process)));
+        }
+    }
+
+    /// Fills one device or all of them, often for the rest of the run.
+    fn fill_devices(&mut self) {
+        let chosen = self.faulting.rng.index(self.disks.len()) as u8;
+        let span = self.span() * *self.faulting.rng.pick(&[1, 4, 100]);
+        let fills_all = Rng::stream(self.options.seed, "all-full").permille(ALL_FULL_PERMILLE);
+        for node in (0..self.disks.len() as u8).filter(|node| fills_all || *node == chosen) {
+            self.fill(node, true);
+            self.later(span, Strike::Free(node));
         }
     }
 

@@ -1,5 +1,6 @@
 //! Compares the leader's health status with what the simulator knows to be true, at the end of each seed.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cairn_api::ProblemCode;
@@ -18,6 +19,13 @@ const STATUS_POLL: Duration = Duration::from_secs(1);
 impl World {
     /// Checks that the status reports degraded groups exactly if there are any, and no problem without a lasting cause.
     pub(super) fn check_health(&mut self) -> Result<(), Broken> {
+        self.await_error_checks()?;
+        self.await_promise(
+            "health reports the nodes that are down, and no others",
+            STATUS_BOUND,
+            STATUS_POLL,
+            World::wrong_down_nodes,
+        )?;
         self.await_promise(
             "health reports degraded volumes, and no others",
             STATUS_BOUND,
@@ -51,7 +59,7 @@ impl World {
     }
 
     /// Returns the leader's state and status.
-    fn leader_status(&self) -> Result<(&State, ClusterStatus), String> {
+    pub(super) fn leader_status(&self) -> Result<(&State, ClusterStatus), String> {
         let now = self.now();
         let status = self
             .slots
@@ -99,6 +107,23 @@ impl World {
         })
     }
 
+    fn wrong_down_nodes(&self) -> Option<String> {
+        let (state, status) = match self.leader_status() {
+            Ok(found) => found,
+            Err(message) => return Some(message),
+        };
+        let running = self.slots.iter().filter(|(_, slot)| slot.actor.is_some());
+        let running = BTreeSet::from_iter(running.map(|(process, _)| process.to_string()));
+        let names = state.nodes().values().map(|node| &node.name);
+        let expected = BTreeSet::from_iter(names.filter(|name| !running.contains(*name)));
+        let down = status
+            .problems
+            .iter()
+            .filter(|it| it.code == ProblemCode::NodeDown.as_str());
+        let reported = BTreeSet::from_iter(down.map(|problem| &problem.subject));
+        (reported != expected).then(|| format!("{expected:?} are down, and the status names {reported:?}"))
+    }
+
     fn unexplained_problem(&self) -> Option<String> {
         let (state, status) = match self.leader_status() {
             Ok(found) => found,
@@ -119,10 +144,15 @@ impl World {
             // The seed may end before the operator has upgraded every process.
             VersionsMixed => self.options.upgrade,
             // The simulated disks are tiny.
-            NearlyFull | PoolFull => true,
-            VolumesDegraded | VolumesUnavailable | OneReplicaLeft | NoSpare => self.degraded_groups(state) > 0,
+            NearlyFull | PoolFull | NoRebuildRoom => true,
+            VolumesDegraded | VolumesUnavailable | OneReplicaLeft | NoSpare | CopyStalled => {
+                self.degraded_groups(state) > 0
+            }
             DeviceDown | DeviceFailed | NodeWithoutDevice => has_lost_devices,
             DeviceLostWrites => self.disks.iter().any(|disk| disk.has_lied()),
+            NodeDown => self.wrong_down_nodes().is_none(),
+            GuestErrors => self.guest_health.has_errors,
+            GuestWaits => self.guest_health.oldest_request().is_some(),
             VolumesDamaged => self.errors.contains_key("Damaged"),
             _ => false,
         }

@@ -68,6 +68,8 @@ pub enum Request {
     Usage(internal::ReportUsageRequest),
     /// A holder's reports about its volumes, or their digest.
     Attachments(internal::ReportAttachmentsRequest),
+    /// The failing network paths of a client or node.
+    Paths(Box<internal::ReportPathsRequest>),
     /// Fetch the repair tasks of the node with this name.
     RepairTasks(String),
     /// A mover's report, which also polls for jobs.
@@ -110,6 +112,7 @@ pub enum Answer {
     Heartbeat(Box<internal::HeartbeatResponse>),
     Inventory(internal::ReportInventoryResponse),
     Attachments(internal::ReportAttachmentsResponse),
+    Paths(internal::ReportPathsResponse),
     /// A report that needs no response has been recorded.
     Recorded,
     /// The node's id, if it is known, and the volumes that it should repair.
@@ -139,6 +142,8 @@ pub struct Placed {
     pub groups: Vec<Group>,
     /// Every device that they name.
     pub devices: Vec<(DeviceId, Device)>,
+    /// The forecast of free space for each group.
+    pub room: Vec<cairn_proto::replication::Room>,
 }
 
 impl Request {
@@ -153,6 +158,7 @@ impl Request {
             Request::Inventory(..) => "Inventory",
             Request::Register(..) => "Register",
             Request::Usage(_) => "Usage",
+            Request::Paths(_) => "Paths",
             Request::Attachments(_) => "Attachments",
             Request::MoverReport(_) => "MoverReport",
             Request::FinishJob(_) => "FinishJob",
@@ -179,6 +185,7 @@ impl Answer {
             Answer::Sources { .. } => "Sources",
             Answer::Heartbeat(_) => "Heartbeat",
             Answer::Recorded => "Recorded",
+            Answer::Paths(_) => "Paths",
             Answer::Jobs(_) => "Jobs",
             Answer::Superseded => "Superseded",
             Answer::Later => "Later",

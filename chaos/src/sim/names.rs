@@ -31,6 +31,8 @@ pub struct Named {
     pub comes_back: bool,
     /// The session whose memory it got by a migration over vhost-user.
     pub source: Option<usize>,
+    /// Whether the guest takes the disk from a living one, as after an operator's order. Otherwise D10 applies.
+    pub is_forced: bool,
 }
 
 pub(super) struct Names {
@@ -63,6 +65,7 @@ impl Names {
             first_session: self.guests.len(),
             comes_back: self.rng.permille(800),
             source,
+            is_forced: true,
         });
     }
 

@@ -477,7 +477,25 @@ impl<M: Clone> Network<M> {
         }
     }
 
-    fn is_blocked(&self, from: Process, to: Process) -> bool {
+    /// Whether `from` could connect to `to` now, and get a response.
+    pub fn is_open(&self, from: Process, to: Process) -> bool {
+        self.up.contains(&to) && !self.is_blocked(from, to) && !self.is_blocked(to, from)
+    }
+
+    /// Opens the blocked paths whose two ends both satisfy `is_member`.
+    pub fn unblock_among(&mut self, now: Time, is_member: impl Fn(Process) -> bool) {
+        let paths = self
+            .blocked
+            .keys()
+            .filter(|(from, to)| is_member(*from) && is_member(*to));
+        for (from, to) in Vec::from_iter(paths.copied()) {
+            self.blocked.remove(&(from, to));
+            self.release(now, from, to);
+        }
+    }
+
+    /// Whether a fault blocks the path from `from` to `to`.
+    pub fn is_blocked(&self, from: Process, to: Process) -> bool {
         self.blocked.contains_key(&(from, to))
     }
 

@@ -217,6 +217,8 @@ pub struct Options {
     pub strays: bool,
     /// Whether a hostile holder and a hostile node work beside the guests.
     pub hostile: bool,
+    /// Whether a host is cloned, so that a twin claims a device.
+    pub twins: bool,
     /// The only fault, if there is only one.
     pub plot: Option<Plot>,
     /// The volume is far larger than the devices' memory, and the costs of faults are counted.
@@ -314,6 +316,7 @@ impl Options {
             upgrade: false,
             strays,
             hostile: false,
+            twins: false,
             plot: None,
             size: false,
             schedules: false,
@@ -853,6 +856,14 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    #[test]
+    fn default_seeds_fill_devices_under_named_guests() {
+        let fills = |options: &Options| options.faults.weights[FaultKind::Full as usize] > 0;
+        let filling = Vec::from_iter((1..=200).map(Options::of_seed).filter(fills));
+        assert!(filling.len() >= 20, "{}", filling.len());
+        assert!(filling.iter().any(|options| options.names));
+    }
 
     #[test]
     fn what_seeds_choose_is_possible() {

@@ -18,6 +18,8 @@ pub enum Process {
     RepairWorker(u8),
     /// A process that executes backup jobs. Only seeds about schedules have any.
     Mover(u8),
+    /// A second node process on a copy of a device. Only seeds with twins have one.
+    Twin,
     /// The operator, who sets the cluster up and is never at fault.
     Operator,
 }
@@ -32,6 +34,7 @@ impl Process {
             Process::OldMeta(i) => 0x500 | u64::from(i),
             Process::Mover(i) => 0x600 | u64::from(i),
             Process::Operator => 0x300,
+            Process::Twin => 0x700,
             Process::RepairWorker(i) => 0x400 | u64::from(i),
         }
     }
@@ -46,6 +49,7 @@ impl fmt::Display for Process {
             Process::Client(i) => write!(f, "client-{i}"),
             Process::RepairWorker(i) => write!(f, "repair-worker-{i}"),
             Process::Mover(i) => write!(f, "mover-{i}"),
+            Process::Twin => f.write_str("twin"),
             Process::Operator => f.write_str("operator"),
         }
     }

@@ -4,23 +4,26 @@ use super::world::{Session, World};
 use crate::checker::history::{Broken, OpKind};
 
 impl World {
-    /// Whether a session has a write under way that needs a device without room. Where each write needs all replicas
-    /// the guest is told so; but if something of the write may still show, it waits for room ("Full devices" in
-    /// proto/DESIGN.md), and whatever the guest asks for waits behind it.
+    /// Whether a session has a write under way whose quorum needs a device without room. Such a write waits if its
+    /// guest cannot see `ENOSPC`, if the leader expects room, or if something of the write may still show ("Full
+    /// devices" in proto/DESIGN.md). The guest's other operations may wait behind it.
     pub(super) fn waits_for_room(&self, session: &Session) -> bool {
         let full = self.setup.full_nodes();
         let volume = &self.volumes[session.volume].created.volume;
-        if full.is_empty() || volume.write_quorum < volume.replicas {
+        if full.is_empty() {
             return false;
         }
         let under_way = session.guest.in_flight.values();
         let mut writes = under_way.map(|(number, _)| self.history.op(*number));
         writes.any(|op| {
             let is_on_full = |block| {
-                let members = self.in_sync_nodes(self.group_at(session.volume, block));
-                members.is_some_and(|members| members.iter().any(|node| full.contains(node)))
+                self.in_sync_nodes(self.group_at(session.volume, block))
+                    .is_some_and(|members| {
+                        let with_room = members.iter().filter(|node| !full.contains(node)).count();
+                        with_room < members.len().min(volume.write_quorum.into())
+                    })
             };
-            op.kind == OpKind::Write && op.blocks().any(is_on_full)
+            matches!(op.kind, OpKind::Write | OpKind::Zero) && op.blocks().any(is_on_full)
         })
     }
 

@@ -217,6 +217,7 @@ pub fn run_seed_with(seed: u64, mut given: Given, keep: Keep) -> (Report, Trace)
     if let Some(copies) = given.copies {
         options.set_copies(copies);
     }
+    options.twins = given == Given::default() && options.draws_twins();
     run(options, keep)
 }
 
@@ -262,13 +263,16 @@ impl World {
     fn live(&mut self) -> Result<Checked, Broken> {
         self.set_up()?;
         self.load()?;
+        self.prolong_faults()?;
         self.heal()?;
         if self.options.loss {
             // Who is in sync, and so who is needed, is known for sure when all metadata servers are up again.
             self.run_until(COMPLETE_BOUND, |world| world.newest_groups().is_some())?;
             self.call_back_who_is_needed();
+            self.undrain_for_lost_devices()?;
         }
         self.complete()?;
+        self.outlast_twin()?;
         let restores = self.restores();
         self.read_everything()?;
         self.finish_schedules()?;
@@ -281,6 +285,7 @@ impl World {
         self.come_to_rest()?;
         self.end_snapshots()?;
         self.check_health()?;
+        self.check_partition()?;
         self.count_operations();
         self.check_survivors()?;
         self.check_bounds()?;
@@ -374,6 +379,7 @@ impl World {
         self.busy = true;
         self.begin_faults();
         self.begin_snapshots();
+        self.begin_twin();
         if self.options.schedules {
             self.begin_schedules();
         }

@@ -227,7 +227,7 @@ impl World {
             volume: VolumeRef::Id(id),
             name: None,
             force: false,
-            waits_when_full: None,
+            on_full: None,
             profile: None,
             description: None,
             labels: BTreeMap::new(),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use cairn_client::core::api::CoreConfig;
 use cairn_client::core::limits::CoreLimits;
 use cairn_client::volume::limits::ReadAheadLimits;
+use cairn_meta::state::command::RegisterNode;
 
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{bootstrap, bootstrap_with};
@@ -35,6 +36,7 @@ use super::actors::mover::MoverActor;
 use super::actors::node::{NodeActor, NodeSetup, StoreChoice};
 use super::actors::operator::OperatorActor;
 use super::actors::repair_worker::RepairWorkerActor;
+use super::actors::twin::TwinActor;
 use super::balance::Sizes;
 use super::clock::Clock;
 use super::disk::Disk;
@@ -73,6 +75,8 @@ pub(super) struct Setup {
     models: Vec<Rc<RefCell<Kept>>>,
     /// Nodes whose devices have no room for new data.
     full: BTreeSet<u8>,
+    /// The registration that the seed's twin sends, once its host has been cloned.
+    pub(super) twin: Option<RegisterNode>,
     planted: Planted,
     hostile: Option<u64>,
 }
@@ -114,6 +118,7 @@ impl Setup {
                 .map(|_| Rc::default())
                 .collect(),
             full: BTreeSet::new(),
+            twin: None,
             planted: options.planted,
             hostile: options.hostile.then_some(options.seed),
         }
@@ -315,6 +320,10 @@ impl Setup {
                 self.metas,
                 Time::ZERO + self.faulty,
             ))),
+            Process::Twin => {
+                let registration = self.twin.clone().expect("the host was cloned");
+                Actor::Twin(Box::new(TwinActor::new(registration, self.metas, run)))
+            }
             Process::Operator => {
                 let spread = if self.racks > 0 { Spread::Rack } else { Spread::Host };
                 Actor::Operator(Box::new(OperatorActor::new(self.metas, spread)))

@@ -165,6 +165,7 @@ pub struct World {
     pub(super) names: super::names::Names,
     pub(super) devices: super::devices::Devices,
     pub(super) faulting: super::faulting::Faulting,
+    pub(super) guest_health: super::guest_health::GuestHealth,
     pub(super) levels: super::upgrade::Levels,
     pub(super) losses: super::loss::Losses,
     pub(super) recoveries: super::recovery::Recoveries,
@@ -205,6 +206,7 @@ impl World {
             names: super::names::Names::new(seed),
             devices: super::devices::Devices::new(seed),
             faulting: super::faulting::Faulting::new(&options),
+            guest_health: Default::default(),
             levels: super::upgrade::Levels::new(&options),
             losses: super::loss::Losses::new(&options),
             recoveries: super::recovery::Recoveries::new(&options),
@@ -290,6 +292,7 @@ impl World {
                 .at(at, Event::Nemesis(super::faulting::Strike::Restart(process)));
         }
         self.collect_network();
+        self.check_guest_health()?;
         Ok(true)
     }
 
@@ -346,6 +349,9 @@ impl World {
         let Some(slot) = self.slots.get_mut(&process).filter(|slot| slot.actor.is_some()) else {
             return Ok(());
         };
+        if let (Process::Client(client), Input::Guest(request)) = (process, &input) {
+            self.guest_health.observe_request(self.schedule.now(), client, request);
+        }
         if slot.frozen > 0 {
             slot.inbox.push_back(input);
             return Ok(());
@@ -458,6 +464,7 @@ impl World {
     }
 
     fn output(&mut self, process: Process, output: Output) -> Result<(), Broken> {
+        self.observe_reply(process, &output);
         match output {
             Output::Disk(op) => self.disk_submit(process, op),
             Output::SetUp(created) => {
@@ -487,9 +494,14 @@ impl World {
             Output::Moves(Some(words)) => return Err(self.broken("balancing makes no group less safe", words)),
             Output::Attacked(None) => *self.faulting.counts.entry("attacks").or_default() += 1,
             Output::Attacked(Some(words)) => return Err(self.broken("a hostile peer is refused", words)),
+            Output::TwinAdmitted(None) => self.end_twin(),
+            Output::TwinAdmitted(Some(promise)) => {
+                return Err(self.broken(promise, format!("{process} admits {:?}", self.setup.twin)));
+            }
             Output::Stolen(words) => return Err(self.broken("a capability serves one key", words)),
             Output::Crossed(words) => return Err(self.broken("no replica crosses a change of the table", words)),
             Output::NotWhole(words) => return Err(self.broken("only a whole copy serves a snapshot", words)),
+            Output::NoSpace(fault) => return Err(self.broken("writes wait for room", fault)),
             Output::Broken(words) => return Err(self.broken("components agree with each other", words)),
             Output::Opened(handle) => {
                 if let Some(session) = self.session_mut(process, handle) {
@@ -720,7 +732,7 @@ impl World {
             Process::Node(node) => self.disks[usize::from(node)].process_killed(),
             Process::Client(client) => self.client_died(client),
             Process::Meta(_) | Process::OldMeta(_) => self.setup.meta_stopped(process, actor, &mut self.rng),
-            Process::Operator | Process::RepairWorker(_) | Process::Mover(_) => {}
+            Process::Operator | Process::RepairWorker(_) | Process::Mover(_) | Process::Twin => {}
         }
         self.collect_network();
         if let Process::Node(node) = process {
@@ -734,6 +746,7 @@ impl World {
             session.guest.in_flight.clear();
         }
         self.users.client_died(client);
+        self.guest_health.client_died(client);
         self.handles.retain(|(of, _), _| *of != client);
     }
 

@@ -48,6 +48,21 @@ fn some_seeds_keep_all_promises() {
 }
 
 #[test]
+fn default_seeds_check_that_health_names_guests_with_errors_and_waits() {
+    let fills = |seed: &u64| Options::of_seed(*seed).faults.weights[FaultKind::Full as usize] > 0;
+    let mut missing = vec!["checked-errors", "checked-waits"];
+    for seed in (1..400).filter(fills) {
+        let (report, _) = run_seed(seed, Keep::Hash);
+        assert_kept(&report);
+        missing.retain(|counter| !report.stats.faults.contains_key(counter));
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("no seed has counted {missing:?}");
+}
+
+#[test]
 fn a_cluster_is_upgraded_goes_back_and_finishes_the_same_twice() {
     let given = Given {
         upgrade: Mixing::Always,
@@ -81,6 +96,11 @@ fn a_read_ends_though_the_device_that_was_to_stand_in_for_a_member_is_full() {
 #[test]
 fn a_copy_that_rots_before_the_write_is_acknowledged_is_no_lost_write() {
     assert_kept(&run(Options::of_seed(31_009_885), Keep::Hash).0);
+}
+
+#[test]
+fn a_client_of_the_previous_level_need_not_report_an_idle_path() {
+    assert_kept(&run_seed(90_040_064, Keep::Hash).0);
 }
 
 #[test]
@@ -655,4 +675,22 @@ fn a_drain_that_takes_effect_late_is_ended_too() {
 #[test]
 fn a_repair_task_may_outlast_its_volume() {
     assert_kept(&run(Options::with_schedules(90_016_963), Keep::Hash).0);
+}
+
+#[test]
+fn a_drain_of_the_only_spare_is_ended_after_a_loss() {
+    let given = Given {
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(90_051_077, given, Keep::Hash).0);
+}
+
+#[test]
+fn lasting_partitions_do_not_block_a_recovery() {
+    let given = Given {
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(90_051_207, given, Keep::Hash).0);
 }

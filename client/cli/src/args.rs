@@ -39,9 +39,9 @@ Exit codes:
   0  success
   1  general failure
   2  invalid command line or configuration file
-  3  not found: no such volume, snapshot, backup, job, profile, tenant, node, device or export
+  3  not found: no such volume, snapshot, backup, job, profile, tenant, node, device, export or receiver
   4  already exists
-  5  unreachable: no metadata server responded in time, or the metadata servers have no quorum
+  5  unreachable: no metadata server responded in time, they have no quorum, or a store or receiver failed
   6  refused in the current state: in use, too few devices, not confirmed, or a key is missing
   7  busy: a port, socket or directory is in use by another process
   8  unhealthy: `cairn status --check` found problems
@@ -143,10 +143,13 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Audit(AuditCommand),
     Status(Status),
-    /// List, mute and unmute cluster health problems
+    /// List, mute and acknowledge cluster health problems
     #[command(subcommand)]
     Health(crate::commands::problems::HealthCommand),
     Events(Events),
+    /// Send health problems to webhooks, Slack or mail, and heartbeats to a monitoring service
+    #[command(subcommand)]
+    Notify(crate::commands::notify::NotifyCommand),
     Console(crate::serve::console::Console),
     Top(Top),
     /// Explain the impact of stopping hosts, pending repairs, or slow volumes

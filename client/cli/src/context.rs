@@ -117,7 +117,7 @@ pub(crate) fn credential(global: &Global, config: &Config) -> Result<LoadedCrede
 fn first_readable<'a>(paths: impl Iterator<Item = &'a Path>) -> Result<(PathBuf, Credential), Failure> {
     for path in paths {
         match Credential::load(path) {
-            Err(SecretError::Unreadable(..)) => {}
+            Err(SecretError::Unreadable(_, error)) if !cairn_wire::file_system::is_transient(&error) => {}
             loaded => return Ok((path.to_path_buf(), loaded?)),
         }
     }

@@ -39,6 +39,8 @@ pub(crate) const REPLACE_BOUND: Duration = Duration::from_secs(300);
 /// to take over from the running one. A constant is needed because systemd passes the real value only to a service's
 /// first process.
 pub(crate) const REPLACE_WATCHDOG: Duration = Duration::from_secs(5);
+/// Delay between attempts to open a log file or to write a PID file.
+pub(crate) const OPTIONAL_PART_RETRY: Duration = Duration::from_secs(2);
 /// Time that `cairn support-bundle` waits for one server's diagnostics.
 pub(crate) const DIAGNOSTICS_DEADLINE: Duration = Duration::from_millis(2 * cairn_api::limits::DIAGNOSTICS_WAIT_MS);
 /// Maximum number of servers that `cairn support-bundle` queries concurrently.
@@ -111,6 +113,10 @@ pub(crate) const STOP_BOUND: Duration = Duration::from_secs(9);
 /// Time that `cairn dev` waits for its mover (the process that runs backup jobs) to come up, once the volumes are
 /// ready.
 pub(crate) const MOVER_START_BOUND: Duration = Duration::from_secs(20);
+/// Number of times that `cairn doctor` checks each network path.
+pub(crate) const PATH_ATTEMPTS: usize = 5;
+/// Maximum number of network paths that `cairn doctor` checks at the same time.
+pub(crate) const PATH_CHECKS_AT_ONCE: usize = 64;
 /// Time that `cairn doctor` waits for a backup store to open.
 pub(crate) const STORE_CHECK_BOUND: Duration = Duration::from_secs(20);
 /// Time to wait for a process to exit after SIGKILL.
@@ -156,6 +162,8 @@ pub(crate) const PROBES_MAX: usize = 256;
 pub(crate) const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which a running `cairn dev` checks for a request to add storage nodes.
 pub(crate) const GROWTH_INTERVAL: Duration = Duration::from_millis(250);
+/// Deadline of `cairn notify test`, which waits for one delivery.
+pub(crate) const RECEIVER_TEST_DEADLINE: Duration = Duration::from_millis(2 * cairn_meta::limits::DELIVERY_TIMEOUT_MS);
 /// Interval at which `cairn events --follow` polls for new events.
 pub(crate) const EVENTS_INTERVAL: Duration = Duration::from_secs(1);
 /// Default number of events that `cairn events` shows.
@@ -177,6 +185,10 @@ pub(crate) const PROGRESS_INTERVAL_LOG: Duration = Duration::from_secs(10);
 
 /// Interval at which a server process re-reads its credential file.
 pub(crate) const CREDENTIAL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Pause before a metadata server that has run out of space or descriptors restarts itself.
+pub(crate) const META_RESTART_PAUSE: Duration = Duration::from_millis(500);
+
 /// Interval at which `cairn access rotate-root --finish` polls whether all hosts and users have updated their
 /// credentials for the current step of the root key rotation.
 pub(crate) const ROOT_POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -177,6 +177,7 @@ impl Policy for Auth {
                     Redirect::to("/").into_response()
                 }
                 (Some(_), _) => return Ok(request),
+                (None, "guide") if !is_post => layout::public_guide(Params::of_query(request.uri()).get("name")),
                 // Do not accept the long-lived team token in the URL, where it would end up in the browser's history.
                 (None, _) if self.is_team() => self.prompt_for_token(false),
                 (None, _) => self.open_session(Params::of_query(request.uri()).get("token"), from),

@@ -222,14 +222,30 @@ impl PageContext<'_> {
         query!(self, "get the rebalancing status", get_balance(request))
     }
 
-    pub(crate) async fn events(&self, volume: &str, limit: usize) -> QueryResult<ListEventsResponse> {
+    pub(crate) async fn receivers(&self) -> QueryResult<ListReceiversResponse> {
+        self.require("ListReceivers")?;
+        let request = Default::default();
+        query!(self, "list the receivers", list_receivers(request))
+    }
+
+    pub(crate) async fn events(
+        &self,
+        volume: &str,
+        least: EventSeverity,
+        limit: usize,
+    ) -> QueryResult<ListEventsResponse> {
         let request = ListEventsRequest {
+            min_severity: least.into(),
             volume: volume.to_string(),
             limit: limit as u32,
             newest: true,
             ..Default::default()
         };
-        query!(self, &format!("list {limit} events {volume}"), list_events(request))
+        query!(
+            self,
+            &format!("list {limit} events from {least:?} {volume}"),
+            list_events(request)
+        )
     }
 
     pub(crate) async fn history(&self, volume: &str, device: &str) -> QueryResult<LoadHistory> {

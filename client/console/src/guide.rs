@@ -14,11 +14,16 @@ macro_rules! pages {
 /// The embedded guide pages, as `(name, Markdown)` pairs. The first entry is the runbook.
 pub(crate) const PAGES: &[(&str, &str)] = pages! {
     "operate": "troubleshooting" "monitoring" "slow" "replace-disk" "add-node" "maintenance" "space" "qos" "tenants";
-    "operate": "credentials" "new-root" "lost-metadata" "console";
+    "operate": "credentials" "new-root" "lost-metadata" "console" "notifications";
     "install": "upgrade";
     "use": "qemu" "snapshots" "backups" "import-export" "encryption";
     "reference": "devices" "services";
 };
+
+/// Returns the entry of `PAGES` with this name, or else the runbook.
+pub(crate) fn find(name: &str) -> (&'static str, &'static str) {
+    *PAGES.iter().find(|it| it.0 == name).unwrap_or(&PAGES[0])
+}
 
 pub(crate) fn title(page: &str) -> &str {
     page.lines()

@@ -9,14 +9,14 @@ use maud::{DOCTYPE, Markup, html};
 
 use crate::cache::PageContext;
 use crate::limits::LONG_WAIT;
-use crate::{text, widgets};
+use crate::{guide, text, widgets};
 
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// Navigation entries, as `(name, link, required admin API call, SVG path of the icon)`.
 #[rustfmt::skip]
-const SECTIONS: [(&str, &str, &str, &str); 9] = [
+const SECTIONS: [(&str, &str, &str, &str); 10] = [
     ("Overview", "./", "GetStatus", "M2 2h5v7H2zM10 2h4v3h-4zM10 8h4v6h-4zM2 12h5v2H2z"),
     ("Problems", "problems", "GetStatus", "M8 2l6.5 12h-13zM8 7v2.5M8 11.7v.1"),
     ("Volumes", "volumes", "ListVolumes", "M3 4c0-3 10-3 10 0S3 7 3 4v8c0 3 10 3 10 0V4M3 8c0 3 10 3 10 0"),
@@ -25,6 +25,7 @@ const SECTIONS: [(&str, &str, &str, &str); 9] = [
     ("Exports", "exports", "ListExports", "M2 3h12v8H2zM8 11v3M5 14h6"),
     ("Tenants", "tenants", "ListTenants", "M8 2a3 3 0 100 6 3 3 0 000-6M2 14c1-5 11-5 12 0"),
     ("Events", "events", "ListEvents", "M8 2a6 6 0 100 12A6 6 0 008 2M8 5v3l2 2"),
+    ("Notifications", "notifications", "ListReceivers", "M2 12h12l-2-3V6a4 4 0 00-8 0v3zM6.5 14.5h3"),
     ("Runbook", "guide", "GetStatus", "M8 4Q5 2 2 3v10q3-1 6 1 3-2 6-1V3q-3-1-6 1v10"),
 ];
 
@@ -92,7 +93,7 @@ fn unreachable_banner(visit: &PageContext<'_>) -> Markup {
             a href="problem?code=no-leader" { "What to do" }
             p.dim {
                 "No leader is responding at " (visit.console.config.meta.endpoints().join(", "))
-                ". Volumes that are already in use continue to serve I/O."
+                ". The state of the guests is unknown: their I/O continues only if they can reach the storage nodes."
             }
         }
     } }
@@ -127,6 +128,14 @@ fn brand() -> Markup {
 pub(crate) fn sign_in(content: Markup) -> Response {
     let body = html! { body.outside { main.card { (brand()) h1 { "Sign in" } (content) } } };
     document(StatusCode::UNAUTHORIZED, "Sign in", false, body)
+}
+
+/// Renders the guide page `name` for a visitor without a session, such as one who follows the link of an alert. The
+/// guide contains nothing about this cluster.
+pub(crate) fn public_guide(name: &str) -> Response {
+    let (name, page) = guide::find(name);
+    let body = html! { body.outside { main.card.guide.public { (brand()) (guide::render(name, page, "")) } } };
+    document(StatusCode::OK, guide::title(page), false, body)
 }
 
 fn document(code: StatusCode, title: &str, reloads: bool, body: Markup) -> Response {

@@ -133,11 +133,13 @@ pub(crate) fn switch(params: &Params, title: &str, key: &str, labels: &[&str]) -
     } }
 }
 
-/// Renders a search form that sets the query parameter `q` and preserves the parameter named `kept`.
-pub(crate) fn search(params: &Params, label: &str, kept: &str) -> Markup {
+/// Renders a search form that sets the query parameter `q` and preserves the parameters named in `kept`.
+pub(crate) fn search(params: &Params, label: &str, kept: &[&str]) -> Markup {
     html! { form.search role="search" {
         input type="search" name="q" value=(params.get("q")) placeholder=(label) aria-label=(label);
-        @if !params.get(kept).is_empty() { input type="hidden" name=(kept) value=(params.get(kept)); }
+        @for key in kept.iter().filter(|key| !params.get(key).is_empty()) {
+            input type="hidden" name=(key) value=(params.get(key));
+        }
     } }
 }
 

@@ -15,7 +15,7 @@ tests:
           - exp_labels: {job: cairn, code: no-leader, severity: critical}
             exp_annotations:
               summary: The metadata servers have no quorum because a majority is down or they can't reach each other
-              runbook: operate/troubleshooting.md#no-leader
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#no-leader
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="no-leader"}', values: 0 stale _ 0}
@@ -29,7 +29,7 @@ tests:
           - exp_labels: {job: cairn, code: no-leader, severity: critical}
             exp_annotations:
               summary: The metadata servers have no quorum because a majority is down or they can't reach each other
-              runbook: operate/troubleshooting.md#no-leader
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#no-leader
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="health-unknown"}', values: 0 1x5 0}
@@ -42,33 +42,33 @@ tests:
           - exp_labels: {job: cairn, code: health-unknown, severity: warning}
             exp_annotations:
               summary: Cluster health is unknown (the metadata leader is not responding, or was just elected)
-              runbook: operate/troubleshooting.md#health-unknown
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#health-unknown
   - interval: 1m
     input_series:
-      - {series: 'cairn_node_wrong_cluster{job="cairn"}', values: 0 1x1 0}
+      - {series: 'cairn_node_wrong_cluster{job="cairn",instance="host-1:9402"}', values: 0 1x1 0}
     alert_rule_test:
       - {alertname: CairnWrongCluster, eval_time: 1m}
       - {alertname: CairnWrongCluster, eval_time: 3m}
       - alertname: CairnWrongCluster
         eval_time: 2m
         exp_alerts:
-          - exp_labels: {job: cairn, code: wrong-cluster, severity: critical}
+          - exp_labels: {job: cairn, code: wrong-cluster, severity: critical, subject: "host-1:9402"}
             exp_annotations:
               summary: Nodes or exports reach metadata servers of a different cluster, or from before a recovery
-              runbook: operate/troubleshooting.md#wrong-cluster
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#wrong-cluster
   - interval: 1m
     input_series:
-      - {series: 'cairn_client_wrong_cluster{job="cairn"}', values: 0 1x1 0}
+      - {series: 'cairn_client_wrong_cluster{job="cairn",instance="host-1:9402"}', values: 0 1x1 0}
     alert_rule_test:
       - {alertname: CairnWrongCluster, eval_time: 1m}
       - {alertname: CairnWrongCluster, eval_time: 3m}
       - alertname: CairnWrongCluster
         eval_time: 2m
         exp_alerts:
-          - exp_labels: {job: cairn, code: wrong-cluster, severity: critical}
+          - exp_labels: {job: cairn, code: wrong-cluster, severity: critical, subject: "host-1:9402"}
             exp_annotations:
               summary: Nodes or exports reach metadata servers of a different cluster, or from before a recovery
-              runbook: operate/troubleshooting.md#wrong-cluster
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#wrong-cluster
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="meta-down"}', values: 0 1x1 0}
@@ -81,7 +81,7 @@ tests:
           - exp_labels: {job: cairn, code: meta-down, severity: warning}
             exp_annotations:
               summary: A metadata server is not responding to the leader
-              runbook: operate/troubleshooting.md#meta-down
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#meta-down
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="meta-few"}', values: 0 1x30 0}
@@ -94,7 +94,7 @@ tests:
           - exp_labels: {job: cairn, code: meta-few, severity: warning}
             exp_annotations:
               summary: The cluster has fewer than three metadata servers
-              runbook: operate/troubleshooting.md#meta-few
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#meta-few
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="meta-slow"}', values: 0 1x1 0}
@@ -107,7 +107,33 @@ tests:
           - exp_labels: {job: cairn, code: meta-slow, severity: warning}
             exp_annotations:
               summary: Metadata commits are slow (every recent commit took more than 0.5 s)
-              runbook: operate/troubleshooting.md#meta-slow
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#meta-slow
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="meta-disk-low"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnMetaDiskLow, eval_time: 1m}
+      - {alertname: CairnMetaDiskLow, eval_time: 3m}
+      - alertname: CairnMetaDiskLow
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: meta-disk-low, severity: warning}
+            exp_annotations:
+              summary: The file system of a metadata server is low on space or inodes
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#meta-disk-low
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="meta-disk-full"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnMetaDiskFull, eval_time: 1m}
+      - {alertname: CairnMetaDiskFull, eval_time: 3m}
+      - alertname: CairnMetaDiskFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: meta-disk-full, severity: critical}
+            exp_annotations:
+              summary: The file system of a metadata server is full, and the server runs on its reserve
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#meta-disk-full
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="clock-wrong"}', values: 0 1x1 0}
@@ -120,7 +146,7 @@ tests:
           - exp_labels: {job: cairn, code: clock-wrong, severity: warning}
             exp_annotations:
               summary: Clock skew detected between the metadata servers
-              runbook: operate/troubleshooting.md#clock-wrong
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#clock-wrong
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="backup-old"}', values: 0 1x1 0}
@@ -133,7 +159,20 @@ tests:
           - exp_labels: {job: cairn, code: backup-old, severity: warning}
             exp_annotations:
               summary: The cluster metadata has not been backed up for 26 hours
-              runbook: operate/troubleshooting.md#backup-old
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#backup-old
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="receiver-failing",subject="ops"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnReceiverFailing, eval_time: 1m}
+      - {alertname: CairnReceiverFailing, eval_time: 3m}
+      - alertname: CairnReceiverFailing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: receiver-failing, severity: warning, subject: ops}
+            exp_annotations:
+              summary: Notifications or heartbeats can't be delivered to a receiver
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#receiver-failing
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="no-mover"}', values: 0 1x1 0}
@@ -146,7 +185,7 @@ tests:
           - exp_labels: {job: cairn, code: no-mover, severity: warning}
             exp_annotations:
               summary: No running backup mover is configured for a store that a job or schedule needs
-              runbook: operate/troubleshooting.md#no-mover
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#no-mover
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="backup-failing"}', values: 0 1x1 0}
@@ -159,7 +198,7 @@ tests:
           - exp_labels: {job: cairn, code: backup-failing, severity: warning}
             exp_annotations:
               summary: The last backup of a volume, or the last sweep (garbage collection) of a backup store, failed
-              runbook: operate/troubleshooting.md#backup-failing
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#backup-failing
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="backup-late"}', values: 0 1x1 0}
@@ -172,7 +211,7 @@ tests:
           - exp_labels: {job: cairn, code: backup-late, severity: warning}
             exp_annotations:
               summary: The latest backup of a volume is older than two intervals of its schedule
-              runbook: operate/troubleshooting.md#backup-late
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#backup-late
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="backup-damaged"}', values: 0 1x1 0}
@@ -185,20 +224,24 @@ tests:
           - exp_labels: {job: cairn, code: backup-damaged, severity: warning}
             exp_annotations:
               summary: A backup is damaged or is missing blocks
-              runbook: operate/troubleshooting.md#backup-damaged
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#backup-damaged
+  # Each subject has its own alert, and the link follows the external label.
   - interval: 1m
+    external_labels: {cairn_console: "https://console.example:7480"}
     input_series:
-      - {series: 'cairn_meta_problem{job="cairn",code="node-down"}', values: 0 1x1 0}
+      - {series: 'cairn_meta_problem{job="cairn",code="node-down"}', values: 0 0 0 0}
+      - {series: 'cairn_meta_problem{job="cairn",code="node-down",subject="host-1"}', values: _ 1 1 stale}
+      - {series: 'cairn_meta_problem{job="cairn",code="node-down",subject="host-2"}', values: _ _ 1 stale}
     alert_rule_test:
       - {alertname: CairnNodeDown, eval_time: 1m}
       - {alertname: CairnNodeDown, eval_time: 3m}
       - alertname: CairnNodeDown
         eval_time: 2m
         exp_alerts:
-          - exp_labels: {job: cairn, code: node-down, severity: warning}
+          - exp_labels: {job: cairn, code: node-down, severity: warning, subject: host-1}
             exp_annotations:
               summary: A storage node is down (no heartbeat)
-              runbook: operate/troubleshooting.md#node-down
+              runbook_url: https://console.example:7480/guide?name=troubleshooting#node-down
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="node-without-device"}', values: 0 1x1 0}
@@ -211,7 +254,7 @@ tests:
           - exp_labels: {job: cairn, code: node-without-device, severity: warning}
             exp_annotations:
               summary: A storage node is running but has no device in use
-              runbook: operate/troubleshooting.md#node-without-device
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#node-without-device
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="device-down"}', values: 0 1x1 0}
@@ -224,7 +267,7 @@ tests:
           - exp_labels: {job: cairn, code: device-down, severity: warning}
             exp_annotations:
               summary: A device is down although its storage node is up
-              runbook: operate/troubleshooting.md#device-down
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#device-down
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="device-failed"}', values: 0 1x1 0}
@@ -237,7 +280,7 @@ tests:
           - exp_labels: {job: cairn, code: device-failed, severity: warning}
             exp_annotations:
               summary: A device can't complete writes, or has not responded for 60 s
-              runbook: operate/troubleshooting.md#device-failed
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#device-failed
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="device-lost-writes"}', values: 0 1x1 0}
@@ -250,7 +293,7 @@ tests:
           - exp_labels: {job: cairn, code: device-lost-writes, severity: critical}
             exp_annotations:
               summary: A device came back online without writes that it had acknowledged
-              runbook: operate/troubleshooting.md#device-lost-writes
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#device-lost-writes
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="device-revoked"}', values: 0 1x1 0}
@@ -263,7 +306,59 @@ tests:
           - exp_labels: {job: cairn, code: device-revoked, severity: warning}
             exp_annotations:
               summary: A device still holds replicas, but the credential of its node was revoked
-              runbook: operate/troubleshooting.md#device-revoked
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#device-revoked
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="disk-warning"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnDiskWarning, eval_time: 1m}
+      - {alertname: CairnDiskWarning, eval_time: 3m}
+      - alertname: CairnDiskWarning
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: disk-warning, severity: warning}
+            exp_annotations:
+              summary: A disk reports a SMART or NVMe warning
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#disk-warning
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="disk-worn"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnDiskWorn, eval_time: 1m}
+      - {alertname: CairnDiskWorn, eval_time: 3m}
+      - alertname: CairnDiskWorn
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: disk-worn, severity: warning}
+            exp_annotations:
+              summary: A disk has used at least 90 % of its rated write endurance
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#disk-worn
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="duplicate-identity"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnDuplicateIdentity, eval_time: 1m}
+      - {alertname: CairnDuplicateIdentity, eval_time: 3m}
+      - alertname: CairnDuplicateIdentity
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: duplicate-identity, severity: warning}
+            exp_annotations:
+              summary: Two processes claim the same device, name or id, as after a host was cloned
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#duplicate-identity
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="no-rebuild-room"}', values: 0 1x30 0}
+    alert_rule_test:
+      - {alertname: CairnNoRebuildRoom, eval_time: 30m}
+      - {alertname: CairnNoRebuildRoom, eval_time: 32m}
+      - alertname: CairnNoRebuildRoom
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: no-rebuild-room, severity: notice}
+            exp_annotations:
+              summary: The other hosts lack the space to rebuild the replicas of a lost host
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#no-rebuild-room
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="device-damaged"}', values: 0 1x1 0}
@@ -276,7 +371,7 @@ tests:
           - exp_labels: {job: cairn, code: device-damaged, severity: warning}
             exp_annotations:
               summary: A device has corrupt or unreadable data blocks or metadata
-              runbook: operate/troubleshooting.md#device-damaged
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#device-damaged
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="nearly-full"}', values: 0 1x1 0}
@@ -289,7 +384,7 @@ tests:
           - exp_labels: {job: cairn, code: nearly-full, severity: warning}
             exp_annotations:
               summary: A device is at least 80 % full, or the devices of a medium will be full within 14 days
-              runbook: operate/troubleshooting.md#nearly-full
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#nearly-full
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="pool-full"}', values: 0 1x1 0}
@@ -302,7 +397,7 @@ tests:
           - exp_labels: {job: cairn, code: pool-full, severity: critical}
             exp_annotations:
               summary: A device is 95 % full, or too few devices of a medium are below 90 % to place a new volume
-              runbook: operate/troubleshooting.md#pool-full
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#pool-full
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="replicas-misplaced"}', values: 0 1x1 0}
@@ -315,7 +410,7 @@ tests:
           - exp_labels: {job: cairn, code: replicas-misplaced, severity: warning}
             exp_annotations:
               summary: Replicas no longer match their profile, labels or medium, and no suitable device is available
-              runbook: operate/troubleshooting.md#replicas-misplaced
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#replicas-misplaced
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="scrub-overdue"}', values: 0 1x1 0}
@@ -328,7 +423,7 @@ tests:
           - exp_labels: {job: cairn, code: scrub-overdue, severity: warning}
             exp_annotations:
               summary: A device scrub did not finish within scrub_interval
-              runbook: operate/troubleshooting.md#scrub-overdue
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#scrub-overdue
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="volumes-unavailable"}', values: 0 1x1 0}
@@ -341,7 +436,7 @@ tests:
           - exp_labels: {job: cairn, code: volumes-unavailable, severity: critical}
             exp_annotations:
               summary: A volume is unavailable because too few replicas are reachable for a write quorum
-              runbook: operate/troubleshooting.md#volumes-unavailable
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#volumes-unavailable
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="one-replica-left"}', values: 0 1x1 0}
@@ -354,7 +449,7 @@ tests:
           - exp_labels: {job: cairn, code: one-replica-left, severity: critical}
             exp_annotations:
               summary: A replicated volume has only one replica that is in sync and reachable
-              runbook: operate/troubleshooting.md#one-replica-left
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#one-replica-left
   # The leader changes meanwhile.
   - interval: 1m
     input_series:
@@ -369,7 +464,7 @@ tests:
           - exp_labels: {job: cairn, code: volumes-degraded, severity: warning}
             exp_annotations:
               summary: A volume is degraded (fewer replicas in sync than configured)
-              runbook: operate/troubleshooting.md#volumes-degraded
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#volumes-degraded
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="no-spare"}', values: 0 1x1 0}
@@ -382,7 +477,7 @@ tests:
           - exp_labels: {job: cairn, code: no-spare, severity: warning}
             exp_annotations:
               summary: A lost replica can't be rebuilt because no device in another failure domain has enough free space
-              runbook: operate/troubleshooting.md#no-spare
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#no-spare
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="volumes-damaged"}', values: 0 1x10 0}
@@ -395,7 +490,7 @@ tests:
           - exp_labels: {job: cairn, code: volumes-damaged, severity: warning}
             exp_annotations:
               summary: A volume has corrupt blocks on a device that are not repaired yet
-              runbook: operate/troubleshooting.md#volumes-damaged
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#volumes-damaged
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="repair-worker-at-work"}', values: 0 1x30 0}
@@ -408,7 +503,7 @@ tests:
           - exp_labels: {job: cairn, code: repair-worker-at-work, severity: notice}
             exp_annotations:
               summary: A storage node is repairing a volume that no guest is using
-              runbook: operate/troubleshooting.md#repair-worker-at-work
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#repair-worker-at-work
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="guest-waits"}', values: 0 1x1 0}
@@ -421,7 +516,33 @@ tests:
           - exp_labels: {job: cairn, code: guest-waits, severity: critical}
             exp_annotations:
               summary: Guest I/O has been blocked for more than 5 s
-              runbook: operate/troubleshooting.md#guest-waits
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#guest-waits
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="guest-errors"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnGuestErrors, eval_time: 1m}
+      - {alertname: CairnGuestErrors, eval_time: 3m}
+      - alertname: CairnGuestErrors
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: guest-errors, severity: critical}
+            exp_annotations:
+              summary: A guest has received an I/O error
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#guest-errors
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="tenant-guests"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnTenantGuests, eval_time: 1m}
+      - {alertname: CairnTenantGuests, eval_time: 3m}
+      - alertname: CairnTenantGuests
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: tenant-guests, severity: notice}
+            exp_annotations:
+              summary: Guests of a tenant are blocked or have received errors, and the tenant may be the cause
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#tenant-guests
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="origin-unreachable"}', values: 0 1x1 0}
@@ -434,7 +555,7 @@ tests:
           - exp_labels: {job: cairn, code: origin-unreachable, severity: critical}
             exp_annotations:
               summary: No replica of a clone's origin snapshot is reachable
-              runbook: operate/troubleshooting.md#origin-unreachable
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#origin-unreachable
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="schedule-failing"}', values: 0 1x1 0}
@@ -447,7 +568,7 @@ tests:
           - exp_labels: {job: cairn, code: schedule-failing, severity: warning}
             exp_annotations:
               summary: A scheduled snapshot failed
-              runbook: operate/troubleshooting.md#schedule-failing
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#schedule-failing
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="tenant-full"}', values: 0 1x1 0}
@@ -460,7 +581,46 @@ tests:
           - exp_labels: {job: cairn, code: tenant-full, severity: notice}
             exp_annotations:
               summary: A tenant has reached a quota
-              runbook: operate/troubleshooting.md#tenant-full
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#tenant-full
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="service-impaired"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnServiceImpaired, eval_time: 1m}
+      - {alertname: CairnServiceImpaired, eval_time: 3m}
+      - alertname: CairnServiceImpaired
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: service-impaired, severity: warning}
+            exp_annotations:
+              summary: A service runs without an optional part, such as its metrics port or its log file
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#service-impaired
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="service-fallback"}', values: 0 1x60 0}
+    alert_rule_test:
+      - {alertname: CairnServiceFallback, eval_time: 60m}
+      - {alertname: CairnServiceFallback, eval_time: 62m}
+      - alertname: CairnServiceFallback
+        eval_time: 61m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: service-fallback, severity: notice}
+            exp_annotations:
+              summary: A service uses a slower or less robust fallback
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#service-fallback
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="volume-slow"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnVolumeSlow, eval_time: 1m}
+      - {alertname: CairnVolumeSlow, eval_time: 3m}
+      - alertname: CairnVolumeSlow
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: volume-slow, severity: warning}
+            exp_annotations:
+              summary: The I/O of a volume takes far longer than usual
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#volume-slow
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="versions-mixed"}', values: 0 1x360 0}
@@ -473,7 +633,7 @@ tests:
           - exp_labels: {job: cairn, code: versions-mixed, severity: notice}
             exp_annotations:
               summary: Servers are running different versions of Cairn
-              runbook: operate/troubleshooting.md#versions-mixed
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#versions-mixed
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="volume-unfinished"}', values: 0 1x1 0}
@@ -486,7 +646,7 @@ tests:
           - exp_labels: {job: cairn, code: volume-unfinished, severity: warning}
             exp_annotations:
               summary: A volume is incomplete because an import or a cairn volume copy was interrupted
-              runbook: operate/troubleshooting.md#volume-unfinished
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#volume-unfinished
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="recovering"}', values: 0 1x1 0}
@@ -499,7 +659,7 @@ tests:
           - exp_labels: {job: cairn, code: recovering, severity: critical}
             exp_annotations:
               summary: A metadata recovery was started and has not been finished
-              runbook: operate/troubleshooting.md#recovering
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#recovering
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="metadata-behind"}', values: 0 1x1 0}
@@ -512,7 +672,7 @@ tests:
           - exp_labels: {job: cairn, code: metadata-behind, severity: critical}
             exp_annotations:
               summary: The metadata servers are running on an outdated copy of their data directories
-              runbook: operate/troubleshooting.md#metadata-behind
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#metadata-behind
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="volumes-not-served"}', values: 0 1x1 0}
@@ -525,7 +685,7 @@ tests:
           - exp_labels: {job: cairn, code: volumes-not-served, severity: warning}
             exp_annotations:
               summary: Some volumes are offline because the metadata recovery found too few of their replicas
-              runbook: operate/troubleshooting.md#volumes-not-served
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#volumes-not-served
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="newer-replica"}', values: 0 1x1 0}
@@ -538,7 +698,7 @@ tests:
           - exp_labels: {job: cairn, code: newer-replica, severity: warning}
             exp_annotations:
               summary: A device came online after the metadata recovery and may have newer data than is being served
-              runbook: operate/troubleshooting.md#newer-replica
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#newer-replica
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="origin-missing"}', values: 0 1x1 0}
@@ -551,7 +711,7 @@ tests:
           - exp_labels: {job: cairn, code: origin-missing, severity: warning}
             exp_annotations:
               summary: The metadata recovery did not restore the origin snapshot of a clone
-              runbook: operate/troubleshooting.md#origin-missing
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#origin-missing
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="attachment-unknown"}', values: 0 1x1 0}
@@ -564,7 +724,7 @@ tests:
           - exp_labels: {job: cairn, code: attachment-unknown, severity: warning}
             exp_annotations:
               summary: A client is using a volume but has not reported since the metadata recovery
-              runbook: operate/troubleshooting.md#attachment-unknown
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#attachment-unknown
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="device-slow"}', values: 0 1x1 0}
@@ -577,7 +737,33 @@ tests:
           - exp_labels: {job: cairn, code: device-slow, severity: warning}
             exp_annotations:
               summary: A device is much slower than its peers, or than it used to be
-              runbook: operate/troubleshooting.md#device-slow
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#device-slow
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="path-failing"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnPathFailing, eval_time: 1m}
+      - {alertname: CairnPathFailing, eval_time: 3m}
+      - alertname: CairnPathFailing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: path-failing, severity: warning}
+            exp_annotations:
+              summary: A network path between two running processes is failing
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#path-failing
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="copy-stalled"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnCopyStalled, eval_time: 1m}
+      - {alertname: CairnCopyStalled, eval_time: 3m}
+      - alertname: CairnCopyStalled
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: copy-stalled, severity: warning}
+            exp_annotations:
+              summary: A rebuild or a move of a replica makes no progress
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#copy-stalled
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="export-down"}', values: 0 1x1 0}
@@ -590,4 +776,4 @@ tests:
           - exp_labels: {job: cairn, code: export-down, severity: critical}
             exp_annotations:
               summary: An export that serves volumes to guests is down
-              runbook: operate/troubleshooting.md#export-down
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#export-down

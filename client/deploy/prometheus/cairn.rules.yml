@@ -1,310 +1,413 @@
 # Alerts for Cairn: one for each problem code. They assume one Prometheus job per cluster.
-# `cairn health list` shows what is affected, and `cairn health mute` silences an alert. `runbook` is a guide page.
+# The label `subject` names the affected node, device, volume or other object. `cairn health mute` silences an alert.
+# `runbook_url` leads to the console: set the external label `cairn_console` to its address.
 groups:
   - name: cairn
     rules:
       # A single partitioned server also reports no leader, and if all servers are down, none reports anything.
       - alert: CairnNoLeader
         expr: >-
-          max by (job) (last_over_time(cairn_meta_problem{code="no-leader"}[1d]))
-          unless max by (job) (cairn_meta_leader) == 1
+          max by (job, code) (last_over_time(cairn_meta_problem{code="no-leader"}[1d]))
+          unless on (job) max by (job) (cairn_meta_leader) == 1
         for: 1m
         labels: {code: no-leader, severity: critical}
         annotations:
           summary: The metadata servers have no quorum because a majority is down or they can't reach each other
-          runbook: operate/troubleshooting.md#no-leader
+          runbook_url: &runbook >-
+            {{ or $externalLabels.cairn_console "http://127.0.0.1:7480" }}/guide?name=troubleshooting#{{ $labels.code }}
       - alert: CairnHealthUnknown
-        expr: max by (job) (cairn_meta_problem{code="health-unknown"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="health-unknown"}) > 0
         for: 5m
         labels: {code: health-unknown, severity: warning}
         annotations:
           summary: Cluster health is unknown (the metadata leader is not responding, or was just elected)
-          runbook: operate/troubleshooting.md#health-unknown
+          runbook_url: *runbook
       # Only nodes and clients can detect this problem; the metadata servers do not report it.
       - alert: CairnWrongCluster
-        expr: max by (job) (cairn_node_wrong_cluster > 0 or cairn_client_wrong_cluster > 0)
+        expr: >-
+          max by (job, code, subject) (label_replace(label_replace(
+          cairn_node_wrong_cluster > 0 or cairn_client_wrong_cluster > 0,
+          "code", "wrong-cluster", "", ""), "subject", "$1", "instance", "(.*)"))
         for: 1m
         labels: {code: wrong-cluster, severity: critical}
         annotations:
           summary: Nodes or exports reach metadata servers of a different cluster, or from before a recovery
-          runbook: operate/troubleshooting.md#wrong-cluster
+          runbook_url: *runbook
       - alert: CairnMetaDown
-        expr: max by (job) (cairn_meta_problem{code="meta-down"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="meta-down"}) > 0
         for: 1m
         labels: {code: meta-down, severity: warning}
         annotations:
           summary: A metadata server is not responding to the leader
-          runbook: operate/troubleshooting.md#meta-down
+          runbook_url: *runbook
       - alert: CairnMetaFew
-        expr: max by (job) (cairn_meta_problem{code="meta-few"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="meta-few"}) > 0
         for: 30m
         labels: {code: meta-few, severity: warning}
         annotations:
           summary: The cluster has fewer than three metadata servers
-          runbook: operate/troubleshooting.md#meta-few
+          runbook_url: *runbook
       - alert: CairnMetaSlow
-        expr: max by (job) (cairn_meta_problem{code="meta-slow"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="meta-slow"}) > 0
         for: 1m
         labels: {code: meta-slow, severity: warning}
         annotations:
           summary: Metadata commits are slow (every recent commit took more than 0.5 s)
-          runbook: operate/troubleshooting.md#meta-slow
+          runbook_url: *runbook
+      - alert: CairnMetaDiskLow
+        expr: max by (job, code, subject) (cairn_meta_problem{code="meta-disk-low"}) > 0
+        for: 1m
+        labels: {code: meta-disk-low, severity: warning}
+        annotations:
+          summary: The file system of a metadata server is low on space or inodes
+          runbook_url: *runbook
+      - alert: CairnMetaDiskFull
+        expr: max by (job, code, subject) (cairn_meta_problem{code="meta-disk-full"}) > 0
+        for: 1m
+        labels: {code: meta-disk-full, severity: critical}
+        annotations:
+          summary: The file system of a metadata server is full, and the server runs on its reserve
+          runbook_url: *runbook
       - alert: CairnClockWrong
-        expr: max by (job) (cairn_meta_problem{code="clock-wrong"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="clock-wrong"}) > 0
         for: 1m
         labels: {code: clock-wrong, severity: warning}
         annotations:
           summary: Clock skew detected between the metadata servers
-          runbook: operate/troubleshooting.md#clock-wrong
+          runbook_url: *runbook
       - alert: CairnBackupOld
-        expr: max by (job) (cairn_meta_problem{code="backup-old"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="backup-old"}) > 0
         for: 1m
         labels: {code: backup-old, severity: warning}
         annotations:
           summary: The cluster metadata has not been backed up for 26 hours
-          runbook: operate/troubleshooting.md#backup-old
+          runbook_url: *runbook
+      - alert: CairnReceiverFailing
+        expr: max by (job, code, subject) (cairn_meta_problem{code="receiver-failing"}) > 0
+        for: 1m
+        labels: {code: receiver-failing, severity: warning}
+        annotations:
+          summary: Notifications or heartbeats can't be delivered to a receiver
+          runbook_url: *runbook
       - alert: CairnNoMover
-        expr: max by (job) (cairn_meta_problem{code="no-mover"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="no-mover"}) > 0
         for: 1m
         labels: {code: no-mover, severity: warning}
         annotations:
           summary: No running backup mover is configured for a store that a job or schedule needs
-          runbook: operate/troubleshooting.md#no-mover
+          runbook_url: *runbook
       - alert: CairnBackupFailing
-        expr: max by (job) (cairn_meta_problem{code="backup-failing"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="backup-failing"}) > 0
         for: 1m
         labels: {code: backup-failing, severity: warning}
         annotations:
           summary: The last backup of a volume, or the last sweep (garbage collection) of a backup store, failed
-          runbook: operate/troubleshooting.md#backup-failing
+          runbook_url: *runbook
       - alert: CairnBackupLate
-        expr: max by (job) (cairn_meta_problem{code="backup-late"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="backup-late"}) > 0
         for: 1m
         labels: {code: backup-late, severity: warning}
         annotations:
           summary: The latest backup of a volume is older than two intervals of its schedule
-          runbook: operate/troubleshooting.md#backup-late
+          runbook_url: *runbook
       - alert: CairnBackupDamaged
-        expr: max by (job) (cairn_meta_problem{code="backup-damaged"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="backup-damaged"}) > 0
         for: 1m
         labels: {code: backup-damaged, severity: warning}
         annotations:
           summary: A backup is damaged or is missing blocks
-          runbook: operate/troubleshooting.md#backup-damaged
+          runbook_url: *runbook
       - alert: CairnNodeDown
-        expr: max by (job) (cairn_meta_problem{code="node-down"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="node-down"}) > 0
         for: 1m
         labels: {code: node-down, severity: warning}
         annotations:
           summary: A storage node is down (no heartbeat)
-          runbook: operate/troubleshooting.md#node-down
+          runbook_url: *runbook
       - alert: CairnNodeWithoutDevice
-        expr: max by (job) (cairn_meta_problem{code="node-without-device"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="node-without-device"}) > 0
         for: 1m
         labels: {code: node-without-device, severity: warning}
         annotations:
           summary: A storage node is running but has no device in use
-          runbook: operate/troubleshooting.md#node-without-device
+          runbook_url: *runbook
       - alert: CairnDeviceDown
-        expr: max by (job) (cairn_meta_problem{code="device-down"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="device-down"}) > 0
         for: 1m
         labels: {code: device-down, severity: warning}
         annotations:
           summary: A device is down although its storage node is up
-          runbook: operate/troubleshooting.md#device-down
+          runbook_url: *runbook
       - alert: CairnDeviceFailed
-        expr: max by (job) (cairn_meta_problem{code="device-failed"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="device-failed"}) > 0
         for: 1m
         labels: {code: device-failed, severity: warning}
         annotations:
           summary: A device can't complete writes, or has not responded for 60 s
-          runbook: operate/troubleshooting.md#device-failed
+          runbook_url: *runbook
       - alert: CairnDeviceLostWrites
-        expr: max by (job) (cairn_meta_problem{code="device-lost-writes"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="device-lost-writes"}) > 0
         for: 1m
         labels: {code: device-lost-writes, severity: critical}
         annotations:
           summary: A device came back online without writes that it had acknowledged
-          runbook: operate/troubleshooting.md#device-lost-writes
+          runbook_url: *runbook
       - alert: CairnDeviceRevoked
-        expr: max by (job) (cairn_meta_problem{code="device-revoked"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="device-revoked"}) > 0
         for: 1m
         labels: {code: device-revoked, severity: warning}
         annotations:
           summary: A device still holds replicas, but the credential of its node was revoked
-          runbook: operate/troubleshooting.md#device-revoked
+          runbook_url: *runbook
+      - alert: CairnDiskWarning
+        expr: max by (job, code, subject) (cairn_meta_problem{code="disk-warning"}) > 0
+        for: 1m
+        labels: {code: disk-warning, severity: warning}
+        annotations:
+          summary: A disk reports a SMART or NVMe warning
+          runbook_url: *runbook
+      - alert: CairnDiskWorn
+        expr: max by (job, code, subject) (cairn_meta_problem{code="disk-worn"}) > 0
+        for: 1m
+        labels: {code: disk-worn, severity: warning}
+        annotations:
+          summary: A disk has used at least 90 % of its rated write endurance
+          runbook_url: *runbook
+      - alert: CairnDuplicateIdentity
+        expr: max by (job, code, subject) (cairn_meta_problem{code="duplicate-identity"}) > 0
+        for: 1m
+        labels: {code: duplicate-identity, severity: warning}
+        annotations:
+          summary: Two processes claim the same device, name or id, as after a host was cloned
+          runbook_url: *runbook
+      - alert: CairnNoRebuildRoom
+        expr: max by (job, code, subject) (cairn_meta_problem{code="no-rebuild-room"}) > 0
+        for: 30m
+        labels: {code: no-rebuild-room, severity: notice}
+        annotations:
+          summary: The other hosts lack the space to rebuild the replicas of a lost host
+          runbook_url: *runbook
       - alert: CairnDeviceDamaged
-        expr: max by (job) (cairn_meta_problem{code="device-damaged"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="device-damaged"}) > 0
         for: 1m
         labels: {code: device-damaged, severity: warning}
         annotations:
           summary: A device has corrupt or unreadable data blocks or metadata
-          runbook: operate/troubleshooting.md#device-damaged
+          runbook_url: *runbook
       - alert: CairnNearlyFull
-        expr: max by (job) (cairn_meta_problem{code="nearly-full"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="nearly-full"}) > 0
         for: 1m
         labels: {code: nearly-full, severity: warning}
         annotations:
           summary: A device is at least 80 % full, or the devices of a medium will be full within 14 days
-          runbook: operate/troubleshooting.md#nearly-full
+          runbook_url: *runbook
       - alert: CairnPoolFull
-        expr: max by (job) (cairn_meta_problem{code="pool-full"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="pool-full"}) > 0
         for: 1m
         labels: {code: pool-full, severity: critical}
         annotations:
           summary: A device is 95 % full, or too few devices of a medium are below 90 % to place a new volume
-          runbook: operate/troubleshooting.md#pool-full
+          runbook_url: *runbook
       - alert: CairnReplicasMisplaced
-        expr: max by (job) (cairn_meta_problem{code="replicas-misplaced"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="replicas-misplaced"}) > 0
         for: 1m
         labels: {code: replicas-misplaced, severity: warning}
         annotations:
           summary: Replicas no longer match their profile, labels or medium, and no suitable device is available
-          runbook: operate/troubleshooting.md#replicas-misplaced
+          runbook_url: *runbook
       - alert: CairnScrubOverdue
-        expr: max by (job) (cairn_meta_problem{code="scrub-overdue"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="scrub-overdue"}) > 0
         for: 1m
         labels: {code: scrub-overdue, severity: warning}
         annotations:
           summary: A device scrub did not finish within scrub_interval
-          runbook: operate/troubleshooting.md#scrub-overdue
+          runbook_url: *runbook
       - alert: CairnVolumesUnavailable
-        expr: max by (job) (cairn_meta_problem{code="volumes-unavailable"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="volumes-unavailable"}) > 0
         for: 1m
         labels: {code: volumes-unavailable, severity: critical}
         annotations:
           summary: A volume is unavailable because too few replicas are reachable for a write quorum
-          runbook: operate/troubleshooting.md#volumes-unavailable
+          runbook_url: *runbook
       - alert: CairnOneReplicaLeft
-        expr: max by (job) (cairn_meta_problem{code="one-replica-left"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="one-replica-left"}) > 0
         for: 1m
         labels: {code: one-replica-left, severity: critical}
         annotations:
           summary: A replicated volume has only one replica that is in sync and reachable
-          runbook: operate/troubleshooting.md#one-replica-left
+          runbook_url: *runbook
       - alert: CairnVolumesDegraded
-        expr: max by (job) (cairn_meta_problem{code="volumes-degraded"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="volumes-degraded"}) > 0
         for: 30m
         labels: {code: volumes-degraded, severity: warning}
         annotations:
           summary: A volume is degraded (fewer replicas in sync than configured)
-          runbook: operate/troubleshooting.md#volumes-degraded
+          runbook_url: *runbook
       - alert: CairnNoSpare
-        expr: max by (job) (cairn_meta_problem{code="no-spare"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="no-spare"}) > 0
         for: 1m
         labels: {code: no-spare, severity: warning}
         annotations:
           summary: A lost replica can't be rebuilt because no device in another failure domain has enough free space
-          runbook: operate/troubleshooting.md#no-spare
+          runbook_url: *runbook
       - alert: CairnVolumesDamaged
-        expr: max by (job) (cairn_meta_problem{code="volumes-damaged"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="volumes-damaged"}) > 0
         for: 10m
         labels: {code: volumes-damaged, severity: warning}
         annotations:
           summary: A volume has corrupt blocks on a device that are not repaired yet
-          runbook: operate/troubleshooting.md#volumes-damaged
+          runbook_url: *runbook
       - alert: CairnRepairWorkerAtWork
-        expr: max by (job) (cairn_meta_problem{code="repair-worker-at-work"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="repair-worker-at-work"}) > 0
         for: 30m
         labels: {code: repair-worker-at-work, severity: notice}
         annotations:
           summary: A storage node is repairing a volume that no guest is using
-          runbook: operate/troubleshooting.md#repair-worker-at-work
+          runbook_url: *runbook
       - alert: CairnGuestWaits
-        expr: max by (job) (cairn_meta_problem{code="guest-waits"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="guest-waits"}) > 0
         for: 1m
         labels: {code: guest-waits, severity: critical}
         annotations:
           summary: Guest I/O has been blocked for more than 5 s
-          runbook: operate/troubleshooting.md#guest-waits
+          runbook_url: *runbook
+      - alert: CairnGuestErrors
+        expr: max by (job, code, subject) (cairn_meta_problem{code="guest-errors"}) > 0
+        for: 1m
+        labels: {code: guest-errors, severity: critical}
+        annotations:
+          summary: A guest has received an I/O error
+          runbook_url: *runbook
       - alert: CairnOriginUnreachable
-        expr: max by (job) (cairn_meta_problem{code="origin-unreachable"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="origin-unreachable"}) > 0
         for: 1m
         labels: {code: origin-unreachable, severity: critical}
         annotations:
           summary: No replica of a clone's origin snapshot is reachable
-          runbook: operate/troubleshooting.md#origin-unreachable
+          runbook_url: *runbook
       - alert: CairnScheduleFailing
-        expr: max by (job) (cairn_meta_problem{code="schedule-failing"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="schedule-failing"}) > 0
         for: 1m
         labels: {code: schedule-failing, severity: warning}
         annotations:
           summary: A scheduled snapshot failed
-          runbook: operate/troubleshooting.md#schedule-failing
+          runbook_url: *runbook
+      - alert: CairnTenantGuests
+        expr: max by (job, code, subject) (cairn_meta_problem{code="tenant-guests"}) > 0
+        for: 1m
+        labels: {code: tenant-guests, severity: notice}
+        annotations:
+          summary: Guests of a tenant are blocked or have received errors, and the tenant may be the cause
+          runbook_url: *runbook
       - alert: CairnTenantFull
-        expr: max by (job) (cairn_meta_problem{code="tenant-full"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="tenant-full"}) > 0
         for: 1m
         labels: {code: tenant-full, severity: notice}
         annotations:
           summary: A tenant has reached a quota
-          runbook: operate/troubleshooting.md#tenant-full
+          runbook_url: *runbook
+      - alert: CairnServiceImpaired
+        expr: max by (job, code, subject) (cairn_meta_problem{code="service-impaired"}) > 0
+        for: 1m
+        labels: {code: service-impaired, severity: warning}
+        annotations:
+          summary: A service runs without an optional part, such as its metrics port or its log file
+          runbook_url: *runbook
+      - alert: CairnServiceFallback
+        expr: max by (job, code, subject) (cairn_meta_problem{code="service-fallback"}) > 0
+        for: 1h
+        labels: {code: service-fallback, severity: notice}
+        annotations:
+          summary: A service uses a slower or less robust fallback
+          runbook_url: *runbook
+      - alert: CairnVolumeSlow
+        expr: max by (job, code, subject) (cairn_meta_problem{code="volume-slow"}) > 0
+        for: 1m
+        labels: {code: volume-slow, severity: warning}
+        annotations:
+          summary: The I/O of a volume takes far longer than usual
+          runbook_url: *runbook
       - alert: CairnVersionsMixed
-        expr: max by (job) (cairn_meta_problem{code="versions-mixed"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="versions-mixed"}) > 0
         for: 6h
         labels: {code: versions-mixed, severity: notice}
         annotations:
           summary: Servers are running different versions of Cairn
-          runbook: operate/troubleshooting.md#versions-mixed
+          runbook_url: *runbook
       - alert: CairnVolumeUnfinished
-        expr: max by (job) (cairn_meta_problem{code="volume-unfinished"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="volume-unfinished"}) > 0
         for: 1m
         labels: {code: volume-unfinished, severity: warning}
         annotations:
           summary: A volume is incomplete because an import or a cairn volume copy was interrupted
-          runbook: operate/troubleshooting.md#volume-unfinished
+          runbook_url: *runbook
       - alert: CairnRecovering
-        expr: max by (job) (cairn_meta_problem{code="recovering"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="recovering"}) > 0
         for: 1m
         labels: {code: recovering, severity: critical}
         annotations:
           summary: A metadata recovery was started and has not been finished
-          runbook: operate/troubleshooting.md#recovering
+          runbook_url: *runbook
       - alert: CairnMetadataBehind
-        expr: max by (job) (cairn_meta_problem{code="metadata-behind"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="metadata-behind"}) > 0
         for: 1m
         labels: {code: metadata-behind, severity: critical}
         annotations:
           summary: The metadata servers are running on an outdated copy of their data directories
-          runbook: operate/troubleshooting.md#metadata-behind
+          runbook_url: *runbook
       - alert: CairnVolumesNotServed
-        expr: max by (job) (cairn_meta_problem{code="volumes-not-served"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="volumes-not-served"}) > 0
         for: 1m
         labels: {code: volumes-not-served, severity: warning}
         annotations:
           summary: Some volumes are offline because the metadata recovery found too few of their replicas
-          runbook: operate/troubleshooting.md#volumes-not-served
+          runbook_url: *runbook
       - alert: CairnNewerReplica
-        expr: max by (job) (cairn_meta_problem{code="newer-replica"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="newer-replica"}) > 0
         for: 1m
         labels: {code: newer-replica, severity: warning}
         annotations:
           summary: A device came online after the metadata recovery and may have newer data than is being served
-          runbook: operate/troubleshooting.md#newer-replica
+          runbook_url: *runbook
       - alert: CairnOriginMissing
-        expr: max by (job) (cairn_meta_problem{code="origin-missing"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="origin-missing"}) > 0
         for: 1m
         labels: {code: origin-missing, severity: warning}
         annotations:
           summary: The metadata recovery did not restore the origin snapshot of a clone
-          runbook: operate/troubleshooting.md#origin-missing
+          runbook_url: *runbook
       - alert: CairnAttachmentUnknown
-        expr: max by (job) (cairn_meta_problem{code="attachment-unknown"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="attachment-unknown"}) > 0
         for: 1m
         labels: {code: attachment-unknown, severity: warning}
         annotations:
           summary: A client is using a volume but has not reported since the metadata recovery
-          runbook: operate/troubleshooting.md#attachment-unknown
+          runbook_url: *runbook
       - alert: CairnDeviceSlow
-        expr: max by (job) (cairn_meta_problem{code="device-slow"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="device-slow"}) > 0
         for: 1m
         labels: {code: device-slow, severity: warning}
         annotations:
           summary: A device is much slower than its peers, or than it used to be
-          runbook: operate/troubleshooting.md#device-slow
+          runbook_url: *runbook
+      - alert: CairnPathFailing
+        expr: max by (job, code, subject) (cairn_meta_problem{code="path-failing"}) > 0
+        for: 1m
+        labels: {code: path-failing, severity: warning}
+        annotations:
+          summary: A network path between two running processes is failing
+          runbook_url: *runbook
+      - alert: CairnCopyStalled
+        expr: max by (job, code, subject) (cairn_meta_problem{code="copy-stalled"}) > 0
+        for: 1m
+        labels: {code: copy-stalled, severity: warning}
+        annotations:
+          summary: A rebuild or a move of a replica makes no progress
+          runbook_url: *runbook
       - alert: CairnExportDown
-        expr: max by (job) (cairn_meta_problem{code="export-down"}) > 0
+        expr: max by (job, code, subject) (cairn_meta_problem{code="export-down"}) > 0
         for: 1m
         labels: {code: export-down, severity: critical}
         annotations:
           summary: An export that serves volumes to guests is down
-          runbook: operate/troubleshooting.md#export-down
+          runbook_url: *runbook

@@ -2,14 +2,16 @@
 //!
 //! Each connection carries one line of JSON in each direction. The request is `{"attach": NAME}` or `{"detach": NAME}`,
 //! and the response is `{"path": PATH}` or `{"error": KIND, "words": WORDS}`, where `WORDS` is the error message.
-//! Requests for [block devices](crate::block) are `{"block": CALL}`, with the response `{"block": ANSWER}`. Only root
-//! and the export's own user may send requests.
+//! Requests for [block devices](crate::block) are `{"block": CALL}`, with the response `{"block": ANSWER}`. The
+//! request `{"stalled": true}` gets `{"stalled": [[VOLUME, SECONDS], …]}`. Only root and the export's own user may send
+//! requests.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_client::driver::StalledVolumes;
 use cairn_client::driver::limits::DEADLINE_CHECK;
 use cairn_client::driver::socket::Stream;
 use cairn_client::frontend::Address;
@@ -22,7 +24,9 @@ use tokio::time::timeout;
 
 use crate::block::{BlockRequest, Devices};
 use crate::guests::DomainProcess;
-use crate::limits::{CONTROL_BYTES_MAX, CONTROL_CALLS_MAX, CONTROL_DEADLINE, CONTROL_RESPONSE_BYTES_MAX};
+use crate::limits::{
+    CONTROL_BYTES_MAX, CONTROL_CALLS_MAX, CONTROL_DEADLINE, CONTROL_RESPONSE_BYTES_MAX, STALLED_DEADLINE,
+};
 use crate::shared::ExportState;
 
 /// File name of the control socket in an export's directory.
@@ -76,6 +80,15 @@ pub async fn attach(dir: &Path, name: &str) -> Result<PathBuf, AttachError> {
 /// No export responds, the socket does not exist, or a hypervisor is connected to it.
 pub async fn detach(dir: &Path, name: &str) -> Result<PathBuf, AttachError> {
     exchange(dir, json!({ "detach": name }), "path", CONTROL_DEADLINE).await
+}
+
+/// Returns the volumes of the export in `dir` on which guest I/O is blocked, each with the duration in seconds. Works
+/// without the metadata servers.
+///
+/// # Errors
+/// No export responds.
+pub async fn stalled_volumes(dir: &Path) -> Result<Vec<(String, u64)>, AttachError> {
+    exchange(dir, json!({ "stalled": true }), "stalled", STALLED_DEADLINE).await
 }
 
 /// Sends `request` over the control socket and returns the field `key` of the JSON response.
@@ -146,12 +159,14 @@ pub(crate) async fn serve(
     listener: UnixListener,
     sockets: Address,
     devices: Option<Arc<Devices>>,
+    stalled: StalledVolumes,
 ) {
     let places = Arc::new(Semaphore::new(CONTROL_CALLS_MAX));
     loop {
         let place = places.clone().acquire_owned().await;
         let sockets = sockets.clone();
         let devices = devices.clone();
+        let stalled = stalled.clone();
         export.until_accepting(true).await;
         let place = (place, export.control_calls.clone().read_owned().await);
         let accepted = tokio::select! {
@@ -161,7 +176,7 @@ pub(crate) async fn serve(
         };
         match accepted {
             Ok((stream, _)) => drop(tokio::spawn(async move {
-                (handle_request(stream, &sockets, devices).await, place)
+                (handle_request(stream, &sockets, devices, &stalled).await, place)
             })),
             Err(_) => tokio::time::sleep(DEADLINE_CHECK).await,
         }
@@ -169,7 +184,12 @@ pub(crate) async fn serve(
 }
 
 /// Handles one control request. A caller that is too slow or has disconnected gets no response.
-async fn handle_request(mut stream: UnixStream, sockets: &Address, devices: Option<Arc<Devices>>) -> io::Result<()> {
+async fn handle_request(
+    mut stream: UnixStream,
+    sockets: &Address,
+    devices: Option<Arc<Devices>>,
+    stalled: &StalledVolumes,
+) -> io::Result<()> {
     let user = cairn_wire::local::peer_user(&stream)?;
     if user != 0 && user != rustix::process::geteuid().as_raw() {
         return Ok(());
@@ -188,6 +208,13 @@ async fn handle_request(mut stream: UnixStream, sockets: &Address, devices: Opti
              export with --block-devices"
                 .to_string(),
         )),
+        (Err(_), _) if request["stalled"] == true => {
+            let volumes = stalled
+                .list()
+                .into_iter()
+                .map(|(name, waited)| (name, waited.as_secs()));
+            Ok(json!({ "stalled": Vec::from_iter(volumes) }))
+        }
         (Err(_), _) => handle_socket_request(&request, sockets)
             .await
             .map(|it| json!({ "path": it.to_string_lossy() })),

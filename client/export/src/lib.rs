@@ -24,7 +24,7 @@ mod tests;
 
 pub use access::{Access, SocketAccess};
 pub use cairn_client::driver::{ShutdownSummary, ThreadDied};
-pub use control::{AttachError, CONTROL_SOCKET, attach, detach};
+pub use control::{AttachError, CONTROL_SOCKET, attach, detach, stalled_volumes};
 pub use guests::Libvirt;
 pub use listen::{ListenAddress, ListenError};
 pub use server::{ExportConfig, ExportError, ExportServer};

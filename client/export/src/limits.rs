@@ -13,11 +13,17 @@ pub const CONTROL_BYTES_MAX: u64 = 4096;
 pub const CONTROL_RESPONSE_BYTES_MAX: u64 = 2 * CONTROL_BYTES_MAX * BLOCK_DEVICES_MAX as u64;
 /// Timeout for a request and its response on the control socket.
 pub const CONTROL_DEADLINE: Duration = Duration::from_secs(10);
+/// Timeout for listing the volumes with blocked I/O on the control socket. Short, because the list only completes an
+/// error message.
+pub const STALLED_DEADLINE: Duration = Duration::from_secs(2);
 /// Maximum number of control requests handled concurrently. Further callers wait in the listen queue.
 pub const CONTROL_CALLS_MAX: usize = 1024;
 
 /// Maximum size in bytes of a message between the old and the new export process during a take-over (a live restart).
 pub const TAKEOVER_MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// Maximum bytes of a connection's input that a take-over passes in a message, where each takes up to four bytes. More
+/// is passed in a file.
+pub const TAKEOVER_UNREAD_BYTES_MAX: usize = TAKEOVER_MESSAGE_BYTES_MAX / 8;
 /// Maximum number of sockets that a new export process, taking over from an old one, may have received but not yet
 /// started to serve.
 pub const TAKEOVER_FILES_MAX: usize = 1 << 16;
@@ -162,3 +168,8 @@ pub const MAPPED_BYTES_PER_CONNECTION_MAX: usize = 8 << 40;
 pub const MAPPING_BYTES_MIN: usize = MAPPED_BYTES_MAX / (48 << 10);
 /// Maximum number of guest memory mappings queued for the background thread that unmaps them.
 pub const UNMAP_QUEUE_MAX: usize = 1024;
+/// Time for which a connecting guest waits while the leader finds out whether the volume's guest is alive. The guest is
+/// then admitted, and its I/O waits instead, because libvirt blocks while QEMU connects.
+pub const CONNECT_CHECK_TIMEOUT: Duration = Duration::from_secs(27);
+/// Time after the end of its last connection at which a guest with an ID counts as gone, if a new guest is waiting.
+pub const RECONNECT_GRACE: Duration = Duration::from_secs(2);

@@ -1,11 +1,12 @@
 //! Configuration, startup and shutdown of an export server.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
+use cairn_api::impairments::{self, OptionalPart};
 use cairn_client::MetaClient;
 use cairn_client::driver::limits::THREADS_MAX;
 use cairn_client::driver::{DriverHandle, Settings, ShutdownSummary, StartError, ThreadDied};
@@ -103,7 +104,8 @@ impl ExportServer {
     /// process's metrics recorder is installed.
     ///
     /// # Errors
-    /// A listen address is in use, the number of threads is invalid, or the metadata servers reject the credential.
+    /// The only TCP address or a Unix socket is in use, the number of threads is invalid,  or the metadata servers
+    /// reject the credential.
     pub async fn start(meta: MetaClient, config: ExportConfig) -> Result<ExportServer, ExportError> {
         let export = Arc::new(ExportState::new(config));
         let cluster = meta.identity().cluster().to_string();
@@ -124,7 +126,7 @@ impl ExportServer {
         .await?;
         if let Some(id) = running.export_id() {
             let ended = running.ended();
-            let tending = guests::run_background_tasks(export.clone(), meta.clone(), id);
+            let tending = guests::run_background_tasks(export.clone(), meta.clone(), id, running.ids().to_vec());
             tokio::spawn(async move {
                 tokio::select! {
                     _ = ended => {}
@@ -142,6 +144,7 @@ impl ExportServer {
                 socket.to_tokio().map_err(StartError::System)?,
                 sockets.clone(),
                 devices.clone(),
+                running.stalled_volumes(),
             );
             let ended = running.ended();
             tokio::spawn(async move {
@@ -213,6 +216,12 @@ impl ExportServer {
     /// Returns the NBD listen addresses, with the actual port where port 0 was requested.
     pub fn addresses(&self) -> &[ListenAddress] {
         &self.addresses
+    }
+
+    /// Returns the id of each volume that is open for writing, and whether it has an NBD client. Such a client does not
+    /// see a resize until it reconnects.
+    pub fn fixed_sizes(&self) -> BTreeMap<u64, bool> {
+        self.export.connections.fixed_sizes()
     }
 
     /// Waits until the export has stopped. It stops by itself only after a fatal error.
@@ -287,7 +296,18 @@ impl BoundExport {
             Ok::<_, ListenError>(listener)
         };
         for place in &config.listen {
-            let listener = bind(place, config.access.socket)?;
+            let listener = match bind(place, config.access.socket) {
+                // The guests of this host use the Unix socket, and must not lose their disks to a network address.
+                Err(error) if place.path().is_none() && config.listen.iter().any(|it| it.path().is_some()) => {
+                    frontends.push(Box::new(nbd::PendingAcceptor::new(
+                        export.clone(),
+                        place.clone(),
+                        &error,
+                    )));
+                    continue;
+                }
+                bound => bound?,
+            };
             places.push(listener.local_address().clone());
             frontends.push(Box::new(nbd::Acceptor::new(export.clone(), listener)));
         }
@@ -308,7 +328,8 @@ impl BoundExport {
                 let bound = bind(&ListenAddress::Unix(path), SocketAccess::default());
                 bound
                     .inspect_err(|error| {
-                        tracing::warn!("live takeover of this export by a new process is unavailable: {error}")
+                        let message = format!("live takeover of this export by a new process is unavailable: {error}");
+                        impairments::record(OptionalPart::TakeOver, Err(message));
                     })
                     .ok()
             });
@@ -318,10 +339,15 @@ impl BoundExport {
         let settings = Settings {
             threads,
             busy_poll: config.busy_poll,
+            checks_paths: true,
             snapshot_cache: config.snapshot_cache,
             keys: config.keys.clone(),
             socket: places.iter().find_map(ListenAddress::path).map(PathBuf::from),
-            checks_certificates: places.iter().any(|place| matches!(place, ListenAddress::Tcp(_))),
+            tcp_address: places
+                .iter()
+                .find(|place| place.path().is_none())
+                .map(ToString::to_string),
+            checks_certificates: config.listen.iter().any(|place| matches!(place, ListenAddress::Tcp(_))),
             ..Settings::default()
         };
         Ok(BoundExport {

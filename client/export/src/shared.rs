@@ -12,7 +12,7 @@ use tokio::sync::{RwLock, watch};
 
 use crate::ExportConfig;
 use crate::access::volume_of;
-use crate::guests::Roster;
+use crate::guests::{FreezingGuests, Roster};
 use crate::listen::PassedListener;
 use crate::nbd::Admission;
 use crate::takeover::{Channel, ConnectionRegistry};
@@ -22,6 +22,7 @@ pub(crate) struct ExportState {
     pub(crate) config: ExportConfig,
     admission: Mutex<Admission>,
     pub(crate) roster: Arc<Roster>,
+    pub(crate) freezing: FreezingGuests,
     pub(crate) freeze_failures: Counter,
     /// Address for sending messages to the event handler that owns the vhost-user sockets.
     pub(crate) vhost_sockets: OnceLock<Address>,
@@ -50,6 +51,7 @@ impl ExportState {
     pub(crate) fn new(config: ExportConfig) -> ExportState {
         ExportState {
             roster: Arc::new(Roster::new(config.libvirt.as_ref())),
+            freezing: FreezingGuests::default(),
             freeze_failures: counter!("cairn_export_freeze_failures_total"),
             config,
             admission: Mutex::default(),

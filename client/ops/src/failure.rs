@@ -91,6 +91,15 @@ impl Failure {
         Failure::failed(format!("can't write {}: {error}", path.display()))
     }
 
+    /// Creates the failure for a configured file that can't be read because of `cause`. A fault of the host is no usage
+    /// error, because systemd does not restart a service after one.
+    pub fn unreadable(what: impl Into<String>, cause: &std::io::Error) -> Failure {
+        match cairn_wire::file_system::is_transient(cause) {
+            true => Failure::failed(what),
+            false => Failure::usage(what),
+        }
+    }
+
     /// Sets the hint that advises the user how to proceed.
     pub fn hint(self, hint: impl Into<String>) -> Failure {
         Failure {
@@ -152,7 +161,7 @@ impl Failure {
 
 /// Hint text that explains that the metadata servers need a quorum.
 const MAJORITY: &str = "a majority of them must be running and able to reach each other. Run `cairn status` to see \
-     which are down. Volumes that are already in use continue to serve I/O.";
+     which are down. Running guests continue only if their hosts can reach the storage nodes.";
 const OTHER_CLUSTER: &str = "Check that the cluster is running. Start a local one with `cairn dev`, or select \
     another one with --credential or --config.";
 
@@ -167,12 +176,13 @@ fn kind_of(code: Code) -> FailureKind {
         | Code::NodeNotFound
         | Code::ExportNotFound
         | Code::ProfileNotFound
+        | Code::ReceiverNotFound
         | Code::TenantNotFound
         | Code::PrincipalNotFound => FailureKind::NotFound,
         Code::NameTaken => FailureKind::Exists,
         Code::BackupDamaged => FailureKind::Damaged,
         Code::StoreDenied => FailureKind::Denied,
-        Code::StoreUnreachable => FailureKind::Unreachable,
+        Code::StoreUnreachable | Code::DeliveryFailed => FailureKind::Unreachable,
         Code::Unreachable | Code::Timeout | Code::NotLeader | Code::NotReady | Code::Busy => FailureKind::Unreachable,
         Code::VolumeAttached
         | Code::Checked
@@ -216,6 +226,7 @@ fn kind_of(code: Code) -> FailureKind {
         | Code::DeviceSuperseded
         | Code::ForeignDevice
         | Code::NodeSuperseded
+        | Code::Duplicate
         | Code::MemberChangePending
         | Code::MemberNeeded
         | Code::KeyNotUsed
@@ -267,7 +278,7 @@ impl std::error::Error for Failure {}
 impl From<SecretError> for Failure {
     fn from(error: SecretError) -> Failure {
         match error {
-            SecretError::Unreadable(..) => Failure::usage(error.to_string()),
+            SecretError::Unreadable(_, ref source) => Failure::unreadable(error.to_string(), source),
             SecretError::Refused { what, hint } => Failure::usage(what).hint(hint),
         }
     }

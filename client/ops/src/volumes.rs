@@ -92,7 +92,11 @@ pub async fn look_up_same(meta: &MetaClient, wanted: &admin::CreateVolumeRequest
         &wanted.tenant
     };
     let spread = |it: admin::FailureDomain| format!("{it:?}").to_lowercase();
-    let on_full = |it| if it == admin::OnFull::Wait { "wait" } else { "error" }.to_string();
+    let on_full = |it: admin::OnFull| format!("{it:?}").to_lowercase();
+    let wanted_on_full = match wanted.on_full() {
+        admin::OnFull::Unspecified => has.on_full(),
+        value => value,
+    };
     let facts = [
         ("size", [has.size_bytes, wanted.size_bytes].map(size)),
         ("--replicas", [has.replicas, wanted.replicas].map(|it| it.to_string())),
@@ -101,7 +105,7 @@ pub async fn look_up_same(meta: &MetaClient, wanted: &admin::CreateVolumeRequest
             "--allow-single-replica",
             [has.allow_single_replica, wanted.allow_single_replica].map(|it| it.to_string()),
         ),
-        ("--on-full", [has.on_full(), wanted.on_full()].map(on_full)),
+        ("--on-full", [has.on_full(), wanted_on_full].map(on_full)),
         ("--shared", [has.shared, wanted.shared].map(|it| it.to_string())),
         (
             "--failure-domain",

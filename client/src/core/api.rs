@@ -25,6 +25,7 @@ use cairn_proto::tasks::{Task, TaskResponse};
 use cairn_proto::units::ByteSize;
 use cairn_proto::volume_report::VolumeReport;
 
+pub use super::errors::{ErrorCause, ErrorReport, MonitorEvent};
 use crate::fencing::api::{Arrival, GuestAction, GuestEvent, SessionId};
 use crate::volume::api::{OpId, VolumeError, VolumeOp, VolumeReply};
 pub use crate::volume::crypt::Encryption;
@@ -69,6 +70,14 @@ pub enum Event {
         /// Whether the connection attempt failed, as opposed to an established connection closing.
         refused: bool,
     },
+    /// The driver has observed a fault on the socket of a connection: heavy packet loss, or the reason for the
+    /// [`Event::Disconnected`] that may follow.
+    PathFault {
+        /// The connection on which the fault was observed.
+        conn: ConnId,
+        /// The kind of fault.
+        fault: cairn_api::internal::PathFault,
+    },
     /// A frame was received from a device. Frames of one connection are delivered in the order in which they were sent.
     Frame {
         /// The connection on which the frame arrived.
@@ -99,6 +108,8 @@ pub enum Event {
     /// The metadata servers' response to an [`Action::Digest`]: their own checksum of the last status reports of this
     /// client's healthy volumes. If it differs from the client's checksum, their records are out of date.
     Digest(u64),
+    /// An input for the reports about blocked and failed guest I/O.
+    Monitor(MonitorEvent),
     /// A task, such as taking a snapshot, that the metadata leader sends to the client that has the volume attached for
     /// writing. Tasks may be lost, delayed or duplicated.
     Task(Task),
@@ -130,6 +141,17 @@ pub enum Event {
     /// Registers a host block device as a user of an open volume. Unlike a session registered with
     /// [`GuestEvent::Arrived`], it requests ownership of the volume at once, without waiting for its first I/O request.
     Plugged(VolumeHandle, SessionId, Box<Arrival>),
+    /// The session's protocol has no error code for a lack of space, so under `on_full = auto` its writes wait for
+    /// room. Implied by [`Plugged`](Self::Plugged).
+    HidesNoSpace(VolumeId, SessionId),
+    /// Ends writes that wait for free space with [`VolumeError::Shutdown`], so that their guest can repeat them
+    /// elsewhere. Skips a write that is being retried at this moment.
+    Withdraw {
+        /// The volume to which the writes were submitted.
+        volume: VolumeHandle,
+        /// The writes to end.
+        ops: Vec<OpId>,
+    },
     /// Performs an I/O operation for a VM or tool, subject to the [fencing check](crate::fencing) that only one of them
     /// uses a volume at a time. Results in exactly one [`Action::Reply`].
     Request {
@@ -246,6 +268,12 @@ pub enum Action {
     Digest(u64),
     /// Notify the metadata servers of guests whose I/O is stalled, or no longer stalled. There is no response.
     Waits(Vec<WaitReport>),
+    /// Report the failing network paths to devices. The driver adds the name of its process, and its node. There is no
+    /// response.
+    Paths(Box<cairn_api::internal::ReportPathsRequest>),
+    /// Notify the metadata servers of errors that guests have received. The response, if any, arrives as
+    /// [`MonitorEvent::Settled`].
+    Errors(Vec<ErrorReport>),
     /// Send the response to an [`Event::Task`] without delay. Delivery is best effort.
     TaskResponse(TaskResponse),
     /// Log an event of a volume's replication protocol.

@@ -181,7 +181,7 @@ impl ClientCore {
         // grown.
         volume.layer.grow(described.size.0);
         volume.layer.attached();
-        volume.layer.wait_when_full(lineage.waits_when_full);
+        volume.space.on_full = lineage.on_full;
         volume.layer.limit(now, lineage.rates);
         let settings = volume.settings();
         let lineage = volume.feasible(lineage);
@@ -232,10 +232,9 @@ impl ClientCore {
                 capability,
                 descriptor,
                 groups,
-                lineage,
+                mut lineage,
             }) => {
                 attachment.refresh.recovery_report = RecoveryReport::NotRequested;
-                volume.layer.wait_when_full(lineage.waits_when_full);
                 volume.layer.grow(size.0);
                 if volume.closing.is_none() {
                     volume.layer.limit(now, lineage.rates);
@@ -243,6 +242,7 @@ impl ClientCore {
                 for response in attachment.held_responses.resolve() {
                     attachment.coordinator.handle(now, response);
                 }
+                volume.take_forecast(now, lineage.on_full, std::mem::take(&mut lineage.room));
                 let described = descriptor.map(|descriptor| SizedDescriptor { descriptor, size });
                 self.handle_refreshed_grant(handle, generation, capability, described, &groups);
                 self.take_lineage(handle, generation, &groups, *lineage);
@@ -428,12 +428,9 @@ impl ClientCore {
         }
         self.touched.insert(handle);
         if volume.retry_at.take_if(|at| *at <= now).is_some() {
-            // Abandon the parked writes of a departed guest: the next guest waits for them, and may be about to free
-            // space.
-            let is_gone = |session: &_| self.gates.is_orphaned(volume.description.id, *session);
-            let is_abandoned = |op| volume.closing.is_some() || volume.guest_writes.get(&op).is_some_and(is_gone);
-            volume.layer.retry_parked(now, is_abandoned);
+            self.retry_parked(handle);
         }
+        let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         if volume.layer.throttled_until().is_some_and(|at| at <= now) {
             volume.layer.resume(now);
             self.waits.watch(now);
@@ -488,6 +485,9 @@ impl ClientCore {
                 // Lift the rate limits, or the remaining operations might not finish in time.
                 volume.layer.limit(self.now, Default::default());
             }
+            volume.layer.withdraw_parked(|_| true);
+            let id = volume.description.id;
+            self.report_errors(Some(id));
             self.notify_gate(handle, Gate::detached);
             self.touched.insert(handle);
         }

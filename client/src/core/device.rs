@@ -14,6 +14,7 @@ use cairn_proto::time::Time;
 use super::api::{ConnId, DeviceEntry, VolumeHandle};
 use super::backoff::Backoff;
 use super::limits::CoreLimits;
+use super::paths::DevicePath;
 
 /// The state of the connection to a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,6 +68,7 @@ pub(super) struct Device {
     pinged: bool,
     /// The last logged reason for a lost connection, kept to avoid duplicate log lines.
     pub(super) logged_reason: Option<String>,
+    pub(super) path: DevicePath,
 }
 
 impl Device {
@@ -93,6 +95,7 @@ impl Device {
             waiting_since: None,
             pinged: false,
             logged_reason: None,
+            path: DevicePath::default(),
         }
     }
 
@@ -140,6 +143,9 @@ impl Device {
             );
         }
         self.limits = limits;
+        if theirs.recovered != self.recovered {
+            self.path.history.record_restart();
+        }
         (self.commit, self.recovered) = (theirs.commit, theirs.recovered);
         self.features = theirs.features;
         self.link = Link::Up { conn };
@@ -244,6 +250,7 @@ impl Device {
     pub(super) fn complete_request(&mut self, now: Time, correlation: Correlation) -> Option<InFlight> {
         let request = self.in_flight.remove(&correlation)?;
         self.bytes_in_flight -= request.bytes;
+        self.path.history.record_success(now);
         self.pinged = false;
         self.waiting_since = (!self.in_flight.is_empty()).then_some(now);
         Some(request)

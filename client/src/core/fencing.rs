@@ -16,9 +16,11 @@ use crate::fencing::Gate;
 use crate::fencing::api::{
     Arrival, ClaimMode, Effect, GuestAction, GuestEvent, PlugPolicy, RequiredAccess, SessionId, TakeoverState,
 };
+use crate::volume::api::Waiver;
 use crate::volume::api::{OpId, VolumeError, VolumeOp};
 
-type Request = (VolumeHandle, OpId, VolumeOp);
+/// A guest's operation, with the time at which the guest has submitted it.
+pub(super) type Request = (VolumeHandle, OpId, VolumeOp, Time);
 
 /// The per-volume fencing state machines (`Gate`), each of which decides which VM or tool may use its volume. One is
 /// kept after its volume is closed, until the metadata servers have been notified that the last user has shut down.
@@ -88,6 +90,12 @@ impl ClientCore {
     }
 
     pub(super) fn guest_event(&mut self, id: VolumeId, mut event: GuestEvent) {
+        if let GuestEvent::Left { session, .. }
+        | GuestEvent::Stopped { session, .. }
+        | GuestEvent::TransferredOut(session) = &event
+        {
+            self.hiding_no_space.remove(&(id, *session));
+        }
         let planted = self.config.limits.replication.planted;
         match &mut event {
             GuestEvent::Arrived(_, arrival) if planted.is(Planted::NameOfRun) => {
@@ -134,6 +142,7 @@ impl ClientCore {
             _ => None,
         };
         let id = volume.description.id;
+        self.hiding_no_space.insert((id, session));
         self.guest_event(id, GuestEvent::Arrived(session, arrival));
         self.entry(id).handle = Some(handle);
         if let Some(error) = error {
@@ -178,7 +187,7 @@ impl ClientCore {
 
     /// Starts, queues or rejects an I/O operation of `session`, depending on whether that session's VM or tool
     /// currently owns the volume.
-    pub(super) fn request(&mut self, session: SessionId, (handle, op, request): Request, is_probe: bool) {
+    pub(super) fn request(&mut self, session: SessionId, (handle, op, request, since): Request, is_probe: bool) {
         let volume = self
             .volumes
             .get(&handle)
@@ -186,7 +195,7 @@ impl ClientCore {
         let Some(volume) = volume.filter(|volume| volume.closing.is_none() && !matches!(volume.phase, Phase::Gone(_)))
         else {
             // The operation either fails with the volume's error, or reads a snapshot, which has no gate.
-            return self.submit(handle, op, request, is_probe);
+            return self.submit((handle, op, request, since), is_probe);
         };
         // An invalid or empty operation must not take the disk from another guest.
         let need = match volume.layer.has_work(&request) {
@@ -200,7 +209,7 @@ impl ClientCore {
             .get_mut(&id)
             .expect("a session arrives before it submits");
         entry.handle = Some(handle);
-        match entry.gate.submit(self.now, session, need, (handle, op, request)) {
+        match entry.gate.submit(self.now, session, need, (handle, op, request, since)) {
             Some(request) => self.start_request(session, need, request),
             None => {
                 self.gates.touched.insert(id);
@@ -209,12 +218,12 @@ impl ClientCore {
         }
     }
 
-    fn start_request(&mut self, session: SessionId, need: RequiredAccess, (handle, op, request): Request) {
+    fn start_request(&mut self, session: SessionId, need: RequiredAccess, (handle, op, request, since): Request) {
         if need == RequiredAccess::Write {
             let volume = self.volumes.get_mut(&handle).expect("the volume of a session is open");
             volume.guest_writes.insert(op, session);
         }
-        self.submit(handle, op, request, need == RequiredAccess::Nothing);
+        self.submit((handle, op, request, since), need == RequiredAccess::Nothing);
     }
 
     /// Calls `notify` on the fencing state machine that decides which VM or tool may use the volume. Returns false,
@@ -267,6 +276,7 @@ impl ClientCore {
             while let Some(effect) = self.entry(id).gate.poll_effect() {
                 self.apply_gate_effect(id, effect);
             }
+            self.drain_orphaned_writes(id);
             let gates = &mut self.gates;
             gates.touched.remove(&id);
             let entry = gates.by_id.get_mut(&id).expect("a touched gate exists");
@@ -282,9 +292,27 @@ impl ClientCore {
         }
     }
 
+    /// Exempts the queued writes of a guest that has lost the disk from the rate limits, because the next guest waits
+    /// for them (rule Q5).
+    fn drain_orphaned_writes(&mut self, id: VolumeId) {
+        let entry = &self.gates.by_id[&id];
+        if let Some(handle) = entry.handle
+            && let Some(volume) = self.volumes.get_mut(&handle)
+            && volume.layer.throttled_until().is_some()
+            && volume
+                .guest_writes
+                .values()
+                .any(|session| entry.gate.is_orphaned(*session))
+            && volume.layer.waive_limits(self.now, Waiver::Free)
+        {
+            self.waits.watch(self.now);
+            self.touched.insert(handle);
+        }
+    }
+
     fn apply_gate_effect(&mut self, id: VolumeId, mut effect: Effect<Request>) {
         if self.config.limits.replication.planted.is(Planted::FollowerTakesEarly)
-            && let Effect::Driver(GuestAction::Claim(claim)) = &mut effect
+            && let Effect::Driver(GuestAction::Claim(claim, _)) = &mut effect
             && claim.kind == ClaimKind::Resume
         {
             claim.kind = ClaimKind::Follow;
@@ -292,16 +320,16 @@ impl ClientCore {
         let handle = self.entry(id).handle;
         let handle = || handle.expect("a guest has named its open volume");
         match effect {
-            Effect::Start(session, need, (handle, op, request)) => {
+            Effect::Start(session, need, (handle, op, request, since)) => {
                 if need == RequiredAccess::Nothing
                     && !request.writes()
                     && let Some(volume) = self.volumes.get_mut(&handle)
                 {
-                    volume.guest_probes.insert(op, request.clone());
+                    volume.guest_probes.insert(op, (request.clone(), since));
                 }
-                self.start_request(session, need, (handle, op, request));
+                self.start_request(session, need, (handle, op, request, since));
             }
-            Effect::Fail((volume, op, _), error) => self.actions.push_back(Action::Reply {
+            Effect::Fail((volume, op, ..), error) => self.actions.push_back(Action::Reply {
                 volume,
                 op,
                 result: Err(error),

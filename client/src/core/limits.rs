@@ -156,7 +156,15 @@ pub const HOLDING_INTERVAL: Duration = Duration::from_secs(20);
 /// Delay between a group becoming ready to serve I/O, after its replicas were compared, and the status report to the
 /// metadata servers. Groups that become ready within this delay share one report.
 pub const REPORT_SOON: Duration = Duration::from_millis(50);
+/// Time without a response to its reports after which a holder shows the devices that it is alive (rule D10).
+pub const CUT_OFF_AFTER: Duration = Duration::from_secs(6);
+/// Minimum interval between the pings of such a holder. They are sent when a report is due, so every 2 s.
+pub const CUT_OFF_PING_PAUSE: Duration = Duration::from_secs(1);
 /// Age at which a guest's pending operation is reported to the metadata servers as stalled (promise 9).
 pub const WAIT_REPORTED_AFTER: Duration = Duration::from_secs(5);
 /// Interval at which the report of a stalled guest is repeated.
 pub const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between two rounds of reports about the errors that guests have received.
+pub const ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of unsettled error reports, each for one volume, guest and cause. Further errors are not reported.
+pub const ERROR_REPORTS_MAX: usize = 2048;

@@ -1,6 +1,7 @@
 //! Manages the connections of attached volumes to their devices: connecting, detecting unresponsive devices, and
 //! reconnecting.
 
+use cairn_api::internal::PathFault;
 use cairn_proto::ids::{CommitSeq, DeviceId};
 use cairn_proto::message::{Damaged, Envelope, Hello, Message, PeerLimits, Purpose, features};
 use cairn_proto::replication::{self, RequestId};
@@ -96,6 +97,7 @@ impl ClientCore {
         match (self.devices[&id].link, &envelope.message) {
             (Link::Connecting { .. }, Message::Hello(theirs)) => self.handle_hello(id, conn, theirs),
             (Link::Connecting { .. }, Message::Failed(failed)) => {
+                self.handle_path_fault(conn, PathFault::Rejected);
                 self.mark_unreachable(id, &format!("the device rejected the connection: {failed}"), true);
             }
             (Link::Up { .. }, Message::Incarnation(shown)) => self.handle_card(&shown.card),
@@ -120,11 +122,13 @@ impl ClientCore {
         let ours = self.hello(id);
         let device = self.devices.get_mut(&id).expect("the caller has it");
         if let Err(reason) = device.accept_hello(conn, &ours, theirs) {
+            device.path.cause = Some(PathFault::Rejected);
             return self.mark_unreachable(id, &reason, true);
         }
         for event in device.connected_events() {
             self.notify_volumes(id, &event);
         }
+        self.watch_path(id, ours.may_echo(theirs));
         // The seals are sent after this, when the volumes are next polled.
         self.send_card(vec![conn]);
     }
@@ -253,6 +257,7 @@ impl ClientCore {
         let device = self.devices.get_mut(&id).expect("the caller has it");
         let was_up = device.is_up();
         let Some(conn) = device.conn() else { return };
+        device.record_path_failure(self.now, device.is_unresponsive(self.now, &self.config.limits));
         let retry_at = device.backoff.next(self.now, &self.config.limits);
         device.reset(retry_at);
         if device.logged_reason.as_deref() != Some(reason) {

@@ -4,12 +4,14 @@
 //! metadata servers), `link` (connections), `probe` and `probing` (reads while another client holds the volume), `pace`
 //! (throttling of repair copies), `volume` and `device` (state), `keys` (capabilities and key rotation), `recovery`
 //! (lost metadata), `fencing` (selecting the guest that is served), `tasks` (snapshots of an attached volume), `waits`
-//! (reports of stalled guests), `latency` (latency breakdown). `snapshot` reads snapshots and the origins of clones.
+//! and `errors` (reports of stalled and failed guest I/O), `latency` (latency breakdown), `space` (full
+//! devices). `snapshot` reads snapshots and the origins of clones.
 
 pub mod api;
 mod attachment;
 mod backoff;
 mod device;
+mod errors;
 mod fencing;
 mod held_responses;
 mod keys;
@@ -17,12 +19,14 @@ mod latency;
 pub mod limits;
 mod link;
 pub mod pace;
+mod paths;
 mod phase;
 mod probe;
 mod probing;
 mod recovery;
 mod report;
 mod snapshot;
+mod space;
 mod tasks;
 mod volume;
 mod waits;
@@ -32,7 +36,7 @@ use std::iter;
 
 use cairn_proto::collections::WorkQueue;
 use cairn_proto::frame::Class;
-use cairn_proto::ids::{Correlation, DeviceId};
+use cairn_proto::ids::{Correlation, DeviceId, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::message::Message;
 use cairn_proto::replication::{self, OpToken, Operation};
@@ -46,9 +50,9 @@ use self::pace::Pacing;
 use self::phase::Phase;
 use self::volume::{CloseState, ClosingStep, Volume};
 use crate::fencing::Gate;
+use crate::fencing::api::SessionId;
 use crate::volume::Output;
-use crate::volume::api::{OpId, ReadAheadBytes, VolumeError, VolumeOp};
-use crate::volume::limits::SPACE_RETRY_INTERVAL;
+use crate::volume::api::{ReadAheadBytes, VolumeError, Waiver};
 
 /// The state machine of one client thread. Turns guest I/O on its open volumes into messages to storage devices and
 /// requests to the metadata servers ("meta"). Performs no I/O and reads no clock, so the real driver and the simulator
@@ -105,9 +109,13 @@ pub struct ClientCore {
     actions: VecDeque<Action>,
     pacing: Pacing,
     gates: fencing::Gates,
+    /// The guest sessions to which a lack of space would look like a generic I/O error.
+    hiding_no_space: BTreeSet<(VolumeId, SessionId)>,
     rotation: keys::Rotation,
     waits: waits::StallMonitor,
+    errors: errors::ErrorMonitor,
     digests: report::Digests,
+    paths: paths::PathReporter,
     /// Number of blocks that reads have written back to the replicas so that later reads can't return older data, since
     /// the last call of [`ClientCore::take_written_back_blocks`].
     written_back_blocks: u64,
@@ -122,9 +130,12 @@ impl ClientCore {
         ClientCore {
             pacing: Pacing::new(config.limits.pace),
             gates: fencing::Gates::default(),
+            hiding_no_space: BTreeSet::new(),
             rotation: keys::Rotation::default(),
             waits: waits::StallMonitor::default(),
+            errors: errors::ErrorMonitor::default(),
             digests: report::Digests::default(),
+            paths: paths::PathReporter::default(),
             written_back_blocks: 0,
             card: None,
             snapshots: snapshot::Snapshots::new(&config.limits),
@@ -150,11 +161,16 @@ impl ClientCore {
         // simply recomputed after them.
         let is_io = matches!(
             event,
-            Event::Frame { .. } | Event::Submit { .. } | Event::Probe { .. } | Event::Request { .. }
+            Event::Frame { .. }
+                | Event::Submit { .. }
+                | Event::Probe { .. }
+                | Event::Request { .. }
+                | Event::Monitor(_)
         );
         match event {
             Event::Connected { conn } => self.send_hello(conn),
             Event::Disconnected { conn, refused } => self.conn_ended(conn, refused),
+            Event::PathFault { conn, fault } => self.handle_path_fault(conn, fault),
             Event::Frame { conn, envelope } => self.handle_frame(conn, envelope),
             Event::OpenVolume { volume, description } => {
                 let opened = Volume::new(volume, description, &self.config.limits);
@@ -164,6 +180,7 @@ impl ClientCore {
             Event::RepairVolume { volume, description } => self.repair_volume(volume, description),
             Event::Advice(advice) => self.handle_advice(&advice),
             Event::Digest(sum) => self.digests.handle_response(sum),
+            Event::Monitor(event) => self.handle_monitor_event(event),
             Event::Task(task) => self.take_task(&task),
             Event::CloseVolume { volume } => self.close(volume),
             Event::Grown { volume, size } => {
@@ -183,6 +200,10 @@ impl ClientCore {
                 }
             }
             Event::Plugged(volume, session, arrival) => self.handle_plugged(volume, session, *arrival),
+            Event::HidesNoSpace(id, session) => {
+                self.hiding_no_space.insert((id, session));
+            }
+            Event::Withdraw { volume, ops } => self.withdraw(volume, &ops),
             Event::Guest(id, event) => self.guest_event(id, *event),
             Event::Request {
                 volume,
@@ -190,9 +211,9 @@ impl ClientCore {
                 op,
                 request,
                 is_probe,
-            } => self.request(session, (volume, op, request), is_probe),
-            Event::Submit { volume, op, request } => self.submit(volume, op, request, false),
-            Event::Probe { volume, op, request } => self.submit(volume, op, request, true),
+            } => self.request(session, (volume, op, request, now), is_probe),
+            Event::Submit { volume, op, request } => self.submit((volume, op, request, now), false),
+            Event::Probe { volume, op, request } => self.submit((volume, op, request, now), true),
             Event::Meta(response) => self.handle_meta_response(response),
         }
         self.run_touched();
@@ -218,7 +239,9 @@ impl ClientCore {
         self.snapshots.handle_timeout();
         self.gates_due();
         self.report_due();
+        self.paths_due();
         self.waits_due();
+        self.errors_due();
         self.pace_due();
         self.run_touched();
         self.set_all_timers();
@@ -250,6 +273,7 @@ impl ClientCore {
             .chain(self.snapshots.timeout())
             .chain(self.pacing.tick_at)
             .chain(self.rotation.tick_at)
+            .chain(self.errors.timeout())
             .chain(self.waits.timeout(!self.volumes.is_empty()))
             .min()
     }
@@ -299,6 +323,19 @@ impl ClientCore {
         })
     }
 
+    /// Lets the operations that are queued for a volume exceed its rate limits (rule Q5). Fetch the resulting actions
+    /// with `poll_action`.
+    pub fn waive_limits(&mut self, now: Time, handle: VolumeHandle, waiver: Waiver) {
+        self.advance(now);
+        if let Some(volume) = self.volumes.get_mut(&handle)
+            && volume.layer.waive_limits(now, waiver)
+        {
+            self.waits.watch(now);
+            self.touched.insert(handle);
+            self.run_touched();
+        }
+    }
+
     /// Returns and resets the number of operations that the volumes' rate limits have delayed.
     pub fn take_throttled(&mut self) -> u64 {
         self.volumes
@@ -320,7 +357,7 @@ impl ClientCore {
         self.snapshots.advance(now);
     }
 
-    fn submit(&mut self, handle: VolumeHandle, op: OpId, request: VolumeOp, is_probe: bool) {
+    fn submit(&mut self, (handle, op, request, since): fencing::Request, is_probe: bool) {
         let result = match self.volumes.get_mut(&handle) {
             Some(volume) if volume.description.kind.snapshot().is_some() && request.writes() => Err(
                 VolumeError::Invalid("snapshots are read-only: create a clone to write to"),
@@ -328,7 +365,7 @@ impl ClientCore {
             Some(volume) if volume.closing.is_none() => {
                 let before = volume.layer.operations();
                 volume.layer.set_time(self.now);
-                volume.layer.submit(op, request);
+                volume.layer.submit_since(op, request, since);
                 // A flush or a rejected operation has already completed, and must not cause the volume to be attached.
                 if volume.layer.operations() > before {
                     self.choose_phase(handle, is_probe);
@@ -371,7 +408,7 @@ impl ClientCore {
         let limits = &self.config.limits;
         let at = self.volumes.get_mut(&handle).and_then(|volume| {
             if volume.layer.has_parked() {
-                volume.retry_at.get_or_insert(self.now + SPACE_RETRY_INTERVAL);
+                volume.schedule_retry(self.now);
             }
             if volume.layer.is_scanning() {
                 volume.scan_at.get_or_insert(self.now + limits.volume.ahead.timeout);
@@ -405,10 +442,10 @@ impl ClientCore {
                     if let Some(session) = volume.guest_writes.remove(&op) {
                         self.gates.written(volume.description.id, session);
                     } else if !volume.guest_probes.is_empty()
-                        && let Some(request) = volume.guest_probes.remove(&op)
+                        && let Some((request, since)) = volume.guest_probes.remove(&op)
                         && matches!(result, Err(VolumeError::Fenced))
                     {
-                        self.submit(handle, op, request, true);
+                        self.submit((handle, op, request, since), true);
                         return true;
                     }
                     self.actions.push_back(Action::Reply {

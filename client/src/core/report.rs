@@ -4,12 +4,13 @@
 use std::collections::VecDeque;
 
 use cairn_proto::checksum::element_hash;
+use cairn_proto::message::{Envelope, Message};
 use cairn_proto::replication;
 use cairn_proto::time::Time;
 
 use super::ClientCore;
-use super::api::{Action, Advice, AttachmentReport, VolumeDescription, VolumeHandle};
-use super::limits::{REPORT_SOON, REPORTED_GROUPS_MAX, REPORTS_MAX};
+use super::api::{Action, Advice, AttachmentReport, Conns, VolumeDescription, VolumeHandle};
+use super::limits::{CUT_OFF_AFTER, CUT_OFF_PING_PAUSE, REPORT_SOON, REPORTED_GROUPS_MAX, REPORTS_MAX};
 use super::phase::Phase;
 use super::volume::Volume;
 use super::waits::compared_percent;
@@ -24,11 +25,17 @@ pub(super) struct Digests {
     /// Time at which the client sent the latest checksum of its status reports that the metadata servers confirmed as
     /// matching their records; `None` after a mismatch.
     confirmed: Option<Time>,
+    /// Time at which the oldest report or digest was sent that no response has followed.
+    unacknowledged_since: Option<Time>,
+    /// Earliest time for the next pings to the devices.
+    next_ping_at: Time,
 }
 
 impl Digests {
     pub(super) fn handle_response(&mut self, sum: u64) {
         self.confirmed = (sum == self.sent.0).then_some(self.sent.1);
+        // A request that has failed yields 0.
+        self.unacknowledged_since.take_if(|_| sum != 0);
     }
 }
 
@@ -65,11 +72,13 @@ impl ClientCore {
         let mut reports = Vec::new();
         let mut repaired = Vec::new();
         let mut digest = 0u64;
+        let mut serves_guests = false;
         for (handle, volume) in &mut self.volumes {
             let Phase::Attached(attachment) = &mut volume.phase else {
                 continue;
             };
             digest = digest.wrapping_add(attachment.reporting.mark);
+            serves_guests |= !volume.is_repair;
             if attachment.reporting.next_at > now {
                 continue;
             }
@@ -126,13 +135,42 @@ impl ClientCore {
         if digest != 0 && now.saturating_since(self.digests.sent.1) >= limits.report_interval_healthy / 2 {
             self.digests.sent = (digest, now);
             self.actions.push_back(Action::Digest(digest));
+            self.digests.unacknowledged_since.get_or_insert(now);
         }
         let widest = reports.iter().map(|report| report.groups.len()).fold(1, usize::max);
         for reports in reports.chunks(REPORTS_MAX.min(REPORTED_GROUPS_MAX / widest)) {
             self.actions.push_back(Action::Report(reports.to_vec()));
+            self.digests.unacknowledged_since.get_or_insert(now);
+        }
+        match serves_guests {
+            true => self.ping_if_cut_off(),
+            false => self.digests.unacknowledged_since = None,
         }
         for handle in repaired {
             self.close(handle);
+        }
+    }
+
+    /// Pings all connected devices while the leader does not respond to reports. Their nodes pass that on, so the
+    /// guests of this client keep their volumes, even if they are idle (rule D10).
+    fn ping_if_cut_off(&mut self) {
+        let now = self.now;
+        let is_cut_off = self
+            .digests
+            .unacknowledged_since
+            .is_some_and(|since| now >= since + CUT_OFF_AFTER);
+        if !is_cut_off || now < self.digests.next_ping_at {
+            return;
+        }
+        self.digests.next_ping_at = now + CUT_OFF_PING_PAUSE;
+        let envelope = Envelope::new(self.correlation(), Message::Ping(Default::default()));
+        let to = Conns::from_iter(
+            self.devices
+                .values_mut()
+                .filter_map(|it| it.admit(now, None, &envelope)),
+        );
+        if !to.is_empty() {
+            self.actions.push_back(Action::Send { to, envelope });
         }
     }
 
@@ -148,6 +186,8 @@ impl ClientCore {
     /// Handles the metadata servers' response to a status report.
     pub(super) fn handle_advice(&mut self, advice: &[Advice]) {
         let now = self.now;
+        // A request that has failed yields no advice.
+        self.digests.unacknowledged_since.take_if(|_| !advice.is_empty());
         let mut give_way = Vec::new();
         for advice in advice {
             for (handle, volume) in &mut self.volumes {

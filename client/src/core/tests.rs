@@ -29,7 +29,7 @@ use cairn_proto::units::ByteSize;
 use super::api::*;
 use super::limits::CoreLimits;
 use super::*;
-use crate::volume::api::VolumeReply;
+use crate::volume::api::{OpId, VolumeOp, VolumeReply};
 
 const CLUSTER: ClusterId = ClusterId([1; 16]);
 const V: VolumeHandle = VolumeHandle(1);
@@ -217,6 +217,8 @@ impl Bench {
                 Action::Guest(_, action) => self.words.push(format!("{action:?}")),
                 Action::Meta(request) => self.meta(&request),
                 Action::Waits(waits) => self.waits.extend(waits),
+                Action::Paths(_) => {}
+                Action::Errors(reports) => panic!("no frontend has reported {reports:?}"),
                 Action::Digest(sum) => {
                     if let Some(error) = self.digest_error {
                         self.core.handle(self.now, Event::Digest(sum ^ error));
@@ -224,6 +226,17 @@ impl Bench {
                 }
                 Action::Report(reports) => {
                     let now = self.now;
+                    if self.digest_error.is_some() {
+                        let advice = reports.iter().map(|report| super::api::Advice {
+                            id: report.id,
+                            should_release: false,
+                            generation: report.generation,
+                            should_refresh: false,
+                            recovering: false,
+                            revision: report.revision,
+                        });
+                        self.core.handle(now, Event::Advice(advice.collect()));
+                    }
                     self.reports.extend(reports.into_iter().map(|report| (now, report)));
                 }
                 Action::Incarnation(card) => self.core.handle(self.now, Event::Incarnation(card)),
@@ -491,6 +504,8 @@ impl Node {
 #[test]
 fn a_volume_is_attached_at_its_first_operation_and_costs_nothing_when_idle() {
     let mut bench = Bench::new();
+    // The leader responds, but confirms no digest.
+    bench.digest_error = Some(1);
     bench.pass(Duration::from_secs(10));
     assert!(
         bench.asked.is_empty() && bench.conns.is_empty(),
@@ -623,6 +638,7 @@ fn with_meta_away_a_volume_whose_members_are_all_there_is_served_and_one_without
 #[test]
 fn a_silent_device_is_pinged_and_then_given_up_while_writes_go_on() {
     let mut bench = Bench::new();
+    bench.digest_error = Some(0);
     bench.write(1, 0);
     bench.nodes.get_mut(&device(2)).unwrap().mute = true;
     bench.write(2, 0);

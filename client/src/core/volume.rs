@@ -29,12 +29,13 @@ pub(super) struct Volume {
     pub(super) guest_writes: Map<OpId, SessionId>,
     /// Guest reads in flight that were started without requiring write access to the volume. Kept so that they can be
     /// resubmitted, instead of failing, if another client takes the volume over meanwhile.
-    pub(super) guest_probes: Map<OpId, VolumeOp>,
+    pub(super) guest_probes: Map<OpId, (VolumeOp, Time)>,
     /// Time of the next check whether the guest has stopped reading sequentially, so that the data read ahead for it
     /// can be freed.
     pub(super) scan_at: Option<Time>,
     /// Time of the next retry of writes that wait for free space.
     pub(super) retry_at: Option<Time>,
+    pub(super) space: super::space::SpaceOutlook,
     /// Progress of closing the volume; `None` until a close is requested.
     pub(super) closing: Option<CloseState>,
 }
@@ -77,6 +78,7 @@ impl Volume {
             guest_probes: Map::default(),
             scan_at: None,
             retry_at: None,
+            space: Default::default(),
             closing: None,
         }
     }

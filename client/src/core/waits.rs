@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::CHUNK_BYTES;
+use cairn_proto::planted::Planted;
 use cairn_proto::replication::{GroupPhase, GroupStatus, MemberRole};
 use cairn_proto::time::Time;
 
@@ -17,12 +18,22 @@ use super::limits::{REPORTS_MAX, WAIT_REPORT_INTERVAL, WAIT_REPORTED_AFTER};
 use super::phase::Phase;
 use super::volume::Volume;
 
+/// The stage at which a guest's operation waits.
+#[derive(Clone, Copy)]
+enum Stall<'a> {
+    /// The operation has not reached the volume's data path.
+    Before(WaitReason),
+    Running(&'a Volume),
+}
+
 #[derive(Default)]
 pub(super) struct StallMonitor {
     /// Time of the next check for stalled operations; `None` while no operation is pending.
     tick_at: Option<Time>,
     /// The volumes that were reported as stalled in the last report.
     reported: BTreeSet<VolumeId>,
+    /// The volumes that can't be opened without their encryption key, each with the start of its guest's wait.
+    awaiting_keys: Vec<(VolumeId, Time)>,
 }
 
 impl StallMonitor {
@@ -31,10 +42,18 @@ impl StallMonitor {
         self.tick_at.get_or_insert(now + WAIT_REPORTED_AFTER);
     }
 
+    pub(super) fn set_awaiting_keys(&mut self, volumes: Vec<(VolumeId, Time)>) {
+        if let Some((_, since)) = volumes.first() {
+            self.watch(*since);
+        }
+        self.awaiting_keys = volumes;
+    }
+
     /// Returns the time of the next check for stalls. Without open volumes, a check is needed only to report that
     /// earlier stalls have ended.
     pub(super) fn timeout(&self, has_volumes: bool) -> Option<Time> {
-        self.tick_at.filter(|_| has_volumes || !self.reported.is_empty())
+        self.tick_at
+            .filter(|_| has_volumes || !self.reported.is_empty() || !self.awaiting_keys.is_empty())
     }
 }
 
@@ -46,9 +65,13 @@ impl ClientCore {
             return;
         }
         let running = self.volumes.values();
-        let running = running.filter_map(|it| Some((it.description.id, it.layer.waits_since()?, Some(it))));
+        let running = running.filter_map(|it| Some((it.description.id, it.layer.waits_since()?, Stall::Running(it))));
+        let is_throttled = self.volumes.values().any(|it| it.layer.throttled_until().is_some());
+        let gated = self.gates.waiting();
+        let locked = self.waits.awaiting_keys.iter();
         let mut open: Vec<_> = running
-            .chain(self.gates.waiting().map(|(id, since)| (id, since, None)))
+            .chain(gated.map(|(id, since)| (id, since, Stall::Before(WaitReason::Attachment))))
+            .chain(locked.map(|(id, since)| (*id, *since, Stall::Before(WaitReason::Key))))
             .collect();
         // Sort the oldest last, so that it overwrites the other entries of its volume.
         open.sort_by_key(|(_, since, _)| std::cmp::Reverse(*since));
@@ -61,13 +84,21 @@ impl ClientCore {
             let reason = None;
             reports.insert(id, WaitReport { id, waited, reason });
         }
-        for &&(id, since, volume) in &long {
-            let reason = Some(volume.map_or(WaitReason::Attachment, Volume::wait_reason));
+        for &&(id, since, stall) in &long {
+            let reason = Some(match stall {
+                Stall::Before(reason) => reason,
+                Stall::Running(volume) => volume.wait_reason(),
+            });
             let waited = now.saturating_since(since);
             reports.insert(id, WaitReport { id, waited, reason });
         }
+        if self.config.limits.replication.planted.is(Planted::WaitReportedOnce) {
+            reports.retain(|id, report| report.reason.is_none() || !self.waits.reported.contains(id));
+        }
         self.waits.reported = long.iter().map(|(id, ..)| *id).collect();
         self.waits.tick_at = match long.is_empty() {
+            // Throttled operations start without a new submission, so the timer must keep running for them.
+            true if is_throttled => Some(now + WAIT_REPORT_INTERVAL),
             true => short.last().map(|(_, since, _)| *since + WAIT_REPORTED_AFTER),
             false => Some(now + WAIT_REPORT_INTERVAL),
         };

@@ -6,6 +6,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::time::Duration;
 
+use cairn_proto::guests::ClaimTerms;
 use cairn_proto::guests::Guest;
 use cairn_proto::ids::{Family, GuestName, RingPosition, VolumeId};
 use cairn_proto::time::Time;
@@ -19,6 +20,7 @@ use super::limits::{GUEST_BYTES_KEPT, GUEST_BYTES_MAX, GUEST_ID_SHOWN_MAX, WARNI
 use super::mailbox::{Address, Command};
 use super::meta::Job;
 use super::meta::snapshots::{select_id, select_name};
+use super::monitor::ServedGuest;
 use super::snapshots::BasesRequest;
 use super::socket::SyscallCounts;
 use super::thread::{Driver, Phase};
@@ -26,7 +28,8 @@ use super::volumes::disk_id;
 use crate::core::api::{self, MetaError, VolumeDescription};
 use crate::fencing::api::{ClaimMode, GuestEvent, SessionId, TakeoverState};
 use crate::frontend::{BlockDevice, Departure, DeviceState, Event, Frontend, Lookup, Tag};
-use crate::volume::api::VolumeOp;
+use crate::volume::api::Waiver;
+use crate::volume::api::{VolumeError, VolumeOp};
 
 /// The interface through which a [`Frontend`], such as an NBD or vhost-user connection, uses its I/O thread while it
 /// handles one event. No method blocks: results arrive as later [events](crate::frontend::Event).
@@ -198,6 +201,21 @@ impl Context<'_> {
         self.driver.name_guest(id, process, peer)
     }
 
+    /// Requests the verdict that a claim of `guest` would get for `volume`, without claiming it (rule D10). The result
+    /// arrives as `Event::Admission`. The frontend must not [`open`](Self::open) a volume before then.
+    pub fn check_admission(&mut self, volume: &VolumeDescription, mut guest: Guest, terms: ClaimTerms) {
+        guest.export = self.driver.host.export;
+        let job = Job::Admission {
+            requester: self.slot.id,
+            volume: volume.id,
+            guest,
+            terms,
+        };
+        if let Err(error) = self.driver.enqueue_job(job) {
+            self.address().notify(Event::Admission(Err(error)));
+        }
+    }
+
     /// Registers `guest` as a user of the open volume, subject to the rule that only one VM or tool uses a disk at a
     /// time. The guest must not have sent a request before the volume was looked up.
     ///
@@ -205,9 +223,25 @@ impl Context<'_> {
     /// A match with the position at which they stopped on another host identifies the target of a live migration (rule
     /// D6).
     pub fn begin_session(&mut self, guest: Guest, mode: ClaimMode, rings: Option<RingPosition>) {
+        self.begin_session_on_terms(guest, mode, rings, ClaimTerms::default());
+    }
+
+    /// Like [`begin_session`](Self::begin_session), for a guest that connects over TCP or awaits a live migration.
+    pub fn begin_session_on_terms(
+        &mut self,
+        guest: Guest,
+        mode: ClaimMode,
+        rings: Option<RingPosition>,
+        terms: ClaimTerms,
+    ) {
         assert!(!self.slot.is_in_session, "a frontend has one session at a time");
         let volume = self.slot.volume.as_ref().expect("the frontend has opened a volume");
-        // A snapshot has no guests.
+        self.slot.served = Some(ServedGuest {
+            volume: volume.id,
+            guest: Box::new(guest.clone()),
+            is_snapshot: volume.kind.snapshot().is_some(),
+        });
+        // Any number of guests may read a snapshot.
         if volume.kind.snapshot().is_some() {
             return;
         }
@@ -216,7 +250,8 @@ impl Context<'_> {
             None => self.slot.id.serial,
             Some(_) => self.driver.peers.next_serial(),
         });
-        let arrival = self.driver.arrival(volume, guest, mode, rings);
+        self.slot.is_command = mode == ClaimMode::Command;
+        let arrival = self.driver.arrival(volume, guest, mode, rings, terms);
         if let ClaimMode::Device(_) = mode {
             let handle = self
                 .driver
@@ -241,7 +276,7 @@ impl Context<'_> {
     /// The volume is not [open](Self::is_open).
     pub fn begin_device(&mut self, device: &BlockDevice) {
         if self.volume().kind.snapshot().is_some() {
-            return self.address().notify(Event::Device(DeviceState::Serving));
+            self.address().notify(Event::Device(DeviceState::Serving));
         }
         let node = device.node.as_ref().map_or(String::new(), |node| {
             format!(
@@ -256,6 +291,15 @@ impl Context<'_> {
             ..Guest::default()
         };
         self.begin_session(guest, ClaimMode::Device(device.plug), None);
+    }
+
+    /// Declares that the current session's guest would see a lack of space as a generic I/O error, so that its writes
+    /// wait for room by default. Not needed after [`begin_device`](Self::begin_device).
+    pub fn hide_no_space(&mut self) {
+        if let Some(session) = self.slot.session.filter(|_| self.slot.is_in_session) {
+            let event = api::Event::HidesNoSpace(self.volume().id, session);
+            self.driver.core.handle(self.driver.now, event);
+        }
     }
 
     /// Returns the state that a new export process needs to continue serving this guest session, as in an upgrade.
@@ -283,6 +327,10 @@ impl Context<'_> {
             return;
         };
         self.slot.is_in_session = false;
+        // The next guest would have to wait behind the requests that this one leaves queued.
+        if self.driver.has_pending(self.slot.id) {
+            self.waive_limits(Waiver::Free);
+        }
         let clean_exit = departure == Departure::Clean;
         let event = match departure {
             Departure::Transferred => GuestEvent::TransferredOut(session),
@@ -315,8 +363,14 @@ impl Context<'_> {
         let key = self.slot.id.key;
         // Always admit one request: other guests may hold their memory for as long as their volumes are unavailable.
         if driver.guest_bytes > GUEST_BYTES_MAX && !is_idle && self.slot.held >= GUEST_BYTES_KEPT {
-            driver.starved.insert(key);
-            return false;
+            // The memory of guests that wait for free space limits only those guests. Each tick resumes them.
+            if self.slot.lacks_space {
+                return false;
+            }
+            if driver.guest_bytes > GUEST_BYTES_MAX + driver.waiting_bytes {
+                driver.starved.insert(key);
+                return false;
+            }
         }
         // An error would look like a broken disk to the guest. A request that is not accepted is resent to the next
         // export process.
@@ -339,9 +393,30 @@ impl Context<'_> {
     pub fn hold(&mut self, bytes: u64) {
         let driver = &mut *self.driver;
         driver.guest_bytes = driver.guest_bytes - std::mem::replace(&mut self.slot.held, bytes) + bytes;
-        if driver.guest_bytes <= GUEST_BYTES_MAX {
+        if driver.guest_bytes <= GUEST_BYTES_MAX + driver.waiting_bytes {
             driver.resumed.append(&mut driver.starved);
         }
+    }
+
+    /// Reports that the frontend itself has failed a valid request of its guest with `error`. The errors of
+    /// [submitted](Self::submit) operations are reported by the driver.
+    pub fn report_error(&mut self, error: VolumeError) {
+        if let Some(served) = self.slot.served.clone() {
+            self.driver.guest_failed(served, false, error);
+        }
+    }
+
+    /// Returns this frontend's operations that wait for free space. Such a wait has no limit, so nothing else may wait
+    /// for these operations: another process or host can repeat them once this one has left the volume.
+    pub fn waiting_writes(&self) -> Vec<(Tag, VolumeOp)> {
+        let writes = self.driver.waiting_writes_of(self.slot.id).into_iter();
+        writes.map(|(_, tag, op)| (tag, op)).collect()
+    }
+
+    /// Ends the selected operations among [`waiting_writes`](Self::waiting_writes) with `VolumeError::Shutdown`. Skips
+    /// those that are being retried at this moment, so call it again at each event until they have ended.
+    pub fn withdraw_waiting_writes(&mut self, is_selected: impl Fn(Tag) -> bool) {
+        self.driver.withdraw(self.slot.id, is_selected);
     }
 
     /// Submits an I/O operation. Exactly one result is delivered to [`Frontend::complete`]. If `is_probe` is set, the
@@ -354,5 +429,16 @@ impl Context<'_> {
         let volume = self.driver.volumes.handle_of_user(id.key).expect("the volume is open");
         let session = self.slot.session.unwrap_or(SessionId(id.serial));
         self.driver.submit(volume, session, op, is_probe, (id, tag));
+        if self.slot.is_command {
+            self.waive_limits(Waiver::Free);
+        }
+    }
+
+    /// Lets the operations that are queued for the open volume exceed its rate limits, because a job waits for them to
+    /// complete (rule Q5). Later operations are limited again, so call this after each event while the job waits.
+    pub fn waive_limits(&mut self, waiver: Waiver) {
+        if let Some(volume) = self.driver.volumes.handle_of_user(self.slot.id.key) {
+            self.driver.core.waive_limits(self.driver.now, volume, waiver);
+        }
     }
 }

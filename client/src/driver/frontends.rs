@@ -13,11 +13,12 @@ use super::directory::ThreadIndex;
 use super::limits::{DESCRIBE_AGAIN_DEADLINE, DESCRIBE_DEADLINE};
 use super::mailbox::Command;
 use super::meta::{Job, OpenError};
+use super::monitor::ServedGuest;
 use super::thread::{Driver, FILE_SHIFT, Phase, Source, token_of};
 use super::volumes::disk_id;
 use crate::core::api::{Encryption, VolumeDescription};
 use crate::fencing::api::SessionId;
-use crate::frontend::{CloseCause, Event, Flow, Frontend, Lookup};
+use crate::frontend::{CloseCause, Event, Flow, Frontend, Lookup, Waiver};
 
 /// Identifies a frontend within a thread. `serial` distinguishes it from earlier frontends that had the same table
 /// `key`.
@@ -30,7 +31,7 @@ pub(super) struct FrontendId {
 /// A frontend together with the driver's state for it.
 pub(super) struct Entry {
     pub(super) frontend: Box<dyn Frontend>,
-    slot: Slot,
+    pub(super) slot: Slot,
 }
 
 /// The driver's bookkeeping for one frontend.
@@ -51,8 +52,14 @@ pub(super) struct Slot {
     /// The frontend's most recent guest session.
     pub(super) session: Option<SessionId>,
     pub(super) is_in_session: bool,
+    /// Whether the session belongs to an administrative command, such as an import. Rate limits apply only to guests.
+    pub(super) is_command: bool,
+    /// The guest of the most recent session, for reports of its errors.
+    pub(super) served: Option<ServedGuest>,
     /// Number of payload bytes that this frontend buffers; part of `Driver::guest_bytes`.
     pub(super) held: u64,
+    /// Whether writes to the frontend's volume waited for free space at the last deadline check.
+    pub(super) lacks_space: bool,
 }
 
 /// A frontend's pending request to the metadata servers.
@@ -91,7 +98,10 @@ impl Driver {
             volume: None,
             session: None,
             is_in_session: false,
+            is_command: false,
+            served: None,
             held: 0,
+            lacks_space: false,
         };
         let mut entry = Box::new(Entry { frontend, slot });
         let slot = &mut entry.slot;
@@ -165,7 +175,11 @@ impl Driver {
     fn call(&mut self, mut entry: Box<Entry>, event: Event) {
         let is_last = matches!(event, Event::Close(_));
         let slot = &mut entry.slot;
-        let flow = entry.frontend.handle(&mut Context { driver: self, slot }, event);
+        let mut cx = Context { driver: self, slot };
+        let flow = entry.frontend.handle(&mut cx, event);
+        if cx.is_draining() {
+            cx.waive_limits(Waiver::Free);
+        }
         self.apply_flow(entry, if is_last { Flow::Close } else { flow });
     }
 
@@ -195,6 +209,7 @@ impl Driver {
             let _ = self.poll.registry().deregister(&mut SourceFd(fd));
         }
         self.sources.remove(slot.id.key);
+        self.monitor.awaiting_keys.remove(&slot.id.key);
         let waiting = [&mut self.resumed, &mut self.starved, &mut self.crowded];
         for keys in waiting.into_iter().chain([&mut self.frontends, &mut self.polled]) {
             keys.remove(&slot.id.key);
@@ -274,6 +289,10 @@ impl Driver {
             Ok(mut volume) if matches!(volume.encryption, Encryption::Locked(_)) => {
                 // If the volume is already open, reuse its key, so that no KEK is needed.
                 let Some(key) = self.peers.directory.key_of(disk_id(&volume)) else {
+                    self.monitor
+                        .awaiting_keys
+                        .entry(from.key)
+                        .or_insert((volume.id, self.now));
                     return self.send_for_description(ticket, Job::Unlock { ticket, volume });
                 };
                 volume.encryption = Encryption::Unlocked(key);
@@ -281,6 +300,9 @@ impl Driver {
             }
             response => response,
         };
+        if response.is_ok() {
+            self.monitor.awaiting_keys.remove(&from.key);
+        }
         self.tickets.remove(ticket);
         self.notify(from, Event::Described(response.map(Box::new)));
     }

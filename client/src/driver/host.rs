@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::{fs, io};
 
+use cairn_proto::ids::Family;
 use cairn_proto::ids::{ExportId, GuestName, VolumeId};
 use rustix::process::{Pid, geteuid, test_kill_process};
 
@@ -105,9 +106,28 @@ fn boot_id() -> Option<&'static str> {
     ID.as_deref()
 }
 
-/// Returns the value of `key` in each `FLAG key=value,…` argument of a QEMU process; empty for other programs. The
-/// values are untrusted, because a process can fake its command line.
-pub fn qemu_options(process: u32, flag: &str, key: &str) -> Vec<String> {
+/// The facts in a QEMU command line that decide whether the VM may follow another guest (rule D11).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct QemuProcess {
+    /// The family that the VM's UUID gives, if it has one.
+    pub family: Option<Family>,
+    /// Whether the VM was started with `-incoming`, for a live migration or a restore.
+    pub is_incoming: bool,
+}
+
+impl QemuProcess {
+    /// Reads the command line of `process`. Returns `None` if it is not a QEMU that runs a VM, or is not visible.
+    pub fn inspect(process: u32) -> Option<QemuProcess> {
+        let line = Some(qemu_command_line(process)).filter(|line| !line.is_empty())?;
+        Some(QemuProcess {
+            family: flag_values(&line, "-uuid").last().map(Family::of_vm_uuid),
+            is_incoming: flag_values(&line, "-incoming").next().is_some(),
+        })
+    }
+}
+
+/// Returns the arguments of a QEMU process, separated by NUL; empty for other programs.
+fn qemu_command_line(process: u32) -> String {
     let program = fs::read_to_string(format!("/proc/{process}/comm")).unwrap_or_default();
     let mut line = Vec::new();
     if (program.starts_with("qemu-system") || matches!(program.trim(), "qemu-kvm" | "kvm"))
@@ -116,11 +136,20 @@ pub fn qemu_options(process: u32, flag: &str, key: &str) -> Vec<String> {
         // Ignore errors: the process may exit meanwhile.
         let _ = file.take(COMMAND_LINE_BYTES_MAX).read_to_end(&mut line);
     }
-    let line = String::from_utf8_lossy(&line);
-    let lists = line
-        .split('\0')
-        .zip(line.split('\0').skip(1))
-        .filter(|(word, _)| *word == flag);
+    String::from_utf8_lossy(&line).into_owned()
+}
+
+/// Iterates over the arguments in `line` that follow `flag`. QEMU accepts each flag with two dashes too.
+fn flag_values<'a>(line: &'a str, flag: &'a str) -> impl Iterator<Item = &'a str> {
+    let pairs = line.split('\0').zip(line.split('\0').skip(1));
+    let flagged = pairs.filter(move |(word, _)| *word == flag || word.strip_prefix('-') == Some(flag));
+    flagged.map(|(_, value)| value)
+}
+
+/// Returns the value of `key` in each `FLAG key=value,…` argument of a QEMU process; empty for other programs. The
+/// values are untrusted, because a process can fake its command line.
+pub fn qemu_options(process: u32, flag: &str, key: &str) -> Vec<String> {
+    let line = qemu_command_line(process);
     let value = |list: &str| {
         // QEMU escapes a comma by doubling it.
         let list = list.replace(",,", "\0");
@@ -129,7 +158,7 @@ pub fn qemu_options(process: u32, flag: &str, key: &str) -> Vec<String> {
             .find_map(|option| option.strip_prefix(key)?.strip_prefix('='));
         value.map(|value| value.replace('\0', ","))
     };
-    lists.filter_map(|(_, list)| value(list)).collect()
+    flag_values(&line, flag).filter_map(value).collect()
 }
 
 /// Identifies the scope in which process ids are meaningful: the boot id and the PID namespace.
@@ -162,9 +191,25 @@ impl LocalGuest {
 }
 
 impl Host {
-    /// Creates the host state for an export, which is identified by its first Unix `socket`.
-    pub(super) fn of(socket: Option<&Path>) -> io::Result<Host> {
-        socket.map_or_else(|| Ok(Host::default()), Host::new)
+    /// Creates the host state for an export, which is identified by its first Unix `socket`, or else by its TCP
+    /// `address`.
+    pub(super) fn of(socket: Option<&Path>, address: Option<&str>) -> io::Result<Host> {
+        if let Some(socket) = socket {
+            return Host::new(socket);
+        }
+        // Containers on one kernel may listen on the same address, each in its own network namespace.
+        let namespace = fs::metadata("/proc/self/ns/net").map(|it| [it.dev(), it.ino()]);
+        let export = match (address, boot_id(), namespace) {
+            (None, ..) => ExportId::default(),
+            (Some(address), Some(boot_id), Ok(namespace)) => {
+                ExportId::of_socket(boot_id, address.as_bytes(), namespace)
+            }
+            (Some(_), ..) => ExportId(*cairn_trust::random()),
+        };
+        Ok(Host {
+            export,
+            ..Host::default()
+        })
     }
 
     /// Returns a copy of the state about local VM processes for one I/O thread, restricted to the volumes for which

@@ -47,6 +47,8 @@ pub const START_DEADLINE: Duration = Duration::from_secs(1);
 pub const REVOKED_KEYS_DEADLINE: Duration = Duration::from_secs(5);
 /// Total payload bytes that the guests of one thread may buffer before each guest is limited to [`GUEST_BYTES_KEPT`].
 pub const GUEST_BYTES_MAX: u64 = 256 << 20;
+/// Maximum payload bytes of guests that wait for free space that do not count against the other guests of the thread.
+pub const WAITING_BYTES_MAX: u64 = 1 << 30;
 /// Payload bytes guaranteed to each guest: below this, its next request is accepted regardless of other guests' usage.
 pub const GUEST_BYTES_KEPT: u64 = 1 << 20;
 /// Maximum number of members per group in a status report to the metadata servers.

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cairn_crypt::VolumeKey;
-use cairn_proto::guests::Ruling;
+use cairn_proto::guests::{Ruling, Verdict};
 use cairn_proto::ids::{Generation, GuestName, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::tasks::Task;
@@ -103,6 +103,8 @@ pub(super) enum Command {
     /// The metadata servers' decision on whether a VM or tool may use this volume; the result of
     /// [`Job::Claim`](super::meta::Job::Claim).
     Ruling(VolumeId, Result<Ruling, MetaError>),
+    /// The result of [`Job::Admission`](super::meta::Job::Admission), with the frontend that requested it.
+    Admission(FrontendId, Result<Verdict, MetaError>),
     /// The socket addresses of the device that connection `conn` is for; the result of the host name lookup
     /// [`Job::Resolve`](super::meta::Job::Resolve).
     Resolved { conn: ConnId, addresses: Vec<SocketAddr> },
@@ -117,6 +119,9 @@ pub(super) enum Command {
     /// The metadata servers' own checksum of the status reports of this client's healthy volumes; the result of
     /// [`Job::Digest`](super::meta::Job::Digest).
     Digest(u64),
+    /// The numbers of the error reports that the leader has settled; the result of
+    /// [`Job::Errors`](super::meta::Job::Errors).
+    ErrorsReported(Vec<u64>),
     /// A batch of tasks from the metadata leader, such as taking a snapshot. The driver drops the oneshot sender when
     /// it has taken the batch, which allows the next batch to be delivered.
     Tasks(Vec<Task>, oneshot::Sender<()>),

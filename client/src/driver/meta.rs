@@ -1,10 +1,10 @@
 //! Executes the driver's requests to the metadata servers on the tokio runtime, and returns the results through the
 //! driver's mailbox.
 
+mod guest_io;
 mod recovery;
 pub(crate) mod snapshots;
 mod tasks;
-mod waits;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,6 +17,8 @@ use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::codec::Reader;
 use cairn_proto::guests::{Claim, Ruling};
+use cairn_proto::guests::{ClaimKind, ClaimTerms, Guest, Verdict};
+use cairn_proto::ids::ClaimNumber;
 use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GuestTurn, Layer, Revision, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
@@ -28,6 +30,7 @@ use cairn_proto::units::ByteSize;
 use tokio::sync::{Semaphore, mpsc};
 
 pub(super) use self::tasks::watch;
+use super::frontends::FrontendId;
 use super::limits::{
     ADDRESSES_MAX, ATTACH_TRIES, CLAIM_DEADLINE, DESCRIBE_DEADLINE, LISTED_VOLUMES_MAX, META_CONCURRENCY_MAX,
     META_QUEUE_MAX, REPORTED_MEMBERS_MAX,
@@ -37,9 +40,9 @@ use super::snapshots::BasesRequest;
 use super::unlock::Unlocker;
 use super::volumes::CancelToken;
 use crate::core::api::{
-    Advice, AttachmentReport, ChangeOutcome, ConfigChange, ConnId, DeviceEntry, DiskKind, Grant, GroupConfig,
-    GroupStatus, HeldVolume, MemberRole, MemberStatus, MetaCall, MetaError, MetaReply, MetaRequest, MetaResponse,
-    SizedDescriptor, VolumeDescription, WaitReport,
+    Advice, AttachmentReport, ChangeOutcome, ConfigChange, ConnId, DeviceEntry, DiskKind, ErrorReport, Grant,
+    GroupConfig, GroupStatus, HeldVolume, MemberRole, MemberStatus, MetaCall, MetaError, MetaReply, MetaRequest,
+    MetaResponse, SizedDescriptor, VolumeDescription, WaitReport,
 };
 use crate::keys::{Keks, get_volume};
 use crate::volume::crypt::{Draft, Encryption};
@@ -127,7 +130,14 @@ pub(super) enum Job {
     /// Report the snapshots that this client has open.
     OpenSnapshots(Vec<(VolumeId, Layer)>),
     /// Ask the metadata servers to decide whether the VM or tool named in the `Claim` may use this volume.
-    Claim(VolumeId, Claim),
+    Claim(VolumeId, Claim, ClaimTerms),
+    /// Predicts the verdict on a claim of a guest that is still connecting. The result is [`Command::Admission`].
+    Admission {
+        requester: FrontendId,
+        volume: VolumeId,
+        guest: Guest,
+        terms: ClaimTerms,
+    },
     /// Resolve the host names among a device's addresses. Not a metadata request, but can be just as slow.
     Resolve { conn: ConnId, addresses: Vec<String> },
     /// Switch to the metadata servers created by a recovery of lost metadata, after a device has presented this signed
@@ -140,6 +150,10 @@ pub(super) enum Job {
     Digest(u64),
     /// Report guests whose I/O is stalled.
     Waits(Vec<WaitReport>),
+    /// Report the failing network paths to devices.
+    Paths(Box<internal::ReportPathsRequest>),
+    /// Report errors that guests have received.
+    Errors(Vec<ErrorReport>),
     /// Report the load of volumes.
     Load(Vec<internal::VolumeSample>),
     /// Respond to a task of the metadata leader.
@@ -150,7 +164,7 @@ pub(super) enum Job {
 /// others. While the metadata servers are down, each volume has several requests waiting for their timeout, but host
 /// names must still be resolved and open volumes must still accept connections. Likewise, an unresponsive key service
 /// must delay only the volumes that need it.
-const LANES: usize = 5;
+const LANES: usize = 6;
 
 impl Job {
     fn lane(&self) -> usize {
@@ -158,14 +172,12 @@ impl Job {
             Job::Describe { deadline, .. } if *deadline < DESCRIBE_DEADLINE => 4,
             // Guests may be waiting for this response, so keep it out of lanes with long timeouts.
             Job::TaskResponse(_) => 4,
-            Job::AdoptIncarnation(_) | Job::OpenSnapshots(_) | Job::Load(_) | Job::Resolve { .. } => 0,
+            Job::AdoptIncarnation(_) | Job::OpenSnapshots(_) | Job::Load(_) | Job::Paths(_) | Job::Resolve { .. } => 0,
             Job::Describe { .. } | Job::DescribeId { .. } | Job::DescribeSnapshot { .. } | Job::Bases(_) => 1,
-            Job::Catalogue { .. }
-            | Job::Core(..)
-            | Job::Claim(..)
-            | Job::Report(_)
-            | Job::Digest(_)
-            | Job::Waits(_) => 2,
+            Job::Catalogue { .. } | Job::Core(..) | Job::Claim(..) | Job::Admission { .. } => 2,
+            Job::Report(_) | Job::Digest(_) => 2,
+            // These reports must get through while requests for attachments fill their lane.
+            Job::Waits(_) | Job::Errors(_) => 5,
             Job::Unlock { .. } => 3,
         }
     }
@@ -182,8 +194,11 @@ pub(super) type JobReceivers = [mpsc::Receiver<Job>; LANES];
 /// Creates the driver's bounded queues of metadata requests. There is one queue (lane) per class of request, so that
 /// slow requests don't block others.
 pub(super) fn lanes() -> (JobSenders, JobReceivers) {
-    let [a, b, c, d, e] = [(); LANES].map(|()| mpsc::channel(META_QUEUE_MAX));
-    (JobSenders([a.0, b.0, c.0, d.0, e.0]), [a.1, b.1, c.1, d.1, e.1])
+    let [a, b, c, d, e, f] = [(); LANES].map(|()| mpsc::channel(META_QUEUE_MAX));
+    (
+        JobSenders([a.0, b.0, c.0, d.0, e.0, f.0]),
+        [a.1, b.1, c.1, d.1, e.1, f.1],
+    )
 }
 
 impl JobSenders {
@@ -208,6 +223,8 @@ pub(super) struct Identity {
     pub(super) client: ClientId,
     /// Human-readable description of this client, shown to operators.
     pub(super) description: String,
+    /// The description without the number of the thread.
+    pub(super) process_name: String,
     /// Id of the storage node on which this client runs, if it is a background client that repairs volumes;
     /// otherwise 0.
     pub(super) node_id: u64,
@@ -366,10 +383,22 @@ async fn run_job(client: MetaClient, identity: &Identity, job: Job) -> Command {
             Command::Advice(response.advice.iter().map(Advice::from).collect())
         }
         Job::Digest(sum) => Command::Digest(report(&client, identity, &[], Some(sum)).await.digest),
-        Job::Waits(waits) => waits::report(&client, &waits).await,
+        Job::Paths(report) => report_paths(client, identity, *report).await,
+        Job::Waits(waits) => guest_io::report(&client, identity, &waits, &[]).await,
+        // A command or a backup job is no guest, and reports its own failure.
+        Job::Errors(errors) if identity.is_command => {
+            Command::ErrorsReported(errors.iter().map(|report| report.number).collect())
+        }
+        Job::Errors(errors) => guest_io::report(&client, identity, &[], &errors).await,
         Job::Load(samples) => super::load::report(client, &samples).await,
         Job::TaskResponse(response) => tasks::respond(client, response).await,
-        Job::Claim(id, core_request) => Command::Ruling(id, claim(client, identity, id, core_request).await),
+        Job::Claim(id, request, terms) => Command::Ruling(id, claim(client, identity, id, request, terms).await),
+        Job::Admission {
+            requester,
+            volume,
+            guest,
+            terms,
+        } => Command::Admission(requester, check_admission(client, identity, volume, guest, terms).await),
         Job::Resolve { conn, addresses } => Command::Resolved {
             conn,
             addresses: resolve(&addresses).await,
@@ -377,14 +406,44 @@ async fn run_job(client: MetaClient, identity: &Identity, job: Job) -> Command {
     }
 }
 
-async fn claim(client: MetaClient, identity: &Identity, id: VolumeId, mut claim: Claim) -> Result<Ruling, MetaError> {
+async fn check_admission(
+    client: MetaClient,
+    identity: &Identity,
+    id: VolumeId,
+    guest: Guest,
+    mut terms: ClaimTerms,
+) -> Result<Verdict, MetaError> {
+    terms.is_connecting = true;
+    // No grant has this number, so a server at feature level 1 can't mistake the query for a repeated claim.
+    let number = ClaimNumber(u64::MAX);
+    let query = Claim {
+        run: identity.client,
+        number,
+        guest,
+        kind: ClaimKind::Query,
+        turn: GuestTurn(0),
+        holds: false,
+        known_since: number,
+        rings: None,
+        may_wait: false,
+    };
+    Ok(claim(client, identity, id, query, terms).await?.verdict)
+}
+
+async fn claim(
+    client: MetaClient,
+    identity: &Identity,
+    id: VolumeId,
+    mut claim: Claim,
+    terms: ClaimTerms,
+) -> Result<Ruling, MetaError> {
     let description = &mut claim.guest.description;
     *description = format!("{description} at {}", identity.description);
     while description.len() > GUEST_MESSAGE_BYTES_MAX {
         description.pop();
     }
     let by = Some(admin::volume_selector::By::Id(id.0));
-    let request = internal::ClaimVolumeRequest::of(Some(admin::VolumeSelector { by }), claim);
+    let request = internal::ClaimVolumeRequest::of(Some(admin::VolumeSelector { by }), claim, terms);
     let response = client.with_deadline(CLAIM_DEADLINE).claim_volume(request).await;
     response
         .map_err(failed)?
@@ -407,11 +466,11 @@ async fn report(
     let response = client
         .report_attachments(internal::ReportAttachmentsRequest {
             reports,
-            waits: Vec::new(),
             digest: digest.map(|sum| internal::ReportDigest {
                 client_id: identity.client.0.to_vec(),
                 sum,
             }),
+            ..Default::default()
         })
         .await;
     recovery::note_cluster(identity, response.as_ref().err());
@@ -426,6 +485,18 @@ async fn report(
             Default::default()
         }
     }
+}
+
+/// Reports the failing paths to devices. Errors are only logged: the report is repeated, and the leader expires it.
+async fn report_paths(client: MetaClient, identity: &Identity, mut report: internal::ReportPathsRequest) -> Command {
+    report.name.clone_from(&identity.process_name);
+    report.node_id = identity.node_id;
+    // The deadline is shorter than the interval of reports, so that they never pile up in front of host name lookups.
+    let client = client.with_deadline(crate::paths::limits::REPORT_INTERVAL_MIN);
+    if let Err(error) = client.report_paths(report).await {
+        tracing::debug!(%error, "can't report network paths to the metadata servers");
+    }
+    Command::Advice(Vec::new())
 }
 
 impl From<&internal::AttachmentAdvice> for Advice {
@@ -618,10 +689,13 @@ async fn refresh(client: &MetaClient, identity: &Identity, id: VolumeId) -> Resu
         })
         .await
         .map_err(failed)?;
+    let room = response.room().map(tasks::room).collect();
     let volume = response.volume.unwrap_or_default();
     recovery::adopt_incarnation(client, &response.incarnation);
+    let mut lineage = Box::new(tasks::lineage(&volume, response.views)?);
+    lineage.room = room;
     Ok(MetaReply::Refreshed {
-        lineage: tasks::lineage(&volume, response.views)?.into(),
+        lineage,
         descriptor: (!response.descriptor.is_empty())
             .then(|| recovery::descriptor(&response.descriptor))
             .transpose()?,

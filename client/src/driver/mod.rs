@@ -24,14 +24,17 @@ mod frontends;
 mod host;
 mod keyring;
 mod load;
+mod loss;
 pub(crate) mod mailbox;
 pub(crate) mod meta;
 mod metrics;
+mod monitor;
 mod nodes;
 mod peers;
 mod running;
 mod sessions;
 mod snapshots;
+mod stalls;
 mod thread;
 mod unlock;
 mod volume_metrics;
@@ -40,19 +43,20 @@ pub(crate) mod volumes;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::time::Time;
 use host::own_process;
-pub use host::{has_ended, has_guest_ended, qemu_options};
+pub use host::{QemuProcess, has_ended, has_guest_ended, qemu_options};
 pub(crate) use mailbox::RepairOutcome;
 pub use meta::OpenError;
 pub(crate) use meta::describe_id;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use running::spawn;
 pub use running::{DriverHandle, Settings, StartError, ThreadDied};
+pub use stalls::StalledVolumes;
 pub use thread::ShutdownSummary;
 
 use crate::core::api::{Action, Event, VolumeHandle};
 use crate::core::{ClientCore, LatencyStats};
 use crate::fencing::api::{SessionId, TakeoverState};
-use crate::volume::api::ReadAheadBytes;
+use crate::volume::api::{OpId, ReadAheadBytes, VolumeOp, Waiver};
 
 /// The state machine that a driver thread runs: [`ClientCore`], or a mock in tests.
 pub trait Core: Send + 'static {
@@ -79,10 +83,20 @@ pub trait Core: Send + 'static {
     fn takeover_state(&self, _volume: VolumeId, _session: SessionId) -> Option<TakeoverState> {
         Some(TakeoverState::default())
     }
+    /// Returns whether any pending operation of the volume has been refused for lack of space.
+    fn lacks_space(&self, _volume: VolumeHandle) -> bool {
+        false
+    }
+    /// Returns the pending operations of the volume that have been refused for lack of space.
+    fn waiting_writes(&self, _volume: VolumeHandle) -> Vec<(OpId, VolumeOp)> {
+        Vec::new()
+    }
     /// Returns and resets the latency statistics of an attached volume.
     fn take_latency_stats(&mut self, _volume: VolumeHandle) -> Option<(VolumeId, LatencyStats)> {
         None
     }
+    /// Lets the operations that are queued for a volume exceed its rate limits.
+    fn waive_limits(&mut self, _now: Time, _volume: VolumeHandle, _waiver: Waiver) {}
     /// Returns the counts of device connections and requests, for metrics.
     fn device_load(&self) -> DeviceLoad;
     /// Returns and resets the counts of bytes read ahead and used, for metrics.
@@ -132,8 +146,20 @@ impl Core for ClientCore {
         self.takeover_state(volume, session)
     }
 
+    fn lacks_space(&self, volume: VolumeHandle) -> bool {
+        self.lacks_space(volume)
+    }
+
+    fn waiting_writes(&self, volume: VolumeHandle) -> Vec<(OpId, VolumeOp)> {
+        self.waiting_writes(volume)
+    }
+
     fn take_latency_stats(&mut self, volume: VolumeHandle) -> Option<(VolumeId, LatencyStats)> {
         self.take_latency_stats(volume)
+    }
+
+    fn waive_limits(&mut self, now: Time, volume: VolumeHandle, waiver: Waiver) {
+        self.waive_limits(now, volume, waiver);
     }
 
     fn device_load(&self) -> DeviceLoad {

@@ -5,6 +5,7 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 
+use cairn_api::internal::PathFault;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::frame::{EncodedFrame, FrameError};
 use cairn_proto::ids::Correlation;
@@ -27,6 +28,7 @@ use super::channels::{Channels, Session, Sharing};
 use super::limits::{
     ADDRESS_TIMEOUT, ADDRESSES_MAX, FRAME_READ_AHEAD_BYTES, LOST_LATELY, LOST_MAX, RECONNECT_JITTER_MAX, ROUNDS_MAX,
 };
+use super::loss::LossSampler;
 use super::meta::Job;
 use super::socket::{ReadOutcome, Readiness, Stream};
 use super::thread::{Driver, Source, token_of};
@@ -85,6 +87,7 @@ pub(super) struct Link {
     /// The request whose round-trip time is being sampled, with its send time. Only one at a time, to keep the overhead
     /// low.
     measured: Option<(Correlation, Time)>,
+    loss: LossSampler,
 }
 
 /// The reason why a connection to a node has ended.
@@ -157,6 +160,7 @@ impl Driver {
             records: RecordBuffer::default(),
             outbox: Outbox::default(),
             measured: None,
+            loss: LossSampler::default(),
         });
         self.by_conn.insert(conn, (key, link.channels.add(session)));
         if self.keyring.are_revoked(&link.keys) {
@@ -273,6 +277,7 @@ impl Driver {
             unreachable!("a handshake was under way")
         };
         self.metrics.device_wrong_key.increment(1);
+        self.report_fault(&link, PathFault::WrongPeer);
         if self.keyring.impersonated.len() >= LOST_MAX {
             self.keyring.impersonated.clear();
         }
@@ -301,6 +306,8 @@ impl Driver {
             Stream::Tcp(_) => {
                 link.wire = self.keyring.client_session(link.target.own_key, &link.keys);
                 link.records = RecordBuffer::new(RECEIVE_BYTES_MAX);
+                // The core forgets this cause when the hellos have been exchanged.
+                self.report_fault(link, PathFault::Handshake);
             }
         }
         let reader = FrameReader::new(FRAME_READ_AHEAD_BYTES);
@@ -398,6 +405,28 @@ impl Driver {
             }
         }
         link.channels.is_used().then_some(()).ok_or(CloseReason::Closed)
+    }
+
+    /// Notifies the core of `fault` for each session that `link` carries.
+    fn report_fault(&mut self, link: &Link, fault: PathFault) {
+        for Session { conn, .. } in link.channels.sessions() {
+            self.core.handle(self.now, Event::PathFault { conn, fault });
+        }
+    }
+
+    /// Notifies the core of the connections that have lost many packets.
+    pub(super) fn sample_packet_loss(&mut self) {
+        let fault = PathFault::PacketLoss;
+        for (_, key) in &self.links {
+            if let Some(Source::Node(link)) = &mut self.sources[*key]
+                && let Stage::Up { stream, .. } = &link.stage
+                && link.loss.poll(self.now, stream)
+            {
+                for Session { conn, .. } in link.channels.sessions() {
+                    self.core.handle(self.now, Event::PathFault { conn, fault });
+                }
+            }
+        }
     }
 
     /// Closes the connections to devices whose keys are revoked.

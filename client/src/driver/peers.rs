@@ -7,11 +7,13 @@ use cairn_proto::ids::VolumeId;
 
 use super::directory::{Directory, ThreadIndex};
 use super::mailbox::{Command, Mailbox};
+use super::stalls::StalledVolumes;
 
 /// One driver thread's access to the other threads' mailboxes and to their shared state.
 pub(super) struct Peers {
     pub(super) own: ThreadIndex,
     pub(super) directory: Arc<Directory>,
+    pub(super) stalled: StalledVolumes,
     mailboxes: Arc<[Arc<Mailbox>]>,
     last_serial: Arc<AtomicU64>,
 }
@@ -21,10 +23,12 @@ impl Peers {
     pub(super) fn of(mailboxes: &[Arc<Mailbox>]) -> impl Iterator<Item = Peers> {
         let mailboxes: Arc<[Arc<Mailbox>]> = mailboxes.into();
         let directory = Arc::new(Directory::new(mailboxes.len()));
+        let stalled = StalledVolumes::default();
         let last_serial = Arc::<AtomicU64>::default();
         (0..mailboxes.len()).map(move |index| Peers {
             own: ThreadIndex(index),
             directory: directory.clone(),
+            stalled: stalled.clone(),
             mailboxes: mailboxes.clone(),
             last_serial: last_serial.clone(),
         })

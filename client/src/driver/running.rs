@@ -19,6 +19,7 @@ use super::limits::{REVOKED_KEYS_DEADLINE, START_DEADLINE};
 use super::mailbox::{Command, Mailbox, RepairOutcome};
 use super::meta::{Identity, permits, spawn_job_runners, watch};
 use super::peers::Peers;
+use super::stalls::StalledVolumes;
 use super::thread::{Driver, ShutdownSummary, WAKER};
 use super::{Core, meta};
 use crate::core::ClientCore;
@@ -41,12 +42,17 @@ pub struct Settings {
     /// Path of the Unix socket that identifies an export across its restarts. Without it, guests are not identified by
     /// process.
     pub socket: Option<PathBuf>,
+    /// The first TCP address on which an export listens. Identifies the export if it has no Unix socket.
+    pub tcp_address: Option<String>,
     /// Whether a frontend verifies its guests' certificates. If so, startup waits briefly for the list of revoked keys.
     pub checks_certificates: bool,
     /// Whether the client is an administrative command rather than a server of guests.
     pub is_command: bool,
     /// Whether the client's snapshot reads have lower priority than guest I/O, like repair traffic.
     pub is_background: bool,
+    /// Whether the client periodically checks its network paths to all nodes and metadata servers. Meant for servers,
+    /// which may need any of them at any time.
+    pub checks_paths: bool,
     /// Id of the storage node on which this client runs, if it is a background client that repairs volumes;
     /// otherwise 0.
     pub node_id: u64,
@@ -117,6 +123,7 @@ pub struct DriverHandle {
     export: ExportId,
     /// The mailbox of the first thread.
     mailbox: Arc<Mailbox>,
+    stalled: StalledVolumes,
     threads: Vec<JoinHandle<()>>,
     exit_state: watch::Receiver<ExitState>,
 }
@@ -138,7 +145,7 @@ pub(crate) fn spawn<C: Core>(
     let polls: Vec<Poll> = cores.iter().map(|_| Poll::new()).collect::<io::Result<_>>()?;
     let mailbox = |poll: &Poll| Ok(Arc::new(Mailbox::new(Waker::new(poll.registry(), WAKER)?)));
     let mailboxes: Vec<Arc<Mailbox>> = polls.iter().map(mailbox).collect::<io::Result<_>>()?;
-    let host = Host::of(settings.socket.as_deref())?;
+    let host = Host::of(settings.socket.as_deref(), settings.tcp_address.as_deref())?;
     let mut drivers = Vec::new();
     let mut endpoints = Vec::new();
     for ((core, poll), peers) in cores.into_iter().zip(polls).zip(Peers::of(&mailboxes)) {
@@ -168,6 +175,7 @@ pub(crate) fn spawn<C: Core>(
         ids: Vec::from_iter(settings.socket.is_some().then_some(host.export.0)),
         export: host.export,
         mailbox: mailboxes[0].clone(),
+        stalled: drivers[0].peers.stalled.clone(),
         threads: Vec::new(),
         exit_state: ends,
     };
@@ -183,6 +191,11 @@ pub(crate) fn spawn<C: Core>(
 }
 
 impl DriverHandle {
+    /// Returns the live list of the volumes on which I/O is blocked.
+    pub fn stalled_volumes(&self) -> StalledVolumes {
+        self.stalled.clone()
+    }
+
     /// Starts the I/O threads for the cluster of `meta`, with `frontends` on the first thread. The metadata servers see
     /// each thread as a separate client. `description` is shown to operators who check which client has a volume
     /// attached. Must be called within a tokio runtime, which then runs the metadata requests.
@@ -230,6 +243,9 @@ impl DriverHandle {
         let started = spawn(cores.collect(), meta.identity().clone(), &settings, frontends);
         let (mut running, endpoints) = started.map_err(StartError::System)?;
         running.ids.extend(clients.iter().map(|client| client.0));
+        if settings.checks_paths {
+            running.check_paths(meta.clone(), description, &clients);
+        }
         let is_wrong_cluster = Arc::<AtomicBool>::default();
         let permits = permits();
         for (index, (JobEndpoint { jobs, mailbox }, &client)) in endpoints.into_iter().zip(&clients).enumerate() {
@@ -240,6 +256,7 @@ impl DriverHandle {
                     1 => description.to_string(),
                     count => format!("{description}, thread {} of {count}", ThreadIndex(index).number()),
                 },
+                process_name: description.to_string(),
                 node_id: settings.node_id,
                 is_command: settings.is_command,
                 keys: settings.keys.clone(),
@@ -256,6 +273,22 @@ impl DriverHandle {
             });
         }
         Ok(running)
+    }
+
+    /// Checks the network paths of this process on behalf of its `clients`, until the threads have exited.
+    fn check_paths(&self, meta: MetaClient, name: &str, clients: &[ClientId]) {
+        let origin = cairn_api::internal::ReportPathsRequest {
+            name: name.to_string(),
+            client_ids: clients.iter().map(|client| client.0.to_vec()).collect(),
+            ..Default::default()
+        };
+        let ended = self.ended();
+        tokio::spawn(async move {
+            tokio::select! {
+                _ = ended => {}
+                never = crate::paths::run(meta, move || Some(origin.clone())) => match never {},
+            }
+        });
     }
 
     /// Waits until all threads have exited, or one has died.

@@ -3,6 +3,7 @@
 
 use std::fmt::Display;
 
+use cairn_proto::guests::ClaimTerms;
 use cairn_proto::guests::Guest;
 use cairn_proto::ids::{GuestName, RingPosition, VolumeId};
 
@@ -44,6 +45,7 @@ impl Driver {
         mut guest: Guest,
         mode: ClaimMode,
         rings: Option<RingPosition>,
+        terms: ClaimTerms,
     ) -> Arrival {
         guest.export = self.host.export;
         // The guest on record may have exited while this export was down.
@@ -66,6 +68,7 @@ impl Driver {
             turn: volume.turn,
             is_marked,
             rings,
+            terms,
         }
     }
 
@@ -75,7 +78,7 @@ impl Driver {
 
     pub(super) fn apply_gate_action(&mut self, volume: VolumeId, action: GuestAction) {
         match action {
-            GuestAction::Claim(claim) => match self.enqueue_job(Job::Claim(volume, claim)) {
+            GuestAction::Claim(claim, terms) => match self.enqueue_job(Job::Claim(volume, claim, terms)) {
                 Ok(()) => self.claims += 1,
                 Err(error) => self.notify_gate(volume, GuestEvent::Ruling(Err(error))),
             },

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cairn_proto::checksum::ChecksumAlgorithm;
+use cairn_proto::guests::Verdict;
 use cairn_proto::ids::{ClusterId, Layer, VolumeId};
 use cairn_proto::keys::ClusterKey;
 use cairn_proto::layout::Layout;
@@ -112,7 +113,8 @@ impl Core for TestCore {
                 shared.closing.push(volume);
                 "close".to_string()
             }
-            Event::Guest(..) | Event::Plugged(..) => return,
+            Event::Guest(..) | Event::Plugged(..) | Event::PathFault { .. } | Event::Monitor(_) => return,
+            Event::HidesNoSpace(..) | Event::Withdraw { .. } => return,
             Event::Submit { .. } | Event::Probe { .. } => panic!("an operation has gone around the gate"),
             Event::Request {
                 volume, op, request, ..
@@ -310,6 +312,7 @@ fn mock_meta(mut jobs: mpsc::Receiver<Job>, mailbox: &Mailbox, shared: &Mutex<Sh
                     result: response,
                 }
             }
+            Job::Admission { requester, .. } => Command::Admission(requester, Ok(Verdict::NotGranted)),
             Job::Catalogue { ticket } => Command::Catalogue {
                 ticket,
                 result: if down {

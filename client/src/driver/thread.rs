@@ -2,6 +2,7 @@
 //! core's actions.
 
 mod graceful_shutdown;
+mod waiting_writes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -27,6 +28,7 @@ use super::load::Load;
 use super::mailbox::{Command, RepairOutcome};
 use super::meta::{Job, JobSenders, OpenError};
 use super::metrics::{Metrics, OpKind};
+use super::monitor::Monitor;
 use super::nodes::{Link, Target};
 use super::peers::Peers;
 use super::snapshots::SnapshotReporter;
@@ -67,6 +69,7 @@ struct PendingOp {
     volume: VolumeHandle,
     origin: (FrontendId, Tag),
     kind: OpKind,
+    is_probe: bool,
     bytes: u64,
     since: Time,
 }
@@ -118,9 +121,12 @@ pub(super) struct Driver {
     pub(super) load: Load,
     /// Total payload bytes buffered by this thread's frontends.
     pub(super) guest_bytes: u64,
+    /// The part of `guest_bytes` that belongs to volumes which wait for free space, as of the last deadline check.
+    pub(super) waiting_bytes: u64,
     /// Number of warnings about peers in the current rate-limit period, and the end of that period.
     pub(super) warnings: (u32, Time),
     pub(super) snapshot_reporter: SnapshotReporter,
+    pub(super) monitor: Monitor,
     pub(super) peers: Peers,
     job_senders: JobSenders,
     pending: Slab<PendingOp>,
@@ -177,8 +183,10 @@ impl Driver {
             busy_poll: BusyPoll::up_to(busy_poll),
             load: Load::new(clock::now()),
             guest_bytes: 0,
+            waiting_bytes: 0,
             warnings: (0, Time::ZERO),
             snapshot_reporter: SnapshotReporter::default(),
+            monitor: Monitor::default(),
             job_senders,
             pending: Slab::new(),
             unfinished: 0,
@@ -361,8 +369,13 @@ impl Driver {
             }
             // If the queue is full, drop the report; the next one follows soon.
             Action::Report(reports) => drop(self.enqueue_job(Job::Report(reports))),
+            Action::Paths(report) => drop(self.enqueue_job(Job::Paths(report))),
             Action::Digest(sum) => drop(self.enqueue_job(Job::Digest(sum))),
-            Action::Waits(waits) => drop(self.enqueue_job(Job::Waits(waits))),
+            Action::Waits(waits) => {
+                self.peers.stalled.update(&waits, &self.volumes);
+                drop(self.enqueue_job(Job::Waits(waits)));
+            }
+            Action::Errors(reports) => self.send_error_reports(reports),
             // If the queue is full, drop the response; the leader resends its task.
             Action::TaskResponse(response) => drop(self.enqueue_job(Job::TaskResponse(response))),
             Action::Incarnation(card) => {
@@ -440,11 +453,13 @@ impl Driver {
                 self.claims -= 1;
                 self.notify_gate(volume, GuestEvent::Ruling(ruling));
             }
+            Command::Admission(id, verdict) => self.notify(id, frontend::Event::Admission(verdict)),
             Command::Resolved { conn, addresses } => self.resolved(conn, addresses),
             Command::Bases((id, tag), response) => self.notify(id, frontend::Event::Bases(tag, response)),
             Command::OpenSnapshotsReported => self.finish_snapshot_report(),
             Command::Incarnation(card) => self.core.handle(self.now, Event::Incarnation(card)),
             Command::Digest(sum) => self.core.handle(self.now, Event::Digest(sum)),
+            Command::ErrorsReported(settled) => self.finish_error_reports(settled),
             Command::Advice(advice) => self.core.handle(self.now, Event::Advice(advice)),
             Command::Tasks(tasks, _taken) => tasks
                 .into_iter()
@@ -479,6 +494,7 @@ impl Driver {
             volume,
             origin,
             kind,
+            is_probe,
             bytes,
             since,
         }) as u64);
@@ -490,6 +506,11 @@ impl Driver {
             is_probe,
         };
         self.core.handle(self.now, event);
+    }
+
+    /// Returns whether the frontend `id` has submitted an operation that has not completed.
+    pub(super) fn has_pending(&self, id: FrontendId) -> bool {
+        self.pending.iter().any(|(_, op)| op.origin.0 == id)
     }
 
     /// Passes the result of an operation to its frontend, which responds to the guest.
@@ -512,8 +533,15 @@ impl Driver {
         self.metrics.by_volume.ended(pending.volume, pending.kind, done, took);
         let (id, tag) = pending.origin;
         if let Some(entry) = self.entry(id) {
+            let failure = result
+                .as_ref()
+                .err()
+                .and_then(|error| Some((entry.slot.served.clone()?, error.clone())));
             entry.frontend.complete(tag, result);
             self.resumed.insert(id.key);
+            if let Some((served, error)) = failure {
+                self.guest_failed(served, pending.is_probe, error);
+            }
         }
     }
 
@@ -575,8 +603,11 @@ impl Driver {
         }
         // Otherwise a thread that never sleeps would busy-poll idle guests forever.
         self.stop_polling();
+        self.count_waiting_bytes();
         self.notify_all(|| frontend::Event::Tick);
         self.report_load(self.metrics.busy);
+        self.sample_packet_loss();
+        self.report_awaited_keys();
         self.report_open_snapshots();
         self.metrics.read_ahead(self.core.take_read_ahead_bytes());
         self.metrics.throttled.increment(self.core.take_throttled());

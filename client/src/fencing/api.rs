@@ -1,6 +1,6 @@
 //! The input events and output effects of a [`Gate`](super::Gate), which decides which guest may use a volume.
 
-use cairn_proto::guests::{Claim, Guest, Ruling};
+use cairn_proto::guests::{Claim, ClaimTerms, Guest, Ruling};
 use cairn_proto::ids::{Generation, GuestName, GuestTurn, RingPosition};
 
 use crate::core::api::MetaError;
@@ -20,7 +20,7 @@ pub enum ClaimMode {
     /// disk separately, so that a stale connection can't replay old writes (rule D4).
     Remote,
     /// A program that uses the client library, or a VM that can't be identified. Its first operation acquires ownership
-    /// of the disk.
+    /// of the disk, unless a living guest has it (D10).
     Direct,
     /// An administrative command that writes. It takes the disk only if no guest is using it (D3).
     Command,
@@ -89,6 +89,8 @@ pub struct Arrival {
     /// non-zero position marks the target of a live migration, which gets the disk only if the source stopped at that
     /// position (D6).
     pub rings: Option<RingPosition>,
+    /// The circumstances that decide whether the guest may take the disk from a living guest (D10, D11).
+    pub terms: ClaimTerms,
 }
 
 /// A connection's access to its disk, as passed from an export process to its replacement in a live restart (rule D9).
@@ -171,7 +173,7 @@ pub enum GuestEvent {
 pub enum GuestAction {
     /// Send the metadata servers a VM's request to use the disk, or a notice that it has left, and deliver their
     /// response as exactly one [`GuestEvent::Ruling`]. A volume has at most one such message in flight.
-    Claim(Claim),
+    Claim(Claim, ClaimTerms),
     /// Close this session's connection without responding to its requests. Its guest has moved on to a newer
     /// connection, so the old requests must not be executed (D4).
     Close(SessionId),

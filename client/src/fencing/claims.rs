@@ -1,12 +1,12 @@
 //! The gate's claims (requests to the metadata servers for access to a disk), and the handling of their responses
 //! (rulings).
 
-use cairn_proto::guests::{Claim, ClaimKind, Guest, Ruling, Verdict};
-use cairn_proto::ids::{ClaimNumber, GuestName, RingPosition};
+use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Ruling, Verdict};
+use cairn_proto::ids::{ClaimNumber, GuestName, GuestTurn, RingPosition};
 use cairn_proto::time::Time;
 
 use super::api::{ClaimMode, Effect, GuestAction, RequiredAccess, SessionId};
-use super::limits::{CLAIM_PAUSE, FOLLOWER_PAUSE, HANDOVER_PAUSE};
+use super::limits::{CLAIM_PAUSE, CONTEST_PAUSE, FOLLOWER_PAUSE, HANDOVER_PAUSE};
 use super::{AttachState, Gate, ReaderState, Session, Stage};
 use crate::core::api::MetaError;
 use crate::volume::api::VolumeError;
@@ -26,6 +26,7 @@ pub(super) struct LeaveNotice {
 /// or a notice that a VM has left.
 pub(super) struct PendingClaim {
     claim: Claim,
+    terms: ClaimTerms,
     /// The guest session that waits for the result. `None` if none waits, because the request only tells the metadata
     /// service that a guest has disconnected.
     session: Option<SessionId>,
@@ -103,7 +104,9 @@ impl<T> Gate<T> {
             return device.want(need, session.claim_at.is_none());
         }
         match (known.reader_state, need, session.arrival.mode) {
+            (_, Some(RequiredAccess::Write), _) if known.is_following => Some(ClaimKind::Take),
             _ if session.claim_at.is_some() => None,
+            _ if known.is_following => Some(ClaimKind::Read),
             (ReaderState::Invalidated, ..) | (ReaderState::None, None, _) => None,
             (ReaderState::None, _, ClaimMode::Command) => Some(ClaimKind::TakeIfUnused),
             (ReaderState::None, Some(RequiredAccess::Read), ClaimMode::Local) if self.owner.is_some() => {
@@ -126,7 +129,9 @@ impl<T> Gate<T> {
         let number = self.next_claim;
         self.next_claim = ClaimNumber(number.0 + 1);
         let arrival = session.map(|id| &self.sessions[&id].arrival);
-        let remote = arrival.filter(|arrival| arrival.mode == ClaimMode::Remote && !self.is_shared);
+        let remote = arrival.filter(|arrival| arrival.mode == ClaimMode::Remote);
+        let mut terms = arrival.map(|arrival| arrival.terms).unwrap_or_default();
+        terms.is_forced |= session.is_some_and(|id| self.sessions[&id].is_forced_device());
         let known = self.guests.get(&guest.name);
         let has_read = known.is_some_and(|known| matches!(known.reader_state, ReaderState::Reading(_)));
         let claim = Claim {
@@ -140,10 +145,11 @@ impl<T> Gate<T> {
             rings: notice.map_or(arrival.and_then(|arrival| arrival.rings), |notice| notice.rings),
             may_wait: session.is_some_and(|id| self.sessions[&id].handover_deadline.is_some()),
         };
-        self.emit(GuestAction::Claim(claim.clone()));
+        self.emit(GuestAction::Claim(claim.clone(), terms));
         let pauses_owner = want == ClaimKind::Take && has_read;
         self.pending = Some(PendingClaim {
             claim,
+            terms,
             session,
             handover_of: notice.and_then(|notice| notice.session),
             pauses_owner,
@@ -157,7 +163,7 @@ impl<T> Gate<T> {
             && pending.retry_at.take_if(|at| *at <= now).is_some()
         {
             self.effects
-                .push_back(Effect::Driver(GuestAction::Claim(pending.claim.clone())));
+                .push_back(Effect::Driver(GuestAction::Claim(pending.claim.clone(), pending.terms)));
         }
     }
 
@@ -235,7 +241,7 @@ impl<T> Gate<T> {
     fn handle_command(&mut self, now: Time, pending: &PendingClaim, ruling: Ruling) {
         let claim = &pending.claim;
         let name = pending.claim.guest.name;
-        let was_shared = std::mem::replace(&mut self.is_shared, ruling.is_shared);
+        self.is_shared = ruling.is_shared;
         let is_fenced = self.link == AttachState::Attached && ruling.held.is_none();
         if is_fenced && self.device_turn() == Some(ruling.turn) {
             // Re-attach instead of fencing: another session's claim must not fail the requests of a block device that
@@ -257,15 +263,31 @@ impl<T> Gate<T> {
                 format!("the volume was taken over by {}", claim.guest.description),
             );
         }
-        let Some(id) = self.claimant(pending) else { return };
+        // The owner was evicted. Otherwise the new guest would only read alongside it, and be fenced with it.
+        if ruling.is_vacant
+            && ruling.turn > self.granted_turn
+            && let Some(evicted) = self.owner.take_if(|owner| *owner != GuestName::NONE)
+        {
+            self.refuse(evicted, "the guest was evicted from the volume".to_string());
+        }
+        if ruling.verdict == Verdict::Granted && ruling.is_shared {
+            self.carry_shared_sessions(claim.turn, ruling.turn);
+        }
+        if let Some(id) = self.claimant(pending) {
+            self.apply_verdict(now, id, claim, ruling);
+        }
+    }
+
+    /// Applies the verdict on `claim` to the session `id`, which is waiting for it.
+    fn apply_verdict(&mut self, now: Time, id: SessionId, claim: &Claim, ruling: Ruling) {
+        let name = claim.guest.name;
         let session = &self.sessions[&id];
-        // D4. While the volume seemed shared, the claim did not carry the connection's own turn.
-        let is_remote = session.arrival.mode == ClaimMode::Remote && !ruling.is_shared;
-        let is_old = was_shared || (ruling.verdict == Verdict::NotGranted && ruling.turn != session.arrival.turn);
-        if is_remote && is_old {
+        let is_old = ruling.verdict == Verdict::NotGranted && ruling.turn != session.arrival.turn;
+        if is_old && session.is_bound_to_turn(ruling.is_shared) {
             return self.restage(|other, _| (other == id).then_some(Stage::Closed));
         }
-        let is_needless = self.link == AttachState::Free && session.waiting.is_empty() && session.device.is_none();
+        let claims_when_idle = session.device.is_some() || self.guests[&name].is_following;
+        let is_needless = self.link == AttachState::Free && session.waiting.is_empty() && !claims_when_idle;
         match ruling.verdict {
             // D6: the migration source has not handed over yet.
             Verdict::NotGranted if claim.may_wait && claim.kind != ClaimKind::Query && ruling.turn == claim.turn => {
@@ -273,16 +295,16 @@ impl<T> Gate<T> {
                 return;
             }
             Verdict::NotGranted => return,
+            Verdict::Contested => {
+                self.session(id).claim_at = Some(now + CONTEST_PAUSE);
+                return;
+            }
             Verdict::Following => {
+                self.guest_record(name).is_following = self.sessions[&id].device.is_none();
                 self.session(id).claim_at = Some(now + FOLLOWER_PAUSE);
                 return self.session(id).note_admitted(true);
             }
-            Verdict::Busy(why) => {
-                if let Some(device) = &mut self.session(id).device {
-                    device.is_busy = true;
-                }
-                return self.refuse(name, why);
-            }
+            Verdict::Busy(why) => return self.handle_busy(id, &claim.guest, why),
             Verdict::Lost(why) => {
                 self.emit(GuestAction::Warn(format!(
                     "{} was denied access to the volume: {why}",
@@ -300,6 +322,8 @@ impl<T> Gate<T> {
             Verdict::Granted => {
                 self.owner = (!ruling.is_shared).then_some(name);
                 self.guest_record(name).reader_state = ReaderState::None;
+                self.guest_record(name).is_following = false;
+                self.session(id).claim_at = None;
                 self.session(id).stage = Stage::Granted;
                 self.session(id).note_admitted(false);
                 self.granted_turn = ruling.turn;
@@ -316,6 +340,33 @@ impl<T> Gate<T> {
         }
     }
 
+    /// Handles the verdict that a living guest keeps the disk. A guest that reads alongside it may continue to read.
+    fn handle_busy(&mut self, id: SessionId, guest: &Guest, why: String) {
+        self.emit(GuestAction::Warn(format!("{} was refused: {why}", guest.description)));
+        if let Some(device) = &mut self.session(id).device {
+            device.is_busy = true;
+        }
+        match &mut self.guest_record(guest.name).reader_state {
+            ReaderState::Reading(writes) => *writes = None,
+            _ => self.refuse(guest.name, why),
+        }
+    }
+
+    /// Handles a grant of a shared volume, which was claimed in turn `old` and has begun turn `new`. The sessions of
+    /// turn `old` stay current, because this export's own grants don't separate them from their guests. A session of an
+    /// earlier turn may hold a request that its guest has since repeated at another export (D12).
+    fn carry_shared_sessions(&mut self, old: GuestTurn, new: GuestTurn) {
+        self.restage(|_, session| {
+            let opened_in = session.is_bound_to_turn(true).then_some(session.arrival.turn);
+            let is_old = session.only_in.or(opened_in).is_some_and(|turn| turn < old);
+            (is_old && session.stage == Stage::Fresh).then_some(Stage::Closed)
+        });
+        for session in self.sessions.values_mut() {
+            let turns = session.only_in.iter_mut().chain([&mut session.arrival.turn]);
+            turns.filter(|turn| **turn == old).for_each(|turn| *turn = new);
+        }
+    }
+
     /// Permanently fails the current sessions of the guest `name`. The metadata servers decide on its later sessions.
     fn refuse(&mut self, name: GuestName, why: String) {
         let refused = Stage::Refused(VolumeError::Lost(why));
@@ -323,6 +374,7 @@ impl<T> Gate<T> {
         self.owner.take_if(|owner| *owner == name);
         if let Some(known) = self.guests.get_mut(&name) {
             known.reader_state = ReaderState::None;
+            known.is_following = false;
         }
     }
 }

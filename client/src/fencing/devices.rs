@@ -29,14 +29,14 @@ impl Device {
     }
 
     /// Returns the kind of request for the disk that this block device should send to the metadata servers now, if any.
-    /// `need` is the access that its oldest waiting operation requires. `is_due` says whether a device that reads
-    /// alongside another guest is due to ask again.
+    /// `need` is the access that its oldest waiting operation requires. `is_due` is false while the device
+    /// pauses between two requests.
     pub(super) fn want(&self, need: Option<RequiredAccess>, is_due: bool) -> Option<ClaimKind> {
         match self.plug {
-            PlugPolicy::New => Some(ClaimKind::Plug),
+            PlugPolicy::New => is_due.then_some(ClaimKind::Plug),
             PlugPolicy::Forced => Some(ClaimKind::Take),
             PlugPolicy::Resumed if self.is_following && need == Some(RequiredAccess::Write) => Some(ClaimKind::Follow),
-            PlugPolicy::Resumed => (is_due || !self.is_following).then_some(ClaimKind::Resume),
+            PlugPolicy::Resumed => is_due.then_some(ClaimKind::Resume),
             PlugPolicy::ReadOnly => None,
         }
     }
@@ -65,6 +65,11 @@ impl Device {
 }
 
 impl<T> Session<T> {
+    /// Returns whether the session is a block device that takes the disk from any guest.
+    pub(super) fn is_forced_device(&self) -> bool {
+        self.device.as_ref().is_some_and(|it| it.plug == PlugPolicy::Forced)
+    }
+
     /// Records that the metadata servers have accepted this block device, as the disk's owner or (`is_following`) as a
     /// reader beside the source of a live migration. The device may hold cached data from now on, so its later requests
     /// only resume that access and never count as those of a new device.

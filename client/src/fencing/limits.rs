@@ -24,3 +24,5 @@ pub const HANDOVER_PAUSE: Duration = Duration::from_millis(100);
 /// Interval at which a block device that reads alongside another guest checks whether that guest has given up the disk
 /// (D8).
 pub const FOLLOWER_PAUSE: Duration = Duration::from_secs(1);
+/// Interval at which a new guest repeats its claim while the leader finds out whether the disk's guest is alive (D10).
+pub const CONTEST_PAUSE: Duration = Duration::from_millis(250);

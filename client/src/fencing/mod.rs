@@ -1,4 +1,4 @@
-//! The export's part in ensuring that only one guest uses a disk (`proto/RULES.md`, D1 to D9). Performs no I/O.
+//! The export's part in ensuring that only one guest uses a disk (`proto/RULES.md`, D1 to D12). Performs no I/O.
 //!
 //! Every operation of a guest passes the *gate* of its volume. The gate starts it, rejects it, or queues it until the
 //! metadata servers have decided on the guest's claim to the disk. Invariants:
@@ -118,6 +118,14 @@ struct Session<T> {
     only_in: Option<GuestTurn>,
 }
 
+impl<T> Session<T> {
+    /// Returns whether the session must be closed once another export has had the disk. Its guest may have given the
+    /// connection up, and repeated its requests elsewhere (D4, D12).
+    fn is_bound_to_turn(&self, is_shared: bool) -> bool {
+        self.arrival.mode == ClaimMode::Remote || (is_shared && self.arrival.terms.is_tcp)
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Stage {
     /// The session has not been granted the disk. Sessions that only read alongside the owner stay in this stage.
@@ -145,6 +153,8 @@ struct GuestRecord {
     /// using the disk elsewhere (D2).
     was_served: bool,
     is_marked: bool,
+    /// Whether the guest is a VM that awaits a live migration. It reads by probes until it gets the disk (D11).
+    is_following: bool,
 }
 
 /// The state of a guest that reads a volume while another guest owns it (D5).
@@ -241,7 +251,8 @@ impl<T> Gate<T> {
             return Some(op);
         }
         // Only the metadata servers can decide whether a migrated guest may read.
-        if session.waiting.is_empty() && need == RequiredAccess::Read && session.arrival.rings.is_none() {
+        let is_migrated = session.arrival.rings.is_some() || session.arrival.terms.is_incoming;
+        if session.waiting.is_empty() && need == RequiredAccess::Read && !is_migrated {
             session.mark_at = Some(now + READER_TIMEOUT);
         }
         if session.waiting.is_empty() {
@@ -366,6 +377,7 @@ impl<T> Gate<T> {
             since: self.next_claim,
             was_served: false,
             is_marked: arrival.is_marked,
+            is_following: false,
         });
         let device = Device::of(arrival.mode);
         self.guest_record(arrival.guest.name).was_served |= device.is_some();
@@ -412,6 +424,15 @@ impl<T> Gate<T> {
             return;
         }
         let was_served = self.guest_record(name).was_served;
+        if self.is_shared && self.sessions.is_empty() && said.is_some() && self.link != AttachState::Free {
+            // The metadata servers know all guests of a shared volume as one guest without a name (D12).
+            self.queue_leave_notice(LeaveNotice {
+                name: GuestName::NONE,
+                want: ClaimKind::Disconnect,
+                rings: None,
+                session: None,
+            });
+        }
         if was_served && !self.is_shared {
             if let Some(process) = process.filter(|_| said != Some(ClaimKind::Disconnect)) {
                 self.emit(GuestAction::Watch(name, process));
@@ -569,12 +590,11 @@ impl<T> Gate<T> {
             Stage::Closed => return Decision::Wait,
             Stage::Served if need == RequiredAccess::Write && self.is_paused() => return Decision::Wait,
             Stage::Served => return Decision::Start,
+            Stage::Fresh if self.guests[&name].is_following && need != RequiredAccess::Write => return Decision::Probe,
             Stage::Fresh | Stage::Granted if !self.is_entitled(session) => return self.step_as_reader(name, need),
             Stage::Fresh | Stage::Granted => {}
         }
-        if self.is_shared {
-            self.close_former(name, id);
-        }
+
         if self.link != AttachState::Attached || self.orphans > 0 {
             return Decision::Wait;
         }
@@ -591,7 +611,7 @@ impl<T> Gate<T> {
             ),
             (ReaderState::Reading(_), RequiredAccess::Write) if self.is_stale(name) => lost(
                 "this guest was reading while another guest had the volume attached, and that guest has since \
-                     written to it",
+                 written to it or is still running",
             ),
             (_, RequiredAccess::Nothing) | (ReaderState::Reading(_), RequiredAccess::Read) => Decision::Start,
             (ReaderState::Permitted, RequiredAccess::Read)
@@ -608,8 +628,9 @@ impl<T> Gate<T> {
     /// Returns whether the session may use the disk without first asking the metadata servers, because its guest has
     /// already been granted the disk, or the volume is shared and already in use here.
     fn is_entitled(&self, session: &Session<T>) -> bool {
-        let is_owner = self.owner == Some(session.arrival.guest.name) && session.arrival.mode != ClaimMode::Remote;
-        is_owner || session.stage == Stage::Granted || (self.is_shared && self.link != AttachState::Free)
+        let has_disk =
+            self.owner == Some(session.arrival.guest.name) || (self.is_shared && self.link != AttachState::Free);
+        session.stage == Stage::Granted || (has_disk && session.arrival.mode != ClaimMode::Remote)
     }
 
     /// Returns whether the disk may have been written since the first read of the guest `name`.

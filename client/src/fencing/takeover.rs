@@ -22,7 +22,7 @@ impl<T> Gate<T> {
             // The metadata servers decide on these guests by name, so no turn is needed.
             ClaimMode::Local | ClaimMode::Device(_) if !self.is_shared => None,
             _ if has_disk => Some(self.granted_turn),
-            ClaimMode::Remote if !self.is_shared => session.only_in.or(Some(session.arrival.turn)),
+            _ if session.is_bound_to_turn(self.is_shared) => session.only_in.or(Some(session.arrival.turn)),
             _ => session.only_in,
         };
         Some(TakeoverState {

@@ -49,6 +49,7 @@ impl Bench {
                 turn: self.meta.turn,
                 is_marked: false,
                 rings: None,
+                terms: Default::default(),
             },
         ));
     }
@@ -87,7 +88,7 @@ impl Bench {
                 }
                 Effect::Fail(op, _) => self.failed.push(op),
                 Effect::Attach { .. } => self.gate.attached(),
-                Effect::Driver(GuestAction::Claim(claim)) => self.claim = Some(claim),
+                Effect::Driver(GuestAction::Claim(claim, _)) => self.claim = Some(claim),
                 Effect::Driver(GuestAction::Close(id)) => self.closed.push(id.0),
                 Effect::Driver(_) | Effect::Fence => {}
             }
@@ -167,9 +168,14 @@ fn on_a_shared_volume_all_write_and_a_new_connection_ends_the_older_ones() {
         ],
     );
     bench.submit(0, RequiredAccess::Write, 1).rule();
-    for (session, op) in [(1, 2), (2, 3), (0, 4), (3, 5), (0, 6), (1, 7)] {
-        bench.submit(session, RequiredAccess::Write, op);
-    }
+    bench.submit(1, RequiredAccess::Write, 2).rule();
+    bench
+        .submit(2, RequiredAccess::Write, 3)
+        .submit(0, RequiredAccess::Write, 4);
+    bench.submit(3, RequiredAccess::Write, 5).rule();
+    bench
+        .submit(0, RequiredAccess::Write, 6)
+        .submit(1, RequiredAccess::Write, 7);
     assert_eq!(
         (bench.started, bench.closed, bench.claim),
         (vec![1, 2, 3, 4, 5, 7], vec![0], None)

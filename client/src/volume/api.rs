@@ -128,6 +128,16 @@ pub enum VolumeError {
     Shutdown,
 }
 
+/// The terms on which operations that are already queued may exceed their volume's rate limits (rule Q5).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Waiver {
+    /// The operations are not counted. Only for jobs that a guest can't start, such as a take-over of the export.
+    Free,
+    /// The operations are counted, so later ones wait longer, and the overdraft is bounded. For jobs that a guest or
+    /// its tenant can start at will, such as a reset of the disk.
+    OnCredit,
+}
+
 /// Byte counters that show how effective read-ahead is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReadAheadBytes {

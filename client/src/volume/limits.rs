@@ -62,8 +62,13 @@ impl Default for VolumeLimits {
     }
 }
 
-/// Maximum time for which a write waits for free space, on a volume with `on_full = wait`.
-pub const SPACE_WAIT_MAX: Duration = Duration::from_secs(600);
+/// Time after which a write that may fail for lack of space does so, if the metadata leader neither promises room nor
+/// rules it out, for example because it is unreachable.
+pub const SPACE_DOUBT_MAX: Duration = Duration::from_secs(30);
+/// Maximum age of a forecast of free space that decides whether a write fails.
+pub const SPACE_FORECAST_AGE_MAX: Duration = Duration::from_secs(3);
+/// Interval at which a holder whose writes wait without a limit checks whether the volume's `on_full` has changed.
+pub const SPACE_SETTING_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval at which writes that wait for free space are retried.
 pub const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum bytes of writes that are retried per interval while they wait for free space on full devices. The last write
@@ -76,6 +81,11 @@ pub const BYTES_PER_IO: u64 = 256 << 10;
 /// Minimum capacity of a rate limiter's token bucket, given as the time that the bucket takes to fill at its rate.
 /// Tokens then keep accumulating while a timer fires late, so the guest loses no throughput.
 pub const BUCKET_TIME: Duration = Duration::from_millis(100);
+/// Maximum number of operations by which a volume may overdraw its IOPS limit while its guest is paused, reset or
+/// frozen.
+pub const OVERDRAFT_OPERATIONS_MAX: u64 = 4096;
+/// Maximum number of bytes by which a volume may overdraw its bandwidth limit at the same occasions.
+pub const OVERDRAFT_BYTES_MAX: u64 = 256 << 20;
 /// Granularity of the wake-up times of rate-limited volumes, so that one timeout serves many of them.
 pub const THROTTLE_TICK: Duration = Duration::from_millis(1);
 

@@ -37,6 +37,7 @@ use self::api::{OP_BYTES_MAX, OpId, ReadAheadBytes, VolumeError, VolumeOp, Volum
 use self::assemble::{extents, merge, trimmed};
 use self::crypt::Encryption;
 use self::limits::{STATUS_CHUNKS_MAX, VolumeLimits};
+pub use self::no_space::Patience;
 use self::piece::{AccessKind, Span};
 use self::range_lock::RangeLock;
 use self::read_ahead::{CacheLookup, ReadAhead};
@@ -137,11 +138,11 @@ struct Op {
     /// Number of this operation's pieces (per-chunk parts) that have been created and have not finished.
     active: usize,
     error: Option<VolumeError>,
-    /// Byte ranges of this operation that failed without writing anything. If the cause was full devices and the volume
-    /// is set to wait for free space, only these ranges are retried.
+    /// Byte ranges of this operation that failed without writing anything. If the cause was full devices, only these
+    /// ranges are retried.
     undone: Vec<Span>,
-    /// Deadline for waiting for free space.
-    space_deadline: Option<Time>,
+    /// Set once full devices have refused this operation.
+    space_wait: Option<no_space::SpaceWait>,
     /// The data that this operation has read, with one entry per piece (per-chunk part), in order.
     read: SmallVec<[Vec<Bytes>; 1]>,
     /// The results of a block status query, with one entry per chunk. Each is a list of `(block count, is data)` pairs;
@@ -342,6 +343,11 @@ impl VolumeLayer {
 
     /// Submits a guest operation. Its result is emitted as one `Output::Reply` with `id`.
     pub fn submit(&mut self, id: OpId, request: VolumeOp) {
+        self.submit_since(id, request, self.now);
+    }
+
+    /// Like [`submit`](Self::submit), for an operation that has already been waiting since the time `since`.
+    pub fn submit_since(&mut self, id: OpId, request: VolumeOp, since: Time) {
         if let Some(error) = self.closed.clone() {
             return self.reply(id, Err(error));
         }
@@ -358,7 +364,7 @@ impl VolumeLayer {
             }
             _ => {}
         }
-        self.waiting.push_back((id, request, self.now));
+        self.waiting.push_back((id, request, since));
         self.admit();
     }
 
@@ -603,7 +609,7 @@ impl VolumeLayer {
             active: 0,
             error: None,
             undone: Vec::new(),
-            space_deadline: None,
+            space_wait: None,
             read: SmallVec::new(),
             status: Vec::new(),
         };
@@ -834,7 +840,7 @@ impl VolumeLayer {
     }
 
     /// Replies to a guest operation once all its per-chunk parts have finished. A write that full devices have refused
-    /// is instead queued for retry, if the volume is set to wait for free space.
+    /// is instead queued for retry.
     fn end_op(&mut self, key: OpKey) {
         let op = &self.ops[key.0];
         if op.active > 0 || !op.is_split() {
@@ -843,13 +849,10 @@ impl VolumeLayer {
         let mut op = self.ops.remove(key.0);
         self.unsplit.retain(|other| *other != key);
         self.op_bytes -= op.permit_bytes;
-        if self.parked.is_allowed
-            && op.error == Some(VolumeError::NoSpace)
-            && matches!(op.work, AccessKind::Write(_) | AccessKind::Zero | AccessKind::Discard)
-        {
-            return self.parked.ops.push_back(op);
+        if op.error.is_some() || op.space_wait.is_some() {
+            let Some(ended) = self.park_if_refused(op) else { return };
+            op = ended;
         }
-        self.parked.has_found_space |= op.space_deadline.is_some() && op.error.is_none();
         let result = match (op.error, &op.work) {
             (Some(error), _) => Err(error),
             (None, AccessKind::Read) if op.read.len() == 1 => Ok(VolumeReply::Read(op.read.swap_remove(0))),

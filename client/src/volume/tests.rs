@@ -12,6 +12,7 @@ use super::*;
 
 mod ahead;
 mod full;
+mod waivers;
 
 const SIZE: u64 = 2 * CHUNK_BYTES;
 
@@ -271,7 +272,7 @@ fn permits_are_given_in_order_and_one_operation_always_goes() {
 #[test]
 fn an_error_of_one_piece_is_the_error_of_the_operation_once() {
     let mut bench = Bench::new(VolumeLimits::DEFAULT);
-    bench.blocks.fail = Some(OpError::NoSpace);
+    bench.blocks.fail = Some(OpError::Damaged);
     bench.submit(
         1,
         VolumeOp::Write {
@@ -280,7 +281,7 @@ fn an_error_of_one_piece_is_the_error_of_the_operation_once() {
         },
     );
     bench.run(&[3, 1, 2]);
-    assert!(matches!(bench.replies[&OpId(1)], Err(VolumeError::NoSpace)));
+    assert!(matches!(bench.replies[&OpId(1)], Err(VolumeError::Damaged)));
     bench.blocks.fail = None;
     bench.layer.close(&VolumeError::Fenced);
     bench.submit(2, VolumeOp::Flush);

@@ -2,14 +2,15 @@
 //!
 //! An operation passes when all buckets are above zero, and its whole cost is then subtracted. So a large operation is
 //! never stuck. In any time `t`, at most a bucket's size, plus its rate times `t`, plus one operation pass.
+//! The only exception is a [`Waiver`], with which a job drains the queue (rule Q5).
 
 use cairn_proto::planted::Planted;
 use cairn_proto::qos::{Rate, Rates};
 use cairn_proto::time::Time;
 
 use super::VolumeLayer;
-use super::api::VolumeOp;
-use super::limits::{BUCKET_TIME, BYTES_PER_IO, THROTTLE_TICK};
+use super::api::{VolumeOp, Waiver};
+use super::limits::{BUCKET_TIME, BYTES_PER_IO, OVERDRAFT_BYTES_MAX, OVERDRAFT_OPERATIONS_MAX, THROTTLE_TICK};
 
 const NANOS: i128 = 1_000_000_000;
 
@@ -27,6 +28,10 @@ pub(super) struct Throttle {
     refused_at: Option<Time>,
     /// Microseconds that reads (index 0) and writes (index 1) have waited since the last `take_limited_us`.
     limited_us: [u64; 2],
+    /// Operations that were submitted until this time pass without being counted.
+    free_until: Option<Time>,
+    /// Operations that were submitted until this time may overdraw the buckets.
+    credit_until: Option<Time>,
 }
 
 /// A token bucket. `size` and `level` are in billionths of a token, so each nanosecond adds `per_second`.
@@ -64,6 +69,8 @@ impl Throttle {
             delayed: 0,
             refused_at: None,
             limited_us: [0; 2],
+            free_until: None,
+            credit_until: None,
         }
     }
 
@@ -77,12 +84,22 @@ impl Throttle {
     /// Returns whether an operation of `bytes` bytes, submitted at `since`, may start now. If so, charges its cost to
     /// the buckets.
     pub(super) fn pass(&mut self, now: Time, since: Time, bytes: u64) -> bool {
+        if self.free_until >= Some(since) {
+            return true;
+        }
+        let overdrafts = match self.credit_until >= Some(since) {
+            true => [OVERDRAFT_OPERATIONS_MAX, OVERDRAFT_BYTES_MAX],
+            false => [0; 2],
+        };
         let passed = (now - std::mem::replace(&mut self.filled_at, now)).as_nanos() as i128;
         let mut wait = 0;
-        for bucket in self.buckets.iter_mut().flatten() {
-            bucket.level = (bucket.level + passed * bucket.per_second).min(bucket.size);
-            if bucket.level <= 0 {
-                wait = (-bucket.level / bucket.per_second + 1).max(wait);
+        for (buckets, overdraft) in self.buckets.iter_mut().zip(overdrafts) {
+            for bucket in buckets {
+                bucket.level = (bucket.level + passed * bucket.per_second).min(bucket.size);
+                let available = bucket.level + i128::from(overdraft) * NANOS;
+                if available <= 0 {
+                    wait = (-available / bucket.per_second + 1).max(wait);
+                }
             }
         }
         if wait > 0 {
@@ -113,6 +130,19 @@ impl VolumeLayer {
         }
         self.throttle = (rates != Rates::default()).then(|| Box::new(Throttle::new(now, rates)));
         self.resume(now);
+    }
+
+    /// Lets the operations that are queued now exceed the rate limits (rule Q5). Returns whether there are any.
+    pub fn waive_limits(&mut self, now: Time, waiver: Waiver) -> bool {
+        let Some(throttle) = self.throttle.as_mut().filter(|_| !self.waiting.is_empty()) else {
+            return false;
+        };
+        match waiver {
+            Waiver::Free => throttle.free_until = Some(now),
+            Waiver::OnCredit => throttle.credit_until = Some(now),
+        }
+        self.resume(now);
+        true
     }
 
     /// Returns the time at which [`resume`](Self::resume) must be called; `None` if no operation is throttled.

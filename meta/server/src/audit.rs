@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn_api::Code;
+use cairn_api::impairments::{self, OptionalPart};
 use cairn_proto::keys::sha256;
 use rustix::fs::OFlags;
 use serde_json::{Value, json};
@@ -29,6 +30,8 @@ use cairn_meta::limits::{
 use cairn_meta::raft::AppliedChange;
 use cairn_meta::state::Refusal;
 
+/// Delay before an idle server retries an audit log that it could not open or write.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// Number of bytes at the end of an audit log file that are searched first for its last line.
 const TAIL_BYTES: u64 = 64 << 10;
 
@@ -49,6 +52,8 @@ pub(crate) struct AuditLog {
     missed: u64,
     /// Whether the file ends in a partially written line.
     is_torn: bool,
+    /// Time of the last attempt to open or write the file, if that has failed.
+    failed_at: Option<Instant>,
 }
 
 /// Per-principal rate limiter that applies while the audit log grows faster than its old files may be deleted.
@@ -125,7 +130,8 @@ fn last_line(file: &File) -> io::Result<Option<(Value, String)>> {
 }
 
 impl AuditLog {
-    pub(crate) fn open(path: &Path, directory: u64, shares: Arc<AuditRateLimiter>) -> io::Result<AuditLog> {
+    /// Opens the log. A failure must not stop the server, so it is only recorded, and `append` retries.
+    pub(crate) fn open(path: &Path, directory: u64, shares: Arc<AuditRateLimiter>) -> AuditLog {
         let mut log = AuditLog {
             path: path.to_path_buf(),
             directory: format!("{directory:016x}"),
@@ -135,9 +141,18 @@ impl AuditLog {
             head: None,
             missed: 0,
             is_torn: false,
+            failed_at: None,
         };
-        log.find_end()?;
-        log.prune(unix_ms() / 1000).map(|()| log)
+        let opened = log.find_end().and_then(|()| log.prune(unix_ms() / 1000));
+        log.record_outcome(opened);
+        log
+    }
+
+    fn record_outcome(&mut self, outcome: io::Result<()>) {
+        self.failed_at = outcome.is_err().then(Instant::now);
+        let path = self.path.display();
+        let describe = |error| format!("can't write the audit log {path} ({error}): entries may be lost");
+        impairments::record(OptionalPart::AuditLog, outcome.map_err(describe));
     }
 
     fn find_end(&mut self) -> io::Result<()> {
@@ -160,20 +175,23 @@ impl AuditLog {
     /// failure only leaves a gap.
     pub(crate) fn append(&mut self, applied: Vec<AppliedChange>) {
         let Some(&(AppliedChange::Snapshot { index } | AppliedChange::Command { index, .. })) = applied.last() else {
+            if self.failed_at.is_some_and(|at| at.elapsed() >= RETRY_PAUSE) {
+                let written = self.write(Vec::new());
+                self.record_outcome(written);
+            }
             return;
         };
-        if let Err(error) = self.write(applied) {
+        let written = self.write(applied);
+        if written.is_err() {
             metrics::counter!("cairn_meta_audit_failures_total").increment(1);
-            if self.missed <= self.written {
-                tracing::error!(path = %self.path.display(), %error, "can't write the audit log: entries may be lost");
-            }
             self.missed = index;
         }
+        self.record_outcome(written);
     }
 
     fn write(&mut self, applied: Vec<AppliedChange>) -> io::Result<()> {
         // The failed write may have written some of its lines.
-        if self.missed > self.written {
+        if self.failed_at.is_some() {
             self.find_end()?;
         }
         let mut text = String::from(if self.is_torn { "\n" } else { "" });
@@ -353,7 +371,7 @@ mod tests {
         let now = Instant::now();
         let start = |directory| AuditLog {
             file_bytes: 1,
-            ..AuditLog::open(&path, directory, shares.clone()).unwrap()
+            ..AuditLog::open(&path, directory, shares.clone())
         };
         let floods = |name, at| {
             (0..=AUDIT_LINES_PER_MINUTE_MAX)
@@ -405,12 +423,10 @@ mod tests {
     fn each_entry_has_one_line_or_lies_in_a_marked_gap() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit");
-        AuditLog::open(&path, 1, Arc::default())
-            .unwrap()
-            .append(vec![AppliedChange::Snapshot { index: 1 }, command(2)]);
+        AuditLog::open(&path, 1, Arc::default()).append(vec![AppliedChange::Snapshot { index: 1 }, command(2)]);
         // A crash tears the next line.
         open(&path).unwrap().write_all(b"{\"index\":3").unwrap();
-        let mut log = AuditLog::open(&path, 1, Arc::default()).unwrap();
+        let mut log = AuditLog::open(&path, 1, Arc::default());
         log.append(vec![command(2), command(3), AppliedChange::Snapshot { index: 9 }]);
         log.path = "/dev/full".into();
         log.append(vec![command(10)]);

@@ -12,7 +12,7 @@ use super::driver::{Handle, unix_ms};
 use crate::config::MetaConfig;
 use crate::log::snapshot_file::PacedWriter;
 use crate::process::lock;
-use cairn_meta::limits::{BACKUP_CHECK_S, BACKUP_INTERVAL_S, BACKUPS_KEPT_S};
+use cairn_meta::limits::{BACKUP_CHECK_S, BACKUP_INTERVAL_S, BACKUP_RETRY_S, BACKUPS_KEPT_S};
 use cairn_meta::metadata_backup::Backup;
 
 const DAY_S: u64 = 86_400;
@@ -69,8 +69,13 @@ impl Backups {
                 continue;
             };
             let backups = self.clone();
-            let stored = tokio::task::spawn_blocking(move || backups.store(backup.time_ms / 1000, &backup));
+            let now_s = backup.time_ms / 1000;
+            let stored = tokio::task::spawn_blocking(move || backups.store(now_s, &backup));
+            let mut interval_s = BACKUP_RETRY_S;
             if let Ok(newest_s) = stored.await {
+                if newest_s == now_s {
+                    interval_s = BACKUP_INTERVAL_S;
+                }
                 // If the driver is overloaded, it learns of the next backup, long before this one counts as old.
                 let _ = handle
                     .read_local(move |leader, _| {
@@ -79,7 +84,7 @@ impl Backups {
                     })
                     .await;
             }
-            tokio::time::sleep(Duration::from_secs(BACKUP_INTERVAL_S - BACKUP_CHECK_S)).await;
+            tokio::time::sleep(Duration::from_secs(interval_s - BACKUP_CHECK_S)).await;
         }
     }
 
@@ -88,6 +93,7 @@ impl Backups {
     fn store(&self, now_s: u64, backup: &Backup) -> u64 {
         // Create only the server's own directory. A missing `backup_to` may be a disk that is not mounted.
         let _ = fs::create_dir(&self.dirs[0]);
+        atomic_file::remove_unfinished(&self.dirs[0]);
         let mut newest_s = now_s;
         for dir in &self.dirs {
             if let Err(error) = self.store_in(dir, now_s, backup) {
@@ -103,12 +109,18 @@ impl Backups {
 
     fn store_in(&self, dir: &Path, now_s: u64, backup: &Backup) -> io::Result<()> {
         let path = |time_s| dir.join(format!("{}{time_s}{SUFFIX}", self.prefix));
-        atomic_file::write_with(&path(now_s), 0o600, &|file| {
+        let written = atomic_file::write_with(&path(now_s), 0o600, &|file| {
             backup.write(&mut PacedWriter::new(file, None))
-        })?;
+        });
+        // Old backups are pruned after a failure too, because they may be what fills the disk. The newest one stays.
+        let mut times = self.times(dir);
+        match written.is_ok() {
+            true => times.take(&now_s),
+            false => times.pop_last(),
+        };
         let mut periods = BTreeSet::new();
         // Keep the oldest backup of each period: it may be the last one before a disaster.
-        for time_s in self.times(dir).into_iter().filter(|time_s| *time_s != now_s) {
+        for time_s in times {
             let age_s = now_s.saturating_sub(time_s);
             let period_s = if age_s < BACKUPS_KEPT_S.0 {
                 BACKUP_INTERVAL_S
@@ -119,7 +131,7 @@ impl Backups {
                 fs::remove_file(path(time_s))?;
             }
         }
-        Ok(())
+        written
     }
 
     fn times(&self, dir: &Path) -> BTreeSet<u64> {
@@ -142,7 +154,26 @@ impl Backups {
 
 #[cfg(test)]
 mod tests {
+    use cairn_testkit::inject::full_disk::{FullDisk, Shortage};
+
     use super::*;
+
+    #[test]
+    fn a_full_disk_is_pruned_but_keeps_its_newest_backup() {
+        let Some(disk) = FullDisk::mount() else { return };
+        let backups = Backups {
+            dirs: vec![disk.path().into()],
+            prefix: "a-".into(),
+            started_s: 0,
+            newest_s: Mutex::default(),
+        };
+        backups.store(DAY_S, &Backup::default());
+        backups.store(2 * DAY_S, &Backup::default());
+        fs::write(disk.path().join(".new-0"), "left by a crash").unwrap();
+        disk.run_out_after(0, Shortage::Lasting);
+        assert_eq!(backups.store(99 * DAY_S, &Backup::default()), 2 * DAY_S);
+        assert_eq!(fs::read_dir(disk.path()).unwrap().count(), 1);
+    }
 
     #[test]
     fn old_backups_thin_out_and_a_missing_copy_becomes_a_problem() {

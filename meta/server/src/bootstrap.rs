@@ -238,10 +238,17 @@ impl Bootstrap {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         made.and_then(|()| File::open(dir.join(".."))?.sync_all())
             .map_err(failed("can't create", dir))?;
-        snapshot_file::replace(dir, &first_snapshot(&self.state), Some(&self.state))?;
         let mut ids = Vec::new();
         (id, self.state.members()[&id].directory).encode(&mut ids);
-        Ok(file::write(dir, FILE, MAGIC, FORMAT, &ids)?)
+        let stored = snapshot_file::replace(dir, &first_snapshot(&self.state), Some(&self.state))
+            .and_then(|()| file::write(dir, FILE, MAGIC, FORMAT, &ids));
+        if stored.is_err() {
+            // The caller discards the cluster key, and a leftover file would make its next attempt fail.
+            let _ = fs::remove_file(dir.join(FILE));
+            let _ = fs::remove_file(dir.join(snapshot_file::CURRENT));
+            snapshot_file::remove_unfinished(dir);
+        }
+        Ok(stored?)
     }
 
     /// Applies `command` to the initial state.
@@ -314,9 +321,10 @@ fn failed(doing: &str, path: &Path) -> impl FnOnce(std::io::Error) -> LogError {
     move |error| LogError::io(format!("{doing} {}", path.display()), error)
 }
 
-/// Whether a cluster was created in `dir`, or a server has run there.
+/// Whether a cluster was created in `dir`, or a server has run there. A failing disk does not count as empty.
 pub(crate) fn is_used(dir: &Path) -> bool {
-    dir.join(FILE).exists() || SledLogStore::exists(dir)
+    let has_bootstrap = dir.join(FILE).try_exists();
+    has_bootstrap.unwrap_or_else(|error| cairn_wire::file_system::is_transient(&error)) || SledLogStore::exists(dir)
 }
 
 /// On a server's first start, creates the Raft log from the initial state that `Bootstrap` stored in `dir`, and removes

@@ -26,6 +26,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use cairn_api::internal::DiskSpace;
 use cairn_api::{CODE_KEY, Code, LEADER_KEY};
 use cairn_meta::leader::{Action, Context, Leader, LeaderConfig, MemberInfo, ProposalId};
 use cairn_meta::limits::{EVENTS_MAX, LOOKS_MAX, PROPOSALS_MAX, READS_MAX, REQUEST_TIMEOUT_MS, TURN_MS};
@@ -55,6 +56,8 @@ use crate::waiters::Waiters;
 /// Interval at which the driver publishes its metrics and cleans up after disconnected clients.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Interval at which a server without a leader sends a message to its own recorded address.
+const TWIN_PROBE_INTERVAL: Duration = Duration::from_millis(1500);
 /// Number of times that a stopping leader checks whether another server has taken over, with `HAND_OVER_PAUSE` between
 /// checks.
 const HAND_OVER_CHECKS: u32 = 20;
@@ -101,6 +104,7 @@ pub(crate) enum Event {
     Message {
         from: u64,
         sender: MemberInfo,
+        space: Option<DiskSpace>,
         bytes: Vec<u8>,
     },
     /// A Raft snapshot download has finished: the message that offered the snapshot, and the result.
@@ -127,7 +131,8 @@ pub(crate) enum Event {
 }
 
 /// The errors with which this server has rejected other metadata servers that were removed from the cluster or have
-/// lost their log. Keyed by the sender's member id and the id of its data directory.
+/// lost their log. Keyed by the sender's member id and the id of its data directory. A twin has the directory id of its
+/// original, so its key has the id of its run instead.
 pub(crate) type Rejections = Arc<Mutex<BTreeMap<(u64, u64), Refusal>>>;
 
 /// A handle through which other threads send events and requests to the driver thread.
@@ -318,9 +323,13 @@ fn failure(refusal: Refusal, cx: &Context<'_>) -> Failure {
 #[derive(Clone, Debug)]
 pub(crate) struct LocalMember {
     pub(crate) id: u64,
+    /// Distinguishes a restart of this server from a twin.
+    pub(crate) instance_id: u64,
     pub(crate) address: String,
     pub(crate) directory: u64,
     pub(crate) dir: std::path::PathBuf,
+    /// Latest measurement of the file system that holds `dir`.
+    pub(crate) space: watch::Receiver<Option<DiskSpace>>,
     pub(crate) program: Program,
     /// TLS identity (key and certificate) of this server process.
     pub(crate) identity: Identity,
@@ -355,6 +364,8 @@ pub(crate) struct Driver {
     reads: BTreeMap<Ticket, (Option<Fingerprint>, Query)>,
     fair_queue: FairQueue<Fingerprint, Event>,
     last_housekeeping: Time,
+    /// Time of the next message to this server's own recorded address, if it still has no leader then.
+    twin_probe_at: Time,
     /// The leader's own proposals in flight: maps each Raft ticket to the id under which the leader expects the
     /// outcome.
     own_proposals: BTreeMap<Ticket, ProposalId>,
@@ -403,6 +414,7 @@ impl Driver {
             reads: BTreeMap::new(),
             fair_queue: FairQueue::new(),
             last_housekeeping: Time::ZERO,
+            twin_probe_at: Time::ZERO + TWIN_PROBE_INTERVAL,
             own_proposals: BTreeMap::new(),
             drive_seconds: DurationHistogram::new("cairn_meta_drive_seconds", Vec::new()),
             turn_seconds: DurationHistogram::new("cairn_meta_turn_seconds", Vec::new()),
@@ -482,7 +494,12 @@ impl Driver {
 
     fn handle(&mut self, event: Event) -> Option<ExitReason> {
         match event {
-            Event::Message { from, sender, bytes } => self.handle_message(from, sender, &bytes),
+            Event::Message {
+                from,
+                sender,
+                space,
+                bytes,
+            } => self.handle_message(from, sender, space, &bytes),
             Event::SnapshotFetched(offer, received) => {
                 return self.install(&offer, received).err().map(ExitReason::Failed);
             }
@@ -497,6 +514,8 @@ impl Driver {
                 let cx = Context::of(&self.node, self.now(), unix_ms());
                 look(&mut self.leader, &cx);
             }
+            // Only the probe for twins goes to this server's own id, and always to its recorded address.
+            Event::Unreachable(id) | Event::MemberLocated(id, _) if id == self.local.id => {}
             Event::Unreachable(id) => self.node.report_unreachable(id),
             Event::MemberLocated(id, address) => self.transport.record_address(id, &address),
             Event::TransferLeadership => self.node.transfer_leadership(),
@@ -506,7 +525,7 @@ impl Driver {
         None
     }
 
-    fn handle_message(&mut self, from: u64, sender: MemberInfo, bytes: &[u8]) {
+    fn handle_message(&mut self, from: u64, sender: MemberInfo, space: Option<DiskSpace>, bytes: &[u8]) {
         let directory = sender.directory;
         if let Some(refusal) = self.reject(from, directory) {
             tracing::warn!(from, "{refusal}");
@@ -516,9 +535,17 @@ impl Driver {
                 .insert((from, directory), refusal);
             return;
         }
+        let cx = Context::of(&self.node, self.now(), unix_ms());
+        if let Err(refusal) = self.leader.screen_member(&cx, from, &sender) {
+            if refusal.code == Code::Duplicate {
+                lock(&self.rejections).insert((from, sender.program.run), refusal);
+            }
+            return;
+        }
         let address = sender.address.clone();
         self.transport.record_address(from, &address);
         self.leader.handle_member_message(from, sender, self.now());
+        self.leader.record_disk_space(from, space);
         match self.node.step(bytes) {
             Ok(()) => {}
             Err(StepError::WithoutState) if self.is_fetching => {}
@@ -714,11 +741,32 @@ impl Driver {
         }
         self.last_housekeeping = now;
         self.node.campaign_early();
+        self.probe_for_twin(now);
+        self.leader.record_disk_space(self.local.id, *self.local.space.borrow());
         self.update_metrics();
         self.leader
             .record_root_step(self.local.id, self.transport.succession().signer.step());
         for (client, principal) in lock(&self.waiters).take_closed_streams() {
             self.leader.handle_watch_closed(client, principal);
+        }
+    }
+
+    /// Reveals this server to its original, if it runs on a copy of the leader's directory. Raft never sends to its own
+    /// id, so the leader would not learn of such a twin. The receiver drops the message unread.
+    fn probe_for_twin(&mut self, now: Time) {
+        if self.node.status().leader != 0 {
+            self.twin_probe_at = now + TWIN_PROBE_INTERVAL;
+            return self.transport.disconnect(self.local.id);
+        }
+        let state = self.node.state();
+        if let Some(own) = state
+            .members()
+            .get(&self.local.id)
+            .filter(|_| now >= self.twin_probe_at)
+        {
+            self.twin_probe_at = now + TWIN_PROBE_INTERVAL;
+            self.transport
+                .send(self.local.id, Some(&own.address), state.cluster(), vec![0]);
         }
     }
 

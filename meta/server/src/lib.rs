@@ -4,7 +4,8 @@
 //! - `driver` is the thread that owns the Raft node and the leader.
 //! - `api` has the gRPC services. A handler decodes its request, authorizes the caller, calls the core on the driver
 //!   thread, and encodes the response.
-//! - `log` stores the Raft log in sled, and snapshots in files.
+//! - `log` stores the Raft log in sled, and snapshots in files. `disk_space` watches their file system.
+//! - `notifier` sends notifications to webhooks and mail servers.
 //! - `listener` accepts TLS connections, and `transport` sends Raft messages to the other members.
 //!
 //! The design is described in `meta/DESIGN.md`.
@@ -16,10 +17,12 @@ mod backups;
 mod bootstrap;
 pub mod config;
 mod discovery;
+mod disk_space;
 mod driver;
 mod fair_queue;
 mod listener;
 pub mod log;
+mod notifier;
 mod process;
 mod signer;
 mod streams;

@@ -27,7 +27,7 @@ use crate::api::call::ServiceContext;
 use crate::api::metered::MeteredService;
 use crate::config::MetaConfig;
 use crate::log::sled::{Identity, SledLogStore};
-use crate::{bootstrap, discovery, driver, listener, signer};
+use crate::{bootstrap, discovery, disk_space, driver, listener, signer};
 use cairn_meta::limits::{RPC_WINDOW_BYTES, RPCS_PER_CONNECTION_MAX};
 use cairn_meta::log::{LogContents, LogError};
 use cairn_meta::raft::{MetaNode, NodeConfig, NodeError};
@@ -86,6 +86,12 @@ impl MetaError {
             MetaError::Node(NodeError::Level(_)) | MetaError::Log(LogError::Level(..))
         )
     }
+
+    /// Whether the server has stopped for lack of disk space, inodes, file descriptors or memory. Its data is intact,
+    /// but only a new process can open it again.
+    pub fn is_exhausted(&self) -> bool {
+        matches!(self, MetaError::Log(error) | MetaError::Node(NodeError::Log(error)) if error.is_exhausted())
+    }
 }
 
 /// Runs a metadata server until `shutdown` completes. While there is no leader, it searches for the other members at
@@ -135,7 +141,7 @@ async fn run_until(
     config: MetaConfig,
     listed: MetaClient,
     files: watch::Receiver<Credential>,
-    shutdown: Boxed<'_, ()>,
+    mut shutdown: Boxed<'_, ()>,
 ) -> Result<(), MetaError> {
     check(&config)?;
     cairn_wire::tcp::raise_backlog(&listener).map_err(|error| MetaError::Listen(config.listen, error))?;
@@ -152,15 +158,24 @@ async fn run_until(
         Some(port) => Some(serve_metrics(port, &identity).await.map_err(MetaError::Metrics)?),
         None => None,
     };
+    if config.join.is_some() || bootstrap::is_used(&config.dir) {
+        tokio::select! {
+            () = disk_space::wait_for_room(&config.dir) => {}
+            () = &mut shutdown => return Ok(()),
+        }
+    }
+    let (measured, space) = watch::channel(disk_space::measure(&config.dir));
     let configured = config.clone();
     let opened = tokio::task::spawn_blocking(move || open(&configured)).await;
     let (node, Identity { id, directory }) = opened.map_err(|error| MetaError::Service(error.to_string()))??;
     let known = node.state().members().get(&id);
     let local = LocalMember {
+        instance_id: cairn_api::instance::of_listener(listener.local_addr().unwrap_or(config.listen)),
         id,
         address: address(&config, &listener, known.map(|member| member.address.as_str()))?,
         directory,
         dir: config.dir.clone(),
+        space,
         program: Program {
             host: cairn_api::host_name(),
             version: cairn_api::version().to_string(),
@@ -172,21 +187,13 @@ async fn run_until(
     tracing::info!(id, address = %local.address, dir = %config.dir.display(), "metadata server starting");
     let join_at = config.join.clone().filter(|_| node.state().cluster().is_none());
     let (handle, events) = driver::channel(Succession::open(&config.dir, signer, node.state())?);
-    let audit = config.audit_log.as_ref().map(|path| {
-        AuditLog::open(path, directory, handle.audit_limiter.clone())
-            .map_err(|error| MetaError::Config(format!("can't open the audit log {}: {error}", path.display())))
-    });
+    let audit = config
+        .audit_log
+        .as_ref()
+        .map(|path| AuditLog::open(path, directory, handle.audit_limiter.clone()));
     let transport = Transport::new(handle.clone(), local.clone());
     let backups = Arc::new(Backups::new(&config, id));
-    let driver = Driver::new(
-        local.clone(),
-        node,
-        events,
-        transport,
-        &handle,
-        audit.transpose()?,
-        config.planted,
-    );
+    let driver = Driver::new(local.clone(), node, events, transport, &handle, audit, config.planted);
     let (ended, end) = oneshot::channel();
     let thread = std::thread::Builder::new().name(format!("meta-{id}")).spawn(move || {
         // The receiver is gone if the gRPC service exited first.
@@ -195,6 +202,10 @@ async fn run_until(
     let thread = thread.map_err(|error| MetaError::Service(format!("can't start a thread: {error}")))?;
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(backups.run(handle.clone()));
+    tasks.spawn(disk_space::run(config.dir.clone(), measured, handle.succession.clone()));
+    let reports = cairn_api::impairments::report(listed.clone(), watch::channel(format!("meta/{id}")).1);
+    tasks.spawn(async move { match reports.await {} });
+    tasks.spawn(crate::notifier::run(handle.clone()));
     tasks.spawn(discovery::run(listed, local.identity.clone(), handle.clone()));
     match join_at {
         Some(others) => tasks.spawn(join(others, local.clone(), handle.clone())),

@@ -45,6 +45,8 @@ struct Cards {
     /// Signed proof, presented by a peer, that the cluster's metadata has been recovered on other servers and this
     /// server is obsolete. Of several proofs, the one for the latest recovery is kept. `None` if there is none.
     later: Option<IncarnationCard>,
+    /// Whether `later` has yet to be written to the file.
+    is_unsaved: bool,
 }
 
 impl Cards {
@@ -59,7 +61,11 @@ impl Succession {
         let succession = Succession {
             dir: dir.to_path_buf(),
             signer,
-            cards: Mutex::new(Cards { own: None, later }),
+            cards: Mutex::new(Cards {
+                own: None,
+                later,
+                is_unsaved: false,
+            }),
             is_recovering: AtomicBool::default(),
             level: AtomicU32::default(),
         };
@@ -108,14 +114,26 @@ impl Succession {
         if !card.is_valid(&self.signer.identity().roots(), self.signer.identity().cluster()) {
             return;
         }
-        if cards.own.is_some()
-            && let Err(error) = file::write(&self.dir, FILE, MAGIC, FORMAT, &card.to_bytes())
-        {
+        cards.is_unsaved = cards.own.is_some();
+        cards.later = Some(card);
+        if let Err(error) = self.save(&mut cards) {
             tracing::error!("{error}");
         }
-        cards.later = Some(card);
         drop(cards);
         self.announce();
+    }
+
+    /// Repeats the write of the proof that this server is superseded, if that has failed. Its error is already logged.
+    pub(crate) fn save_if_unsaved(&self) {
+        let _ = self.save(&mut lock(&self.cards));
+    }
+
+    fn save(&self, cards: &mut Cards) -> Result<(), LogError> {
+        if let Some(later) = cards.later.as_ref().filter(|_| cards.is_unsaved) {
+            file::write(&self.dir, FILE, MAGIC, FORMAT, &later.to_bytes())?;
+        }
+        cards.is_unsaved = false;
+        Ok(())
     }
 
     /// Exchanges signed incarnation numbers, which each recovery of lost metadata raises, with the servers at all
@@ -179,6 +197,7 @@ impl Succession {
             Cards {
                 own: Some(_),
                 later: Some(later),
+                ..
             } => Err(superseded(later)),
             _ => Ok(()),
         }

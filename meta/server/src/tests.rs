@@ -149,6 +149,7 @@ fn device(number: u8) -> RegisterDevice {
 
 fn registration(number: u8) -> RegisterNodeRequest {
     RegisterNodeRequest {
+        instance_id: 0,
         name: format!("node-{number}"),
         run_id: vec![number; 16],
         location: None,

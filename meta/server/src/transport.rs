@@ -87,6 +87,11 @@ impl Transport {
         self.addresses.record(id, address);
     }
 
+    /// Closes the connection to member `id`, if there is one.
+    pub(crate) fn disconnect(&mut self, id: u64) {
+        self.peers.remove(&id);
+    }
+
     pub(crate) fn send(&mut self, to: u64, address: Option<&str>, cluster: Option<ClusterId>, message: Vec<u8>) {
         if self.succession().is_superseded() {
             return;
@@ -239,7 +244,9 @@ impl Link {
             version: self.local.program.version.clone(),
             feature_level: self.local.program.level.0,
             run: self.local.program.run,
+            instance_id: self.local.instance_id,
             host: self.local.program.host.clone(),
+            disk_space: *self.local.space.borrow(),
             root_step: self.handle.succession.signer.step().0,
             incarnation: self.handle.succession.incarnation().0,
         };

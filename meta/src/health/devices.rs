@@ -86,8 +86,7 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
         return Some((
             ProblemCode::DeviceDamaged,
             format!(
-                "{name} has {} corrupt or unreadable blocks{metadata}: reads are served from other replicas; check \
-                 the disk",
+                "{name} has {} corrupt or unreadable blocks{metadata}: check the disk",
                 scrub.damaged_blocks
             ),
         ));

@@ -25,6 +25,13 @@ pub(crate) fn update(cluster: &ClusterView<'_>) {
     set("cairn_meta_repair_workers", totals.repair_workers);
     set("cairn_meta_repair_bytes_per_second", totals.bytes_per_second);
     let (waiting, longest) = cluster.leader.waits().totals();
+    let with_errors = cluster
+        .is_leader
+        .then(|| cluster.volumes_with_errors(&super::operator()));
+    set(
+        "cairn_meta_volumes_with_guest_errors",
+        with_errors.map_or(0, |ids| ids.len() as u64),
+    );
     set("cairn_meta_volumes_waiting", waiting as u64);
     set("cairn_meta_longest_wait_seconds", longest.as_secs());
     set(
@@ -40,6 +47,9 @@ pub(crate) fn update(cluster: &ClusterView<'_>) {
     update_exports(cluster);
     update_versions(cluster);
     update_tenants(cluster);
+    let receivers = cluster.state.receivers().values().filter(|_| cluster.is_leader);
+    let pending: usize = receivers.map(|it| cluster.state.pending_notifications(it.id)).sum();
+    set("cairn_meta_notifications_pending", pending as u64);
     set("cairn_meta_events", cluster.state.last_event());
 }
 

@@ -1,35 +1,116 @@
-//! Health checks of guests: I/O that is blocked, and exports (the processes that serve volumes to VMs) that are down.
+//! Health checks of guests: I/O that is blocked or has failed, and exports (the processes that serve volumes to VMs)
+//! that are down. Whatever a tenant can cause or forge at will is only the notice `tenant-guests` (rule E3).
+
+use std::collections::BTreeMap;
 
 use cairn_api::ProblemCode;
-use cairn_api::admin::*;
-use cairn_api::admin::{GuestWait, Problem, WaitReason};
+use cairn_api::admin::{Export, GuestErrorCause, GuestWait, Problem, Severity, State, WaitReason};
 use cairn_proto::ids::VolumeId;
+use cairn_proto::replication::Room;
 
-use crate::leader::ClusterView;
-use crate::limits::UNHEALTHY_MAX;
+use super::NAMES_MAX;
+use crate::leader::{ClusterView, guest_errors, waits};
+use crate::limits::{PROBLEMS_PER_CODE_MAX, UNHEALTHY_MAX};
 use crate::queries::exports::to_export;
-use crate::state::access::Access;
+use crate::state::access::{Access, Rpc};
+use crate::state::exports;
 
-/// Maximum number of volumes with blocked guest I/O that each get their own health problem in the cluster status. One
-/// more problem counts the rest.
-const PROBLEMS_MAX: usize = 10;
+/// Maximum number of volumes that each get their own problem with one code. One more problem counts the rest.
+const PROBLEMS_MAX: usize = PROBLEMS_PER_CODE_MAX - 1;
 
-/// Converts the first `PROBLEMS_MAX` of `waits` (guests whose I/O is blocked) to health problems, plus one that counts
-/// the rest. Skips guests blocked by their tenant's quota, which the problem `tenant-full` covers.
-pub(super) fn waiting(cluster: &ClusterView<'_>, waits: &[GuestWait]) -> Vec<Problem> {
-    let is_at_quota = |wait: &GuestWait| {
-        let volume = cluster.state.volumes().get(&VolumeId(wait.volume_id));
-        let tenant = volume.and_then(|it| cluster.state.tenants().get(&it.tenant));
-        wait.reason() == WaitReason::Space && tenant.is_some_and(|it| it.is_full)
-    };
-    let waits = Vec::from_iter(waits.iter().filter(|wait| !is_at_quota(wait)));
-    let named = waits.iter().take(PROBLEMS_MAX).map(|wait| {
+fn expects_room(cluster: &ClusterView<'_>, volume: VolumeId) -> bool {
+    cluster.room_of(volume).into_iter().max() == Some(Room::Expected)
+}
+
+/// The findings for the notice `tenant-guests`, by tenant: their number, and the descriptions of the first few.
+#[derive(Default)]
+struct TenantNotices<'a>(BTreeMap<&'a str, (usize, Vec<String>)>);
+
+impl<'a> TenantNotices<'a> {
+    fn add(&mut self, tenant: &'a str, describe: impl FnOnce() -> String) {
+        let (count, descriptions) = self.0.entry(tenant).or_default();
+        *count += 1;
+        if descriptions.len() < NAMES_MAX {
+            descriptions.push(describe());
+        }
+    }
+
+    fn into_problems(self, access: &Access) -> Vec<Problem> {
+        let problems = self.0.into_iter().map(|(tenant, (count, descriptions))| {
+            let more = match count - descriptions.len() {
+                0 => String::new(),
+                more => format!("; and {more} more: see `cairn health guests`"),
+            };
+            let message = format!("tenant `{tenant}`: {}{more}", descriptions.join("; "));
+            let mut problem = Problem::new(ProblemCode::TenantGuests, message);
+            if access.tenants.iter().any(|own| own == tenant) {
+                problem.set_severity(Severity::Warning);
+            }
+            problem.about(tenant).with_extent(count as u64)
+        });
+        problems.collect()
+    }
+}
+
+/// Returns the problems of the guests that the caller may see. `waits` has those whose I/O is blocked.
+pub(super) fn check(cluster: &ClusterView<'_>, access: &Access, waits: &[GuestWait]) -> Vec<Problem> {
+    let mut notices = TenantNotices::default();
+    let mut problems = errors(cluster, access, &mut notices);
+    problems.extend(waiting(cluster, waits, &mut notices));
+    problems.extend(exports_down(cluster, access, &mut notices));
+    problems.extend(notices.into_problems(access));
+    problems
+}
+
+fn errors<'a>(cluster: &ClusterView<'a>, access: &Access, notices: &mut TenantNotices<'a>) -> Vec<Problem> {
+    let (critical, others): (Vec<VolumeId>, Vec<VolumeId>) = cluster
+        .volumes_with_errors(access)
+        .into_iter()
+        .partition(|id| cluster.errors_of(*id).any(|error| error.is_critical));
+    for id in others {
+        let describe = || guest_errors::of_volume(cluster, id).remove(0).message;
+        notices.add(&cluster.state.volumes()[&id].tenant, describe);
+    }
+    let named = critical.iter().take(PROBLEMS_MAX).map(|id| {
+        let volume = &cluster.state.volumes()[id].name;
+        let errors = guest_errors::of_volume(cluster, *id);
+        let advice = match errors[0].cause() {
+            GuestErrorCause::Damaged => "Restore the affected files, and restart the guest",
+            GuestErrorCause::Space | GuestErrorCause::Quota => "Add devices or free space, and restart the guest",
+            GuestErrorCause::Fenced => "Stop that guest, and restart it unless it already runs elsewhere",
+            GuestErrorCause::Refused | GuestErrorCause::Unspecified => "Read the export's log, and restart the guest",
+        };
+        let more = match errors.len() {
+            1 => String::new(),
+            _ => format!(" (`cairn volume show {volume}` lists more errors)"),
+        };
+        let message = format!(
+            "{}{more}. {advice}. If the guest needs no restart, run `cairn health ack {volume}`",
+            errors[0].message
+        );
+        Problem::new(ProblemCode::GuestErrors, message).about(volume)
+    });
+    let rest = summary(ProblemCode::GuestErrors, "guests got I/O errors", critical.len());
+    named.chain(rest).collect()
+}
+
+fn waiting<'a>(cluster: &ClusterView<'a>, waits: &[GuestWait], notices: &mut TenantNotices<'a>) -> Vec<Problem> {
+    let (critical, others): (Vec<&GuestWait>, Vec<&GuestWait>) = waits.iter().partition(|wait| wait.critical);
+    for wait in others {
+        if let Some(volume) = waits::known_volume(cluster.state, VolumeId(wait.volume_id)) {
+            notices.add(&volume.tenant, || wait.message.clone());
+        }
+    }
+    let named = critical.iter().take(PROBLEMS_MAX).map(|wait| {
         let advice = match wait.reason() {
             WaitReason::Attachment | WaitReason::Metadata => {
                 "Check the metadata servers and the log of the volume's export"
             }
             WaitReason::Replicas => "Check the volume's nodes, and the network between them and its export",
             WaitReason::Comparison => "No action is needed: I/O resumes automatically",
+            WaitReason::Space if expects_room(cluster, VolumeId(wait.volume_id)) => {
+                "Replicas are moving to make room; `cairn balance status` shows the progress"
+            }
             WaitReason::Space => "Add devices, or delete unneeded volumes and snapshots",
             WaitReason::Key => "Check the key-encryption keys configured for the volume's export",
             WaitReason::Origin => "Check the nodes that store that snapshot",
@@ -37,38 +118,53 @@ pub(super) fn waiting(cluster: &ClusterView<'_>, waits: &[GuestWait]) -> Vec<Pro
         };
         Problem::new(ProblemCode::GuestWaits, format!("{}. {advice}", wait.message)).about(&wait.volume)
     });
-    let more = waits.len().saturating_sub(PROBLEMS_MAX);
-    let others = Problem::new(
-        ProblemCode::GuestWaits,
-        format!("guest I/O is blocked on {more} more volumes"),
-    );
-    named
-        .chain((more > 0).then_some(others.with_extent(more as u64)))
-        .collect()
+    let rest = summary(ProblemCode::GuestWaits, "guest I/O is blocked", critical.len());
+    named.chain(rest).collect()
 }
 
-/// Returns a health problem for each export (a process that serves volumes to VMs) that is down and has guests. An
-/// export without guests is not reported, because its host may have been switched off to save power.
-pub(super) fn exports_down(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem> {
-    let down = cluster.needed_exports(State::Down).take(UNHEALTHY_MAX);
-    Vec::from_iter(down.map(|export| {
-        let Export {
-            name,
-            volume_count,
-            guests,
-            ..
-        } = to_export(cluster, access, export);
-        let volumes = match (guests.first(), volume_count) {
-            (None, _) => "volumes of other tenants".to_string(),
-            (Some(only), 1) => format!("`{}`", only.volume),
-            (Some(first), count) => format!("`{}` and {} more", first.volume, count - 1),
-        };
-        let message = format!(
-            "export `{name}` is down, so guests can't access {volumes}. Start the export. If its host is permanently \
-             lost, start the guests on another host and run `cairn export remove {name}`"
-        );
-        Problem::new(ProblemCode::ExportDown, message)
-            .about(name)
-            .with_extent(volume_count)
-    }))
+/// Returns the problem that stands for those of `volumes` affected volumes that get none of their own.
+fn summary(code: ProblemCode, finding: &str, volumes: usize) -> Option<Problem> {
+    let more = volumes.saturating_sub(PROBLEMS_MAX) as u64;
+    let message = format!("{finding} on {more} more volumes: `cairn health guests` lists all");
+    (more > 0).then(|| Problem::new(code, message).with_extent(more))
+}
+
+/// Returns a health problem for each export that is down and has guests. An export without guests is not reported,
+/// because its host may have been switched off to save power.
+fn exports_down<'a>(cluster: &ClusterView<'a>, access: &Access, notices: &mut TenantNotices<'a>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for export in cluster.needed_exports(State::Down) {
+        let principal = cluster.state.principals().get(&export.1.principal);
+        let tenants = principal.map_or(&[][..], |principal| &principal.profile.tenants[..]);
+        if let Some(tenant) = tenants.iter().find(|it| access.permits(Rpc::GetTenant, it, false)) {
+            notices.add(tenant, || export_down(cluster, access, export).message);
+        } else if tenants.is_empty() && problems.len() < UNHEALTHY_MAX {
+            let mut problem = export_down(cluster, access, export);
+            problem.message += &format!(
+                ". Start the export. If its host is permanently lost, start the guests on another host and run `cairn \
+                 export remove {}`",
+                export.0
+            );
+            problems.push(problem);
+        }
+    }
+    problems
+}
+
+fn export_down(cluster: &ClusterView<'_>, access: &Access, export: (&String, &exports::Export)) -> Problem {
+    let Export {
+        name,
+        volume_count,
+        guests,
+        ..
+    } = to_export(cluster, access, export);
+    let volumes = match (guests.first(), volume_count) {
+        (None, _) => "volumes of other tenants".to_string(),
+        (Some(only), 1) => format!("`{}`", only.volume),
+        (Some(first), count) => format!("`{}` and {} more", first.volume, count - 1),
+    };
+    let message = format!("export `{name}` is down, so guests can't access {volumes}");
+    Problem::new(ProblemCode::ExportDown, message)
+        .about(name)
+        .with_extent(volume_count)
 }

@@ -4,15 +4,25 @@
 //! A problem has a stable code, a subject (such as a node or a volume), an extent that grows when it gets worse, and a
 //! message that says what to do. Start times and mutes are added by the leader, in `leader/problems.rs`.
 
+mod affected;
 pub(crate) mod backups;
 pub(crate) mod devices;
+mod disk_space;
+mod disks;
 pub(crate) mod gauges;
 mod guests;
+mod headroom;
 mod nodes;
+mod paths;
+pub(crate) mod problem_gauges;
 mod progress;
 pub(crate) mod rebuild_estimate;
+mod rebuild_outlook;
+mod receivers;
 mod recovery;
 mod servers;
+mod services;
+mod slow_volumes;
 pub(crate) mod space;
 mod tenants;
 #[cfg(test)]
@@ -113,7 +123,8 @@ fn survey(cluster: &ClusterView<'_>, access: &Access) -> ClusterStatus {
     {
         let report = cluster.leader.report(id);
         response.devices += 1;
-        response.devices_up = response.devices_up.map(|up| up + u64::from(cluster.is_device_live(id)));
+        let is_up = convert::device_state(id, device, cluster) == admin::State::Up;
+        response.devices_up = response.devices_up.map(|up| up + u64::from(is_up));
         response.devices_unknown += u64::from(!cluster.is_leader || cluster.is_device_unknown(id));
         response.capacity_bytes += report.map_or(device.capacity_bytes, |report| report.capacity_bytes);
         response.used_bytes += report.map_or(device.used_bytes, |report| report.used_bytes);
@@ -140,25 +151,36 @@ fn survey(cluster: &ClusterView<'_>, access: &Access) -> ClusterStatus {
     let (pools, pool_problems) = space::survey(cluster);
     response.pools = pools;
 
+    let outlooks = rebuild_outlook::Outlooks::of(cluster, &unhealthy);
+    response.slow_volumes = slow_volumes::names(cluster, access);
     let problems = &mut response.problems;
     let mut report = |problem| problems.push(problem);
     recovery::check(cluster, &mut report);
     servers::check(cluster, &mut report);
+    disk_space::check(cluster, &mut report);
     nodes::check(cluster, &mut report);
     devices::check(cluster, &mut report);
-    volumes::check(cluster, &totals, &unhealthy, &mut report);
+    volumes::check(cluster, &totals, &unhealthy, &outlooks, &mut report);
     problems.extend(volumes::incomplete_count(&totals, is_partial, is_cut));
-    problems.extend(guests::waiting(cluster, &response.waits));
+    problems.extend(guests::check(cluster, access, &response.waits));
     problems.extend(clones);
     problems.extend(servers::mixed_versions(&response.versions));
     problems.extend(devices::slow(cluster));
-    problems.extend(guests::exports_down(cluster, access));
+    problems.extend(disks::check(cluster));
+    problems.extend(headroom::check(cluster));
+    problems.extend(cluster.leader.twin_problems(cluster.now));
+    problems.extend(paths::failing(cluster, access));
+    problems.extend(paths::stalled_copies(cluster, access));
+    problems.extend(slow_volumes::check(cluster, access));
+    problems.extend(services::check(cluster, access));
     problems.extend(pool_problems);
     problems.extend(space::misplaced(cluster, access));
     problems.extend(volumes::failing_schedules(cluster, access));
     problems.extend(volumes::unfinished(cluster, access));
     problems.extend(backups::check(cluster, access));
     problems.extend(tenants::check(cluster, access));
+    problems.extend(receivers::check(cluster, access));
+    affected::name_volumes(cluster, access, &unhealthy, problems);
 
     response.waits.truncate(UNHEALTHY_MAX);
     response.groups = totals.groups;
@@ -170,7 +192,7 @@ fn survey(cluster: &ClusterView<'_>, access: &Access) -> ClusterStatus {
     response.repairs = totals.repairs;
     let shown = unhealthy.iter().take(UNHEALTHY_MAX);
     response.unhealthy = shown
-        .map(|condition| convert::to_volume_health(condition, state, false))
+        .map(|condition| outlooks.annotate(condition, convert::to_volume_health(condition, state, false)))
         .collect();
     response
 }

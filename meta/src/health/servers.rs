@@ -13,12 +13,15 @@ use crate::limits::{BACKUP_OLD_S, VERSIONS_MAX};
 /// Returns a problem if there is no leader, or if this server can't judge the cluster's health yet.
 pub(super) fn leadership(cluster: &ClusterView<'_>) -> Option<Problem> {
     if cluster.status.leader == 0 {
-        return Some(Problem::new(
-            ProblemCode::NoLeader,
-            "the metadata servers have no leader (no quorum): I/O to attached volumes continues, but no changes are \
-             possible; start metadata servers until a majority is running"
-                .to_string(),
-        ));
+        let members = convert::members(cluster);
+        let up = members.iter().filter(|it| it.state() == admin::State::Up).count();
+        let message = format!(
+            "the metadata servers have no leader (no quorum): this server reaches {} of the {} others. Start those \
+             that are down. If they are running, this host is cut off, and I/O of its guests may be blocked",
+            up.saturating_sub(1),
+            members.len().saturating_sub(1)
+        );
+        return Some(Problem::new(ProblemCode::NoLeader, message));
     }
     if cluster.is_anything_unknown() {
         let why = match cluster.is_leader {

@@ -1,12 +1,14 @@
 //! Health checks of volumes: missing or damaged replicas, blocked clones, failing schedules and unfinished imports.
 
-use cairn_api::admin::{Health, Problem, VolumeHealth};
+use cairn_api::admin::{Health, Problem, RebuildOutlook, VolumeHealth};
 use cairn_api::{Code, ProblemCode};
 use cairn_proto::ids::VolumeId;
 
 use crate::convert;
 use crate::health::devices::is_full;
+use crate::health::rebuild_outlook::Outlooks;
 use crate::health::{NAMES_MAX, rebuild_estimate};
+use crate::leader::guest_errors;
 use crate::leader::heal::HealSettings;
 use crate::leader::heal::condition::{GroupCondition, HealthEvaluator, RepairState, Totals, VolumeCondition};
 use crate::leader::{ClusterView, waits};
@@ -17,13 +19,17 @@ use crate::state::access::{Access, Rpc};
 pub fn volume(cluster: &ClusterView<'_>, id: VolumeId) -> Option<VolumeHealth> {
     let mut condition = conditions(cluster).volume(id)?;
     rebuild_estimate::estimate(cluster.leader.observations(), cluster.now, &mut condition);
+    let outlooks = Outlooks::of(cluster, std::slice::from_ref(&condition));
     let mut health = VolumeHealth {
         wait: waits::of_volume(cluster, id),
+        errors: guest_errors::of_volume(cluster, id),
         device_full: convert::live_devices(cluster, id).iter().any(is_full),
-        ..convert::to_volume_health(&condition, cluster.state, true)
+        ..outlooks.annotate(&condition, convert::to_volume_health(&condition, cluster.state, true))
     };
     match health.state() {
-        Health::Healthy | Health::Unknown if health.wait.is_some() => health.set_state(Health::Degraded),
+        Health::Healthy | Health::Unknown if health.wait.is_some() || !health.errors.is_empty() => {
+            health.set_state(Health::Degraded)
+        }
         Health::Healthy if cluster.is_volume_unknown(id) => health.set_state(Health::Unknown),
         _ => {}
     }
@@ -44,6 +50,7 @@ pub(super) fn check(
     cluster: &ClusterView<'_>,
     totals: &Totals,
     unhealthy: &[VolumeCondition],
+    outlooks: &Outlooks,
     report: &mut impl FnMut(Problem),
 ) {
     let that = |filter: fn(&&VolumeCondition) -> bool| names(cluster, unhealthy.iter().filter(filter));
@@ -63,12 +70,7 @@ pub(super) fn check(
     }
     if totals.degraded > totals.in_maintenance {
         let volumes = describe_volumes(cluster, unhealthy, GroupCondition::is_degraded, "degraded");
-        let cure = match (totals.filling, HealSettings::of(cluster.state).timeout().as_secs()) {
-            (0, after) => {
-                format!("Cairn rebuilds a replica on another device once its device has been down for {after} s")
-            }
-            _ => "Cairn is rebuilding the missing replicas".to_string(),
-        };
+        let cure = degraded_remedy(cluster, totals, outlooks);
         report(
             Problem::new(ProblemCode::VolumesDegraded, format!("{volumes}. {cure}"))
                 .with_extent(totals.degraded - totals.in_maintenance),
@@ -97,9 +99,12 @@ pub(super) fn check(
             Problem::new(
                 ProblemCode::VolumesDamaged,
                 format!(
-                    "some blocks of {} are corrupt on a device and not repaired yet: reads are served from other \
-                     replicas",
-                    that(|condition| condition.damaged)
+                    "some blocks of {} are corrupt on a device and not repaired yet: {}",
+                    that(|condition| condition.damaged),
+                    match unhealthy.iter().any(|it| it.damaged && it.fewest_replicas() < 2) {
+                        true => "reads of them may fail, because no other replica is available",
+                        false => "reads use the other replicas, and fail only if all are damaged",
+                    }
                 ),
             )
             .with_extent(totals.damaged_volumes),
@@ -117,6 +122,23 @@ pub(super) fn check(
                 that(cared_for)
             ),
         ));
+    }
+}
+
+/// Describes what will restore the missing replicas of degraded volumes.
+fn degraded_remedy(cluster: &ClusterView<'_>, totals: &Totals, outlooks: &Outlooks) -> String {
+    let can_rebuild = outlooks.contains(RebuildOutlook::Possible);
+    let lacks_spare = totals.no_spare > 0 || outlooks.contains(RebuildOutlook::NoSpare);
+    let after = HealSettings::of(cluster.state).timeout().as_secs();
+    let add_node = "bring the nodes and devices that are down back online, or add a node";
+    match (can_rebuild || totals.filling > 0, lacks_spare) {
+        (true, true) => format!("No other device can hold some of the missing replicas: {add_node}"),
+        (false, true) => format!("No other device can hold the missing replicas: {add_node}"),
+        (true, false) if totals.filling > 0 => "Cairn is rebuilding the missing replicas".to_string(),
+        (true, false) => {
+            format!("Cairn rebuilds a replica on another device once its device has been down for {after} s")
+        }
+        (false, false) => "`cairn explain heal` shows what their repair is waiting for".to_string(),
     }
 }
 
@@ -195,9 +217,12 @@ pub(super) fn blocked_clones(
     access: &Access,
     unhealthy: &[VolumeCondition],
 ) -> Option<Problem> {
-    let unreadable = unhealthy
-        .iter()
-        .filter(|condition| condition.groups.iter().any(|group| group.reachable == 0));
+    let unreadable = unhealthy.iter().filter(|condition| {
+        condition
+            .groups
+            .iter()
+            .any(|group| group.reachable == 0 && !group.is_unconfirmed)
+    });
     let mut clones = cluster.state.clones_of(unreadable.map(|condition| condition.volume));
     clones.retain(|id| cluster.may_access(access, Rpc::GetVolume, *id));
     let count = clones.len();

@@ -5,6 +5,7 @@ use cairn_api::internal::*;
 use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, Revision, VolumeId};
 
 use crate::convert::{self, attachment_report, client_id, invalid};
+use crate::leader::guest_errors::Reporter;
 use crate::leader::heal::AttachmentReport;
 use crate::leader::{ClusterView, Context, Leader};
 use crate::limits::ATTACHMENT_REPORTS_MAX;
@@ -23,7 +24,7 @@ impl Leader {
         access: &Access,
         request: ReportAttachmentsRequest,
     ) -> Result<ReportAttachmentsResponse, Refusal> {
-        if request.reports.len().max(request.waits.len()) > ATTACHMENT_REPORTS_MAX {
+        if request.reports.len().max(request.waits.len()).max(request.errors.len()) > ATTACHMENT_REPORTS_MAX {
             return Err(invalid(format!(
                 "at most {ATTACHMENT_REPORTS_MAX} attachments can be reported at a time"
             )));
@@ -35,9 +36,21 @@ impl Leader {
             .collect::<Result<Vec<_>, _>>()?;
 
         cx.check_leader()?;
+        let reporter = Reporter {
+            is_tenant: !access.tenants.is_empty(),
+            client: match request.client_id.is_empty() {
+                true => Default::default(),
+                false => client_id(&request.client_id)?,
+            },
+        };
         for wait in request.waits {
-            self.record_wait(cx, access, wait);
+            self.record_wait(cx, access, reporter, wait);
         }
+        let settled = request
+            .errors
+            .iter()
+            .filter(|error| self.record_error(cx, access, reporter, error));
+        let settled_errors = settled.map(|error| error.number).collect();
         let advice = reports
             .into_iter()
             .zip(request.reports)
@@ -52,6 +65,7 @@ impl Leader {
             });
         Ok(ReportAttachmentsResponse {
             advice: advice.collect(),
+            settled_errors,
             digest: match request.digest {
                 Some(digest) => {
                     self.observations

@@ -9,6 +9,7 @@ use crate::leader::{ClusterView, Context, Leader};
 use crate::state::access::Access;
 use crate::state::command::Command;
 use crate::state::exports::{RegisterExport, RemoveExport};
+use crate::state::guests::{ARBITRATION_LEVEL, ArbitrateClaim, ClaimVolume};
 use crate::state::recovery::holder_unknown;
 use crate::state::{Refusal, command};
 
@@ -20,10 +21,20 @@ impl Leader {
     /// The soft state shows that the command is unsafe, or this leader is too new to know (`Busy`).
     pub fn prepare_command(&mut self, cx: &Context<'_>, access: &Access, command: &mut Command) -> Result<(), Refusal> {
         let state = cx.state;
+        if let Command::ArbitrateClaim(ArbitrateClaim { volume, claim, .. }) = command
+            && state.feature_level() < ARBITRATION_LEVEL
+        {
+            *command = Command::ClaimVolume(ClaimVolume {
+                volume: volume.clone(),
+                claim: claim.clone(),
+                dead: None,
+            });
+        }
         let dead_guest = |volume| self.observations.dead_guest(state.find(volume).ok()?.0, state, cx.now);
         match command {
             Command::Attach(attach) => self.prepare_attach(cx, access, attach)?,
             Command::ClaimVolume(claim) => claim.dead = dead_guest(&claim.volume),
+            Command::ArbitrateClaim(arbitrate) => self.prepare_claim(cx, arbitrate)?,
             Command::TrashVolume(trash) => trash.dead = dead_guest(&trash.volume),
             Command::ConfigureGroups(configure) => {
                 self.observations.defer_admissions(state, configure, cx.now)?;
@@ -43,6 +54,7 @@ impl Leader {
             | Command::DrainDevice(command::DrainDevice { unresponsive, .. }) => {
                 unresponsive.extend(self.known_unresponsive(state, cx.now)?);
             }
+            Command::AssignDevice(assign) => self.twins.forget(&state.identities_of_device(assign.device)),
             Command::RegisterNode(register) => {
                 for device in &mut register.devices {
                     device.displace = may_displace(&self.view(cx), &register.name, device.id.uuid)?;

@@ -1,24 +1,29 @@
-//! Tracks the hardware details that nodes report for their disks, and the drive bay LEDs that an operator has switched
-//! on.
+//! Tracks the hardware details and the health that nodes report for their disks, and the drive bay LEDs that an
+//! operator has switched on.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_api::admin::{DiskCondition, DiskHealth};
+use cairn_api::limits::{DISK_WARNINGS_MAX, DISKS_PER_DEVICE_MAX};
 use cairn_api::{FreeText, internal};
 use cairn_proto::ids::{DeviceId, NodeId};
 use cairn_proto::time::Time;
 
+use crate::leader::{ClusterView, Leader};
 use crate::limits::{HARDWARE_NOTES_MAX, LOCATE_MS, TEXT_BYTES_MAX};
 use crate::state::State;
 use crate::state::command::{Command, NoteHardware};
 use crate::state::nodes::Hardware;
 
-/// Pending hardware updates and locator LED requests. Both maps contain only registered devices.
+/// Pending hardware updates, disk health and locator LED requests. The maps contain only registered devices.
 #[derive(Debug, Default)]
 pub(crate) struct Disks {
     /// Hardware details that are not in the replicated state yet. If their proposal is lost, the next heartbeat
     /// supplies them again.
     pending: BTreeMap<DeviceId, Hardware>,
+    /// The health of each device's disks, from its latest heartbeat.
+    health: BTreeMap<DeviceId, Vec<DiskHealth>>,
     /// For each requested locator LED: the time until which it stays on, and the node's response.
     leds: BTreeMap<DeviceId, (Time, Option<internal::SlotLight>)>,
 }
@@ -42,6 +47,20 @@ impl Disks {
         {
             self.pending.insert(id, hardware);
         }
+    }
+
+    /// Records the health that a node reports for the disks of device `id`.
+    pub(crate) fn record_health(&mut self, id: DeviceId, reported: &[DiskHealth]) {
+        if self.health.get(&id).map_or(&[][..], Vec::as_slice) == reported {
+            return;
+        }
+        let bounded = reported.iter().take(DISKS_PER_DEVICE_MAX).map(|disk| DiskHealth {
+            disk: printable(&disk.disk),
+            warnings: Vec::from_iter(disk.warnings.iter().take(DISK_WARNINGS_MAX).map(|it| printable(it))),
+            unknown_reason: disk.unknown_reason.as_deref().map(printable),
+            ..*disk
+        });
+        self.health.insert(id, bounded.collect());
     }
 
     /// Returns a command that records pending hardware details, if there are any.
@@ -85,6 +104,24 @@ impl Disks {
             wanted.push((*id).into());
         }
         wanted
+    }
+}
+
+impl Leader {
+    /// Iterates over the devices whose latest heartbeat had a worn disk or one with a warning.
+    pub(crate) fn disks_with_findings(&self) -> impl Iterator<Item = &DeviceId> {
+        let has_finding = |disk: &DiskHealth| disk.condition() >= DiskCondition::Worn;
+        let all = self.disks.health.iter();
+        all.filter(move |(_, disks)| disks.iter().any(has_finding))
+            .map(|(id, _)| id)
+    }
+}
+
+impl ClusterView<'_> {
+    /// Returns the health of the disks behind device `id`. Empty if it is unknown, as for a device that is down.
+    pub(crate) fn disk_health(&self, id: &DeviceId) -> &[DiskHealth] {
+        let health = self.leader.disks.health.get(id).filter(|_| self.is_device_live(id));
+        health.map_or(&[], Vec::as_slice)
     }
 }
 

@@ -57,6 +57,8 @@ enum Proposer {
     Round,
     /// The recording of soft state, such as device reports. It has one proposal in flight at a time.
     Recording,
+    /// The recording of guests' errors. It has one proposal in flight at a time.
+    GuestErrors,
     SnapshotJobs(Proposal),
 }
 
@@ -89,6 +91,7 @@ impl Leader {
             self.duties.housekeeping_at = cx.now + HOUSEKEEPING_INTERVAL;
             if cx.now >= self.duties.review_at {
                 self.duties.review_at = cx.now + Duration::from_millis(CONDITION_INTERVAL_MS);
+                self.twins.expire(cx.now);
                 health::gauges::update(&self.view(cx));
                 self.review_problems(cx);
             }
@@ -103,6 +106,12 @@ impl Leader {
                 && let Some(command) = self.due_recording(cx)
             {
                 self.propose(cx, Proposer::Recording, None, command);
+            }
+            if cx.is_leader
+                && !self.duties.is_waiting(Proposer::GuestErrors)
+                && let Some(command) = self.errors.due(cx.state, cx.now)
+            {
+                self.propose(cx, Proposer::GuestErrors, None, command.into());
             }
         }
         if cx.is_leader {
@@ -125,6 +134,7 @@ impl Leader {
     pub fn handle_applied(&mut self, id: ProposalId, result: Result<Outcome, Refusal>) {
         match (self.duties.in_flight.remove(&id), result) {
             (Some(Proposer::SnapshotJobs(proposal)), result) => self.snapshot_jobs.applied(proposal, result),
+            (Some(Proposer::GuestErrors), result) => self.errors.applied(result.is_ok()),
             // Usually another change got in first. Each duty decides again from the new state.
             (_, Err(refusal)) => tracing::debug!("a proposal of the leader was not applied: {refusal}"),
             (_, Ok(_)) => {}
@@ -221,8 +231,11 @@ impl Leader {
             .or_else(|| self.view(cx).due_upgrade())
             .or(version)
             .or_else(|| self.due_member_update(cx))
+            .or_else(|| self.twins.due(state).map(Command::from))
             .or_else(|| state.due_expiry(clocks.agreed_ms()?).map(Command::from))
             .or_else(|| self.problems.due().map(Command::from))
+            .or_else(|| self.problem_log.due().map(Command::from))
+            .or_else(|| self.deliveries.due(state).map(Command::from))
             .or_else(|| self.waits.due(cx.now, clocks.stamp_ms()));
         if first.is_some() {
             return first;

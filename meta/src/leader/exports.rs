@@ -1,14 +1,20 @@
 //! Tracks which exports (the processes that serve volumes to VMs) are up, from their periodic reports.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_api::admin::State;
+use cairn_api::limits::REPORTED_GUESTS_MAX;
+use cairn_proto::ids::VolumeId;
 use cairn_proto::time::Time;
 
 use crate::leader::{ClusterView, Context, Leader};
 use crate::limits::EXPORT_SILENCE_MS;
 use crate::state::exports::{Export, RegisterExport};
 use crate::state::{Refusal, exports};
+
+/// For each export, by name: the ids of its open volumes, and whether each has a client that would miss a resize.
+pub(super) type FixedSizes = BTreeMap<String, Vec<(u64, bool)>>;
 
 impl Leader {
     /// Records that `export` is alive and returns its name. Returns `None` if the export is unknown, or has restarted
@@ -23,6 +29,19 @@ impl Leader {
         // Two processes with one identity must not overwrite each other's record every second. The newer process keeps
         // it.
         (!is_first && self.view(cx).export_state(&name) != State::Down).then_some(name)
+    }
+
+    /// Records which volumes of the export `name` have a client that would miss a resize.
+    pub fn record_fixed_sizes(&mut self, cx: &Context<'_>, name: &str, volumes: BTreeMap<u64, bool>) {
+        if volumes.is_empty() {
+            self.fixed_sizes.remove(name);
+            return;
+        }
+        let volumes = volumes.into_iter().take(REPORTED_GUESTS_MAX).collect();
+        self.fixed_sizes.insert(name.to_string(), volumes);
+        if self.fixed_sizes.len() > cx.state.exports.len() {
+            self.fixed_sizes.retain(|name, _| cx.state.exports.contains_key(name));
+        }
     }
 
     /// Returns the time of the last report of the export `name` to this leader.
@@ -40,6 +59,16 @@ impl ClusterView<'_> {
             None if is_recent(self.leader.observations.leader_since) => State::Unknown,
             _ => State::Down,
         }
+    }
+
+    /// Returns whether a guest of volume `id` keeps the old size after a resize. `None` if the export that has the
+    /// volume attached has not reported on it.
+    pub fn guest_keeps_size(&self, id: VolumeId) -> Option<bool> {
+        let holder = self.state.volumes().get(&id)?.holder.as_ref()?;
+        let is_holder = |it: &Export| it.principal == holder.principal && it.ids.contains(&holder.client.0);
+        let (name, _) = self.state.exports.iter().find(|(_, export)| is_holder(export))?;
+        let volumes = self.leader.fixed_sizes.get(name)?;
+        volumes.iter().find(|(volume, _)| *volume == id.0).map(|(_, it)| *it)
     }
 
     /// Returns the exports (processes that serve volumes to VMs) whose liveness state is `wanted` and that serve at

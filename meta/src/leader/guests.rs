@@ -1,5 +1,5 @@
-//! The leader's record of what exports report about their guests. It informs operators and guards against mistakes, but
-//! is not a lock.
+//! The leader's record of what exports report about their guests. It informs operators, guards against mistakes, and
+//! shows whether a guest is alive (rule D10).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::Unbounded;
@@ -9,18 +9,23 @@ use cairn_api::admin::GuestState;
 use cairn_api::internal::*;
 use cairn_api::limits::REPORTED_GUESTS_MAX;
 use cairn_api::{Code, FreeText};
-use cairn_proto::ids::{ExportId, GuestName, VolumeId};
+use cairn_proto::ids::{ClientId, ExportId, GuestName, GuestTurn, VolumeId};
 use cairn_proto::limits::GUEST_MESSAGE_BYTES_MAX;
 use cairn_proto::time::Time;
 
-use crate::convert::{invalid, parse};
+use crate::convert::{client_id, invalid, parse};
+use crate::leader::heal::liveness::ExportEvidence;
 use crate::leader::snapshot_jobs::FreezeResponse;
 use crate::leader::{ClusterView, Context, Leader};
-use crate::limits::{GUEST_REPORT_SILENCE_MS, GUEST_REPORTS_MAX, OFFERED_VOLUMES_MAX};
+use crate::limits::{
+    EXPORT_CLIENTS_MAX, GUEST_REPORT_SILENCE_MS, GUEST_REPORTS_MAX, GUEST_SILENCE_MS, OFFERED_VOLUMES_MAX,
+};
 use crate::state::Refusal;
 use crate::state::access::{Access, Rpc};
 use crate::state::command::VolumeRef;
 use crate::state::events::EventKind;
+use crate::state::guests::ArbitrateClaim;
+use crate::state::model::Volume;
 
 /// The latest report about the VMs on a host, sent by the export process that serves their volumes.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -39,6 +44,8 @@ pub(crate) struct GuestReports {
     /// The latest report of each export process about the VMs that it serves, by principal and export id. Only
     /// non-empty reports are stored, and those are rare.
     reports: BTreeMap<(String, ExportId), GuestReport>,
+    /// The clients in the process that sent each export's last report, by principal and export id.
+    clients: BTreeMap<(String, ExportId), Vec<ClientId>>,
     prune_at: Time,
 }
 
@@ -49,12 +56,14 @@ impl GuestReports {
         if now >= self.prune_at {
             self.prune_at = now + SILENCE;
             self.last_seen.retain(|_, exports| {
-                exports.retain(|_, at| now < *at + SILENCE);
+                exports.retain(|_, at| now < *at + Duration::from_millis(GUEST_SILENCE_MS));
                 !exports.is_empty()
             });
             let last_seen = &self.last_seen;
-            self.reports
-                .retain(|(name, export), _| last_seen.get(name).is_some_and(|own| own.contains_key(export)));
+            let is_known =
+                |(name, export): &(String, ExportId)| last_seen.get(name).is_some_and(|own| own.contains_key(export));
+            self.reports.retain(|key, _| is_known(key));
+            self.clients.retain(|key, _| is_known(key));
         }
         let own = self.last_seen.entry(principal.to_string()).or_default();
         if own.len() >= GUEST_REPORTS_MAX.0 && !own.contains_key(&export) {
@@ -68,6 +77,40 @@ impl GuestReports {
             && own.take_while(|(other, _)| other.0 == principal).count() < GUEST_REPORTS_MAX.1
         {
             self.reports.insert(key, report);
+        }
+    }
+
+    fn record_clients(&mut self, principal: &str, export: ExportId, clients: Vec<ClientId>) {
+        if self
+            .last_seen
+            .get(principal)
+            .is_some_and(|own| own.contains_key(&export))
+        {
+            self.clients.insert((principal.to_string(), export), clients);
+        }
+    }
+
+    /// Returns the evidence in the reports about the guest of `volume`. Any process of an export can see whether a
+    /// guest's process exists, but only the process that holds the volume vouches for a connection.
+    fn evidence(&self, id: VolumeId, volume: &Volume) -> ExportEvidence {
+        let Some(guest) = volume.guests.guest.as_ref().map(|owner| &owner.guest) else {
+            return ExportEvidence::default();
+        };
+        let holder = volume.holder.as_ref().filter(|_| volume.is_guest_held());
+        let is_holder = |principal: &String| {
+            let clients = self.clients.get(&(principal.clone(), guest.export));
+            holder
+                .zip(clients)
+                .is_some_and(|(holder, clients)| holder.principal == *principal && clients.contains(&holder.client))
+        };
+        let times = self.last_seen.iter().filter_map(|(principal, exports)| {
+            exports
+                .get(&guest.export)
+                .filter(|_| guest.process.is_some() || is_holder(principal))
+        });
+        ExportEvidence {
+            reported_at: times.max().copied(),
+            has_exited: self.is_dead(id, guest.name),
         }
     }
 
@@ -106,7 +149,13 @@ impl Leader {
         request: ReportGuestsRequest,
     ) -> Result<ReportGuestsResponse, Refusal> {
         cx.check_leader()?;
-        if request.plugged.len().max(request.dead.len()).max(request.freezes.len()) > REPORTED_GUESTS_MAX {
+        let lengths = [
+            request.plugged.len(),
+            request.dead.len(),
+            request.freezes.len(),
+            request.gone.len(),
+        ];
+        if lengths.iter().any(|length| *length > REPORTED_GUESTS_MAX) {
             return Err(invalid(format!(
                 "at most {REPORTED_GUESTS_MAX} guests can be reported per request"
             )));
@@ -130,11 +179,52 @@ impl Leader {
             }
         }
         self.guests.record(&access.name, export, report, cx.now);
+        let clients = request.client_ids.iter().take(EXPORT_CLIENTS_MAX);
+        let clients = clients.filter_map(|id| client_id(id).ok()).collect();
+        self.guests.record_clients(&access.name, export, clients);
+        response.contested = self.contested_guests(cx, access, export);
+        for gone in request.gone.iter().filter(|it| response.contested.contains(it)) {
+            self.observations
+                .record_guest_gone(VolumeId(gone.volume_id), GuestTurn(gone.turn), cx.now);
+        }
         response.freezes = self.freeze_orders(access, export, &request.freezes);
         if let Some(event) = request.volumes_after_event {
             (response.volumes, response.last_event) = volumes_after(&self.view(cx), access, event);
         }
         Ok(response)
+    }
+
+    /// Adds the leader's finding about the volume's current guest to `command`.
+    pub(super) fn prepare_claim(&mut self, cx: &Context<'_>, command: &mut ArbitrateClaim) -> Result<(), Refusal> {
+        let (id, volume) = cx.state.find(&command.volume)?;
+        let is_contested = !command.claim.kind.is_leaving() && volume.guests.is_contested_by(&command.claim);
+        let export = match is_contested {
+            true => self.guests.evidence(id, volume),
+            false => ExportEvidence::default(),
+        };
+        command.liveness = self
+            .observations
+            .guest_liveness(cx.state, id, &command.claim, export, cx.now);
+        command.turn = volume.guests.turn;
+        Ok(())
+    }
+
+    /// Returns the guests of `export` whose volume a new guest is waiting for. The export checks whether they exist.
+    fn contested_guests(&self, cx: &Context<'_>, access: &Access, export: ExportId) -> Vec<ContestedGuest> {
+        let cluster = self.view(cx);
+        let guests = self.observations.contested_volumes().filter_map(|id| {
+            let guests = &cx.state.volumes().get(&id)?.guests;
+            let guest = guests.named().filter(|guest| guest.export == export)?;
+            cluster
+                .may_access(access, Rpc::ReportGuests, id)
+                .then(|| ContestedGuest {
+                    volume_id: id.0,
+                    guest_id: guest.name.to_string(),
+                    process: guest.process,
+                    turn: guests.turn.0,
+                })
+        });
+        guests.take(REPORTED_GUESTS_MAX).collect()
     }
 
     /// Records an export's `responses` to orders to freeze or thaw a VM's file systems for a snapshot. Returns the

@@ -81,6 +81,10 @@ impl Leader {
             unreachable: None,
             node_principal: node.map(|node| state.nodes()[&node].principal.clone()),
             devices_up: up.len() as u32,
+            paths: match request.wants_paths {
+                true => self.view(cx).all_path_targets(),
+                false => Vec::new(),
+            },
             io_engines: io_engines.into_iter().map(str::to_string).collect(),
             member_id: gets_id.then(|| self.hosts.offer_id(state, &access.name)),
         })

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use cairn_api::Code;
+use cairn_api::internal::DiskSpace;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 use cairn_trust::RootStep;
@@ -29,6 +30,8 @@ pub struct MemberInfo {
     pub program: Program,
     /// The step of a root key rotation that the server has reached.
     pub root_step: RootStep,
+    /// Distinguishes a restart of the server from a twin: see `cairn_api::instance`. 0 if unknown.
+    pub instance_id: u64,
 }
 
 /// Information from the latest Raft message of another metadata server.
@@ -40,6 +43,7 @@ pub(crate) struct SeenMember {
     /// The server's wall clock at the time `last_seen`, as Unix time in milliseconds.
     pub(crate) unix_ms: u64,
     pub(crate) program: Program,
+    pub(crate) instance_id: u64,
 }
 
 impl Leader {
@@ -52,6 +56,7 @@ impl Leader {
             unix_ms,
             program,
             root_step,
+            instance_id,
         } = info;
         if self.config.planted.is(Planted::WrongClockRemembered)
             && let Some(seen) = self.members.get_mut(&from)
@@ -69,8 +74,21 @@ impl Leader {
                 last_seen: now,
                 unix_ms,
                 program,
+                instance_id,
             },
         );
+    }
+
+    /// Records the state of the file system of metadata server `id`, which may be this server. `None` means unknown.
+    pub fn record_disk_space(&mut self, id: u64, space: Option<DiskSpace>) {
+        match space {
+            Some(space) => self.disk_spaces.insert(id, space),
+            None => self.disk_spaces.remove(&id),
+        };
+    }
+
+    pub(crate) fn disk_space(&self, id: u64) -> Option<&DiskSpace> {
+        self.disk_spaces.get(&id)
     }
 
     /// Returns the version of Cairn that metadata server `id` last reported.
@@ -248,6 +266,7 @@ mod tests {
         assert_eq!(check(&mut leader, 0, 10), Err(Code::NotReady));
         assert_eq!(check(&mut leader, 0, MEMBER_SILENCE_MS), Err(Code::MemberNeeded));
         let seen = SeenMember {
+            instance_id: 0,
             unix_ms: 0,
             program: Default::default(),
             address: "m3:1".into(),

@@ -6,18 +6,23 @@ pub mod backups;
 pub mod clocks;
 mod commands;
 mod context;
+pub mod deliveries;
 mod devices;
 mod disks;
 mod duties;
 pub mod exports;
+pub(crate) mod guest_errors;
 mod guests;
 pub mod heal;
 mod hosts;
+mod impairments;
 pub mod keys;
 mod liveness;
 pub(crate) mod load;
 pub mod members;
 pub mod nodes;
+mod paths;
+mod problem_log;
 pub mod problems;
 pub mod readers;
 pub mod recovery;
@@ -29,6 +34,7 @@ mod snapshots;
 pub mod stale_state;
 #[cfg(test)]
 pub(crate) mod testing;
+pub mod twins;
 mod upgrade;
 pub(crate) mod waits;
 
@@ -103,16 +109,22 @@ pub struct Leader {
     duties: duties::Duties,
 
     members: BTreeMap<u64, SeenMember>,
+    /// Latest known state of each metadata server's file system, including this server's, by member id.
+    disk_spaces: BTreeMap<u64, cairn_api::internal::DiskSpace>,
     /// Registration times of the nodes that have registered recently.
     registered: BTreeMap<NodeId, Time>,
     devices: devices::DeviceReports,
     disks: disks::Disks,
+    twins: twins::TwinTracker,
     listings: devices::ListingLimiter,
     /// Time of the last liveness report from each export (a process that serves volumes to VMs), by export name.
     exports: BTreeMap<String, Time>,
     guests: guests::GuestReports,
+    impairments: impairments::Impairments,
+    fixed_sizes: exports::FixedSizes,
     readers: readers::Readers,
     waits: waits::Waits,
+    errors: guest_errors::ErrorReports,
     load: load::Load,
     /// Liveness information and reports on which healing bases its decisions.
     observations: Observations,
@@ -129,6 +141,8 @@ pub struct Leader {
     watchers: BTreeSet<(ClientId, String)>,
 
     problems: problems::ProblemTracker,
+    problem_log: problem_log::ProblemLog,
+    deliveries: deliveries::Deliveries,
     slow_changes: SlowChanges,
     /// Unix time in milliseconds of this server's latest backup of the metadata, or of its start if it has made none.
     metadata_backup_ms: u64,
@@ -160,12 +174,18 @@ impl Leader {
         self.retention = Retention::new(cx.now);
         self.devices = Default::default();
         self.disks = Default::default();
+        self.twins = Default::default();
         self.exports.clear();
+        self.impairments = Default::default();
+        self.fixed_sizes = Default::default();
         self.waits = Default::default();
+        self.errors = Default::default();
         self.evidence = Default::default();
         self.keys = Default::default();
         self.root_steps = Default::default();
         self.problems = Default::default();
+        self.problem_log.reset();
+        self.deliveries.reset();
         self.slow_changes = Default::default();
         discarded
     }
@@ -190,6 +210,10 @@ impl Leader {
 
     pub(crate) fn load(&self) -> &load::Load {
         &self.load
+    }
+
+    pub(crate) fn impairments(&self) -> &impairments::Impairments {
+        &self.impairments
     }
 
     pub(crate) fn waits(&self) -> &waits::Waits {

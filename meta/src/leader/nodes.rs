@@ -10,6 +10,7 @@ use cairn_api::internal::{HeartbeatRequest, HeartbeatResponse};
 use cairn_proto::checksum::element_hash;
 use cairn_proto::ids::{DeviceId, Epoch, Generation, GroupId, GroupIndex, Layer, NodeId, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::limits::PINGING_CLIENTS_MAX;
 use cairn_proto::time::Time;
 use cairn_proto::volume_report::VolumeReport;
 
@@ -17,12 +18,14 @@ use crate::convert::{self, device_id, device_report, group_index, invalid, revok
 use crate::leader::devices::InventoryStamp;
 use crate::leader::retention::ViewBytes;
 use crate::leader::{ClusterView, Context, Leader};
+use crate::limits::NEARLY_FULL_PERCENT;
 use crate::limits::{
     DAMAGED_VOLUMES_MAX, DEVICES_PER_NODE_MAX, HELD_VOLUMES_MAX, NODE_HEARTBEAT_MS, RELAY_NODES_MIN, RESTART_SETTLE_MS,
     USAGE_PAGE_MAX,
 };
 use crate::state::access::Access;
 use crate::state::recovery::NO_RUN;
+use crate::state::space::percent;
 use crate::state::{Outcome, Refusal};
 
 impl Leader {
@@ -115,6 +118,10 @@ impl Leader {
         self.evidence
             .check_proof_requested(state, node, last_volume.unwrap_or(0))?;
         self.observations.handle_heartbeat(node, now);
+        let pinging = request.pinging_clients.iter().take(PINGING_CLIENTS_MAX);
+        let pinging = pinging.filter_map(|id| convert::client_id(id).ok());
+        self.observations.record_pings(node, pinging, now);
+        self.record_node_instance(state, node, request.instance_id, now);
         self.observations
             .record_damaged(node, request.damaged.iter().copied().map(VolumeId), state);
 
@@ -142,13 +149,17 @@ impl Leader {
             let report = device_report(device)?;
             let id = report.id;
             if !is_own(&self.view(cx), access, node, &id) {
+                response.register_again |= !report.failed;
                 continue;
             }
 
             self.observations.record_device(id, now);
             self.mark_if_urgent(&report, state);
             let stamp = InventoryStamp::at(&id, device.inventory_digest, state, &self.observations);
-            let wants_inventory = self.record_device(report, stamp, now);
+            // Writes may be waiting for the space of replicas that have moved away.
+            let must_free = percent(report.used_bytes, report.capacity_bytes) >= NEARLY_FULL_PERCENT
+                && self.observations.has_space_to_free(state, &id);
+            let wants_inventory = self.record_device(report, stamp, now) || must_free;
             let wants_usage = !self.observations.usage.has_full_report(&id);
             for (is_wanted, list) in [
                 (wants_inventory, &mut response.send_inventory),
@@ -160,6 +171,7 @@ impl Leader {
                 }
             }
             self.disks.record_hardware(state, id, device.hardware.as_ref());
+            self.disks.record_health(id, &device.disks);
             self.evidence.record_last_volume(state, id, device.last_volume_id);
             self.record_write_cache(&id, device.write_cache());
             self.record_io_engine(&id, single_line(&device.io_engine, crate::limits::TEXT_BYTES_MAX));

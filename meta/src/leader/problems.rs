@@ -7,9 +7,11 @@ use cairn_api::admin::{ClusterStatus, Problem, Severity};
 use cairn_api::{ProblemCode, admin};
 
 use crate::health;
+use crate::health::problem_gauges::ProblemGauges;
 use crate::leader::{Context, Leader};
 use crate::state::access::{Access, Rpc};
 use crate::state::mutes::{EndMute, Mute};
+use crate::state::notifications::ProblemKey;
 
 /// Identifies a health problem by its code and its subject (the affected node, device, volume or the like).
 pub type Key = (String, String);
@@ -21,6 +23,7 @@ pub(super) struct ProblemTracker {
     ended: Vec<EndMute>,
     /// Unix time in milliseconds at which each current problem was first seen.
     since_ms: BTreeMap<Key, u64>,
+    gauges: ProblemGauges,
 }
 
 impl ProblemTracker {
@@ -43,7 +46,9 @@ impl Leader {
         let now_ms = self.view(cx).clocks().stamp_ms();
         let tracker = &mut self.problems;
         for problem in &mut status.problems {
-            problem.since_unix_ms = Some(*tracker.since_ms.entry(key_of(problem)).or_insert(now_ms));
+            let seen_ms = *tracker.since_ms.entry(key_of(problem)).or_insert(now_ms);
+            let recorded = cx.state.notifications.open.get(&ProblemKey::from(&*problem));
+            problem.since_unix_ms = Some(recorded.map_or(seen_ms, |it| it.since_ms));
         }
         let sees_all = access.tenants.is_empty() && access.permits(Rpc::GetVolume, "", false);
         for (key, mute) in &cx.state.settings().mutes {
@@ -73,21 +78,21 @@ impl Leader {
     }
 
     /// Evaluates the health problems periodically, even when no client requests the status. This records when each
-    /// problem started, ends mutes (operators' silencings) that no longer apply, and updates the problem metric.
+    /// problem starts and ends, clears mutes that no longer apply, and updates the problem metric.
     pub(super) fn review_problems(&mut self, cx: &Context<'_>) {
         let access = health::operator();
         let mut status = health::with_problems(&self.view(cx), &access);
         self.classify(cx, &access, &mut status);
         let all = || status.problems.iter().chain(&status.notices);
         self.problems.since_ms = all().map(|it| (key_of(it), it.since_unix_ms())).collect();
-        for code in ProblemCode::ALL {
-            let is_known = cx.is_leader || *code == ProblemCode::NoLeader;
-            let count = all()
-                .filter(|it| is_known && it.code == code.as_str() && it.mute.is_none())
-                .count();
-            metrics::gauge!("cairn_meta_problem", "code" => code.as_str(), "severity" => code.severity().as_str())
-                .set(count as f64);
-        }
+        let is_known = |it: &Problem| cx.is_leader || it.code == ProblemCode::NoLeader.as_str();
+        self.problems
+            .gauges
+            .publish(all().filter(|it| is_known(it) && it.mute.is_none()));
+        // The log changes while it reads the rest of the leader.
+        let mut log = std::mem::take(&mut self.problem_log);
+        log.review(&self.view(cx), &Vec::from_iter(all()));
+        self.problem_log = log;
     }
 }
 

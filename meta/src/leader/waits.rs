@@ -1,7 +1,7 @@
 //! Tracks guests whose I/O has been blocked for over 5 s, as their clients report them (promise 9), and turns these
 //! waits into events and health problems.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_api::admin::{self, GuestWait, WaitReason};
@@ -11,16 +11,18 @@ use cairn_proto::limits::DEVICE_FULL_PERCENT;
 use cairn_proto::time::Time;
 
 use crate::convert::live_devices;
+use crate::leader::guest_errors::{Reporter, is_limited_by_quota};
 use crate::leader::{ClusterView, Context, Leader};
-use crate::limits::{WAIT_EVENTS_MAX, WAIT_EVENTS_PAUSE_MS, WAIT_SILENCE_MS};
+use crate::limits::{REPORTERS_PER_VOLUME_MAX, WAIT_EVENTS_MAX, WAIT_EVENTS_PAUSE_MS, WAIT_SILENCE_MS};
 use crate::state::access::{Access, Rpc};
 use crate::state::command::{Command, NoteWaits};
+use crate::state::model::{State, Volume};
 
-/// The latest reports of guests with blocked I/O, by volume. Contains only volumes that existed when they were
-/// reported.
+/// The latest reports of guests with blocked I/O, by volume and sender. Contains only volumes that existed when they
+/// were reported.
 #[derive(Debug, Default)]
 pub(crate) struct Waits {
-    reports: BTreeMap<VolumeId, (WaitReport, Time)>,
+    reports: BTreeMap<(VolumeId, Reporter), (WaitReport, Time)>,
     /// Events about newly blocked guests, which have yet to be proposed.
     pending_events: NoteWaits,
     events_at: Time,
@@ -39,10 +41,21 @@ impl Waits {
         Some(std::mem::take(&mut self.pending_events).into())
     }
 
-    /// Returns the number of guests whose I/O is blocked, and the longest time for which one has been waiting.
+    /// Returns the number of volumes with blocked I/O, and the longest time for which one has been waiting.
     pub(crate) fn totals(&self) -> (usize, Duration) {
         let longest = self.reports.values().map(|(report, _)| report.waited_ms).max();
-        (self.reports.len(), Duration::from_millis(longest.unwrap_or(0)))
+        let volumes = BTreeSet::from_iter(self.reports.keys().map(|(id, _)| id));
+        (volumes.len(), Duration::from_millis(longest.unwrap_or(0)))
+    }
+
+    /// Iterates over the reports about volume `id` that have not expired. Several clients can wait for one volume,
+    /// and the end of one wait must not hide the others.
+    fn about(&self, id: VolumeId, now: Time) -> impl Iterator<Item = (Reporter, &WaitReport)> {
+        let later = self.reports.range((id, Reporter::default())..);
+        later
+            .take_while(move |((volume, _), _)| *volume == id)
+            .filter(move |(_, (_, at))| is_fresh(*at, now))
+            .map(|((_, reporter), (report, _))| (*reporter, report))
     }
 }
 
@@ -52,14 +65,22 @@ fn is_fresh(received_at: Time, now: Time) -> bool {
 
 impl Leader {
     /// Records a client's `report` that a guest's I/O is blocked, or is no longer blocked.
-    pub(super) fn record_wait(&mut self, cx: &Context<'_>, access: &Access, report: WaitReport) {
+    pub(super) fn record_wait(&mut self, cx: &Context<'_>, access: &Access, reporter: Reporter, report: WaitReport) {
         let id = VolumeId(report.volume_id);
-        if !self.view(cx).may_access(access, Rpc::ReportAttachments, id) {
+        if !may_access(&self.view(cx), access, Rpc::ReportAttachments, id) {
             return;
         }
-        if report.reason() == WaitReason::Unspecified {
-            self.waits.reports.remove(&id);
-        } else if self.waits.reports.insert(id, (report, cx.now)).is_none() {
+        let is_new = self.waits.about(id, cx.now).next().is_none();
+        self.waits.reports.remove(&(id, reporter));
+        let others = self
+            .waits
+            .about(id, cx.now)
+            .filter(|(other, _)| other.is_tenant == reporter.is_tenant);
+        if others.count() >= REPORTERS_PER_VOLUME_MAX || report.reason() == WaitReason::Unspecified {
+            return;
+        }
+        self.waits.reports.insert((id, reporter), (report, cx.now));
+        if is_new {
             let message = of_volume(&self.view(cx), id)
                 .map(|wait| wait.message)
                 .unwrap_or_default();
@@ -72,18 +93,48 @@ impl Leader {
     }
 }
 
-/// Returns why and for how long the I/O of the guest of volume `id` has been blocked, or `None` if it is not blocked.
+/// Returns the record of volume `id`, even if a metadata recovery has not put it back into service. Guests wait for
+/// such a volume too.
+pub(crate) fn known_volume(state: &State, id: VolumeId) -> Option<&Volume> {
+    let served = state.volumes().get(&id);
+    served.or_else(|| state.discovered().get(&id)?.record.as_ref())
+}
+
+fn may_access(cluster: &ClusterView<'_>, access: &Access, rpc: Rpc, id: VolumeId) -> bool {
+    known_volume(cluster.state, id).is_some_and(|it| access.permits(rpc, &it.tenant, cluster.repairs(access, id)))
+}
+
+/// Returns why and for how long the I/O of a guest of volume `id` has been blocked, or `None` if none is blocked. Of
+/// several waits it returns the longest critical one.
 pub(crate) fn of_volume(cluster: &ClusterView<'_>, id: VolumeId) -> Option<GuestWait> {
-    let (report, _) = cluster
-        .leader
-        .waits
-        .reports
-        .get(&id)
-        .filter(|(_, at)| is_fresh(*at, cluster.now))?;
-    let volume = cluster.state.volumes().get(&id)?.display_name();
+    let reports = cluster.leader.waits.about(id, cluster.now);
+    let waits = reports.filter_map(|(reporter, report)| describe(cluster, reporter, report));
+    waits.max_by_key(|wait| (wait.critical, wait.waited_ms))
+}
+
+/// Whether the tenant of volume `id` can make its own guest wait for `reason` (rule E3).
+fn is_self_inflicted(cluster: &ClusterView<'_>, id: VolumeId, tenant: &str, reason: WaitReason) -> bool {
+    match reason {
+        WaitReason::Space => is_limited_by_quota(cluster, id),
+        // The tenant starts a second guest, or one during an import, or names a key that the export lacks.
+        WaitReason::Attachment | WaitReason::Key => !tenant.is_empty(),
+        // The tenant attaches the origin, and keeps a new snapshot from the devices.
+        WaitReason::Origin => cluster.state.runs_own_exports(tenant),
+        _ => false,
+    }
+}
+
+fn describe(cluster: &ClusterView<'_>, reporter: Reporter, report: &WaitReport) -> Option<GuestWait> {
+    let id = VolumeId(report.volume_id);
+    let record = known_volume(cluster.state, id)?;
+    let volume = record.display_name();
     let is_full = |device: &admin::Device| device.used_bytes >= device.capacity_bytes / 100 * DEVICE_FULL_PERCENT;
+    let is_tenant_full = cluster.state.tenants().get(&record.tenant).is_some_and(|it| it.is_full);
     let reason = match report.reason() {
-        WaitReason::Comparison | WaitReason::Devices if live_devices(cluster, id).iter().any(is_full) => {
+        // A write that only some replicas have refused is resent to them until it has its quorum.
+        WaitReason::Comparison | WaitReason::Devices
+            if is_tenant_full || live_devices(cluster, id).iter().any(is_full) =>
+        {
             WaitReason::Space
         }
         reason => reason,
@@ -95,6 +146,7 @@ pub(crate) fn of_volume(cluster: &ClusterView<'_>, id: VolumeId) -> Option<Guest
         WaitReason::Attachment => "the volume to be attached",
         WaitReason::Replicas => "enough replicas to become reachable",
         WaitReason::Comparison => "the volume's replicas to be compared",
+        WaitReason::Space if is_limited_by_quota(cluster, id) => "free space within its tenant's quota",
         WaitReason::Space => "free space on a full device",
         WaitReason::Metadata => "the metadata servers to commit a change of the replica set",
         WaitReason::Key => "the volume's encryption key",
@@ -110,13 +162,23 @@ pub(crate) fn of_volume(cluster: &ClusterView<'_>, id: VolumeId) -> Option<Guest
         waited_ms: report.waited_ms,
         reason: reason.into(),
         progress_percent,
+        critical: !reporter.is_tenant && !is_self_inflicted(cluster, id, &record.tenant, reason),
     })
+}
+
+/// Returns the volumes with blocked guest I/O that the caller may see.
+pub(crate) fn volumes(cluster: &ClusterView<'_>, access: &Access) -> BTreeSet<VolumeId> {
+    let reports = cluster.leader.waits.reports.iter();
+    let ids = reports
+        .filter(|(_, (_, at))| is_fresh(*at, cluster.now))
+        .map(|((id, _), _)| *id);
+    ids.filter(|id| may_access(cluster, access, Rpc::GetVolume, *id))
+        .collect()
 }
 
 /// Returns the blocked guests of the volumes that the caller may see, longest wait first.
 pub(crate) fn all(cluster: &ClusterView<'_>, access: &Access) -> Vec<GuestWait> {
-    let ids = cluster.leader.waits.reports.keys().copied();
-    let ids = ids.filter(|id| cluster.may_access(access, Rpc::GetVolume, *id));
+    let ids = volumes(cluster, access).into_iter();
     let mut waits: Vec<GuestWait> = ids.filter_map(|id| of_volume(cluster, id)).collect();
     waits.sort_by_key(|wait| std::cmp::Reverse(wait.waited_ms));
     waits

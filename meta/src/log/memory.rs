@@ -8,7 +8,14 @@ use crate::state::State;
 /// A write that has not been flushed.
 #[derive(Clone, Debug)]
 enum BufferedWrite {
-    Log(Vec<Entry>, Option<HardState>),
+    Vote {
+        term: u64,
+        vote: u64,
+    },
+    /// Removes the entries from this index onward.
+    Truncate(u64),
+    Append(Entry),
+    Commit(u64),
     Compact(u64, u64),
 }
 
@@ -80,20 +87,17 @@ impl MemoryLogStore {
 
 fn apply(stored: &mut LogContents, write: BufferedWrite) {
     match write {
-        BufferedWrite::Log(entries, hard_state) => {
-            if let Some(first) = entries.first() {
-                let end = stored.truncated.0 + 1 + stored.entries.len() as u64;
-                assert!(
-                    first.index > stored.truncated.0 && first.index <= end,
-                    "a log without gaps"
-                );
-                stored.entries.truncate((first.index - stored.truncated.0 - 1) as usize);
-                stored.entries.extend(entries);
-            }
-            if let Some(hard_state) = hard_state {
-                stored.hard_state = hard_state;
-            }
+        BufferedWrite::Vote { term, vote } => {
+            stored.hard_state.term = term;
+            stored.hard_state.vote = vote;
         }
+        BufferedWrite::Truncate(index) => {
+            let end = stored.truncated.0 + 1 + stored.entries.len() as u64;
+            assert!(index > stored.truncated.0 && index <= end, "a log without gaps");
+            stored.entries.truncate((index - stored.truncated.0 - 1) as usize);
+        }
+        BufferedWrite::Append(entry) => stored.entries.push(entry),
+        BufferedWrite::Commit(index) => stored.hard_state.commit = index,
         BufferedWrite::Compact(index, term) => {
             let count = index.saturating_sub(stored.truncated.0) as usize;
             stored.entries.drain(..count.min(stored.entries.len()));
@@ -110,8 +114,15 @@ impl LogStore for MemoryLogStore {
     }
 
     fn write(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), LogError> {
-        self.buffered
-            .push(BufferedWrite::Log(entries.to_vec(), hard_state.cloned()));
+        // These are the steps of the store on disk, so that a crash can fall between any two of them.
+        let steps = &mut self.buffered;
+        steps.extend(hard_state.map(|it| BufferedWrite::Vote {
+            term: it.term,
+            vote: it.vote,
+        }));
+        steps.extend(entries.first().map(|first| BufferedWrite::Truncate(first.index)));
+        steps.extend(entries.iter().cloned().map(BufferedWrite::Append));
+        steps.extend(hard_state.map(|it| BufferedWrite::Commit(it.commit)));
         Ok(())
     }
 

@@ -45,8 +45,9 @@ pub trait LogStore {
     /// Loads the hard state, the snapshot record and the log entries. Called once, at startup.
     fn load(&mut self) -> Result<LogContents, LogError>;
 
-    /// Writes `entries` and `hard_state` atomically, replacing any existing entries from the index of the first new
-    /// entry onward. Buffered until the next flush.
+    /// Removes any existing entries from the index of the first new entry onward, appends `entries`, and then stores
+    /// `hard_state`. Buffered until the next flush. A crash may interrupt these steps anywhere, but keeps their order,
+    /// and stores a new term and vote first.
     fn write(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), LogError>;
 
     /// Removes the log entries up to and including `index`; `term` is the term of that entry. Buffered until the next
@@ -118,6 +119,11 @@ impl LogError {
             what: what.into(),
             source,
         }
+    }
+
+    /// Whether the cause is a lack of disk space, inodes, file descriptors or memory.
+    pub fn is_exhausted(&self) -> bool {
+        matches!(self, LogError::Io { source, .. } if cairn_wire::file_system::is_exhausted(source))
     }
 
     /// Creates the error for corrupt data. `what` names the data and its location.

@@ -8,10 +8,10 @@ use cairn_api::internal::{DeviceSample, IoSample, VolumeSample};
 use cairn_proto::ids::{DeviceId, VolumeId};
 
 use crate::convert::device_named;
-use crate::leader::ClusterView;
 use crate::leader::load::history::Sums;
 use crate::leader::load::{diagnose, total};
-use crate::limits::{LOAD_PAGE_MAX, LOAD_STEP_MS};
+use crate::leader::{ClusterView, waits};
+use crate::limits::{LOAD_PAGE_MAX, LOAD_STEP_MS, UNHEALTHY_MAX};
 use crate::state::Refusal;
 use crate::state::access::{Access, Rpc};
 use crate::state::command::VolumeRef;
@@ -50,18 +50,20 @@ pub fn volumes(
     cluster.check_leader()?;
     let ids = BTreeSet::from_iter(request.volume_ids.iter().copied().take(LOAD_PAGE_MAX));
 
-    let matches = |sample: &&VolumeSample| {
-        (ids.is_empty() || ids.contains(&sample.volume_id))
-            && cluster
-                .state
-                .volumes()
-                .get(&VolumeId(sample.volume_id))
-                .is_some_and(|volume| {
-                    access.permits(Rpc::ListVolumeLoads, &volume.tenant, false)
-                        && volume.name.contains(&request.name_contains)
-                })
+    let matches = |id: u64| {
+        (ids.is_empty() || ids.contains(&id))
+            && cluster.state.volumes().get(&VolumeId(id)).is_some_and(|volume| {
+                access.permits(Rpc::ListVolumeLoads, &volume.tenant, false)
+                    && volume.name.contains(&request.name_contains)
+            })
     };
-    let mut all = Vec::from_iter(cluster.leader.load().volumes(cluster.now).filter(matches));
+    let mut all = Vec::from_iter(
+        cluster
+            .leader
+            .load()
+            .volumes(cluster.now)
+            .filter(|it| matches(it.volume_id)),
+    );
     all.sort_by_cached_key(|it| rank(request.order(), total(it.read, it.write, it.span_ms)));
     let mut read = Sums::default();
     let mut write = Sums::default();
@@ -76,7 +78,32 @@ pub fn volumes(
         total: all.len() as u32,
         read: Some(read.load(1.0)),
         write: Some(write.load(1.0)),
+        stalled: stalled(cluster, access, matches),
     })
+}
+
+/// Returns the volumes selected by `matches` whose guests complete no I/O, and would therefore look idle.
+pub(crate) fn stalled(cluster: &ClusterView<'_>, access: &Access, matches: impl Fn(u64) -> bool) -> Vec<StalledVolume> {
+    let blocked = waits::all(cluster, access).into_iter();
+    let blocked = blocked.map(|wait| (wait.volume_id, wait.message));
+    let unreported = cluster.needed_exports(State::Down).flat_map(|(name, export)| {
+        let volumes = cluster.state.volumes_of_export(export).into_iter();
+        volumes.map(move |id| {
+            (
+                id.0,
+                format!("its export `{name}` is down or frozen, so its I/O is unknown"),
+            )
+        })
+    });
+    let mut seen = BTreeSet::new();
+    let found = unreported
+        .chain(blocked)
+        .filter(|(id, _)| matches(*id) && seen.insert(*id));
+    Vec::from_iter(found.take(UNHEALTHY_MAX).map(|(volume_id, message)| StalledVolume {
+        volume_id,
+        volume: cluster.state.volumes()[&VolumeId(volume_id)].display_name(),
+        message,
+    }))
 }
 
 /// Returns one page of the devices with I/O, busiest first.

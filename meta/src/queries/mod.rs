@@ -1,6 +1,7 @@
 //! Read-only requests that need the leader's soft state. Each is a pure function from a
 //! [`ClusterView`](crate::leader::ClusterView) to a message of the API.
 
+pub mod affected_volumes;
 pub mod backups;
 pub mod exports;
 pub mod load;

@@ -12,7 +12,7 @@ use crate::leader::load::speed::Slowness;
 use crate::leader::load::{diagnose, latency_us};
 use crate::leader::{ClusterView, waits};
 use crate::limits::{SLOW_EXAMINED_MAX, SLOW_NAMED_MAX};
-use crate::queries::load::{to_volume_load, visible_name};
+use crate::queries::load::{stalled, to_volume_load, visible_name};
 use crate::state::access::{Access, Rpc};
 
 /// Explains where the I/O of volume `id` spends its time, and why it is slow if it is.
@@ -23,8 +23,12 @@ pub fn explain_volume(cluster: &ClusterView<'_>, access: &Access, id: VolumeId) 
         ..Default::default()
     };
     let sample = cluster.leader.load().volume(cluster.now, id);
+    let mut explained = explain(cluster, access, sample.unwrap_or(&idle));
+    if let Some(stalled) = stalled(cluster, access, |it| it == id.0).pop() {
+        explained.message = stalled.message;
+    }
     SlowExplanation {
-        volumes: vec![explain(cluster, access, sample.unwrap_or(&idle))],
+        volumes: vec![explained],
         examined: sample.is_some().into(),
     }
 }
@@ -103,7 +107,7 @@ fn describe_device(cluster: &ClusterView<'_>, id: &DeviceId) -> Option<(String, 
     Some((node, cluster.state.describe_device(id)))
 }
 
-fn to_cause(cluster: &ClusterView<'_>, access: &Access, load: &VolumeLoad, finding: &Finding) -> SlowCause {
+pub(crate) fn to_cause(cluster: &ClusterView<'_>, access: &Access, load: &VolumeLoad, finding: &Finding) -> SlowCause {
     let id = finding.device.filter(|_| access.check(Rpc::ListDeviceLoads).is_ok());
     let (node, device) = id.and_then(|id| describe_device(cluster, &id)).unzip();
     let neighbour = match finding.cause {

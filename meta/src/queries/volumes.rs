@@ -6,7 +6,7 @@ use std::ops::{Bound, RangeBounds as _};
 use cairn_api::admin::*;
 use cairn_proto::ids::VolumeId;
 
-use crate::convert::{to_failure_domain, to_volume};
+use crate::convert::{to_failure_domain, to_on_full, to_volume};
 use crate::leader::ClusterView;
 use crate::state::access::{Access, Rpc};
 use crate::state::lookup::{Audience, Listing};
@@ -14,6 +14,7 @@ use crate::state::lookup::{Audience, Listing};
 /// Builds the API message for volume `id`, including the space usage that nodes have reported. The volume must exist.
 pub fn with_usage(cluster: &ClusterView<'_>, id: VolumeId) -> Volume {
     let mut volume = to_volume(id, &cluster.state.volumes()[&id]);
+    volume.tcp_takeover = Some(cluster.state.allows_tcp_takeover(id));
     if let Some(guest) = &mut volume.guest {
         guest.set_state(cluster.guest_state(id));
     }
@@ -21,6 +22,7 @@ pub fn with_usage(cluster: &ClusterView<'_>, id: VolumeId) -> Volume {
         used_bytes: cluster.leader.observations().usage.of_volume(cluster.state, id),
         medium: cluster.state.medium_of(id).map(|medium| medium.to_string()),
         failure_domain: to_failure_domain(cluster.state.spread_of(&cluster.state.volumes()[&id])).into(),
+        effective_on_full: to_on_full(cluster.state.on_full_of(&cluster.state.volumes()[&id])).into(),
         ..volume
     }
 }

@@ -144,6 +144,7 @@ table! {
     EndOrigin:         All      No       Own        No          No     Task No   No    "act for attachments";
     ReportExport:      All      No       All        No          No     No   No   No    "run an export";
     ReportDiagnostics: All      No       All        No          No     All  No   All   "send diagnostics";
+    ReportImpairments: All      No       All        No          No     All  No   All   "report failed optional parts";
     CollectDiagnostics: All     No       No         No          No     No   No   No    "collect the logs of servers";
     DrainNode:         All      No       No         No          No     No   No   No    "drain nodes";
     DrainDevice:       All      No       No         No          No     No   No   No    "drain devices";
@@ -158,6 +159,12 @@ table! {
     ChangeSettings:    All      No       No         No          No     No   No   No    "change settings";
     MuteProblem:       All      No       No         No          No     No   No   No    "mute problems";
     UnmuteProblem:     All      No       No         No          No     No   No   No    "unmute problems";
+    ListReceivers:     All      Own      No         No          No     No   No   No    "list receivers";
+    AddReceiver:       All      No       No         No          No     No   No   No    "add receivers";
+    TestReceiver:      All      No       No         No          No     No   No   No    "test receivers";
+    RemoveReceiver:    All      No       No         No          No     No   No   No    "remove receivers";
+    ListAffectedVolumes: All    Own      Own        Own         No     No   No   No    "list the problems of guests";
+    AcknowledgeGuestErrors: All No       No         Own         No     No   No   No    "acknowledge guest errors";
     SetProfile:        All      No       No         No          No     No   No   No    "change profiles";
     DeleteProfile:     All      No       No         No          No     No   No   No    "delete profiles";
     SetTenant:         All      No       No         No          No     No   No   No    "create or change tenants";
@@ -178,6 +185,8 @@ table! {
     Deliver:           No       No       No         No          No     No   All  No    "send Raft messages";
     Relay:             No       No       No         No          No     No   All  No    "relay heartbeats";
     FetchSnapshot:     No       No       No         No          No     No   All  No    "fetch a Raft snapshot";
+    ReportPaths:       All      No       All        No          All    All  All  All   "report network paths";
+    Echo:              All      No       All        No          All    All  All  All   "check a network path";
     CheckHost:         All      No       All        No          No     All  No   All   "check a host";
     Leave:             All      No       No         No          No     All  No   No    "act for a storage host";
     RegisterNode:      No       No       No         No          No     All  No   No    "serve devices";
@@ -484,6 +493,8 @@ impl State {
             Command::RestoreVolume(restore) => on(Rpc::RestoreVolume, &restore.volume, false),
             Command::PurgeVolume(purge) => on(Rpc::PurgeVolume, &purge.volume, false),
             Command::ChangeSchedules(_) => access.check(Rpc::ChangeSchedules),
+            Command::ArbitrateClaim(claim) => on(Rpc::ClaimVolume, &claim.volume, false),
+            Command::SetTcpTakeover(set) => on(Rpc::UpdateVolume, &set.volume, false),
             Command::ClaimVolume(claim) => on(Rpc::ClaimVolume, &claim.volume, false),
             Command::DeleteVolume(delete) => on(Rpc::DeleteVolume, &delete.volume, false),
             Command::RekeyVolume(rekey) => on(Rpc::RekeyVolume, &rekey.volume, false),
@@ -508,7 +519,7 @@ impl State {
             Command::ReserveRestart(_) => access.check(Rpc::ReserveRestart),
             Command::CancelRestart(_) => access.check(Rpc::CancelRestart),
             Command::RaiseFeatureLevel(_) => access.check(Rpc::FinishUpgrade),
-            Command::SetProfile(_) => access.check(Rpc::SetProfile),
+            Command::SetProfile(_) | Command::SetProfileOnFull(_) => access.check(Rpc::SetProfile),
             Command::SetVolumeLimits(_) => access.check(Rpc::SetVolumeLimits),
             Command::SetTenant(_) => access.check(Rpc::SetTenant),
             Command::DeleteTenant(_) => access.check(Rpc::DeleteTenant),
@@ -516,7 +527,10 @@ impl State {
             Command::UpdateNode(_) => access.check(Rpc::UpdateNode),
             Command::ChangeSettings(_) => access.check(Rpc::ChangeSettings),
             Command::MuteProblem(_) => access.check(Rpc::MuteProblem),
+            Command::AcknowledgeGuestErrors(command) => on(Rpc::AcknowledgeGuestErrors, &command.volume, false),
             Command::EndMute(_) => access.check(Rpc::UnmuteProblem),
+            Command::AddReceiver(_) => access.check(Rpc::AddReceiver),
+            Command::RemoveReceiver(_) => access.check(Rpc::RemoveReceiver),
             Command::AssignDevice(_) => access.check(Rpc::AssignDevice),
             Command::AddMember(_) => access.check(Rpc::AddMember),
             Command::RemoveMember(_) => access.check(Rpc::RemoveMember),
@@ -545,13 +559,17 @@ impl State {
             | Command::NoteProgram(_)
             | Command::NoteReady(_)
             | Command::NoteVersion(_)
+            | Command::NoteTwin(_)
             | Command::ReportDevices(_)
             | Command::UpdateMember(_)
+            | Command::NoteProblems(_)
+            | Command::NoteDelivery(_)
             | Command::ReplaceMember(_)
             | Command::NoteDevices(_)
             | Command::NoteHardware(_)
             | Command::InheritLimits(_)
             | Command::NoteWaits(_)
+            | Command::NoteGuestErrors(_)
             | Command::Expire(_)
             | Command::AdvanceLockClock(_)
             | Command::EndLocks(_)

@@ -10,6 +10,7 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::*;
 use cairn_proto::layout::Layout;
 use cairn_proto::level::Level;
+use cairn_proto::replication::OnFull;
 
 pub use super::history::{AdvanceLockClock, ConfirmSnapshots, EndLocks, LockSnapshot, PublishSnapshot, UndoImport};
 use crate::limits::COMMAND_BYTES_MAX;
@@ -19,7 +20,8 @@ pub use crate::state::backups::{CancelJob, DropSeries, FinishJob, ForgetStore, Q
 use crate::state::codec::{Codec, record};
 pub use crate::state::events::NoteWaits;
 pub use crate::state::exports::{RegisterExport, RemoveExport};
-pub use crate::state::guests::{ClaimVolume, EvictVolume, SetVolume};
+pub use crate::state::guest_errors::{AcknowledgeGuestErrors, NoteGuestErrors};
+pub use crate::state::guests::{ArbitrateClaim, ClaimVolume, EvictVolume, SetTcpTakeover, SetVolume};
 pub use crate::state::history::{
     CloneHead, CloneVolume, CloseSpans, CreateSnapshots, DeleteSnapshots, EndAttempt, EndOrigin, EvictGuests,
     FlattenVolume, NumberLayers, RollBack,
@@ -28,6 +30,8 @@ pub use crate::state::labels::{ChangeSchedules, UpdateVolume};
 use crate::state::model::{FailureDomain, MovePurpose, Spread, VolumeKey};
 pub use crate::state::mutes::{EndMute, MuteProblem};
 pub use crate::state::nodes::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
+pub use crate::state::notifications::{AddReceiver, NoteDelivery, NoteProblems, RemoveReceiver};
+pub use crate::state::on_full::SetProfileOnFull;
 pub use crate::state::principals::{
     AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
 };
@@ -42,6 +46,7 @@ pub use crate::state::root::{EndRootStep, NoteRootStep, RotateRoot};
 pub use crate::state::settings::ChangeSettings;
 pub use crate::state::tenants::{DeleteTenant, NoteTenantUsage, SetTenant};
 pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
+pub use crate::state::twins::NoteTwin;
 pub use crate::state::upgrade::{NoteProgram, NoteReady, RaiseFeatureLevel};
 pub use crate::state::versions::NoteVersion;
 
@@ -187,8 +192,8 @@ record! {
         pub write_quorum: u8,
         /// Whether writes continue when only one replica is in sync.
         pub allow_single_replica: bool,
-        /// Whether writes wait for space instead of failing.
-        pub waits_when_full: bool,
+        /// Treatment of writes for which the devices have no room.
+        pub on_full: OnFull,
         /// Name of the key-encryption key (KEK) that will wrap the volume's key; `None` for an unencrypted volume.
         pub kek: Option<String>,
         /// Smallest failure domain that must separate the replicas of a group.
@@ -468,9 +473,11 @@ macro_rules! commands {
             }
 
             /// Returns the lowest cluster feature level at which this command may be proposed, so that all metadata
-            /// servers can decode it: the `since` value in the command table, or else `Level::FIRST`.
+            /// servers can decode it: the `since` value in the command table, or else `Level::FIRST`, unless the value
+            /// of a field needs a higher level.
             pub fn level(&self) -> Level {
-                match self { $(Command::$name(_) => Level::FIRST$(.max(Level($level)))?,)* }
+                let of_tag = match self { $(Command::$name(_) => Level::FIRST$(.max(Level($level)))?,)* };
+                of_tag.max(self.on_full_level())
             }
 
             /// Returns one sample value of each command.
@@ -522,6 +529,10 @@ commands! {
     SetVolume = 91,
     /// Takes a volume away from the guest that is using it.
     EvictVolume = 92,
+    /// Decides whether a guest may use a volume, without taking it from a living guest.
+    ArbitrateClaim = 93 since 2,
+    /// Sets whether a guest that connects over TCP may take a volume from a living guest.
+    SetTcpTakeover = 94 since 2,
     /// Changes the name, labels, description or schedules of a volume.
     UpdateVolume = 170,
     /// Moves a volume to the trash.
@@ -542,6 +553,8 @@ commands! {
     NoteReady = 301,
     /// Appends a software version to the cluster's version history.
     NoteVersion = 304 since 2,
+    /// Records a process that has claimed the identity of another running process.
+    NoteTwin = 310 since 2,
     /// Reserves the right to restart the servers of one host.
     ReserveRestart = 302,
     /// Cancels a restart reservation.
@@ -574,10 +587,22 @@ commands! {
     NoteHardware = 105,
     /// Logs events about guests whose I/O is stalled.
     NoteWaits = 107,
+    /// Records the I/O errors that guests have received.
+    NoteGuestErrors = 414 since 2,
+    /// Removes the recorded I/O errors of a volume's guests.
+    AcknowledgeGuestErrors = 415 since 2,
     /// Mutes a health problem, like silencing an alert.
     MuteProblem = 110,
     /// Unmutes a health problem.
     EndMute = 111,
+    /// Records that health problems have started or ended.
+    NoteProblems = 112 since 2,
+    /// Adds a receiver of notifications.
+    AddReceiver = 113 since 2,
+    /// Removes a receiver of notifications.
+    RemoveReceiver = 114 since 2,
+    /// Records which notifications a receiver has accepted, and whether deliveries to it fail.
+    NoteDelivery = 115 since 2,
     /// Changes settings of the cluster.
     ChangeSettings = 106,
     /// Stores the key of an encrypted volume.
@@ -677,6 +702,8 @@ commands! {
     /// Creates, replaces or deletes a placement profile: a named set of replication and device-selection settings for
     /// volumes.
     SetProfile = 181,
+    /// Creates or replaces a placement profile, together with its treatment of writes on full devices.
+    SetProfileOnFull = 184 since 2,
     /// Replaces the QoS limits set directly on a volume.
     SetVolumeLimits = 216,
     /// Applies changed default QoS limits to the next batch of volumes that inherit them.

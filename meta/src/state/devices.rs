@@ -174,6 +174,7 @@ impl State {
                 former.principal.clone_from(&record.principal);
             });
         self.devices.insert(id, record);
+        self.twins.confirmed_moves.remove(&id.uuid);
         let name = self.device_name(&id);
         let mut log = |details, cause: Option<EventCause>| {
             self.log_device_event(Event::new(time_ms, details).with_cause(cause), id);

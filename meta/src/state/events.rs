@@ -10,6 +10,7 @@
 mod details;
 mod level1;
 mod render;
+mod severity;
 #[cfg(test)]
 mod tests;
 mod variants;
@@ -24,13 +25,16 @@ use cairn_proto::level::Level;
 
 pub use self::details::{ClientName, DeviceName, EventCause, EventDetails, JobName};
 use self::variants::Truncate;
-use crate::limits::{CALLER_EVENTS_KEPT, EVENTS_KEPT, EVENTS_STORED_MAX, RING_EVENTS_KEPT, TEXT_BYTES_MAX};
+use crate::limits::{
+    CALLER_EVENTS_KEPT, EVENTS_KEPT, EVENTS_STORED_MAX, LEVEL_1_EVENTS_STORED_MAX, RING_EVENTS_KEPT, TEXT_BYTES_MAX,
+};
 use crate::state::access::Caller;
 use crate::state::codec::{numbered, record};
 use crate::state::map::Map;
 use crate::state::model::State;
 use crate::state::parts::{PartReader, PartWriter};
 use crate::state::samples::{Sample, SchemaFacts};
+use crate::state::severity::Severity;
 use crate::state::snapshot::StateError;
 use crate::state::{Outcome, Refusal};
 
@@ -51,6 +55,8 @@ numbered! {
         VolumeSet = 90,
         /// A guest was evicted from a volume with `cairn volume evict`.
         GuestEvicted = 89,
+        /// A new guest was refused, because a running guest has the volume.
+        GuestRefused = 195,
         /// A volume was renamed.
         VolumeRenamed = 170,
         /// A volume was moved to the trash.
@@ -127,6 +133,14 @@ numbered! {
         ProblemMuted = 110,
         /// A health problem was unmuted: by an operator, on expiry, or because the problem got worse.
         MuteEnded = 111,
+        /// A health problem started.
+        ProblemStarted = 112,
+        /// A health problem ended.
+        ProblemEnded = 113,
+        /// A receiver of notifications was added.
+        ReceiverAdded = 114,
+        /// A receiver of notifications was removed.
+        ReceiverRemoved = 115,
         /// A profile was created, changed or deleted.
         ProfileChanged = 181,
         /// An export process registered for the first time, or with a different version.
@@ -187,6 +201,10 @@ numbered! {
         PrincipalConfirmed = 241,
         /// A guest's I/O has been stalled for over 5 s.
         GuestWaits = 37,
+        /// A guest has received an I/O error.
+        GuestErrors = 198,
+        /// The I/O errors of a volume's guests were acknowledged.
+        GuestErrorsAcknowledged = 199,
         /// A metadata recovery started.
         RecoveryBegan = 60,
         /// A metadata recovery finished.
@@ -223,6 +241,10 @@ enum EventRing {
     Deletions,
     /// Events that record who had access to which data.
     Access,
+    /// Events of the severity `Routine`, from feature level 2 on.
+    Routine,
+    /// Starts and ends of health problems.
+    Problems,
     Other,
 }
 
@@ -235,9 +257,9 @@ impl EventKind {
             RootRotated | PrincipalConfirmed => EventRing::Credentials,
             VolumeTrashed | VolumeDeleted | SnapshotDeleted | RolledBack | FoundDiscarded => EventRing::Deletions,
             DeviceRemoved | NodeRemoved | StoreForgotten => EventRing::Deletions,
-            Attached | TakenOver | Probed | VolumeCloned | SnapshotRead | MetadataBackedUp | JobQueued => {
-                EventRing::Access
-            }
+            Attached | TakenOver | GuestRefused | Probed | VolumeCloned | SnapshotRead | MetadataBackedUp
+            | JobQueued => EventRing::Access,
+            ProblemStarted | ProblemEnded => EventRing::Problems,
             _ => EventRing::Other,
         }
     }
@@ -249,6 +271,7 @@ impl EventKind {
             EventKind::VolumeGrown => "volume-resized",
             EventKind::VolumeSet => "volume-set",
             EventKind::GuestEvicted => "guest-evicted",
+            EventKind::GuestRefused => "guest-refused",
             EventKind::VolumeRenamed => "volume-renamed",
             EventKind::VolumeTrashed => "volume-trashed",
             EventKind::VolumeRestored => "volume-restored",
@@ -269,6 +292,8 @@ impl EventKind {
             EventKind::FlattenBegan => "flatten-began",
             EventKind::Flattened => "flattened",
             EventKind::GuestWaits => "guest-waits",
+            EventKind::GuestErrors => "guest-errors",
+            EventKind::GuestErrorsAcknowledged => "guest-errors-acknowledged",
             EventKind::Probed => "probed",
             EventKind::SnapshotRead => "snapshot-read",
             EventKind::MetadataBackedUp => "metadata-backed-up",
@@ -311,6 +336,10 @@ impl EventKind {
             EventKind::SettingChanged => "setting-changed",
             EventKind::ProblemMuted => "problem-muted",
             EventKind::MuteEnded => "mute-ended",
+            EventKind::ProblemStarted => "problem-started",
+            EventKind::ProblemEnded => "problem-ended",
+            EventKind::ReceiverAdded => "receiver-added",
+            EventKind::ReceiverRemoved => "receiver-removed",
             EventKind::ProfileChanged => "profile-changed",
             EventKind::ExportRegistered => "export-registered",
             EventKind::ExportRemoved => "export-removed",
@@ -405,6 +434,13 @@ impl Event {
         self
     }
 
+    fn ring(&self, level: Level) -> EventRing {
+        match self.severity() {
+            Severity::Routine if level >= EVENT_FIELDS_LEVEL => EventRing::Routine,
+            _ => self.kind.ring(),
+        }
+    }
+
     /// Converts the event to the form in which a cluster at `level` stores it, and limits its size.
     fn prepare_for_storage(&mut self, level: Level) {
         // A level 1 snapshot can hold only text. If the event kept its fields in memory, a server that has loaded a
@@ -461,7 +497,11 @@ impl State {
         event.prepare_for_storage(self.feature_level);
         self.last_event += 1;
         self.events.insert(self.last_event, event);
-        if self.events.len() > EVENTS_STORED_MAX {
+        let stored_max = match self.feature_level < EVENT_FIELDS_LEVEL {
+            true => LEVEL_1_EVENTS_STORED_MAX,
+            false => EVENTS_STORED_MAX,
+        };
+        if self.events.len() > stored_max {
             self.trim_rings();
         }
     }
@@ -481,10 +521,11 @@ impl State {
         for (id, event) in self.events.range(..self.first_recent_event()).rev() {
             // The leader's work for a tenant, such as a scheduled snapshot, counts towards that tenant's share.
             let owner = event.by.as_ref().map(|by| &by.name).ok_or(&event.tenant);
-            let count = counts.entry((event.kind.ring(), owner)).or_insert(0);
+            let ring = event.ring(self.feature_level);
+            let count = counts.entry((ring, owner)).or_insert(0);
             *count += 1;
             rings
-                .entry(event.kind.ring())
+                .entry(ring)
                 .or_default()
                 .push((CALLER_EVENTS_KEPT.max(*count), Reverse(*id)));
         }

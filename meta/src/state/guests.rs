@@ -1,16 +1,19 @@
 //! Ensures that only one guest (one start of a VM or tool) uses a volume at a time. Tracks the current guest and the
-//! guests that have lost the volume. See `proto/RULES.md`, D1 to D8.
+//! guests that have lost the volume. See `proto/RULES.md`, D1 to D12.
 
+mod arbitration;
 mod devices;
 #[cfg(test)]
 mod tests;
 
 use cairn_api::Code;
 use cairn_proto::codec::{DecodeError, Reader};
-use cairn_proto::guests::{Claim, ClaimKind, Guest, Ruling, Verdict};
+use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Ruling, Verdict};
 use cairn_proto::ids::{ClaimNumber, ClientId, Family, Generation, GuestName, GuestTurn, RingPosition};
 use cairn_proto::limits::{GUEST_MESSAGE_BYTES_MAX, LOST_GUESTS_MAX};
 
+pub(crate) use self::arbitration::ARBITRATION_LEVEL;
+pub use self::arbitration::{ArbitrateClaim, Liveness, SetTcpTakeover};
 pub use self::devices::EvictVolume;
 use self::devices::FOLLOWER;
 use super::codec::{self, fields, record};
@@ -20,7 +23,8 @@ use super::model::{State, Volume};
 use super::{Outcome, Refusal};
 
 record! {
-    /// Command that decides whether a VM may use a volume. Requested by the export process that serves the VM's disks.
+    /// Command that decides whether a VM may use a volume, by rules D1 to D8. Proposed only at feature level 1, in
+    /// place of [`ArbitrateClaim`].
     pub struct ClaimVolume {
         /// The volume being claimed.
         pub volume: VolumeRef,
@@ -144,6 +148,11 @@ impl LastClaim {
 }
 
 impl LostGuest {
+    /// Returns whether this guest reads alongside the owner, and the sender of `claim` has served all its reads (D5).
+    fn is_reader_of(&self, claim: &Claim) -> bool {
+        self.is_side_reader && self.last.run == claim.run && self.last.number >= claim.known_since
+    }
+
     fn describe(&self, time_ms: u64) -> String {
         let when = match self.time_ms {
             0 => "before the metadata was recovered".to_string(),
@@ -195,8 +204,13 @@ impl Guests {
     /// the fencing number of the requesting process if it has the volume attached. `is_dead` says whether the leader
     /// considers the volume's current owner dead.
     pub fn decide_claim(&mut self, time_ms: u64, claim: &Claim, held: Option<Generation>, is_dead: bool) -> Ruling {
+        let verdict = self.decide(time_ms, claim, held.is_some(), is_dead);
+        self.ruling(verdict, held)
+    }
+
+    fn ruling(&self, verdict: Verdict, held: Option<Generation>) -> Ruling {
         Ruling {
-            verdict: self.decide(time_ms, claim, held.is_some(), is_dead),
+            verdict,
             turn: self.turn,
             held,
             is_shared: self.shared,
@@ -230,24 +244,29 @@ impl Guests {
             if is_same_run && loser.last.number > claim.number {
                 return Verdict::NotGranted;
             }
-            loser.is_side_reader &= is_same_run && loser.last.number >= claim.known_since;
+            loser.is_side_reader = loser.is_reader_of(claim);
             loser.last = last;
             if !loser.is_side_reader && loser.quiet_turn != Some(self.turn) {
                 return Verdict::Lost(loser.describe(time_ms));
             }
         }
-        let is_neighbour = |first: &Guest| first.name != name && first.export == claim.guest.export;
+
         if self.is_migrated(claim) {
             if claim.rings != self.handover {
                 return self.refuse_migrated(time_ms, claim);
             }
-        } else if claim.kind == ClaimKind::ReadAlongside
-            || (claim.kind == ClaimKind::Read && self.named().is_some_and(is_neighbour))
-        {
+        } else if self.reads_alongside(claim) {
             self.note_reader(time_ms, claim);
             return Verdict::ReadAlongside;
         }
         self.grant(time_ms, claim)
+    }
+
+    /// Returns whether `claim` only reads while another guest of the same export keeps the volume (D5).
+    fn reads_alongside(&self, claim: &Claim) -> bool {
+        let is_neighbour = |first: &Guest| first.name != claim.guest.name && first.export == claim.guest.export;
+        claim.kind == ClaimKind::ReadAlongside
+            || (claim.kind == ClaimKind::Read && self.named().is_some_and(is_neighbour))
     }
 
     fn grant(&mut self, time_ms: u64, claim: &Claim) -> Verdict {
@@ -407,6 +426,12 @@ impl Volume {
         Refusal::new(Code::VolumeAttached, text)
     }
 
+    /// Returns the message for a guest that is refused because `owner` keeps the volume.
+    fn describe_busy(&self, owner: &str) -> String {
+        let advice = format!(", or evict it with `cairn volume evict {}`", self.name);
+        self.in_use(owner, &advice).message
+    }
+
     /// Fails with `lost-disk` if another VM has been granted the volume since the caller's VM was. `turn` is the
     /// ownership sequence number that the caller's VM got; `None` skips the check.
     pub(super) fn check_turn(&self, turn: Option<GuestTurn>) -> Result<(), Refusal> {
@@ -424,14 +449,31 @@ impl Volume {
 impl State {
     pub(super) fn claim_volume(&mut self, time_ms: u64, by: &str, command: &ClaimVolume) -> Result<Outcome, Refusal> {
         let claim = &command.claim;
+        let ruling = self.rule_on_claim(time_ms, by, &command.volume, claim, |guests, held| {
+            let is_dead = command.dead == Some(guests.turn);
+            guests.decide_claim(time_ms, claim, held, is_dead)
+        });
+        ruling.map(Outcome::ClaimDecided)
+    }
+
+    /// Validates `claim`, has `decide` update the volume's record of guests, and logs a takeover. `decide` gets the
+    /// generation of the claiming export's attachment, if it has one.
+    fn rule_on_claim(
+        &mut self,
+        time_ms: u64,
+        by: &str,
+        selector: &VolumeRef,
+        claim: &Claim,
+        decide: impl FnOnce(&mut Guests, Option<Generation>) -> Ruling,
+    ) -> Result<Ruling, Refusal> {
         if claim.guest.description.len() > GUEST_MESSAGE_BYTES_MAX {
             let text = format!("the description of a guest must be at most {GUEST_MESSAGE_BYTES_MAX} bytes long");
             return Err(Refusal::new(Code::InvalidArgument, text));
         }
         if !claim.kind.is_leaving() {
-            self.find_live(&command.volume)?.1.check_no_import(Some(claim.run))?;
+            self.find_live(selector)?.1.check_no_import(Some(claim.run))?;
         }
-        let (id, volume) = self.find_mut(&command.volume)?;
+        let (id, volume) = self.find_mut(selector)?;
         // Deciding now would report to this export that it holds nothing, which would end its guest's I/O.
         if claim.holds && volume.unclaimed && !claim.kind.is_leaving() {
             let text = format!(
@@ -446,16 +488,15 @@ impl State {
         }
         let holder = volume.holder.as_ref();
         let own = holder.filter(|holder| holder.client == claim.run && holder.principal == by);
-        let former = volume.guests.guest.clone();
+        let is_within_export = volume.guests.shared && !volume.guests.is_contested_by(claim);
+        let former = volume.guests.guest.clone().filter(|_| !is_within_export);
         let names = volume.guests.for_descriptor();
         let is_handed_over =
             claim.kind == ClaimKind::Follow || (claim.rings.is_some() && claim.rings == volume.guests.handover);
         let held = own.map(|holder| holder.generation);
-        let is_dead = command.dead == Some(volume.guests.turn);
-        let mut ruling = volume.guests.decide_claim(time_ms, claim, held, is_dead);
+        let mut ruling = decide(&mut volume.guests, held);
         if let Verdict::Busy(text) = &mut ruling.verdict {
-            let advice = format!(", or evict it with `cairn volume evict {}`", volume.name);
-            *text = volume.in_use(text, &advice).message;
+            *text = volume.describe_busy(text);
         }
         if volume.guests.for_descriptor() != names {
             volume.revise();
@@ -473,7 +514,7 @@ impl State {
             let event = Event::new(time_ms, details).of_volume(id, &volume.name);
             self.log_event(event.with_cause(EventCause::UncleanDisconnect));
         }
-        Ok(Outcome::ClaimDecided(ruling))
+        Ok(ruling)
     }
 
     pub(super) fn set_volume(&mut self, time_ms: u64, command: &SetVolume) -> Result<Outcome, Refusal> {
@@ -501,6 +542,7 @@ impl State {
 fields! {
     Guest { name export process family description }
     Claim { run number guest kind turn holds known_since rings may_wait }
+    ClaimTerms { is_forced is_incoming is_tcp is_connecting }
 }
 
 impl codec::Codec for ClaimKind {

@@ -211,7 +211,7 @@ impl State {
         &self.groups.index.promises
     }
 
-    pub(super) fn promised_bytes(&self, device: &DeviceId) -> u128 {
+    pub(crate) fn promised_bytes(&self, device: &DeviceId) -> u128 {
         self.promises().get(device).copied().unwrap_or(0)
     }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use cairn_api::Code;
 use cairn_api::names::full_name;
 use cairn_proto::ids::VolumeId;
+use cairn_proto::replication::OnFull;
 
 use super::backups::{METADATA_ID, check_store_name};
 use super::codec::record;
@@ -75,8 +76,8 @@ record! {
         pub name: Option<String>,
         /// Whether to rename the volume even while it is in use.
         pub force: bool,
-        /// New value of [`Volume::waits_when_full`]: whether writes wait for space instead of failing.
-        pub waits_when_full: Option<bool>,
+        /// New value of [`Volume::on_full`].
+        pub on_full: Option<OnFull>,
         /// Name of the new placement profile (a named set of replication and device-selection settings); an empty
         /// string removes the profile. See [`Volume::profile`].
         pub profile: Option<String>,
@@ -175,7 +176,7 @@ impl State {
         let (id, old) = self.find_live(&command.volume)?;
         let mut new = Volume {
             name: full_name(&old.tenant, command.name.as_ref().unwrap_or(&old.name)),
-            waits_when_full: command.waits_when_full.unwrap_or(old.waits_when_full),
+            on_full: command.on_full.unwrap_or(old.on_full),
             attributes: old.attributes.updated(command)?,
             ..old.clone()
         };
@@ -219,9 +220,9 @@ impl State {
                 old_name: old.name.clone(),
             });
         }
-        if new.waits_when_full != old.waits_when_full {
+        if new.on_full != old.on_full {
             events.push(EventDetails::VolumeOnFullSet {
-                waits: new.waits_when_full,
+                value: new.on_full.to_string(),
             });
         }
         if !events.is_empty() {
@@ -428,7 +429,7 @@ pub(crate) mod tests {
             volume: by_name(name),
             name: None,
             force: false,
-            waits_when_full: None,
+            on_full: None,
             description: None,
             labels: Edits::new(),
             schedules: Edits::new(),

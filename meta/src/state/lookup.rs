@@ -66,6 +66,8 @@ pub struct Tables {
     pub(crate) exports_by_identity: Table<[String; 3], String>,
     pub(crate) exports_by_principal: Table<String, String>,
     pub(crate) principals_by_key: Table<Fingerprint, String>,
+    /// Names of the principals with role `hypervisor`, by each tenant to which they are restricted.
+    pub(crate) hypervisors_by_tenant: Table<String, String>,
 }
 
 /// A secondary index from a key to the ids of the records with that key. `None` is never stored; it only serves as the
@@ -331,6 +333,12 @@ impl State {
         });
         apply_diff(&mut seen.principals, &self.principals, |change| {
             tables.principals_by_key.apply_change(change, Principal::keys);
+            tables.hypervisors_by_tenant.apply_change(change, |it| {
+                match it.profile.roles.has(cairn_trust::Role::Hypervisor) {
+                    true => it.profile.tenants.clone(),
+                    false => Vec::new(),
+                }
+            });
             match change.2.is_some_and(|it| it.old_key.is_some()) {
                 true => tables.watchlist.rotating.insert(change.0.clone()),
                 false => tables.watchlist.rotating.remove(change.0),

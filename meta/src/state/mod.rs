@@ -18,6 +18,7 @@ pub mod events;
 pub mod exports;
 mod groups;
 mod growth;
+pub mod guest_errors;
 pub mod guests;
 mod healing;
 #[cfg(test)]
@@ -33,6 +34,8 @@ pub mod mutes;
 pub mod nodes;
 #[cfg(test)]
 mod nodes_tests;
+pub mod notifications;
+pub mod on_full;
 pub mod outage;
 pub mod parts;
 pub(crate) mod placement;
@@ -46,12 +49,14 @@ pub mod restarts;
 pub mod root;
 pub mod samples;
 pub mod settings;
+pub mod severity;
 pub mod snapshot;
 pub mod space;
 pub mod tenants;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod trash;
+pub mod twins;
 pub mod upgrade;
 #[cfg(test)]
 mod upgrade_tests;
@@ -151,7 +156,11 @@ impl State {
         }
         let by = logged.by.as_ref().map_or("", |caller| &caller.name);
         let first_event = self.last_event + 1;
+        let volumes = (self.feature_level >= guest_errors::GUEST_ERRORS_LEVEL).then(|| self.volumes.clone());
         let outcome = self.admit(time_ms, by, &logged.command);
+        if let Some(volumes) = volumes {
+            self.follow_guests(&volumes, &logged.command);
+        }
         if let (Command::CreateVolume(_), Some(caller), Ok(Outcome::Volume(id, _))) =
             (&logged.command, &logged.by, &outcome)
         {
@@ -190,6 +199,8 @@ impl State {
             Command::PurgeVolume(command) => self.purge_volume(time_ms, command),
             Command::ChangeSchedules(command) => self.change_schedules(time_ms, command),
             Command::ClaimVolume(command) => self.claim_volume(time_ms, by, command),
+            Command::ArbitrateClaim(command) => self.arbitrate_claim(time_ms, by, command),
+            Command::SetTcpTakeover(command) => self.set_tcp_takeover(time_ms, command),
             Command::DeleteVolume(command) => self.delete_volume(time_ms, command),
             Command::Attach(command) => self.attach(time_ms, by, command),
             Command::Detach(command) => self.detach(time_ms, command),
@@ -218,9 +229,17 @@ impl State {
             Command::Expire(command) => self.expire(time_ms, command),
             Command::MuteProblem(command) => self.mute_problem(time_ms, by, command),
             Command::EndMute(command) => self.end_mute(time_ms, command),
+            Command::NoteProblems(command) => self.note_problems(time_ms, command),
+            Command::AddReceiver(command) => self.add_receiver(time_ms, command),
+            Command::RemoveReceiver(command) => self.remove_receiver(time_ms, command),
+            Command::NoteDelivery(command) => self.note_delivery(command),
             Command::NoteWaits(command) => self.note_waits(command),
+            Command::NoteGuestErrors(command) => self.note_guest_errors(time_ms, command),
+            Command::AcknowledgeGuestErrors(command) => self.acknowledge_guest_errors(time_ms, command),
+            Command::NoteTwin(command) => self.note_twin(command),
             Command::NoteHardware(command) => self.note_hardware(command),
             Command::SetProfile(command) => self.set_profile(time_ms, command),
+            Command::SetProfileOnFull(command) => self.set_profile_on_full(time_ms, command),
             Command::SetVolumeLimits(command) => self.set_volume_limits(time_ms, command),
             Command::InheritLimits(command) => self.inherit_limits(time_ms, command),
             Command::SetTenant(command) => self.set_tenant(time_ms, command),

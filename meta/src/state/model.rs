@@ -10,7 +10,7 @@ use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
 use cairn_proto::level::Level;
 use cairn_proto::quorum::Quorums;
-use cairn_proto::replication::{self, GroupConfig, Provenance};
+use cairn_proto::replication::{self, GroupConfig, OnFull, Provenance};
 
 use crate::state::codec::{Codec, numbered, record};
 use crate::state::events::Event;
@@ -170,8 +170,8 @@ record! {
         pub write_quorum: u8,
         /// Whether writes continue when only one replica is in sync.
         pub allow_single_replica: bool,
-        /// Whether writes wait for space instead of failing.
-        pub waits_when_full: bool,
+        /// Treatment of writes for which the devices have no room.
+        pub on_full: OnFull,
         /// The volume's QoS settings: rate limits, guaranteed minimum IOPS, and its relative share of a busy device.
         pub qos: VolumeQos,
         /// Algorithm used for the volume's block checksums.
@@ -389,6 +389,8 @@ pub struct State {
     pub(crate) upgrade: super::upgrade::Upgrade,
     /// Software versions that the cluster has run, each with the Unix time in milliseconds at which it was recorded.
     pub(crate) versions: Vec<(u64, super::versions::NoteVersion)>,
+    /// The `on_full` setting of each profile whose setting is not `auto`.
+    pub(crate) profile_on_full: BTreeMap<String, OnFull>,
     /// Id of the most recently created volume. See [`State::is_deleted`].
     pub(crate) last_volume: u64,
     pub(crate) last_node: u64,
@@ -410,10 +412,19 @@ pub struct State {
     /// credential's key. Contains only files that have reached the current step.
     pub(crate) refreshed: Map<Fingerprint, cairn_trust::RootStep>,
     pub(crate) volumes: Map<VolumeId, Volume>,
+    /// The volumes that a guest over TCP may take from a living guest, each with the Unix time in milliseconds at which
+    /// that was allowed. Stored from feature level 2 on.
+    pub(crate) tcp_takeovers: Map<VolumeId, u64>,
     pub(crate) groups: Groups,
     pub(crate) devices: Map<DeviceId, Device>,
     pub(crate) nodes: Map<NodeId, Node>,
     pub(crate) exports: Map<String, super::exports::Export>,
+    /// The I/O errors that guests have received, by volume. No list is empty.
+    pub(crate) guest_errors: Map<VolumeId, Vec<super::guest_errors::GuestError>>,
+    /// For each volume, the last guest that has lost it because it seemed dead. Unlike those of an evicted guest, its
+    /// errors count.
+    pub(crate) displaced_guests: Map<VolumeId, cairn_proto::ids::GuestName>,
+    pub(crate) twins: super::twins::Twins,
     pub(crate) settings: Settings,
     pub(crate) usage_days: UsageDays,
     pub(crate) backups: super::backups::BackupState,
@@ -422,6 +433,7 @@ pub struct State {
     /// both a leader and a locked snapshot.
     pub(crate) lock_clock_ms: u64,
     pub(crate) members: BTreeMap<u64, Member>,
+    pub(crate) notifications: super::notifications::NotificationState,
     /// The id of the newest event.
     pub(crate) last_event: u64,
     /// The retained cluster events, by id.

@@ -110,6 +110,7 @@ impl State {
             },
         );
         self.log_event(Event::new(time_ms, details));
+        self.notify_open_problems(time_ms);
         Ok(Outcome::Done)
     }
 
@@ -126,6 +127,7 @@ impl State {
             reason: command.cause.clone(),
         };
         self.log_event(Event::new(time_ms, details));
+        self.notify_open_problems(time_ms);
         Ok(Outcome::Done)
     }
 }

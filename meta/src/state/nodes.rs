@@ -17,6 +17,7 @@ use crate::state::model::{Device, DeviceState, Drain, Node};
 use crate::state::outage::Outage;
 use crate::state::profiles::Medium;
 use crate::state::restarts::Server;
+use crate::state::twins::IdentityKind;
 use crate::state::{DeviceOutcome, Outcome, Refusal, State};
 
 record! {
@@ -171,6 +172,7 @@ impl State {
             device.retire(DeviceState::Removed, time_ms);
         }
         self.nodes.remove(&id);
+        self.forget_twins(IdentityKind::Node, &name);
         self.upgrade.reserved.remove(&Server::Node(id));
         self.log_node_event(Event::new(time_ms, EventDetails::NodeRemoved { node: name }), id);
         Ok(Outcome::Done)

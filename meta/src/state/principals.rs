@@ -399,6 +399,7 @@ impl State {
         });
         let text = format!("device {uuid} not found: `cairn node show` lists the devices of a node");
         let id = last.ok_or_else(|| Refusal::new(Code::DeviceNotFound, text))?;
+        self.confirm_move(*uuid);
         let details = EventDetails::DeviceAssigned {
             device: self.device_name(&id),
             credential: name.clone(),

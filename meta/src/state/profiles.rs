@@ -252,6 +252,7 @@ impl State {
             return Err(Refusal::new(Code::ProfileInUse, text));
         }
         self.settings.profiles.remove(name);
+        self.profile_on_full.remove(name);
         let details = EventDetails::ProfileDeleted {
             profile: name.to_string(),
         };

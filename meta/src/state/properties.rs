@@ -127,7 +127,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                     replicas,
                     write_quorum,
                     allow_single_replica,
-                    waits_when_full: false,
+                    on_full: Default::default(),
                     kek,
                     spread,
                     shared: false,

@@ -62,6 +62,11 @@ pub fn state(level: Level, facts: &mut SchemaFacts) -> State {
     seed += 1;
     state.events = super::events::samples(level, seed, facts);
     fill! { upgrade versions }
+    fill! { notifications }
+    fill! { guest_errors displaced_guests }
+    fill! { tcp_takeovers }
+    fill! { profile_on_full }
+    fill! { twins }
     state
 }
 
@@ -143,7 +148,7 @@ pub fn create_volume(name: &str, size_bytes: u64) -> CreateVolume {
         replicas: 3,
         write_quorum: 2,
         allow_single_replica: false,
-        waits_when_full: false,
+        on_full: Default::default(),
         kek: None,
         tenant: String::new(),
         spread: Spread::Host,

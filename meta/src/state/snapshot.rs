@@ -10,10 +10,15 @@ use cairn_proto::level::{FEATURE_LEVEL, Level, LevelError};
 
 use crate::state::backups::BackupState;
 use crate::state::events;
+use crate::state::guest_errors::GUEST_ERRORS_LEVEL;
+use crate::state::guests::ARBITRATION_LEVEL;
 use crate::state::index::Groups;
 use crate::state::model::State;
+use crate::state::notifications::{NOTIFICATIONS_LEVEL, NotificationState};
+use crate::state::on_full::ON_FULL_LEVEL;
 use crate::state::parts::{PartReader, PartWriter};
 use crate::state::recovery::Recovery;
+use crate::state::twins::TWINS_LEVEL;
 use crate::state::versions::HISTORY_LEVEL;
 
 const MAGIC: &[u8; 8] = b"CAIRNMET";
@@ -119,6 +124,22 @@ impl State {
         if self.feature_level >= HISTORY_LEVEL {
             out.record(&self.versions)?;
         }
+        if self.feature_level >= NOTIFICATIONS_LEVEL {
+            self.notifications.write(&mut out)?;
+        }
+        if self.feature_level >= GUEST_ERRORS_LEVEL {
+            out.map(&self.guest_errors)?;
+            out.map(&self.displaced_guests)?;
+        }
+        if self.feature_level >= ARBITRATION_LEVEL {
+            out.map(&self.tcp_takeovers)?;
+        }
+        if self.feature_level >= ON_FULL_LEVEL {
+            out.record(&self.profile_on_full)?;
+        }
+        if self.feature_level >= TWINS_LEVEL {
+            out.record(&self.twins)?;
+        }
         out.finish()
     }
 
@@ -166,6 +187,22 @@ impl State {
         };
         if feature_level >= HISTORY_LEVEL {
             state.versions = reader.record()?;
+        }
+        if feature_level >= NOTIFICATIONS_LEVEL {
+            state.notifications = NotificationState::read(&mut reader)?;
+        }
+        if feature_level >= GUEST_ERRORS_LEVEL {
+            state.guest_errors = reader.map()?;
+            state.displaced_guests = reader.map()?;
+        }
+        if feature_level >= ARBITRATION_LEVEL {
+            state.tcp_takeovers = reader.map()?;
+        }
+        if feature_level >= ON_FULL_LEVEL {
+            state.profile_on_full = reader.record()?;
+        }
+        if feature_level >= TWINS_LEVEL {
+            state.twins = reader.record()?;
         }
         reader.finish()?;
         if let Some(id) = state.groups.keys().find(|id| !state.volumes.contains_key(&id.volume)) {

@@ -123,7 +123,7 @@ impl Volume {
 
     /// Returns the volume's name for reports. A volume in the trash is marked as such, because another volume may have
     /// its name.
-    pub(crate) fn display_name(&self) -> String {
+    pub fn display_name(&self) -> String {
         format!(
             "{}{}",
             self.name,

@@ -148,7 +148,7 @@ impl State {
             replicas: command.replicas,
             write_quorum: command.write_quorum,
             allow_single_replica: command.allow_single_replica,
-            waits_when_full: command.waits_when_full,
+            on_full: command.on_full,
             qos: Default::default(),
             checksum: ChecksumAlgorithm::Crc32,
             key,
@@ -235,6 +235,7 @@ impl State {
         self.check_may_delete(id, command.force)?;
         self.remove_groups(id);
         let volume = self.volumes.remove(&id).expect("it was just found");
+        self.forget_tcp_takeover(id);
         if volume.trash.is_none() {
             self.names.remove(&volume.name);
         }

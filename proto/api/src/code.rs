@@ -155,8 +155,14 @@ codes! {
     NodeNotFound = "node-not-found" / NotFound,
     /// Another process has since registered as the same node.
     NodeSuperseded = "node-superseded" / FailedPrecondition,
+    /// Another process has the name, device or id that the caller claims, as after a host was cloned.
+    Duplicate = "duplicate" / FailedPrecondition,
     /// The export does not exist.
     ExportNotFound = "export-not-found" / NotFound,
+    /// The receiver of notifications does not exist.
+    ReceiverNotFound = "receiver-not-found" / NotFound,
+    /// A receiver did not accept a test notification.
+    DeliveryFailed = "delivery-failed" / FailedPrecondition,
     /// The export is still up.
     ExportUp = "export-up" / FailedPrecondition,
     /// This metadata server is not the leader. The gRPC metadata contains the leader's address, if known.

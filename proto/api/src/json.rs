@@ -63,6 +63,7 @@ impl Serialize for Field<'_> {
             }
             Value::U64(number) => number.serialize(serializer),
             Value::U32(number) => number.serialize(serializer),
+            Value::I32(number) => number.serialize(serializer),
             Value::Bool(flag) => flag.serialize(serializer),
             Value::String(text) => text.serialize(serializer),
             Value::EnumNumber(number) => enum_name(field, *number).serialize(serializer),
@@ -114,7 +115,7 @@ mod tests {
             copied_bytes: 1 << 40,
             ..Default::default()
         };
-        let expected = r#"{"group":0,"device":"","incarnation":"18446744073709551615","node_id":0,"node":null,"state":"no_spare","rebuild":false,"copied_bytes":1099511627776,"remaining_bytes":0,"bytes_per_second":null,"remaining_ms":null,"moving":false}"#;
+        let expected = r#"{"group":0,"device":"","incarnation":"18446744073709551615","node_id":0,"node":null,"state":"no_spare","rebuild":false,"copied_bytes":1099511627776,"remaining_bytes":0,"bytes_per_second":null,"remaining_ms":null,"moving":false,"outlook":null}"#;
         assert_eq!(to_string(&Json(&repair)).unwrap(), expected);
     }
 
@@ -146,7 +147,8 @@ mod tests {
         for field in messages.flat_map(|message| Vec::from_iter(message.fields())) {
             let has_json = match field.kind() {
                 Kind::Enum(_) => enum_name(&field, 1).is_some(),
-                Kind::Uint32 | Kind::Uint64 | Kind::Fixed64 | Kind::Bool | Kind::String | Kind::Bytes => true,
+                Kind::Int32 | Kind::Uint32 | Kind::Uint64 | Kind::Fixed64 => true,
+                Kind::Bool | Kind::String | Kind::Bytes => true,
                 kind => kind.as_message().is_some(),
             };
             assert!(has_json, "{}", field.full_name());

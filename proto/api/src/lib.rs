@@ -13,7 +13,10 @@
 pub mod client;
 mod code;
 mod convert;
+mod disk_health;
 pub mod held;
+pub mod impairments;
+pub mod instance;
 mod jobs;
 mod json;
 pub mod limits;

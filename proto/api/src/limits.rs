@@ -38,6 +38,13 @@ pub const EXPORT_REPORT_MS: u64 = 1000;
 pub const DIAGNOSTICS_BYTES_MAX: usize = 240 << 10;
 /// Time the leader waits for a process's contribution to a support bundle.
 pub const DIAGNOSTICS_WAIT_MS: u64 = 10_000;
+/// Time for which an optional part of a service must have failed before it is reported. After a take-over, the old
+/// export keeps the metrics port for a moment.
+pub const IMPAIRMENT_GRACE: std::time::Duration = std::time::Duration::from_secs(5);
+/// Shortest interval between the reports of a service with a failed optional part.
+pub const IMPAIRMENT_INTERVAL_MIN: std::time::Duration = std::time::Duration::from_secs(2);
+/// Longest interval between those reports, used when thousands of services send them.
+pub const IMPAIRMENT_INTERVAL_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 /// Maximum size of one gRPC response.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
@@ -62,3 +69,11 @@ pub const STORE_NAME_BYTES_MAX: usize = 32;
 pub const DAMAGED_SERIES_MAX: usize = 64;
 /// Maximum stored length of a text about a job, such as its failure message.
 pub const JOB_TEXT_BYTES_MAX: usize = 2048;
+
+/// Maximum number of failing network paths in one report.
+pub const PATH_FAILURES_MAX: usize = 128;
+
+/// Maximum number of physical disks whose health is reported for one device.
+pub const DISKS_PER_DEVICE_MAX: usize = 8;
+/// Maximum number of warnings that are reported for one disk.
+pub const DISK_WARNINGS_MAX: usize = 8;

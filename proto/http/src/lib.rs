@@ -16,6 +16,7 @@ use axum::Router;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
+use cairn_api::impairments::{self, OptionalPart};
 use cairn_trust::Identity;
 pub use connection::{Policy, serve_routes};
 pub use port::{HttpPort, TokenHash, header, is_loopback_host};
@@ -26,9 +27,6 @@ use tokio::task::JoinHandle;
 /// Error from starting the metrics endpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum MetricsError {
-    /// Listening on the address failed.
-    #[error("can't serve metrics on {0} ({1}): choose another metrics address, or stop the process that uses this one")]
-    Listen(SocketAddr, #[source] std::io::Error),
     /// Another recorder of metrics is installed in this process.
     #[error("can't record metrics in this process: {0}")]
     Recorder(String),
@@ -57,34 +55,26 @@ impl Drop for MetricsServer {
 /// Starts recording this process's metrics and serves them at `/metrics`. TLS uses the newest key of `identity`. May be
 /// called again for another address, because the recorder is shared. Must be called within a tokio runtime.
 ///
-/// If the port is in use, binding is retried in the background instead of failing, so that a conflict over the metrics
-/// port does not stop a process that serves VM disks.
+/// A process that serves VM disks must not stop because of its metrics. So if the address can't be bound, or the token
+/// can't be read, the port stays closed, the failure is recorded as an impairment, and both are retried.
 ///
 /// # Errors
-/// Listening fails for another reason, or a different metrics recorder is already installed.
+/// A different metrics recorder is already installed.
 pub async fn serve_metrics(port: HttpPort, identity: &Identity) -> Result<MetricsServer, MetricsError> {
     let registry = recorder()?;
-    let listen = port.address;
-    let failed = |error| MetricsError::Listen(listen, error);
-    let (listener, local_addr) = match TcpListener::bind(listen).await {
-        Ok(listener) => {
-            let local_addr = listener.local_addr().map_err(failed)?;
-            (Some(listener), local_addr)
-        }
-        Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
-            tracing::warn!("{}; the process keeps running and will retry the port", failed(error));
-            (None, listen)
-        }
-        Err(error) => return Err(failed(error)),
-    };
+    let mut opened = try_open(&port).await;
+    let local_addr = opened.as_ref().map_or(port.address, |(_, address)| *address);
     let identity = identity.clone();
     let task = tokio::spawn(async move {
-        let listener = match listener {
-            Some(listener) => listener,
-            None => bind_when_free(listen).await,
+        let (listener, address) = loop {
+            if let Some(opened) = opened {
+                break opened;
+            }
+            tokio::time::sleep(limits::BIND_PAUSE).await;
+            opened = try_open(&port).await;
         };
         let scheme = if port.has_tls() { "https" } else { "http" };
-        tracing::info!("serving metrics on {scheme}://{local_addr}/metrics");
+        tracing::info!("serving metrics on {scheme}://{address}/metrics");
         serve_routes(listener, connection::Bearer::new(port, identity), routes(registry)).await;
     });
     Ok(MetricsServer { local_addr, task })
@@ -113,13 +103,25 @@ fn routes(registry: Registry) -> Router {
         .fallback(async || (StatusCode::NOT_FOUND, "not found: metrics are at /metrics\n"))
 }
 
-async fn bind_when_free(address: SocketAddr) -> TcpListener {
-    loop {
-        tokio::time::sleep(limits::BIND_PAUSE).await;
-        if let Ok(listener) = TcpListener::bind(address).await {
-            return listener;
-        }
-    }
+/// Reads the token of `port`, binds its address, and records the outcome.
+async fn try_open(port: &HttpPort) -> Option<(TcpListener, SocketAddr)> {
+    let open = async {
+        let reader = port.clone();
+        let token = tokio::task::spawn_blocking(move || reader.read_token()).await?;
+        token.map_err(std::io::Error::other)?;
+        let listener = TcpListener::bind(port.address).await?;
+        let address = listener.local_addr()?;
+        Ok::<_, std::io::Error>((listener, address))
+    };
+    let opened = open.await;
+    let describe = |error: &std::io::Error| {
+        format!(
+            "can't serve metrics on {} ({error}); the process keeps running and will retry the port",
+            port.address
+        )
+    };
+    impairments::record(OptionalPart::Metrics, opened.as_ref().map(|_| ()).map_err(describe));
+    opened.ok()
 }
 
 fn recorder() -> Result<Registry, MetricsError> {

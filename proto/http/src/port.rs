@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::http::header::WWW_AUTHENTICATE;
@@ -20,7 +20,15 @@ const MAKE_TOKEN: &str = "create a token with `(umask 077; head -c 24 /dev/urand
 #[derive(Clone, Debug)]
 pub struct HttpPort {
     pub(super) address: SocketAddr,
-    token: Arc<Mutex<Option<TokenHash>>>,
+    token: Arc<Mutex<Token>>,
+}
+
+#[derive(Clone, Debug)]
+enum Token {
+    /// The token file, if there is one, has not been read successfully. The port admits no request.
+    Unread(Option<PathBuf>),
+    /// The token that clients must present, if any.
+    Read(Option<TokenHash>),
 }
 
 /// SHA-256 hash of a bearer token. Hashes are compared instead of tokens, so the comparison time reveals nothing about
@@ -106,12 +114,28 @@ impl HttpPort {
     /// The address is not loopback and there is no token file, or the file is accessible to other users or contains no
     /// valid token.
     pub fn new(address: SocketAddr, token_file: Option<&Path>) -> Result<HttpPort, SecretError> {
-        let token = token_file.map(TokenHash::read).transpose()?;
-        let port = HttpPort {
+        let port = HttpPort::unchecked(address, token_file);
+        port.read_token()?;
+        Ok(port)
+    }
+
+    /// Like [`new`](Self::new), but leaves the reading of the token to [`serve_metrics`](crate::serve_metrics), which
+    /// retries it.
+    pub fn unchecked(address: SocketAddr, token_file: Option<&Path>) -> HttpPort {
+        HttpPort {
             address,
-            token: Arc::new(Mutex::new(token)),
+            token: Arc::new(Mutex::new(Token::Unread(token_file.map(Path::to_path_buf)))),
+        }
+    }
+
+    /// Reads and checks the token, unless that has succeeded before.
+    pub(super) fn read_token(&self) -> Result<(), SecretError> {
+        let Token::Unread(file) = self.token().clone() else {
+            return Ok(());
         };
-        if port.has_tls() && token.is_none() {
+        let address = self.address;
+        let token = file.as_deref().map(TokenHash::read).transpose()?;
+        if self.has_tls() && token.is_none() {
             return Err(SecretError::Refused {
                 what: format!(
                     "serving metrics on {address} requires a token, because other hosts can reach that address"
@@ -121,7 +145,11 @@ impl HttpPort {
                 ),
             });
         }
-        Ok(port)
+        // A reload may have set a newer token meanwhile.
+        if let current @ Token::Unread(_) = &mut *self.token() {
+            *current = Token::Read(token);
+        }
+        Ok(())
     }
 
     /// Replaces the token of this port and of its clones with the token of `other`.
@@ -131,11 +159,11 @@ impl HttpPort {
     /// one.
     pub fn take_token(&self, other: &HttpPort) {
         assert_eq!(self.address, other.address);
-        let token = *other.token();
+        let token = other.token().clone();
         *self.token() = token;
     }
 
-    fn token(&self) -> MutexGuard<'_, Option<TokenHash>> {
+    fn token(&self) -> MutexGuard<'_, Token> {
         self.token.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -152,7 +180,9 @@ impl HttpPort {
         }
         let shown = header(head, "authorization").and_then(|value| value.split_once(' '));
         let shown = shown.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-        let wanted = *self.token();
+        let Token::Read(wanted) = *self.token() else {
+            return Err(Refusal::WrongToken);
+        };
         if wanted.is_some() && wanted != shown.map(|(_, token)| TokenHash::of(token.trim().as_bytes())) {
             return Err(Refusal::WrongToken);
         }
@@ -183,7 +213,9 @@ mod tests {
     fn judge(address: &str, token: Option<&str>, headers: &str) -> Result<(), Refusal> {
         let port = HttpPort {
             address: address.parse().unwrap(),
-            token: Arc::new(Mutex::new(token.map(|token| TokenHash::of(token.as_bytes())))),
+            token: Arc::new(Mutex::new(Token::Read(
+                token.map(|token| TokenHash::of(token.as_bytes())),
+            ))),
         };
         let lines = headers.split("\r\n").map_while(|line| line.split_once(": "));
         port.check_headers(&HeaderMap::from_iter(

@@ -32,11 +32,15 @@ struct Table {
 }
 
 impl Table {
-    /// Removes the series with a `volume` label that no handle refers to any more. They would otherwise accumulate as
-    /// volumes come and go.
+    /// Removes the series with a `volume`, `subject` or `disk` label that no handle refers to any more. They would
+    /// otherwise accumulate as volumes, health problems and disks come and go.
     fn sweep(&mut self) {
+        let is_transient = |key: &Key| {
+            key.labels()
+                .any(|label| matches!(label.key(), "volume" | "subject" | "disk"))
+        };
         self.series
-            .retain(|key, it| Arc::strong_count(&it.number) > 1 || key.labels().all(|label| label.key() != "volume"));
+            .retain(|key, it| Arc::strong_count(&it.number) > 1 || !is_transient(key));
         self.len_after_sweep = self.series.len();
     }
 }

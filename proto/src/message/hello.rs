@@ -21,6 +21,8 @@ pub mod features {
     pub const FETCH: u64 = 1;
     /// The client can multiplex sessions with several devices of the node on this connection.
     pub const CHANNELS: u64 = 2;
+    /// The device responds to [`Echo`](super::super::Message::Echo).
+    pub const ECHO: u64 = 4;
 }
 
 /// Kind of traffic that a connection carries. Repair and scrub never share a connection with guest I/O.
@@ -101,6 +103,11 @@ impl Hello {
     pub fn common_version(&self, other: &Hello) -> Option<u16> {
         let newest = self.version_max.min(other.version_max);
         (newest >= self.version_min.max(other.version_min)).then_some(newest)
+    }
+
+    /// Returns whether the sender of this hello may send `Echo` to the device that has responded with `device`.
+    pub fn may_echo(&self, device: &Hello) -> bool {
+        device.features & features::ECHO != 0 && self.common_version(device) >= Some(2)
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {

@@ -6,6 +6,7 @@ mod collect;
 mod copy;
 mod copy_hole;
 mod damaged;
+mod echo;
 mod failed;
 mod fetch;
 mod hello;
@@ -22,6 +23,7 @@ pub use collect::{Collect, Collected};
 pub use copy::{Copy, CopySource};
 pub use copy_hole::CopyHole;
 pub use damaged::Damaged;
+pub use echo::Padding;
 pub use failed::{Failed, FailureKind};
 pub use fetch::Fetch;
 pub use hello::{Hello, PeerLimits, Purpose, features};
@@ -108,6 +110,10 @@ messages! {
     /// Notice that the device is shutting down cleanly and will close the connection. Exists since version 2; there is
     /// no response.
     Stopping(Empty) = 0x07,
+    /// Request that tests whether the network carries large packets. Exists since version 2.
+    Echo(Padding) = 0x08,
+    /// Response to `Echo`, with the same padding.
+    Echoed(Padding) = 0x09,
     /// Request that a device fence a volume's earlier writers: it durably records the sender's fencing token, and
     /// rejects all lower ones from then on.
     Seal(Seal) = 0x10,
@@ -188,7 +194,7 @@ impl Message {
     /// on receiving it.
     pub fn first_version(&self) -> u16 {
         match self {
-            Message::Stopping(_) => 2,
+            Message::Stopping(_) | Message::Echo(_) | Message::Echoed(_) => 2,
             _ => 1,
         }
     }
@@ -199,7 +205,8 @@ impl Message {
         match self {
             M::Ping(_) | M::Seal(_) | M::Describe(_) | M::Join(_) | M::Confirm(_) | M::Release(_) => true,
             M::Write(_) | M::Copy(_) | M::CopyHole(_) | M::Fetch(_) | M::Read(_) | M::Collect(_) => true,
-            M::Views(_) | M::ReadSnapshot(_) | M::CollectSnapshot(_) => true,
+            M::Views(_) | M::ReadSnapshot(_) | M::CollectSnapshot(_) | M::Echo(_) => true,
+            M::Echoed(_) => false,
             M::Hello(_) | M::Pong(_) | M::Sealed(_) | M::Joined(_) | M::Confirmed(_) | M::Released(_) => false,
             M::Durable(_) | M::ReadAnswer(_) | M::Collected(_) | M::Damaged(_) | M::Failed(_) => false,
             M::Incarnation(_) | M::Described(_) | M::Viewed(_) | M::Credit(_) | M::Close(_) | M::Stopping(_) => false,

@@ -425,6 +425,8 @@ fn other() -> impl Strategy<Value = Message> {
         collect,
         durable,
         seal,
+        Just(Message::Echo(Padding::LARGE)),
+        Just(Message::Echoed(Padding { bytes: 0 })),
         Just(Message::Ping(Empty)),
         Just(Message::Pong(Empty))
     ]

@@ -196,6 +196,10 @@ pub(super) const PAUSES_MAX: usize = 256;
 /// Time for which a member is assumed to be full after it last rejected a write for lack of space.
 pub(super) const FULL_REMEMBERED: Duration = Duration::from_secs(300);
 
+/// Minimum time between two log lines about the same full member. A write may wait for space for days, and is retried
+/// each second.
+pub(super) const FULL_NOTICE_INTERVAL: Duration = Duration::from_secs(300);
+
 /// Maximum number of sets of presumably lost blocks in a group. Each set holds blocks that no replica could read but
 /// that a later write may have replaced, for example those of one deleted snapshot.
 pub(super) const BURIED_MAX: usize = 256;

@@ -18,11 +18,48 @@ pub struct Lineage {
     /// True if the client that has attached this clone should flatten it: copy in the origin snapshot's blocks, then
     /// remove the dependency on that snapshot.
     pub flattens: bool,
-    /// True if writes that fail for lack of space should be retried instead of being reported to the guest. The
-    /// client's volume code does the retrying, not the replication code.
-    pub waits_when_full: bool,
+    /// Treatment of writes that full devices refuse. The client's volume code retries them, not the replication code.
+    pub on_full: OnFull,
+    /// For each replication group in order, whether room can be expected. Empty if the metadata servers gave no
+    /// forecast, which counts as [`Room::Exhausted`].
+    pub room: Vec<Room>,
     /// I/O rate limits for the volume. The client enforces them before operations reach the replication code.
     pub rates: Rates,
+}
+
+/// Treatment of a write for which the devices have no room, and for which no replica move can make any. The numbers are
+/// stored in the metadata.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum OnFull {
+    /// The write waits if its guest would see a generic I/O error, and fails if the guest can see `ENOSPC`.
+    #[default]
+    Auto = 0,
+    /// The write waits until there is room.
+    Wait = 1,
+    /// The write fails. Needs feature level 2.
+    Error = 2,
+}
+
+impl std::fmt::Display for OnFull {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            OnFull::Auto => "auto",
+            OnFull::Wait => "wait",
+            OnFull::Error => "error",
+        })
+    }
+}
+
+/// The metadata leader's forecast for a write that a group's devices have refused. For a write that spans several
+/// groups, the greatest value applies.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Room {
+    /// The leader does not know yet that the devices are full, or whether a replica can move off them.
+    Unknown,
+    /// A replica move that makes room is in progress or possible.
+    Expected,
+    /// Only an operator or a guest can make room.
+    Exhausted,
 }
 
 /// A change to a volume's snapshot or clone state ([`Lineage`]) that the attached client proposes to the metadata

@@ -39,6 +39,15 @@ pub fn write_with(path: &Path, mode: u32, fill: &dyn Fn(&File) -> io::Result<()>
     replace(path, mode, (None, None), fill)
 }
 
+/// Removes the temporary files that interrupted writes have left in `dir`, as far as possible. No write to `dir` may be
+/// in progress.
+pub fn remove_unfinished(dir: &Path) {
+    let files = fs::read_dir(dir).into_iter().flatten().flatten();
+    for file in files.filter(|file| file.file_name().to_string_lossy().starts_with(".new-")) {
+        let _ = fs::remove_file(file.path());
+    }
+}
+
 /// Returns open options for a file that is written in place. They reject a symlink, which could redirect a service to
 /// any file.
 pub fn no_follow() -> OpenOptions {

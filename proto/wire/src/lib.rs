@@ -6,6 +6,7 @@
 //! - [`tls`]: encryption between a TCP socket and its frames
 //! - [`clock`]; [`busy_poll`]: how long to poll for work before sleeping
 //! - [`histogram`]: durations for the metrics; [`file_lock`]: one writer for each device or image
+//! - [`file_system`]: free space, and the file errors that may pass
 //! - [`liveness`]: thread liveness for the watchdog; [`device_names`]: readable device names for logs
 //!
 //! The event loops are not shared: a client waits for readiness (epoll), while a storage node waits for completions.
@@ -15,6 +16,7 @@ pub mod clock;
 pub mod device_names;
 pub mod fan_out;
 pub mod file_lock;
+pub mod file_system;
 pub mod frames;
 pub mod histogram;
 pub mod limits;

@@ -32,11 +32,62 @@ pub fn disable_send_delay(socket: impl AsFd) -> io::Result<()> {
     Ok(())
 }
 
+/// The numbers of data segments that a TCP socket has sent. Both wrap around.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct SegmentCounts {
+    /// All segments with data, including retransmissions.
+    pub sent: u32,
+    /// The segments that were sent again, because they or their acknowledgements were lost.
+    pub retransmitted: u32,
+}
+
+/// Returns the kernel's counts of the segments that `socket` has sent.
+///
+/// # Errors
+/// The socket is not a TCP socket.
+#[allow(unsafe_code, reason = "neither rustix nor nix has TCP_INFO")]
+pub fn segment_counts(socket: impl AsFd) -> io::Result<SegmentCounts> {
+    use std::os::fd::AsRawFd as _;
+
+    use nix::libc::{IPPROTO_TCP, TCP_INFO, getsockopt, socklen_t};
+
+    // Positions of `tcpi_total_retrans` and `tcpi_data_segs_out` in Linux's `struct tcp_info`, in units of 4 bytes. The
+    // struct of the C library may end before the latter.
+    const RETRANSMITTED: usize = 25;
+    const SENT: usize = 39;
+    let mut info = [0u32; SENT + 1];
+    let mut length = size_of_val(&info) as socklen_t;
+    let fd = socket.as_fd().as_raw_fd();
+    // SAFETY: the kernel writes at most `length` bytes, which is the size of `info`, and any bytes are valid there.
+    if unsafe { getsockopt(fd, IPPROTO_TCP, TCP_INFO, info.as_mut_ptr().cast(), &raw mut length) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(SegmentCounts {
+        sent: info[SENT],
+        retransmitted: info[RETRANSMITTED],
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use super::*;
+
+    #[test]
+    fn each_small_write_counts_as_a_segment() {
+        use std::io::{Read as _, Write as _};
+
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (mut peer, _) = listener.accept().unwrap();
+        for _ in 0..7 {
+            socket.write_all(b"x").unwrap();
+            peer.read_exact(&mut [0]).unwrap();
+        }
+        let counts = segment_counts(&socket).unwrap();
+        assert_eq!(counts.sent - counts.retransmitted, 7);
+    }
 
     #[test]
     fn nothing_that_is_sent_is_held_back() {

@@ -377,7 +377,8 @@ impl DeviceLoop {
             Message::Hello(_) => {
                 self.network.trust(conn, TrustLevel::HelloAccepted);
                 let peer = self.host.peer(conn);
-                if self.may_log(conn) {
+                // The periodic checks of network paths have no client id, and would flood the log.
+                if peer.is_some_and(|peer| peer.client != Default::default()) && self.may_log(conn) {
                     tracing::info!(device = %self.device, %conn, address = self.address(conn), ?peer, "peer connected");
                 }
             }

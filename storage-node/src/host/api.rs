@@ -262,6 +262,8 @@ pub struct HostStatus {
     /// Sorted list of the volumes whose writing client is connected to the device and has not released the volume, each
     /// with that client's fencing token. Limited to `HELD_MAX` entries.
     pub held: Vec<Holder>,
+    /// The holders that have just pinged the device, as they do when they can't reach the leader (rule D10).
+    pub pinging_clients: Vec<cairn_proto::ids::ClientId>,
     /// Sorted list of at most 64 volumes that have known damaged blocks on this device.
     pub damaged_volumes: Vec<VolumeId>,
     /// Progress of the scrub and of compaction.

@@ -79,7 +79,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             version_min: Hello::VERSION_MIN,
             version_max: Hello::VERSION,
             purpose: theirs.purpose,
-            features: cairn_proto::message::features::FETCH,
+            features: cairn_proto::message::features::FETCH | cairn_proto::message::features::ECHO,
             cluster: self.config.cluster,
             device: self.config.device,
             recovered: self.store.recovered(),

@@ -1,10 +1,13 @@
 //! Tracks which holders are connected, and notifies them of damaged blocks on this device.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use cairn_proto::frame::Class;
+use cairn_proto::ids::ClientId;
 use cairn_proto::ids::{Correlation, VolumeId};
 use cairn_proto::limits::DAMAGED_RUNS_MAX;
+use cairn_proto::limits::{PING_LISTED_MS, PINGING_CLIENTS_MAX};
 use cairn_proto::message::{Damaged, Envelope, Holder, Message};
 
 use super::limits::{DAMAGE_INTERVAL, DAMAGED_VOLUMES_MAX, HELD_MAX};
@@ -23,6 +26,17 @@ impl<S: ReplicaStore> DeviceHost<S> {
             }
         }
         held.into_iter().take(HELD_MAX).collect()
+    }
+
+    /// Returns up to `PINGING_CLIENTS_MAX` clients that hold a volume and have sent a ping within `PING_LISTED_MS`.
+    pub(super) fn pinging_clients(&self) -> Vec<ClientId> {
+        let is_recent = |at| self.now.saturating_since(at) < Duration::from_millis(PING_LISTED_MS);
+        let connections = self.guests().map(|(_, connection)| connection);
+        let pinging = connections.filter(|it| it.last_ping_at.is_some_and(is_recent) && it.holds().next().is_some());
+        pinging
+            .filter_map(|it| Some(it.peer?.client))
+            .take(PINGING_CLIENTS_MAX)
+            .collect()
     }
 
     /// Returns up to `DAMAGED_VOLUMES_MAX` volumes that have known damaged blocks on this device.

@@ -347,6 +347,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             fetch_peers: self.fetches.peers(),
             fetched_bytes: self.fetches.fetched(),
             held: self.live_attachments(),
+            pinging_clients: self.pinging_clients(),
             damaged_volumes: self.damaged_volumes(),
             memory: self.store.memory(),
             scrub: ScrubStatus {
@@ -517,6 +518,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return;
         };
         connection.last_frame_at = now;
+        if matches!(envelope.message, Message::Ping(_)) {
+            connection.last_ping_at = Some(now);
+        }
         match (&envelope.message, connection.peer.is_some()) {
             (Message::Hello(_), false) => self.handle_hello(conn, envelope),
             (Message::Hello(_), true) => self.close(conn, CloseReason::Unexpected("a second handshake")),
@@ -578,6 +582,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     fn dispatch(&mut self, request: &Request, message: Message) {
         match message {
             Message::Ping(_) => self.respond(request, Message::Pong(Empty)),
+            Message::Echo(padding) => self.respond(request, Message::Echoed(padding)),
             Message::Seal(seal) => self.seal(request, &seal),
             Message::Describe(describe) => self.describe(request, &describe),
             Message::Join(join) => self.join(request, &join),
@@ -606,8 +611,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
         connection.requests = count.expect("a request is answered once");
         connection.bytes -= request.bytes;
         // Another device that reads on the holder's behalf gets no read grant.
-        let of_holder =
-            connection.is_guest() && !matches!(message, Message::Failed(_) | Message::Released(_) | Message::Pong(_));
+        let of_holder = connection.is_guest()
+            && !matches!(
+                message,
+                Message::Failed(_) | Message::Released(_) | Message::Pong(_) | Message::Echoed(_)
+            );
         let grant = of_holder && self.rules.grant(self.now, request.holder);
         let flags = Flags { grant, ..request.flags };
         let envelope = Envelope {

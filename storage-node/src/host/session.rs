@@ -23,6 +23,8 @@ pub(super) struct Connection {
     pub(super) since: Time,
     /// Time at which the last frame was received.
     pub(super) last_frame_at: Time,
+    /// Time at which the last ping was received.
+    pub(super) last_ping_at: Option<Time>,
     /// Information from the peer's hello, or `None` until the hello is accepted.
     pub(super) peer: Option<Peer>,
     /// Number of requests awaiting a response.
@@ -84,6 +86,7 @@ impl Connection {
             remote,
             since: now,
             last_frame_at: now,
+            last_ping_at: None,
             peer: None,
             requests: 0,
             bytes: 0,

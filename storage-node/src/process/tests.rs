@@ -56,6 +56,7 @@ fn bootstrap(cluster: ClusterId, meta: &str) -> (Bootstrap, Credential) {
 
 fn config(dir: &Path, meta: &str) -> NodeConfig {
     NodeConfig {
+        smart_dir: "/nonexistent".into(),
         name: "node-1".to_string(),
         devices: vec![DeviceConfig {
             create_size: Some(ByteSize(256 << 20)),

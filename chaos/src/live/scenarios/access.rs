@@ -110,7 +110,9 @@ fn revoke_holder(run: &mut Run) -> Result<(), Failure> {
         return Err(failed("operations of a revoked holder hang"));
     }
     let is_sealed = || {
-        let listed = run.cluster.ask(&["events", "--volume", zombie::NAME, "--limit", "1"]);
+        let listed = run
+            .cluster
+            .ask(&["events", "--all", "--volume", zombie::NAME, "--limit", "1"]);
         listed.json["events"][0]["kind"] == "repair-worker-done"
     };
     if !wait_until(IO_BOUND, is_sealed) {

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::live::report::{Failure, FailureKind};
 
 /// The arguments of `cairn` that list as many of the newest events as it can.
-pub(super) const LIST: [&str; 3] = ["events", "--limit", "1000"];
+pub(super) const LIST: [&str; 4] = ["events", "--all", "--limit", "1000"];
 
 /// Cursor into the metadata event log, so that each listing returns only new events.
 #[derive(Debug, Default)]

@@ -206,6 +206,12 @@ impl Run<'_> {
         // The second export tells guests apart by this suffix.
         self.guest.name = format!("{VOLUME}:migrated");
         self.rig.start(&[Part::Export(2)])?;
+        if !self.rig.cluster.ask(&["volume", "evict", VOLUME, "--yes"]).is_success() {
+            return Err(Failure::new(
+                FailureKind::Operation,
+                "the first export's guest can't be evicted",
+            ));
+        }
         self.attach(2, &[])?;
         self.expect_copies(spare)?;
         // Or the copies fill the disk.

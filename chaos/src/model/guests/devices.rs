@@ -5,7 +5,8 @@
 //! consider any guest dead.
 
 use cairn_client::fencing::api::{DeviceState, PlugPolicy};
-use cairn_proto::guests::{Claim, ClaimKind, Ruling, Verdict};
+use cairn_meta::state::guests::Liveness;
+use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Ruling, Verdict};
 use cairn_proto::ids::{Family, Generation, GuestName};
 
 use super::Rule;
@@ -65,7 +66,10 @@ impl World {
     }
 
     pub(super) fn family_of(&self, vm: usize) -> Option<Family> {
-        let first = self.vms[vm].device.as_ref()?.family?;
+        let Some(device) = &self.vms[vm].device else {
+            return Some(Family([self.vms[vm].family as u8; 16]));
+        };
+        let first = device.family?;
         Some(Family([if self.lacks(Rule::Family) { 0 } else { first as u8 }; 16]))
     }
 
@@ -131,7 +135,7 @@ impl World {
             .collect()
     }
 
-    pub(super) fn judge_device(&mut self, mut claim: Claim, held: Option<Generation>) -> Ruling {
+    pub(super) fn judge_device(&mut self, mut claim: Claim, terms: ClaimTerms, held: Option<Generation>) -> Ruling {
         let name = claim.guest.name;
         let vm = vm_of(claim.guest.name);
         let owner = self.record.name();
@@ -145,7 +149,8 @@ impl World {
             };
         let seems_dead = is_dead || self.lacks(Rule::Living) || (self.lacks(Rule::Heir) && owner.is_none());
         self.falsify_device(&mut claim);
-        let ruling = self.record.decide_claim(1, &claim, held, seems_dead);
+        let liveness = if seems_dead { Liveness::Dead } else { Liveness::Alive };
+        let ruling = self.record.arbitrate(1, &claim, terms, held, liveness);
         if self.lacks(Rule::Followed) {
             self.record
                 .lost

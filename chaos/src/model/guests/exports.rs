@@ -7,8 +7,8 @@ use std::time::Duration;
 use cairn_client::core::api::MetaError;
 use cairn_client::fencing::Gate;
 use cairn_client::fencing::api::{Arrival, ClaimMode, Effect, GuestAction, GuestEvent, RequiredAccess, SessionId};
-use cairn_meta::state::guests::Guests;
-use cairn_proto::guests::{Claim, ClaimKind, Guest, Ruling, Verdict};
+use cairn_meta::state::guests::{Guests, Liveness};
+use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Ruling, Verdict};
 use cairn_proto::ids::{ClaimNumber, ClientId, ExportId, Generation, GuestName, GuestTurn};
 
 use super::Rule;
@@ -24,7 +24,7 @@ pub(super) struct Export {
     gate: Gate<Request>,
     attachment: Option<Generation>,
     attaching: Option<GuestTurn>,
-    claim: Option<Claim>,
+    claim: Option<(Claim, ClaimTerms)>,
     ruling: Option<Ruling>,
     /// Operations on their way to the devices.
     running: Vec<(SessionId, RequiredAccess, Request)>,
@@ -99,6 +99,12 @@ impl World {
             turn: self.record.turn,
             is_marked: self.exports[export].marks.contains(&name),
             rings: self.rings_of(vm).filter(|_| !self.lacks(Rule::Handover)),
+            terms: ClaimTerms {
+                is_incoming: self.vms[vm].is_incoming && !self.lacks(Rule::Handover),
+                is_forced: self.lacks(Rule::Handover),
+                is_tcp: self.is_tcp,
+                ..ClaimTerms::default()
+            },
         };
         let known = self
             .record
@@ -247,7 +253,11 @@ impl World {
         self.say(format_args!("E{export} attaches the volume"));
     }
 
-    fn judge(&mut self, mut claim: Claim) -> Ruling {
+    fn judge(&mut self, (mut claim, terms): (Claim, ClaimTerms)) -> Ruling {
+        if claim.guest.name == GuestName::NONE {
+            self.say(format_args!("meta learns that an export has left the shared volume"));
+            return self.record.arbitrate(1, &claim, terms, None, Liveness::Unknown);
+        }
         let vm = vm_of(claim.guest.name);
         let want = claim.kind;
         self.falsify(&mut claim);
@@ -258,8 +268,8 @@ impl World {
         let held = (self.holder == Some(claim.run)).then_some(self.generation);
         let handover = self.record.handover;
         let ruling = match self.is_block {
-            true => self.judge_device(claim.clone(), held),
-            false => self.record.decide_claim(1, &claim, held, false),
+            true => self.judge_device(claim.clone(), terms, held),
+            false => self.judge_vm(&claim, terms, held),
         };
         if self.lacks(Rule::HandoverEnds) {
             self.record.handover = self.record.handover.or(handover);
@@ -268,7 +278,7 @@ impl World {
         }
         let verdict = match ruling.verdict {
             Verdict::Granted => {
-                if self.is_block || !(self.vms[vm].is_tool && is_neighbour) {
+                if self.is_block || terms.is_incoming || !(self.vms[vm].is_tool && is_neighbour) {
                     self.excuse_all_but(vm);
                 }
                 "granted"
@@ -280,6 +290,7 @@ impl World {
             Verdict::Lost(_) => "lost",
             Verdict::Following => "following",
             Verdict::Busy(_) => "busy",
+            Verdict::Contested => "contested",
             Verdict::NotGranted => "no right",
         };
         self.say(format_args!("meta judges {want:?} of G{vm}: {verdict}"));
@@ -297,7 +308,10 @@ impl World {
             claim.kind = ClaimKind::Query;
         } else if self.lacks(Rule::First) && claim.kind == ClaimKind::Read {
             claim.kind = ClaimKind::Take;
-        } else if self.lacks(Rule::Age) && self.is_tcp && self.exports.iter().any(|export| export.run == claim.run) {
+        } else if (self.lacks(Rule::Age) || self.lacks(Rule::SharedAge))
+            && self.is_tcp
+            && self.exports.iter().any(|export| export.run == claim.run)
+        {
             claim.turn = self.record.turn;
         }
     }
@@ -320,8 +334,13 @@ impl World {
     pub(super) fn late_claim(&mut self) {
         let Some(claim) = self.late.take() else { return };
         self.say(format_args!("an old claim reaches meta"));
-        let vm = vm_of(claim.guest.name);
+        if claim.0.guest.name == GuestName::NONE {
+            return drop(self.judge(claim));
+        }
+        let vm = vm_of(claim.0.guest.name);
+        let was_refused = self.vms[vm].is_refused;
         let verdict = self.judge(claim).verdict;
+        self.vms[vm].is_refused = was_refused;
         self.vms[vm].is_excused |= matches!(verdict, Verdict::ReadAlongside | Verdict::Lost(_));
     }
 
@@ -439,7 +458,7 @@ impl World {
         for action in actions {
             let state = &mut self.exports[export];
             match action {
-                GuestAction::Claim(claim) => assert_eq!(state.claim.replace(claim), None),
+                GuestAction::Claim(claim, terms) => assert_eq!(state.claim.replace((claim, terms)), None),
                 GuestAction::Close(SessionId(connection)) => {
                     self.say(format_args!("E{export} closes connection {connection}"));
                     self.close(connection as usize, false);

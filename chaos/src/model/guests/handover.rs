@@ -42,6 +42,8 @@ impl World {
         let mut moved = Vm::default();
         (moved.export, moved.ring_index) = (export, self.vms[source].ring_index);
         (moved.memory, moved.is_excused) = (Some(self.memories.len()), !(is_prompt && has_disk));
+        moved.family = self.vms[source].family;
+        moved.is_incoming = true;
         self.vms.push(moved);
         let mut copy = Memory::default();
         copy.is_outdated = self.memories[memory].is_outdated;

@@ -1,4 +1,4 @@
-//! Model of guest fencing, "one disk, one guest" (`proto/RULES.md`, D1 to D9): VMs, tools and block devices that use
+//! Model of guest fencing, "one disk, one guest" (`proto/RULES.md`, D1 to D12): VMs, tools and block devices that use
 //! one volume through two exports.
 //!
 //! The model runs the production fencing gate and the production guest record of the metadata servers. Around them it
@@ -9,10 +9,12 @@
 //! Two things must never happen:
 //! - *damage:* a write is applied by a guest that is unaware of another guest's write, or a late duplicate overwrites a
 //!   later write;
-//! - *a needless error:* a VM gets an error although no other guest has used the disk.
+//! - *a needless error:* a VM gets an error although no other guest has used the disk, or a new guest takes the disk
+//!   from one that the leader finds alive.
 //!
 //! To disable a rule, the model falsifies the inputs of the gate and the record.
 
+mod arbitration;
 mod devices;
 mod exports;
 mod handover;
@@ -25,7 +27,8 @@ use self::world::{Act, Protocol, World};
 
 /// Steps of one walk.
 const STEPS: usize = 150;
-const PORTS: [Protocol; 4] = [
+const PORTS: [Protocol; 5] = [
+    Protocol::SharedTcp,
     Protocol::NbdTcp,
     Protocol::NbdUnix,
     Protocol::NbdUnix,
@@ -63,6 +66,13 @@ rules! {
     HandoverEnds = "D6-ends", "a handover outlasts the next grant";
     HandoverOwner = "D6-owner", "a guest that has lost the disk can hand it over";
     CarriedTurn = "D9", "a connection that goes to a new process claims in any turn";
+    Alive = "D10", "a new VM takes the disk from a living guest";
+    Final = "D10-final", "a guest that was refused gets the disk later";
+    Incoming = "D11", "the target of a migration over NBD is a new guest like any other";
+    IncomingReads = "D11-reads", "the target of a migration over NBD takes the disk before it writes";
+    IncomingRings = "D11-rings", "over vhost-user a VM with `-incoming` needs no handover";
+    OneExport = "D12", "a second export takes a shared volume from a living one";
+    SharedAge = "D12-turn", "no connection to a shared volume is too old";
     Living = "D7", "a block device takes the disk from a living guest";
     Heir = "D7-follower", "a third device takes the disk between a goodbye and the follower's claim";
     Family = "D8", "a block device follows a guest of any family";
@@ -86,7 +96,11 @@ pub struct Found {
 /// block devices too. Without a rule, only the walks that are about it are taken.
 pub fn search(seeds: std::ops::Range<u64>, without: Option<Rule>) -> Option<Found> {
     let walks = seeds.flat_map(|seed| [(seed, PORTS[seed as usize % PORTS.len()]), (seed, Protocol::Block)]);
-    let is_about = |protocol| without.is_none_or(|rule| (rule >= Rule::Living) == (protocol == Protocol::Block));
+    let is_about = |protocol| match without {
+        None => true,
+        Some(Rule::OneExport | Rule::SharedAge) => protocol == Protocol::SharedTcp,
+        Some(rule) => protocol != Protocol::SharedTcp && (rule >= Rule::Living) == (protocol == Protocol::Block),
+    };
     walks
         .filter(|(_, protocol)| is_about(*protocol))
         .find_map(|(seed, protocol)| {

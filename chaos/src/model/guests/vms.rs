@@ -11,7 +11,7 @@ use super::world::World;
 
 pub(super) const VMS_MAX: usize = 6;
 /// Connections that a guest may need for one request, when nothing else happens.
-const ATTEMPTS_MAX: usize = 4;
+const ATTEMPTS_MAX: usize = 5;
 
 /// A modelled guest. Its identity is its process or, over TCP, its guest ID.
 #[derive(Default)]
@@ -30,6 +30,20 @@ pub(super) struct Vm {
     pub(super) memory: Option<usize>,
     pub(super) open: Option<Request>,
     pub(super) connection: Option<usize>,
+    /// The first guest of this VM, which stands for the VM's UUID.
+    pub(super) family: usize,
+    /// Whether the VM was started to receive another VM's memory.
+    pub(super) is_incoming: bool,
+    /// The target of a migration over NBD that has begun.
+    pub(super) target: Option<usize>,
+    /// Whether the VM's memory has gone to a target.
+    pub(super) is_migrated: bool,
+    /// Whether the leader considers every other guest dead when this one claims the disk.
+    pub(super) finds_owner_dead: bool,
+    /// Whether the leader has seen a claim of this guest.
+    pub(super) has_waited: bool,
+    /// Whether the guest was refused because a living guest had the disk.
+    pub(super) is_refused: bool,
 }
 
 /// A mounted file system's cached view of the disk, used to detect writes based on stale state.
@@ -79,12 +93,14 @@ pub(super) fn vm_of(name: GuestName) -> usize {
 }
 
 impl World {
-    pub(super) fn start_vm(&mut self, export: usize, is_tool: bool) {
+    pub(super) fn start_vm(&mut self, export: usize, is_tool: bool, finds_owner_dead: bool) {
         let vm = self.vms.len();
         if vm < VMS_MAX {
             self.vms.push(Vm {
                 export,
                 is_tool,
+                family: vm,
+                finds_owner_dead,
                 ..Vm::default()
             });
             let kind = if is_tool { "a tool that reads" } else { "a VM" };
@@ -164,6 +180,8 @@ impl World {
         let is_heard = waits && self.connections[connection].is_answered && !is_at_other_run;
         (self.vms[vm].memory, self.vms[vm].is_excused, self.vms[vm].is_reader) = (None, !is_heard, false);
         self.vms[vm].ring_index = 0;
+        self.vms[vm].is_incoming = false;
+        self.vms[vm].is_refused = false;
     }
 
     /// Opens a second connection, and closes it in order.
@@ -182,8 +200,8 @@ impl World {
         (self.vms[vm].export, self.vms[vm].connection) = (export, None);
     }
 
-    /// The platform moves only the guest that has the disk, and lets nobody else use it meanwhile. The source may wake
-    /// up later.
+    /// Migrates a VM over TCP, on a volume that allows takeovers. The platform moves only the guest that has the disk,
+    /// and lets nobody else use it meanwhile. The source may wake up later.
     pub(super) fn migrate(&mut self, source: usize, export: usize, writes: bool) {
         let target = self.vms.len();
         let Some(memory) = self.vms[source]
@@ -202,6 +220,7 @@ impl World {
         ));
         self.vms.push(Vm {
             export,
+            finds_owner_dead: true,
             memory: Some(self.memories.len()),
             ..Vm::default()
         });
@@ -257,7 +276,7 @@ impl World {
         }
         known.landed = number;
         for (other, known) in self.memories.iter_mut().enumerate() {
-            known.is_outdated |= other != memory;
+            known.is_outdated |= other != memory && !self.record.shared;
         }
         self.excuse_all_but(vm);
     }

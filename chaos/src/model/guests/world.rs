@@ -3,14 +3,14 @@
 use std::fmt;
 
 use cairn_meta::state::guests::Guests;
-use cairn_proto::guests::Claim;
+use cairn_proto::guests::{Claim, ClaimTerms};
 use cairn_proto::ids::{ClientId, Generation, GuestTurn};
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
 use super::Rule;
 use super::exports::Export;
-use super::vms::{Connection, Memory, Vm};
+use super::vms::{Connection, Memory, Vm, name_of};
 
 /// The kinds of transition in the guest fencing model.
 #[derive(Clone, Copy, Debug)]
@@ -94,6 +94,8 @@ impl Act {
 pub(super) enum Protocol {
     NbdUnix,
     NbdTcp,
+    /// NBD over TCP, to a shared volume.
+    SharedTcp,
     VhostUser,
     Block,
 }
@@ -103,7 +105,7 @@ pub(super) struct World {
     pub(super) is_tcp: bool,
     pub(super) is_vhost: bool,
     pub(super) is_block: bool,
-    without: Option<Rule>,
+    pub(super) without: Option<Rule>,
     pub(super) now: Time,
     /// Meta's state.
     pub(super) record: Guests,
@@ -112,7 +114,7 @@ pub(super) struct World {
     /// The turn whose guest the leader believes dead.
     pub(super) dead: Option<GuestTurn>,
     /// A claim whose sender has given up.
-    pub(super) late: Option<Claim>,
+    pub(super) late: Option<(Claim, ClaimTerms)>,
     pub(super) exports: Vec<Export>,
     pub(super) vms: Vec<Vm>,
     pub(super) connections: Vec<Connection>,
@@ -125,7 +127,8 @@ pub(super) struct World {
 impl World {
     pub(super) fn new(protocol: Protocol, without: Option<Rule>, tells: bool) -> World {
         World {
-            is_tcp: protocol == Protocol::NbdTcp,
+            is_tcp: matches!(protocol, Protocol::NbdTcp | Protocol::SharedTcp),
+            record: Guests::of_names(protocol == Protocol::SharedTcp, None, &[]),
             is_vhost: protocol == Protocol::VhostUser,
             is_block: protocol == Protocol::Block,
             without,
@@ -164,7 +167,7 @@ impl World {
         match kind {
             Kind::StartVm if self.is_block => self.start_device(export, pick),
             Kind::Probe if self.is_block && coin => self.believe_dead(pick % 2 == 0),
-            Kind::StartVm => self.start_vm(export, !self.is_tcp && !self.is_vhost && pick % 4 == 0),
+            Kind::StartVm => self.start_vm(export, !self.is_tcp && !self.is_vhost && pick % 4 == 0, pick % 3 != 0),
             Kind::Read => self.read(export, pick),
             Kind::Meta => self.ask_meta(export),
             Kind::Timeout => self.time_out(export),
@@ -176,6 +179,7 @@ impl World {
             Kind::Restart => self.restart(export, coin),
             Kind::Probe => self.probe(export),
             _ if self.vms.get(vm).is_none_or(|vm| vm.is_dead) => {}
+            _ if self.is_paused(vm) && !matches!(kind, Kind::KillVm) => {}
             Kind::Connect | Kind::Migrate | Kind::WorkAlone if self.is_block => {
                 self.move_device(vm, export, pick);
                 if coin {
@@ -199,9 +203,13 @@ impl World {
             Kind::KillVm => self.kill_vm(vm),
             Kind::Unplug | Kind::Connect if self.is_tcp => self.change_path(vm, export),
             Kind::Connect | Kind::Migrate if self.is_vhost => self.move_carelessly(vm, export, pick),
+            // The platform changes no disks during a migration.
+            Kind::Unplug if !self.is_vhost && self.vms[vm].is_incoming && self.record.name() != Some(name_of(vm)) => {}
             Kind::Unplug => self.unplug(vm, coin),
             Kind::Connect => self.visit(vm),
-            Kind::Migrate => self.migrate(vm, export, coin),
+            Kind::Migrate if self.record.shared => {}
+            Kind::Migrate if self.is_tcp => self.migrate(vm, export, coin),
+            Kind::Migrate => self.migrate_locally(vm, export, coin),
         }
     }
 

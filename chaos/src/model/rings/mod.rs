@@ -33,6 +33,8 @@ pub enum Rule {
     Kicks,
     /// Writes are noted in the dirty log.
     Log,
+    /// Writes that wait for free space go back into the available ring when it stops.
+    PutBack,
 }
 
 /// Each rule, its name, and what happens without it.
@@ -46,6 +48,11 @@ pub const RULES: &[(Rule, &str, &str)] = &[
     ),
     (Rule::Kicks, "ring-kicks", "the export sleeps without asking for kicks"),
     (Rule::Log, "ring-log", "the export keeps no dirty log"),
+    (
+        Rule::PutBack,
+        "ring-put-back",
+        "a ring that stops only rewinds its index over waiting writes",
+    ),
 ];
 
 /// Takes a random walk for each seed. Returns the first seed that does harm, and the harm.

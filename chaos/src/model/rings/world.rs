@@ -9,7 +9,7 @@ use cairn_proto::ids::VolumeId;
 use cairn_testkit::rng::Rng;
 
 use super::Rule;
-use super::front_end::{self, EVENT_IDX, LOG_ALL, MARKS_BYTES, PLAIN_FEATURES, RINGS, Ram, places};
+use super::front_end::{self, EVENT_IDX, LOG_ALL, MARKS_BYTES, PLAIN_FEATURES, RING_SIZE, RINGS, Ram, places};
 use super::guest::{Guest, MEMORY_BYTES, available_event, content};
 
 /// Steps of one walk.
@@ -60,6 +60,10 @@ impl View {
             (Some(Rule::Marks), Part::Marks) | (Some(Rule::Log), Part::Log) => true,
             (Some(Rule::Last), Part::Marks) => offset % 192 == 64 + 12,
             (Some(Rule::Kicks), Part::Memory) => offset == available_event(0),
+            (Some(Rule::PutBack), Part::Memory) => (0..RINGS).any(|ring| {
+                let entries = places(ring).available + 4;
+                (entries..entries + 2 * u64::from(RING_SIZE)).contains(&offset)
+            }),
             _ => false,
         };
         if self.step() && !is_left_out {
@@ -248,6 +252,14 @@ impl World {
         self.device.complete(token, Ok(reply));
     }
 
+    /// Ends a write of the ring that is stopping as if it waited for free space.
+    fn put_back(&mut self) {
+        let waits = |(token, op): &(Token, VolumeOp)| op.writes() && self.device.delays_stop(*token);
+        if let Some(at) = self.running.iter().position(waits) {
+            self.device.put_back(self.running.swap_remove(at).0);
+        }
+    }
+
     /// The guest makes no more requests, and the export works until it may sleep. Each request must have its answer.
     fn settle(&mut self) -> Harm {
         self.machine.guest.borrow_mut().is_running = false;
@@ -287,7 +299,7 @@ impl World {
         self.tell(&front_end::features(self.feature_bits()))
     }
 
-    /// Stops the rings, and goes on with fresh marks. Without a migration this is a pause.
+    /// Stops the rings, and starts them again. Without a migration this is a pause.
     fn end_migration(&mut self) -> Harm {
         self.machine.guest.borrow_mut().is_running = false;
         self.machine.accesses_left.set(u64::MAX);
@@ -300,7 +312,11 @@ impl World {
                     break;
                 }
                 self.take()?;
-                self.complete();
+                if self.rng.permille(500) {
+                    self.put_back();
+                } else {
+                    self.complete();
+                }
             }
             if !self.device.wants_message() {
                 return Err(format!("STALL: ring {ring} does not stop"));
@@ -312,11 +328,15 @@ impl World {
         if (0..RINGS).any(|ring| guest.number(places(ring).used + 2) != bases[ring]) {
             return Err("LOST: a ring has stopped with a request in progress".to_string());
         }
+        let is_migration = guest.target.is_some();
         if !guest.end_copying() {
             return Err("DAMAGE: the target lacks a page that the export has written".to_string());
         }
         drop(guest);
-        self.marks = Ram::new(MARKS_BYTES);
+        // A VM that was only paused keeps its marks.
+        if is_migration || self.rng.permille(500) {
+            self.marks = Ram::new(MARKS_BYTES);
+        }
         self.connect(Some(bases))
     }
 }

@@ -3,6 +3,7 @@
 
 mod guests;
 mod snapshots;
+mod space;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -23,6 +24,7 @@ use cairn_meta::state::recovery::NoteHolding;
 use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::ids::{ClientId, DeviceId, Family, GroupId, GroupIndex, NodeId, VolumeId};
 use cairn_proto::message::Message;
+use cairn_proto::replication::Lineage;
 use cairn_proto::time::{Time, earliest};
 use cairn_proto::units::ByteSize;
 
@@ -104,6 +106,7 @@ pub struct ClientActor {
     /// The calls with reports that are in flight, and whether each is a digest.
     reporting: BTreeMap<u64, bool>,
     guests: guests::Guests,
+    space: space::SpaceChecker,
     /// Who has sent the last task.
     leader: Process,
     /// Of a repair worker: the node that it runs on, when meta has said what that is called.
@@ -128,6 +131,7 @@ impl ClientActor {
             opening: BTreeMap::new(),
             reporting: BTreeMap::new(),
             guests: guests::Guests::default(),
+            space: Default::default(),
             leader: Process::Meta(0),
             node: None,
         }
@@ -192,6 +196,7 @@ impl ClientActor {
     }
 
     fn wish(&mut self, ctx: &mut Ctx<'_>, wish: Wish) {
+        self.guests.follow(&wish);
         match wish {
             Wish::Open(handle, id) | Wish::Repair(handle, id) => {
                 let is_repair = matches!(wish, Wish::Repair(..));
@@ -277,7 +282,15 @@ impl ClientActor {
                     }
                 }
                 Action::Reply { volume, op, result } => {
+                    ctx.out.extend(
+                        self.space
+                            .check_reply(ctx.now, volume, op, &result)
+                            .map(Output::NoSpace),
+                    );
                     let generation = self.generation(volume);
+                    if let Err(error) = &result {
+                        self.guest_failed(ctx, volume, error.clone());
+                    }
                     ctx.out.push(Output::Reply {
                         volume,
                         op,
@@ -287,8 +300,13 @@ impl ClientActor {
                 }
                 Action::Meta(request) => self.ask(ctx, request),
                 Action::Guest(id, action) => self.do_for_gate(ctx, id, *action),
-                // Only people hear of them.
-                Action::Waits(_) => {}
+                Action::Paths(mut report) => {
+                    report.name = ctx.me.to_string();
+                    report.node_id = self.node.map_or(0, |node| node.0);
+                    self.call(ctx, Request::Paths(report));
+                }
+                Action::Waits(waits) => self.report_guests(ctx, &waits, &[]),
+                Action::Errors(errors) => self.report_guests(ctx, &[], &errors),
                 Action::Digest(sum) => {
                     let digest = Some(ReportDigest {
                         client_id: self.client.0.to_vec(),
@@ -488,6 +506,9 @@ impl ClientActor {
         if let Some(id) = self.guests.claims.remove(&call) {
             return self.ruled(ctx, id, answer);
         }
+        if self.guests.reports.remove(&call) {
+            return self.guests_reported(ctx, answer);
+        }
         if let Some(is_digest) = self.reporting.remove(&call) {
             match answer {
                 Some(Answer::Attachments(response)) if is_digest => {
@@ -585,7 +606,10 @@ impl ClientActor {
                 Ok(MetaReply::Probed(self.held(ctx, request.id, &placed)))
             }
             Some(Answer::Volume(Some(placed))) => Ok(MetaReply::Refreshed {
-                lineage: snapshots::lineage(&self.signer, request.id, &placed.volume, self.ignores_limits).into(),
+                lineage: Box::new(Lineage {
+                    room: self.space.note_forecast(ctx.now, request.volume, placed.room.clone()),
+                    ..snapshots::lineage(&self.signer, request.id, &placed.volume, self.ignores_limits)
+                }),
                 descriptor: Some(self.signer.descriptor(request.id, &placed.volume, of)),
                 capability: (placed.volume.holder.as_ref())
                     .filter(|holder| holder.client == self.client)

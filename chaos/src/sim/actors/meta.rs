@@ -3,6 +3,7 @@
 //! This file takes the place of the server's driver thread, and `requests` that of its gRPC handlers. Neither decides
 //! anything.
 
+mod credentials;
 mod requests;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -21,6 +22,7 @@ use cairn_meta::state::command::{ChangeSettings, Command, InitCluster, Logged};
 use cairn_meta::state::model::{MovePurpose, State};
 use cairn_meta::state::upgrade::Program;
 use cairn_proto::ids::ClusterId;
+use cairn_proto::ids::NodeId;
 use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::{Time, earliest};
@@ -105,6 +107,8 @@ pub struct MetaActor {
     setup_at: Time,
     /// Whether a recovery has replaced this server. It then rejects all requests.
     is_superseded: bool,
+    /// Time of each node's last heartbeat under the current leader, for the checker of twins.
+    heartbeats: BTreeMap<NodeId, Time>,
     lies: Option<Lies>,
     sizes: Option<Sizes>,
 }
@@ -151,6 +155,7 @@ impl MetaActor {
             last_ticket: 0,
             setup_at: Time::ZERO,
             is_superseded: false,
+            heartbeats: BTreeMap::new(),
             lies: setup.lies,
             sizes: setup.sizes,
         }
@@ -168,6 +173,11 @@ impl MetaActor {
     /// Returns the index of the last applied log entry.
     pub fn applied(&self) -> u64 {
         self.node.status().applied
+    }
+
+    /// Returns the Raft term.
+    pub fn term(&self) -> u64 {
+        self.node.status().term
     }
 
     /// Whether this server considers itself the leader.
@@ -272,6 +282,10 @@ impl MetaActor {
                         ..MemberInfo::clone(&sender)
                     };
                     // A simulated server's directory id is its member id.
+                    let cx = Context::of(&self.node, ctx.now, ctx.unix_ms);
+                    if self.leader.screen_member(&cx, info.directory, &info).is_err() {
+                        return;
+                    }
                     self.leader.handle_member_message(info.directory, info, ctx.now);
                     if let Err(error) = self.node.step(&bytes) {
                         ctx.out.push(Output::Broken(format!(
@@ -283,7 +297,9 @@ impl MetaActor {
                 Msg::Call { id, request } => self.handle_request(ctx, from, id, request),
                 Msg::TaskAnswer(response) => {
                     let cx = Context::of(&self.node, ctx.now, ctx.unix_ms);
-                    self.leader.handle_task_response(&cx, &requests::access(), response);
+                    if let Ok(access) = self.leader.admit(&cx, &credentials::caller(from)) {
+                        self.leader.handle_task_response(&cx, &access, response);
+                    }
                 }
                 Msg::Answer { .. } | Msg::WithCard(..) | Msg::Task(..) => {}
             },
@@ -329,7 +345,8 @@ impl MetaActor {
         }
     }
 
-    /// Does what `cairn meta init` does: gives a new cluster its id, and a new or recovered one its settings.
+    /// Does what `cairn meta init` does: gives a new cluster its id, and a new or recovered one its settings and
+    /// principals.
     fn set_up(&mut self, ctx: &mut Ctx<'_>) {
         let command: Command = if self.state().cluster().is_none() {
             InitCluster {
@@ -344,6 +361,8 @@ impl MetaActor {
                 ..ChangeSettings::default()
             }
             .into()
+        } else if let Some(principal) = credentials::missing(self.state()) {
+            principal.into()
         } else {
             return;
         };
@@ -424,6 +443,7 @@ impl MetaActor {
                 (Some(Waiter::Order(_) | Waiter::Setup) | None, _) => {}
             },
             MetaAction::Leader { id, term } => {
+                self.heartbeats.clear();
                 drop(
                     self.leader
                         .handle_leader_change(&Context::of(&self.node, ctx.now, ctx.unix_ms)),

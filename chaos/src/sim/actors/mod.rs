@@ -10,8 +10,10 @@ pub mod meta;
 pub mod mover;
 pub mod node;
 pub mod operator;
+mod path_checks;
 pub mod repair_worker;
 mod tables;
+pub mod twin;
 
 use cairn_client::core::api::VolumeHandle;
 use cairn_client::volume::api::{OpId, VolumeError, VolumeReply};
@@ -129,6 +131,10 @@ pub enum Output {
     TooOld,
     /// An old program has met this, which is of the new level.
     Unreadable(String),
+    /// A write has failed for lack of space, and should have waited.
+    NoSpace(String),
+    /// The leader would admit the twin; with the promise that this breaks, if any.
+    TwinAdmitted(Option<&'static str>),
     /// Something that must not be.
     Broken(String),
 }
@@ -145,6 +151,8 @@ pub enum Actor {
     Meta(Box<meta::MetaActor>),
     /// A mover, which executes backup jobs.
     Mover(Box<mover::MoverActor>),
+    /// A node on a copy of a device.
+    Twin(Box<twin::TwinActor>),
     /// Who sets the cluster up.
     Operator(Box<operator::OperatorActor>),
 }
@@ -156,7 +164,7 @@ impl Actor {
             Actor::Node(actor) => actor.start(ctx),
             Actor::Meta(actor) => actor.start(ctx),
             Actor::RepairWorker(actor) => actor.start(ctx),
-            Actor::Client(_) | Actor::Mover(_) | Actor::Operator(_) => {}
+            Actor::Client(_) | Actor::Mover(_) | Actor::Twin(_) | Actor::Operator(_) => {}
         }
     }
 
@@ -169,6 +177,7 @@ impl Actor {
             Actor::Node(actor) => actor.handle(ctx, input),
             Actor::Meta(actor) => actor.handle(ctx, input),
             Actor::Mover(actor) => actor.handle(ctx, input),
+            Actor::Twin(actor) => actor.handle(ctx, input),
             Actor::Operator(actor) => actor.handle(ctx, input),
         }
     }
@@ -181,6 +190,7 @@ impl Actor {
             Actor::Node(actor) => actor.handle_timeout(ctx),
             Actor::Meta(actor) => actor.handle_timeout(ctx),
             Actor::Mover(actor) => actor.handle_timeout(ctx),
+            Actor::Twin(actor) => actor.handle_timeout(ctx),
             Actor::Operator(actor) => actor.handle_timeout(ctx),
         }
     }
@@ -193,6 +203,7 @@ impl Actor {
             Actor::Node(actor) => actor.timeout(),
             Actor::Meta(actor) => actor.timeout(),
             Actor::Mover(actor) => actor.timeout(),
+            Actor::Twin(actor) => actor.timeout(),
             Actor::Operator(actor) => actor.timeout(),
         }
     }
@@ -201,6 +212,11 @@ impl Actor {
 /// The address under which a process registers.
 pub(crate) fn address_of(process: Process) -> String {
     format!("{process}:1")
+}
+
+/// Returns the instance id of a process, which its restarts keep.
+pub(crate) fn instance_id_of(process: Process) -> u64 {
+    process.number() + 1
 }
 
 /// The node behind an address.

@@ -30,6 +30,7 @@ use cairn_storage_node::store::{OpenExpectation, Store, StoreAction, StoreLimits
 use cairn_testkit::rng::Rng;
 
 use super::hostile::{Attack, Hostile};
+use super::instance_id_of;
 use super::{Ctx, Input, Output, address_of, node_at};
 use crate::sim::balance::Sizes;
 use crate::sim::caller::{Caller, Ended};
@@ -671,8 +672,10 @@ impl NodeActor {
                 run_id: self.run().to_vec(),
                 devices: vec![device],
                 held: Some(self.held.changes()),
+                instance_id: instance_id_of(ctx.me),
                 damaged: status.damaged_volumes.iter().map(|volume| volume.0).collect(),
                 marks: marks.iter().map(|mark| internal::Mark::new(id, mark)).collect(),
+                pinging_clients: status.pinging_clients.iter().map(|client| client.0.to_vec()).collect(),
                 ..Default::default()
             },
             held: status.held,
@@ -716,6 +719,7 @@ impl NodeActor {
         incarnation: ClusterIncarnation,
     ) {
         self.held.handle_response(response.held_digest);
+        self.registered.take_if(|_| response.register_again);
         self.follow_level(ctx);
         self.asked_marks = response
             .send_marks

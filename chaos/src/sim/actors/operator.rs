@@ -147,7 +147,7 @@ impl OperatorActor {
             replicas: volume.copies,
             write_quorum: volume.write_quorum,
             allow_single_replica: volume.allow_single_replica,
-            waits_when_full: false,
+            on_full: Default::default(),
             kek: None,
             tenant: String::new(),
             spread: self.spread,

@@ -8,12 +8,13 @@ use cairn_api::internal::RepairTask;
 use cairn_client::core::api::VolumeHandle;
 use cairn_client::repair_worker::Task;
 use cairn_client::repair_worker::plan::Plan;
-use cairn_proto::ids::{Generation, VolumeId};
+use cairn_proto::ids::{Generation, NodeId, VolumeId};
 use cairn_proto::time::{Time, earliest};
 
 use super::client::{ClientActor, ClientSetup, Wish};
+use super::path_checks::PathChecker;
 use super::{Ctx, Input, Output};
-use crate::sim::caller::Caller;
+use crate::sim::caller::{Caller, Ended};
 use crate::sim::msg::{Answer, Msg, Request};
 use crate::sim::network::Delivery;
 use crate::sim::process::Process;
@@ -30,6 +31,9 @@ pub struct RepairWorkerActor {
     name: String,
     caller: Caller,
     plan: Plan,
+    paths: PathChecker,
+    /// The call that reports the last round of checks, while it is open.
+    paths_call: Option<u64>,
     /// What it works on, and under which grant.
     working: BTreeMap<VolumeHandle, (VolumeId, Option<Generation>)>,
     next_handle: u32,
@@ -44,6 +48,8 @@ impl RepairWorkerActor {
             name: Process::Node(node).to_string(),
             caller: Caller::new(setup.metas, u64::from(setup.run) << 32 | OWN_CALL),
             plan: Plan::default(),
+            paths: PathChecker::new(),
+            paths_call: None,
             working: BTreeMap::new(),
             next_handle: 0,
             ask_at: None,
@@ -60,8 +66,8 @@ impl RepairWorkerActor {
                 message: Msg::Answer { id, answer },
                 ..
             }) if Caller::number(id) & OWN_CALL != 0 => {
-                if let Some((_, answer)) = self.caller.answered(ctx.now, id, answer) {
-                    self.told(ctx, answer);
+                if let Some(ended) = self.caller.answered(ctx.now, id, answer) {
+                    self.handle_response(ctx, ended);
                 }
             }
             input => self.of_client(ctx, |client, ctx| client.handle(ctx, input)),
@@ -73,8 +79,8 @@ impl RepairWorkerActor {
         let mut calls = Vec::new();
         let ended = self.caller.handle_timeout(ctx.now, &mut calls);
         ctx.send_calls(calls);
-        for (_, answer) in ended {
-            self.told(ctx, answer);
+        for ended in ended {
+            self.handle_response(ctx, ended);
         }
         if self.ask_at.is_some_and(|at| at <= ctx.now) {
             self.ask_at = None;
@@ -97,10 +103,28 @@ impl RepairWorkerActor {
         ctx.send_calls(calls);
     }
 
+    fn handle_response(&mut self, ctx: &mut Ctx<'_>, (call, response): Ended) {
+        if self.paths_call.take_if(|open| *open == call).is_none() {
+            self.told(ctx, response);
+        } else if let Some(Answer::Paths(response)) = response {
+            self.paths.handle_response(response);
+        }
+    }
+
+    fn check_paths(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>) {
+        let node = node.filter(|_| self.paths_call.is_none());
+        if let Some(report) = node.and_then(|node| self.paths.poll(ctx, node)) {
+            let mut calls = Vec::new();
+            self.paths_call = Some(self.caller.call(ctx.now, Request::Paths(report.into()), &mut calls));
+            ctx.send_calls(calls);
+        }
+    }
+
     fn told(&mut self, ctx: &mut Ctx<'_>, answer: Option<Answer>) {
         self.ask_at = Some(ctx.now + INTERVAL);
         if let Some(Answer::RepairTasks(node, tasks)) = answer {
             self.client.cares_for(node);
+            self.check_paths(ctx, node);
             let task = |task: &RepairTask| {
                 Some(Task {
                     volume: VolumeId(task.volume_id),

@@ -187,7 +187,7 @@ impl World {
     }
 
     /// Drains that were asked for at the same time may leave too few nodes for a new volume, or for a growth.
-    fn make_room(&mut self) -> Result<(), Broken> {
+    pub(super) fn make_room(&mut self) -> Result<(), Broken> {
         let state = self.newest_state();
         let nodes = state.into_iter().flat_map(State::nodes);
         let draining: Vec<_> = nodes

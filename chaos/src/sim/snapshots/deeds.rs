@@ -231,7 +231,7 @@ impl World {
             replicas: source.replicas,
             write_quorum: source.write_quorum,
             allow_single_replica: source.allow_single_replica,
-            waits_when_full: false,
+            on_full: Default::default(),
             kek: None,
             tenant: String::new(),
             spread: source.spread,

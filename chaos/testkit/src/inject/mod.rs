@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`proxy`] | TCP faults, between a process and its clients |
 //! | [`shim`] | device faults, between a process and a file |
+//! | [`full_disk`] | a lack of space at any chosen write, between a process and a directory |
 //! | [`netns`] | partitions between processes in network namespaces |
 //! | [`garbage`] | misbehaving unauthenticated peers at listening sockets |
 //!
@@ -12,6 +13,7 @@
 //! cleans up when it is dropped.
 
 pub mod control;
+pub mod full_disk;
 pub mod garbage;
 pub mod limits;
 pub mod netns;

@@ -63,10 +63,15 @@ pub struct Linux {
 impl Linux {
     /// Starts a guest, with its files below `parent`. The first script waits for the boot.
     pub fn boot(parent: &Path) -> Linux {
-        Linux::start(parent).unwrap_or_else(|error| panic!("a guest can't start: {error}"))
+        Linux::boot_with(parent, &[])
     }
 
-    fn start(parent: &Path) -> io::Result<Linux> {
+    /// Like [`boot`](Self::boot), with further arguments for QEMU, such as disks.
+    pub fn boot_with(parent: &Path, qemu_args: &[&str]) -> Linux {
+        Linux::start(parent, qemu_args).unwrap_or_else(|error| panic!("a guest can't start: {error}"))
+    }
+
+    fn start(parent: &Path, qemu_args: &[&str]) -> io::Result<Linux> {
         let dir = tempfile::Builder::new().prefix("linux").tempdir_in(parent)?;
         let at = dir.path().display();
         let files = files().display().to_string();
@@ -97,7 +102,7 @@ impl Linux {
         );
         let mut qemu = Command::new("qemu-system-x86_64");
         // While the guest computes, its clock counts instructions. So no deadline passes because the host is busy.
-        qemu.args(["-icount", "shift=0,sleep=on"]);
+        qemu.args(["-icount", "shift=0,sleep=on"]).args(qemu_args);
         qemu.args(hardware.split(' '))
             .args(["-chardev", &format!("socket,id=fs,path={at}/fs")]);
         Ok(Linux {

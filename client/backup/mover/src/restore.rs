@@ -65,6 +65,7 @@ pub(crate) fn settings_of(volume: &admin::Volume) -> BTreeMap<String, String> {
         ("allow_single_replica", volume.allow_single_replica.to_string()),
         ("shared", volume.shared.to_string()),
         ("on_full", volume.on_full().as_str_name().to_string()),
+        ("knows_on_full_auto", true.to_string()),
         ("failure_domain", volume.failure_domain().as_str_name().to_string()),
         ("profile", volume.profile().to_string()),
         ("kek", volume.key.clone().unwrap_or_default().kek),
@@ -81,15 +82,16 @@ async fn create(
     let meta = &job.mover.meta;
     let setting = |key: &str| old.settings.get(key).map_or("", String::as_str);
     let old_kek = (old.encrypted && !options.decrypt).then(|| setting("kek").to_string());
+    // In a backup from a version without `auto`, `error` was the default and not a choice.
+    let on_full = admin::OnFull::from_str_name(setting("on_full"))
+        .filter(|it| *it != admin::OnFull::Error || setting("knows_on_full_auto") == "true");
     let mut request = admin::CreateVolumeRequest {
         name: format!("{}{RESTORING}", job.order.volume),
         tenant: job.order.tenant.clone(),
         size_bytes: old.size_bytes,
         allow_single_replica: setting("allow_single_replica") == "true",
         shared: setting("shared") == "true",
-        on_full: admin::OnFull::from_str_name(setting("on_full"))
-            .unwrap_or_default()
-            .into(),
+        on_full: on_full.unwrap_or_default().into(),
         kek: options.kek.clone().or(old_kek),
         profile: options.profile.as_deref().unwrap_or(setting("profile")).to_string(),
         ..Default::default()

@@ -117,6 +117,7 @@ impl JobScheduler {
             jobs: self.jobs.iter_mut().map(|(id, job)| (*id, job.report())).collect(),
             queries: self.queries.keys().copied().collect(),
             leaving: false,
+            instance_id: cairn_api::instance::of_machine(),
             version: cairn_api::version().to_string(),
         }
     }

@@ -1,8 +1,9 @@
 //! `cairn events`: prints the cluster's event log, and optionally follows it.
 
+use cairn_api::admin::EventSeverity;
 use cairn_api::{Json, MetaClient, admin};
 use cairn_ops::Failure;
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 use super::{block_on, utc};
 use crate::args::Global;
@@ -18,7 +19,8 @@ clock of the metadata leader at the time. With --json and --follow, each line is
 
 Example:
   cairn events
-  cairn events --follow --volume demo")]
+  cairn events --severity warning
+  cairn events --follow --all --volume demo")]
 pub(crate) struct Events {
     /// Keep printing new events until interrupted
     #[arg(long, short)]
@@ -29,9 +31,36 @@ pub(crate) struct Events {
     /// Show only events caused by the credential with this name
     #[arg(long, value_name = "NAME")]
     pub(crate) by: Option<String>,
+    /// Show only events of at least this severity [default: notice, or with --by routine]
+    #[arg(long, value_enum)]
+    severity: Option<MinSeverity>,
+    /// Show routine events too, such as attachments and scheduled snapshots
+    #[arg(long, short, conflicts_with = "severity")]
+    all: bool,
     /// Number of most recent events to show
     #[arg(long, value_name = "N", default_value_t = EVENTS_SHOWN, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) limit: u32,
+}
+
+#[derive(ValueEnum, Clone, Copy, Debug)]
+enum MinSeverity {
+    Routine,
+    Notice,
+    Warning,
+    Critical,
+}
+
+impl Events {
+    fn min_severity(&self) -> EventSeverity {
+        match self.severity {
+            // A review of a credential must show all data that the credential has accessed.
+            None if self.all || self.by.is_some() => EventSeverity::Routine,
+            Some(MinSeverity::Routine) => EventSeverity::Routine,
+            Some(MinSeverity::Notice) | None => EventSeverity::Notice,
+            Some(MinSeverity::Warning) => EventSeverity::Warning,
+            Some(MinSeverity::Critical) => EventSeverity::Critical,
+        }
+    }
 }
 
 pub(crate) fn run(global: &Global, args: &Events) -> Result<(), Failure> {
@@ -43,6 +72,7 @@ pub(crate) fn run(global: &Global, args: &Events) -> Result<(), Failure> {
             by: args.by.clone().unwrap_or_default(),
             volume: args.volume.clone().unwrap_or_default(),
             newest: true,
+            min_severity: args.min_severity().into(),
         };
         let response = meta.list_events(request).await;
         let response = response.map_err(|error| Failure::of_meta("list the events", &meta.endpoints(), &error))?;
@@ -71,6 +101,7 @@ async fn follow(global: &Global, meta: &MetaClient, args: &Events, mut last: u64
             by: args.by.clone().unwrap_or_default(),
             volume: args.volume.clone().unwrap_or_default(),
             newest: false,
+            min_severity: args.min_severity().into(),
         };
         let response = match meta.list_events(request).await {
             Ok(response) => response,
@@ -124,7 +155,12 @@ fn line(event: &admin::Event) -> String {
     let by = caller
         .map(|(by, from)| format!(" [by {by} from {from}]"))
         .unwrap_or_default();
-    format!("{}  {}{cause}{by}\n", utc(event.unix_ms), event.message)
+    let severity = match event.severity() {
+        // A server of an earlier version sends no severity.
+        EventSeverity::Unspecified => "-".to_string(),
+        severity => format!("{severity:?}").to_lowercase(),
+    };
+    format!("{}  {severity:8}  {}{cause}{by}\n", utc(event.unix_ms), event.message)
 }
 
 #[cfg(test)]
@@ -137,16 +173,19 @@ mod tests {
             unix_ms: 1_790_000_000_123,
             message: "device 03030303 was ejected".to_string(),
             cause: Some("it is down".to_string()),
+            severity: EventSeverity::Warning.into(),
             ..Default::default()
         };
         assert_eq!(
             line(&event),
-            "2026-09-21 14:13:20Z  device 03030303 was ejected: it is down\n"
+            "2026-09-21 14:13:20Z  warning   device 03030303 was ejected: it is down\n"
         );
     }
 
     #[test]
     fn an_event_has_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&admin::Event::default())), @"by by_key cause device from group id incarnation kind message node_id unix_ms volume volume_id");
+        insta::assert_snapshot!(output::keys(&Json(&admin::Event::default())), @"
+        by by_key cause device from group id incarnation kind message node_id problem severity subject unix_ms volume volume_id
+        ");
     }
 }

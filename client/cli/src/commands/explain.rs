@@ -101,7 +101,7 @@ fn describe_slow(volume: &admin::SlowVolume) -> String {
         return text;
     }
     if volume.causes.is_empty() {
-        text += "  No cause of slow I/O found: latency is normal for this load.\n";
+        text += "  No cause of slow I/O found. The stages below show where the time is spent.\n";
     }
     let mut table = Table::new(&[&["", "IOPS", "P99", "MEAN"][..], &STAGES].concat()).right(&Vec::from_iter(1..10));
     for (name, io, stages) in kinds {

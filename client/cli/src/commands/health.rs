@@ -24,8 +24,13 @@ pub(super) fn until(ms: u64) -> String {
 /// Describes the current state of a replica's repair, for the STATE column.
 fn activity(repair: &Repair) -> String {
     match (repair.state(), repair.remaining_ms) {
-        (RepairState::AwaitingReturn, Some(0)) => "down, rebuild on another device is due now".to_string(),
-        (RepairState::AwaitingReturn, Some(ms)) => format!("down, rebuild starts in {}", until(ms)),
+        (RepairState::AwaitingReturn, Some(ms)) => match repair.outlook() {
+            RebuildOutlook::Possible if ms == 0 => "down, rebuild on another device is due now".to_string(),
+            RebuildOutlook::Possible => format!("down, rebuild starts in {}", until(ms)),
+            RebuildOutlook::NoSpare => "down, no spare device to rebuild on".to_string(),
+            RebuildOutlook::TooFewReplicas => "down, too few replicas to rebuild from".to_string(),
+            RebuildOutlook::Unspecified => format!("down, counts as lost in {}", until(ms)),
+        },
         (RepairState::AwaitingReturn, None) => "down".to_string(),
         (RepairState::NoSpare, _) => "lost, no spare device available".to_string(),
         (state, _) => format!("{state:?}").to_lowercase(),
@@ -96,6 +101,7 @@ fn table(volumes: &[VolumeHealth], moving: bool, lines_max: usize) -> String {
 pub(super) fn describe(health: &VolumeHealth) -> String {
     let groups = |number: u32| count(number.into(), "group");
     let mut parts = Vec::from_iter(health.wait.iter().map(|wait| wait.message.clone()));
+    parts.extend(health.errors.iter().map(|error| error.message.clone()));
     if health.groups_unavailable > 0 {
         parts.push(format!(
             "I/O is blocked in {} because too few replicas are reachable",
@@ -156,6 +162,7 @@ pub(crate) mod tests {
             node: Some(node.to_string()),
             state: state.into(),
             remaining_ms: Some(ms),
+            outlook: RebuildOutlook::Possible.into(),
             ..Default::default()
         };
         let copying = Repair {
@@ -191,9 +198,9 @@ pub(crate) mod tests {
     #[test]
     fn health_has_stable_keys_for_programs() {
         insta::assert_snapshot!(output::keys(&Json(&health())), @"
-        damaged damaged_blocks device_full groups groups_comparing groups_degraded groups_healthy groups_unavailable repair_worker repaired_blocks repairs state volume volume_id wait
+        damaged damaged_blocks device_full errors groups groups_comparing groups_degraded groups_healthy groups_unavailable repair_worker repaired_blocks repairs state volume volume_id wait
         compared_percent index joining phase replicas_in_sync replicas_reachable replicas_wanted stale state
-        bytes_per_second copied_bytes device group incarnation moving node node_id rebuild remaining_bytes remaining_ms state
+        bytes_per_second copied_bytes device group incarnation moving node node_id outlook rebuild remaining_bytes remaining_ms state
         ");
     }
 

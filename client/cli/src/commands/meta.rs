@@ -139,15 +139,15 @@ impl Server {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
             made.map_err(|error| Failure::unwritable(&self.dir, &error))?;
         }
-        credential
+        let stored = credential
             .save(path)
-            .map_err(|error| Failure::unwritable(path, &error))?;
-        if let Err(error) = bootstrap.store(&self.dir) {
+            .map_err(|error| Failure::unwritable(path, &error))
+            .and_then(|()| bootstrap.store(&self.dir).map_err(failure));
+        if stored.is_err() {
             // No cluster uses this key, and a leftover file would make a retry fail.
             let _ = std::fs::remove_file(path);
-            return Err(failure(error));
         }
-        Ok(())
+        stored
     }
 }
 

@@ -1,5 +1,7 @@
 //! `cairn node`: lists, shows, labels, scrubs, drains and removes storage nodes, and puts them into maintenance.
 
+use std::collections::BTreeSet;
+
 use cairn_api::admin::*;
 use cairn_api::{Json, MetaClient};
 use cairn_cli::config::Span;
@@ -338,6 +340,10 @@ fn describe(node: &Node) -> String {
         facts.row(["labels", &labels(&node.labels)]);
     }
     facts.row(["version", &node.version]);
+    let engines = BTreeSet::from_iter(in_use(node).filter_map(|device| device.io_engine.as_deref()));
+    if !engines.is_empty() {
+        facts.row(["I/O engine", &Vec::from_iter(engines).join(" and ")]);
+    }
     let headings = "DEVICE,STATE,SIZE,USED,GROUPS,WRITE CACHE,SCRUB,DAMAGED,ADDRESS,PATH,SERIAL,ERROR";
     let mut table = Table::new(&Vec::from_iter(headings.split(','))).right(&[2, 3, 4]);
     for device in &node.devices {
@@ -468,7 +474,7 @@ mod tests {
     fn nodes_have_stable_keys_for_programs() {
         insta::assert_snapshot!(output::keys(&Json(&node(1, "node-1", State::Up))), @"
         devices draining heard_ms_ago id labels location maintenance_until_unix_ms name principal state version
-        addresses by_id capacity_bytes draining error floor_iops floor_iops_max groups incarnation io_engine iops location measured_iops medium memory model node node_id path scrub serial size_bytes state used_bytes uuid weight write_cache
+        addresses by_id capacity_bytes disks draining error floor_iops floor_iops_max groups incarnation io_engine iops location measured_iops medium memory model node node_id path scrub serial size_bytes state used_bytes uuid weight write_cache
         begun_unix_ms checked_blocks compacted_bytes damaged_blocks damaged_metadata data_blocks finished_pass finished_unix_ms overdue pass under_way
 
         host rack room

@@ -7,7 +7,7 @@ use cairn_ops::Failure;
 use cairn_proto::units::utc;
 use clap::Subcommand;
 
-use super::{ago, call, since};
+use super::{ago, call, guest_problems, since};
 use crate::args::Global;
 use crate::output::{self, Table};
 
@@ -35,6 +35,19 @@ pub(crate) enum HealthCommand {
         #[arg(value_parser = parse)]
         problem: (String, String),
     },
+    /// List all volumes whose guests are blocked or have received I/O errors
+    #[command(after_help = "Example:\n  cairn health guests")]
+    Guests,
+    /// Acknowledge the I/O errors of a volume's guests: clear `guest-errors` until the next error
+    #[command(visible_alias = "acknowledge", after_help = "Example:\n  cairn health ack vm1")]
+    Ack {
+        /// Volume name
+        #[arg(required_unless_present = "all", conflicts_with = "all")]
+        volume: Option<String>,
+        /// Acknowledge the errors of all volumes
+        #[arg(long)]
+        all: bool,
+    },
 }
 
 /// Parses a health problem argument, `CODE` or `CODE:SUBJECT` (such as `node-down:host-2`), into code and subject.
@@ -55,6 +68,8 @@ fn name(code: &str, subject: &str) -> String {
 pub(crate) fn run(global: &Global, command: &HealthCommand) -> Result<(), Failure> {
     match command {
         HealthCommand::List => list(global),
+        HealthCommand::Guests => guest_problems::list(global),
+        HealthCommand::Ack { volume, .. } => guest_problems::acknowledge(global, volume.as_deref()),
         HealthCommand::Mute { problem, time, why } => {
             let (code, subject) = problem.clone();
             let request = MuteProblemRequest {

@@ -7,7 +7,7 @@ use cairn_ops::Failure;
 use clap::{Args, Subcommand};
 
 use super::limit::{self, LimitArgs};
-use super::volume::DomainArg;
+use super::volume::{DomainArg, OnFullArg};
 use super::{call, label, labels};
 use crate::args::Global;
 use crate::output::{self, Table};
@@ -56,6 +56,9 @@ pub(crate) struct SetProfile {
     /// Failure domain across which replicas are spread; host in a new profile
     #[arg(long, value_enum)]
     failure_domain: Option<DomainArg>,
+    /// Handling of writes when devices are full, for volumes with `--on-full auto`; auto in a new profile
+    #[arg(long, value_enum)]
+    on_full: Option<OnFullArg>,
     #[command(flatten)]
     limits: LimitArgs,
 }
@@ -90,6 +93,7 @@ fn set(global: &Global, args: &SetProfile, create: bool, remove_labels: &[String
         write_quorum: args.write_quorum,
         failure_domain: args.failure_domain.map(i32::from).unwrap_or_default(),
         limits: args.limits.changes(),
+        on_full: args.on_full.map_or(0, |it| it as i32),
     };
     let doing = format!("{} profile `{}`", if create { "create" } else { "change" }, args.name);
     let profile = call(global, &doing, async |meta| meta.set_profile(request).await)?;
@@ -118,6 +122,7 @@ fn table(profiles: &[Profile]) -> String {
         "WRITE QUORUM",
         "FAILURE DOMAIN",
         "VOLUMES",
+        "ON FULL",
         "LIMITS",
     ];
     let mut table = Table::new(&headings).right(&[3, 4, 6]);
@@ -130,6 +135,7 @@ fn table(profiles: &[Profile]) -> String {
             profile.write_quorum.to_string(),
             format!("{:?}", profile.failure_domain()).to_lowercase(),
             profile.volumes.to_string(),
+            format!("{:?}", profile.on_full()).to_lowercase(),
             limit::text(profile.limits),
         ]);
     }

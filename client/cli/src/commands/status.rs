@@ -1,5 +1,6 @@
 //! `cairn status`: prints a summary of the cluster's health, capacity, problems, repairs and clients.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use cairn_api::admin::*;
@@ -8,7 +9,7 @@ use cairn_ops::{Failure, FailureKind};
 use cairn_proto::units::ByteSize;
 use clap::Args;
 
-use super::{ago, call, health, meta, node, owner, percent, since};
+use super::{ago, attach, block, block_on, call, health, meta, node, owner, percent, since};
 use crate::args::Global;
 use crate::limits::{CLIENTS_SHOWN_MAX, CLUSTER_POLL_INTERVAL, KNOWN_BOUND, REPAIRS_SHOWN_MAX};
 use crate::output::{self, Table, count};
@@ -23,6 +24,31 @@ pub(crate) struct Status {
 }
 
 pub(crate) fn run(global: &Global, args: &Status) -> Result<(), Failure> {
+    show(global, args).map_err(|failure| match failure.kind {
+        FailureKind::Unreachable => failure.add_hint(local_guests(global)),
+        _ => failure,
+    })
+}
+
+/// Describes the guest I/O on this host according to its exports. Without a leader, nothing else knows about it.
+fn local_guests(global: &Global) -> String {
+    let local = attach::Attachment { guest: None, dir: None };
+    let dirs = [attach::export_dir(global, &local), block::locate(global, &local)];
+    let dirs = BTreeSet::from_iter(dirs.into_iter().flatten());
+    let responses = dirs.iter().map(|dir| block_on(cairn_export::stalled_volumes(dir)));
+    let responses = Vec::from_iter(responses.flatten());
+    let stalled = responses.concat();
+    match stalled.iter().max_by_key(|(_, seconds)| *seconds) {
+        Some((volume, seconds)) => format!(
+            "On this host, guest I/O is blocked on {}: `{volume}` has waited for {seconds} s.",
+            count(stalled.len() as u64, "volume")
+        ),
+        None if responses.is_empty() => "The state of the guests is unknown.".to_string(),
+        None => "The export on this host reports no blocked guest I/O.".to_string(),
+    }
+}
+
+fn show(global: &Global, args: &Status) -> Result<(), Failure> {
     let status = call(global, "get the cluster status", async |meta| match args.check {
         true => wait_for_known_health(meta).await,
         false => meta.status().await,
@@ -33,10 +59,7 @@ pub(crate) fn run(global: &Global, args: &Status) -> Result<(), Failure> {
             FailureKind::Unreachable,
             "the metadata servers have no leader (no quorum)",
         )
-        .hint(
-            "A majority of the metadata servers must be running and able to reach each other. Volumes that are \
-                 already attached continue to serve I/O.",
-        ));
+        .hint("A majority of the metadata servers must be running and able to reach each other."));
     }
     if args.check && !status.is_from_leader() {
         return Err(
@@ -122,6 +145,13 @@ fn summary(status: &ClusterStatus) -> Table {
     ]);
     super::balance::add_rows(&mut table, &status.pools, false);
     table.row(["volumes", &volumes(status)]);
+    if !status.slow_volumes.is_empty() {
+        let volumes = status.slow_volumes.join(", ");
+        table.row([
+            "slow I/O",
+            &format!("{volumes}: run `cairn explain slow` for the cause"),
+        ]);
+    }
     if status.repair_remaining_bytes > 0 {
         let time = status
             .repair_remaining_ms
@@ -358,9 +388,9 @@ pub(super) mod tests {
     #[test]
     fn the_state_of_the_cluster_has_stable_keys_for_programs() {
         insta::assert_snapshot!(output::keys(&Json(&status())), @"
-        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up drains feature_level groups groups_degraded groups_unavailable leader_address leader_id maintenance members move_remaining_bytes mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings state term unhealthy used_bytes version versions volumes volumes_unhealthy waits
+        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up drains feature_level groups groups_degraded groups_unavailable leader_address leader_id maintenance members move_remaining_bytes mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings slow_volumes state term unhealthy used_bytes version versions volumes volumes_unhealthy waits
         address directory id matched_index state version
-        code extent message mute severity since_unix_ms subject
+        code extent message mute severity since_unix_ms subject volumes
         ");
     }
 }

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use cairn_api::admin::{ClusterStatus, ListEventsRequest, State};
+use cairn_api::admin::{ClusterStatus, EventSeverity, ListEventsRequest, State};
 use cairn_api::internal::CollectDiagnosticsRequest;
 use cairn_api::{FreeText, Json, MetaClient};
 use cairn_ops::{Failure, FailureKind};
@@ -24,7 +24,8 @@ use crate::{context, output};
 
 /// Collect status, events, logs, metrics and settings from all hosts for a bug report.
 ///
-/// The bundle contains no keys, tokens or guest data. It does contain names, labels, paths and addresses.
+/// The bundle contains no keys, tokens or guest data. It does contain names, labels, paths and addresses. The command
+/// exits with code 1 if it could collect none of the requested logs.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn support-bundle\n  cairn support-bundle slow.tar.gz --only host-1,host-2")]
 pub(crate) struct SupportBundle {
@@ -91,7 +92,30 @@ pub(crate) fn run(global: &Global, args: &SupportBundle) -> Result<(), Failure> 
              addresses: review it before you share it.\n",
             summary.file
         )
-    })
+    })?;
+    check_has_logs(&summary, &args.only)
+}
+
+/// Fails if the bundle has no log at all, or none of the processes that `only` names. Logs that are missing besides
+/// others are expected in a broken cluster.
+fn check_has_logs(summary: &Summary, only: &[String]) -> Result<(), Failure> {
+    let is_wanted = |process: &String| match process.split_once('/') {
+        Some((kind, name)) if !only.is_empty() => kind != "meta" && only.iter().any(|it| it == name),
+        _ => true,
+    };
+    if summary.processes.iter().any(is_wanted) {
+        return Ok(());
+    }
+    let servers = match only {
+        [] => "any server".to_string(),
+        names => names.join(", "),
+    };
+    Err(
+        Failure::failed(format!("{} does not contain the log of {servers}", summary.file)).hint(
+            "Collecting logs requires role operator and running servers. For a server that is down, add the output of \
+         `journalctl -u 'cairn-*'` from its host.",
+        ),
+    )
 }
 
 struct Bundle<'a> {
@@ -143,13 +167,13 @@ impl Bundle<'_> {
                 response.unwrap_or_default()
             }};
         }
-        add!(
-            "events",
-            meta.list_events(ListEventsRequest {
-                newest: true,
-                ..Default::default()
-            })
-        );
+        let newest_events = |min_severity: EventSeverity| ListEventsRequest {
+            newest: true,
+            min_severity: min_severity.into(),
+            ..Default::default()
+        };
+        add!("events", meta.list_events(newest_events(EventSeverity::Notice)));
+        add!("events-all", meta.list_events(newest_events(EventSeverity::Routine)));
         add!("volumes", meta.list_volumes(Default::default()));
         add!("profiles", meta.list_profiles(Default::default()));
         add!("tenants", meta.list_tenants(Default::default()));

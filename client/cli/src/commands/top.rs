@@ -207,7 +207,7 @@ impl LoadSample {
         format!("reads: {read}   writes: {write}")
     }
 
-    /// Renders the volume table and, if available, the device table, as `(title, table)` pairs.
+    /// Renders the tables of stalled volumes, busy volumes and devices, as `(title, table)` pairs.
     fn tables(&self) -> Vec<(String, String)> {
         let title = |total: u32, one| format!("{} with I/O", count(total.into(), one));
         let volumes = (
@@ -218,7 +218,12 @@ impl LoadSample {
             .devices
             .iter()
             .map(|it| (title(it.total, "device"), devices_table(&it.devices)));
-        [volumes].into_iter().chain(devices).collect()
+        let stalled = &self.volumes.stalled;
+        let stalled = (!stalled.is_empty()).then(|| {
+            let title = format!("{} stalled or not reporting", count(stalled.len() as u64, "volume"));
+            (title, stalled_table(stalled))
+        });
+        stalled.into_iter().chain([volumes]).chain(devices).collect()
     }
 }
 
@@ -258,6 +263,14 @@ fn volumes_table(volumes: &[admin::VolumeLoad]) -> String {
                 .chain(io_cells(it.read, it.write))
                 .chain([stage]),
         );
+    }
+    table.render()
+}
+
+fn stalled_table(volumes: &[admin::StalledVolume]) -> String {
+    let mut table = Table::new(&["VOLUME", "CAUSE"]);
+    for it in volumes {
+        table.row([&it.volume, &it.message]);
     }
     table.render()
 }
@@ -320,8 +333,8 @@ mod tests {
             volumes: admin::ListVolumeLoadsResponse {
                 volumes,
                 total: 1,
-                read: None,
                 write,
+                ..Default::default()
             },
             devices: Some(admin::ListDeviceLoadsResponse { devices, total: 1 }),
             at: Instant::now(),

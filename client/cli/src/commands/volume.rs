@@ -115,9 +115,9 @@ pub(crate) struct CreateVolume {
     /// Keep accepting writes when only one replica is left, instead of blocking; data written then has no redundancy
     #[arg(long)]
     pub(crate) allow_single_replica: bool,
-    /// How writes are handled when devices are full
-    #[arg(long, value_enum, default_value_t = OnFullArg::Error)]
-    pub(crate) on_full: OnFullArg,
+    /// Handling of writes when devices are full; auto by default
+    #[arg(long, value_enum)]
+    pub(crate) on_full: Option<OnFullArg>,
     #[command(flatten)]
     pub(crate) encrypt: EncryptArgs,
     /// Failure domain across which replicas are spread
@@ -154,12 +154,14 @@ pub(crate) enum DomainArg {
     Room,
 }
 
-/// How writes are handled when devices are full.
+/// Handling of writes when devices are full.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OnFullArg {
-    /// Fail the write immediately
+    /// Follow the profile; by default, block over vhost-user and block devices, and fail with ENOSPC over NBD
+    Auto = OnFull::Auto as isize,
+    /// Fail the write, unless moving replicas can make room
     Error = OnFull::Error as isize,
-    /// Block the write for up to 10 minutes, waiting for free space
+    /// Block the write until there is room
     Wait = OnFull::Wait as isize,
 }
 
@@ -261,7 +263,7 @@ pub(crate) struct SetVolume {
     /// Remove the volume from its placement profile; it keeps its current medium and failure domain
     #[arg(long, group = "change", conflicts_with_all = ["profile", "shared"])]
     pub(crate) no_profile: bool,
-    /// How writes are handled when devices are full; applies to a running guest within seconds
+    /// Handling of writes when devices are full; applies to a running guest within seconds
     #[arg(long, group = "change", value_enum, conflicts_with = "shared")]
     pub(crate) on_full: Option<OnFullArg>,
     /// Allow concurrent writes from all guests of one export process; only for cluster file systems. The volume must
@@ -269,6 +271,12 @@ pub(crate) struct SetVolume {
     #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     #[arg(conflicts_with_all = ["labels", "remove_labels", "description"])]
     pub(crate) shared: Option<bool>,
+    /// Let a guest that connects over TCP take the volume from a running guest, which then gets I/O errors. Needed
+    /// during a live migration over TCP
+    #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    #[arg(conflicts_with_all = ["labels", "remove_labels", "description", "shared"])]
+    #[arg(conflicts_with_all = ["profile", "no_profile", "on_full"])]
+    pub(crate) tcp_takeover: Option<bool>,
     /// With --shared: proceed even if the volume is still attached to a guest that did not disconnect cleanly
     #[arg(long, requires = "shared")]
     pub(crate) force: bool,
@@ -392,7 +400,7 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
         tenant: args.tenant.clone().unwrap_or_default(),
         write_quorum: args.write_quorum.unwrap_or(0),
         allow_single_replica: args.allow_single_replica,
-        on_full: args.on_full as i32,
+        on_full: args.on_full.map_or(0, |it| it as i32),
         failure_domain: args.failure_domain.into(),
         kek: args.encrypt.kek(None),
         shared: args.shared,
@@ -589,8 +597,13 @@ fn facts(volume: &Volume) -> Table {
     if volume.limits.is_some() {
         table.row(["limits", &limit::of_volume(volume)]);
     }
-    if volume.on_full() == OnFull::Wait {
-        table.row(["when full", "writes block for up to 10 min until space is freed"]);
+    let when_full = match volume.effective_on_full() {
+        OnFull::Wait => Some("writes block until space is freed"),
+        OnFull::Error => Some("writes fail"),
+        OnFull::Auto | OnFull::Unspecified => None,
+    };
+    if let Some(text) = when_full {
+        table.row(["when full", text]);
     }
     for (name, value) in [("profile", &volume.profile), ("medium", &volume.medium)] {
         if let Some(value) = value {
@@ -618,6 +631,12 @@ fn facts(volume: &Volume) -> Table {
         }
         None if volume.shared => table.row(["guest", "shared: multiple guests can write through the same export"]),
         None => {}
+    }
+    if volume.tcp_takeover == Some(true) {
+        table.row([
+            "TCP takeover",
+            "allowed: a guest over TCP takes the volume from a running guest",
+        ]);
     }
     if let Some(health) = &volume.health {
         table.row(["state", &health::describe(health)]);
@@ -686,8 +705,23 @@ async fn resize(global: &Global, ops: &Ops, args: &ResizeVolume) -> Result<(), F
     let volume = response.map_err(|error| failed(&ops.meta, format!("resize volume `{}`", args.name), &error))?;
     print_coverage(global, &volume);
     output::show(global.json, &Json(&volume), || {
-        format!("resized volume {} to {}\n", volume.name, ByteSize(volume.size_bytes))
+        let size = ByteSize(volume.size_bytes);
+        format!("resized volume {} to {size}\n{}", volume.name, resize_effect(&volume))
     })
+}
+
+/// Describes when the guest of a resized volume sees the new size. Empty if no guest is running.
+fn resize_effect(volume: &Volume) -> &'static str {
+    let has_guest = volume
+        .attachment
+        .as_ref()
+        .is_some_and(|it| !it.repair_worker && !it.command);
+    match volume.guest_keeps_size {
+        Some(true) => "Its guest is connected over NBD, and keeps the old size: shut the VM down and start it again.\n",
+        Some(false) => "Its guest sees the new size within 10 s.\n",
+        None if has_guest => "It is in use. A guest that is connected over NBD keeps the old size until it restarts.\n",
+        None => "",
+    }
 }
 
 async fn rename(
@@ -716,6 +750,7 @@ async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(),
         description: args.description.clone(),
         set_labels: args.labels.iter().cloned().collect(),
         remove_labels: args.remove_labels.clone(),
+        tcp_takeover: args.tcp_takeover,
         ..Default::default()
     };
     let volume = update(meta, &args.name, request).await?;
@@ -840,7 +875,7 @@ mod tests {
 
     #[test]
     fn volumes_have_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm coverage created_unix_ms description failure_domain first_groups flatten generation group_bytes group_count guest guest_turn health id importing key labels layer limits locked_until_unix_ms medium name on_full origin own_limits placement profile purge_unix_ms replicas replicas_missing retained schedules shared size_before_import size_bytes tenant trashed_unix_ms used_bytes write_quorum");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm coverage created_unix_ms description effective_on_full failure_domain first_groups flatten generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium name on_full origin own_limits placement profile purge_unix_ms replicas replicas_missing retained schedules shared size_before_import size_bytes tcp_takeover tenant trashed_unix_ms used_bytes write_quorum");
     }
 
     #[test]

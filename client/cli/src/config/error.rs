@@ -159,7 +159,10 @@ fn edit_distance(a: &str, b: &str) -> usize {
 
 impl From<ConfigError> for Failure {
     fn from(error: ConfigError) -> Failure {
-        Failure::usage(error.to_string())
+        match &error {
+            ConfigError::Read { source, .. } => Failure::unreadable(error.to_string(), source),
+            _ => Failure::usage(error.to_string()),
+        }
     }
 }
 

@@ -83,6 +83,9 @@ pub struct NodeSection {
     /// I/O engine: `"io_uring"`, or the slower `"threads"`. The default, `"auto"`, uses io_uring if it is available.
     #[serde(skip_serializing_if = "Option::is_none", with = "io_engine")]
     pub io_engine: Option<IoEngineSetting>,
+    /// Directory in which `cairn serve smart` stores the disks' health reports; by default `"/run/cairn-smart"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub smart_dir: Option<PathBuf>,
     /// Maximum scrub rate per device, in bytes per second; by default `"256MiB"`. `"0"` disables scrubbing.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub scrub_rate: Option<ByteSize>,

@@ -146,7 +146,7 @@ pub(crate) fn write_configs(
 
 fn write(path: &Path, config: &Config) -> Result<(), Failure> {
     let text = format!("# Written by `cairn dev` at each start.\n{}", config.to_toml());
-    fs::write(path, text).map_err(|error| Failure::unwritable(path, &error))
+    super::state::write_if_changed(path, &text)
 }
 
 /// Exit report of a child process.

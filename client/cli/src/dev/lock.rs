@@ -61,8 +61,12 @@ impl DirLock {
             )
             .hint("Use the running cluster, stop it with Ctrl-C, or choose another directory with --dir."));
         }
-        file.set_len(0).and_then(|()| file.rewind()).map_err(what)?;
-        writeln!(file, "{}", std::process::id()).map_err(what)?;
+        // The file is overwritten in place, because a full disk may not give back a block that was freed.
+        let owner = format!("{}\n", std::process::id());
+        file.rewind()
+            .and_then(|()| file.write_all(owner.as_bytes()))
+            .map_err(what)?;
+        file.set_len(owner.len() as u64).map_err(what)?;
         let socket_dir = layout.separate_socket_dir().map(File::open).transpose().map_err(what)?;
         if let Some(dir) = &socket_dir {
             flock(dir, FlockOperation::LockShared).map_err(|errno| what(errno.into()))?;

@@ -118,6 +118,13 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
         export_threads: args.export_threads.map(usize::from),
         log: global.log.clone(),
     };
+    if let Some(address) = args.nbd_tcp {
+        // The export would start without this address, and the announcement of it would be wrong.
+        std::net::TcpListener::bind(address).map_err(|error| {
+            Failure::new(FailureKind::Occupied, format!("can't serve NBD on {address}: {error}"))
+                .hint("Choose another address with --nbd-tcp.")
+        })?;
+    }
     write_configs(&layout, &memory, &memory.parts(), &settings)?;
     ChildProcesses::remove_pid_files(&layout, &memory.parts());
     // Everything runs on this thread, because the child processes are killed when the thread that spawned them exits.

@@ -35,9 +35,9 @@ pub(super) fn begin(layout: &Layout, memory: &DevState) -> Result<(), Failure> {
     let mut survivors = Vec::new();
     for part in &old {
         match cairn_meta_server::read_committed_state(&layout.data(*part)) {
-            // The data is intact but needs another program version. Recovering without it would lose whatever exists
-            // only there.
-            Err(error) if error.needs_other_version() => return Err(failure(error)),
+            // The data is intact, but needs another program version or free space. Recovering without it would lose
+            // whatever exists only there.
+            Err(error) if error.needs_other_version() || error.is_exhausted() => return Err(failure(error)),
             read => survivors.extend(read),
         }
     }
@@ -64,13 +64,19 @@ pub(super) fn begin(layout: &Layout, memory: &DevState) -> Result<(), Failure> {
     let aside = layout
         .dir()
         .join(format!("before-recovery-{}", bootstrap.state().incarnation().unix_s()));
+    // The new directory is complete before an old one moves, so that a full disk leaves them for the next attempt.
+    let new = layout.dir().join("recovered-meta");
+    let _ = fs::remove_dir_all(&new);
+    bootstrap.store(&new).map_err(failure)?;
     for part in old {
         let moved =
             fs::create_dir_all(&aside).and_then(|()| fs::rename(layout.data(part), aside.join(part.to_string())));
         moved.map_err(|error| Failure::unwritable(&aside, &error))?;
         say!("moved the old {part} to {}", aside.display());
     }
-    bootstrap.store(&layout.data(ChildId::Meta(1))).map_err(failure)
+    let first = layout.data(ChildId::Meta(1));
+    let moved = fs::rename(&new, &first).and_then(|()| fs::File::open(layout.dir())?.sync_all());
+    moved.map_err(|error| Failure::unwritable(&first, &error))
 }
 
 /// Polls the cluster status, and completes only if the cluster reports that its metadata is older than the state on the

@@ -77,8 +77,7 @@ impl DevState {
     /// Atomically writes the state to `path`.
     pub(crate) fn store(&self, path: &Path) -> Result<(), Failure> {
         let text = toml::to_string(self).expect("ports and names can be written as TOML");
-        atomic_file::write(path, 0o644, &text)
-            .map_err(|error| Failure::failed(format!("can't write {}: {error}", path.display())))
+        write_if_changed(path, &text)
     }
 
     /// Returns true if no cluster has ever been started in this directory.
@@ -171,6 +170,15 @@ impl DevState {
         self.parts = parts;
         Ok(added)
     }
+}
+
+/// Atomically replaces the file at `path`, unless it holds `text` already. An unchanged cluster therefore starts on a
+/// full disk, and a failed write leaves the old file.
+pub(super) fn write_if_changed(path: &Path, text: &str) -> Result<(), Failure> {
+    if fs::read_to_string(path).is_ok_and(|old| old == text) {
+        return Ok(());
+    }
+    atomic_file::write(path, 0o644, text).map_err(|error| Failure::unwritable(path, &error))
 }
 
 fn loopback(port: u16) -> SocketAddr {

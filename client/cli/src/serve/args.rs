@@ -19,6 +19,7 @@ pub(crate) enum ServeCommand {
     Mover(Mover),
     Console(super::console::TeamConsole),
     Linger(super::linger::Linger),
+    Smart(super::smart::Smart),
 }
 
 /// Run a metadata server.

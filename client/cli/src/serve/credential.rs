@@ -5,9 +5,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use cairn_api::MetaClient;
+use cairn_api::impairments::{self, OptionalPart};
 use cairn_ops::{Failure, FailureKind};
 use cairn_proto::shell::quote_path;
 use cairn_trust::{Credential, Role, RootProgress};
+use cairn_wire::file_system::{is_transient, publish_system_disk};
 use tokio::sync::watch;
 
 use crate::context::LoadedCredential;
@@ -146,6 +148,7 @@ impl CredentialWatcher {
     /// Synchronises once with the credential file, and caches the metadata server addresses under `state_dir`. Performs
     /// blocking file I/O; errors are only logged.
     pub(super) fn step(&mut self, state_dir: Option<&Path>, service: &str) {
+        publish_system_disk(state_dir.unwrap_or(&self.loaded.path));
         let unkept = state_dir.and_then(|dir| {
             let error = crate::members::save(dir, service, &self.client).err()?;
             Some(format!("can't write to {}/{service}: {error}", dir.display()))
@@ -154,6 +157,7 @@ impl CredentialWatcher {
         if let Some(message) = complaint.as_ref().filter(|_| complaint != self.last_warning) {
             tracing::warn!("{message}; continuing with the credential and server addresses already loaded");
         }
+        impairments::record_unlogged(OptionalPart::CredentialFile, complaint.clone().map_or(Ok(()), Err));
         self.last_warning = complaint;
     }
 
@@ -179,10 +183,14 @@ impl CredentialWatcher {
         }
         self.take_addresses(&file);
         let members = self.client.endpoints();
-        let is_news = std::mem::replace(&mut self.last_addresses, members.clone()) != members;
-        if is_news && file.meta != members {
+        let previous = std::mem::replace(&mut self.last_addresses, members.clone());
+        if previous != members && file.meta != members {
             file.meta = members;
             rewrite(&self.loaded.path, &file).map_err(|error| {
+                if is_transient(&error) {
+                    // The next step finds the same change, and repeats the write.
+                    self.last_addresses = previous;
+                }
                 format!(
                     "can't update {} ({error}): set `meta = {:?}` in that file manually",
                     self.loaded.path.display(),

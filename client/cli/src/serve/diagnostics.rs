@@ -114,8 +114,9 @@ pub(super) fn note_config(config: &Config) {
 }
 
 /// Spawns a task that sends this process's diagnostics whenever the metadata leader requests them for the process name
-/// in `name`.
+/// in `name`, and another that reports its failed optional parts.
 pub(super) fn spawn_responder(meta: MetaClient, name: watch::Receiver<String>) {
+    tokio::spawn(cairn_api::impairments::report(meta.clone(), name.clone()));
     let mut wanted = meta.diagnostics_requests();
     tokio::spawn(async move {
         while wanted.changed().await.is_ok() {

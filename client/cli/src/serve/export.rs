@@ -8,8 +8,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use cairn_api::MetaClient;
+use cairn_api::impairments::{self, OptionalPart};
 use cairn_api::internal::ReportExportRequest;
-use cairn_api::limits::EXPORT_REPORT_MS;
+use cairn_api::limits::{EXPORT_REPORT_MS, REPORTED_GUESTS_MAX};
 use cairn_cli::config::{Config, ExportSection, SocketMode};
 use cairn_client::accounts::{group_id, user_id};
 use cairn_client::driver::StartError;
@@ -33,13 +34,17 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
     let section = if args.block_service { "block" } else { "export" };
     let mut settings = Settings::new(global.log.as_deref(), &args.process, &config.process_of(section));
     let export = export_config(args, &config, &settings)?;
+    // An unknown user gets no access, which is no reason to withhold the disks of all others.
+    let users = check_users(args, &config)
+        .map_err(|it| format!("{}; restart or take over the export once the user exists", it.message));
+    impairments::record_unlogged(OptionalPart::ExportUsers, users);
     if let Some(dir) = &export.dir {
         let made = DirBuilder::new().recursive(true).mode(0o755).create(dir);
         made.map_err(|error| Failure::unwritable(dir, &error))?;
     }
     let found = context::credential(global, &config)?;
     let meta = credential::client(&found, &[Role::Hypervisor, Role::Operator], "export volumes")?;
-    let metrics = settings.http_port()?;
+    let metrics = settings.http_port();
     let reloader = Reloader {
         global,
         flags: &args.process,
@@ -47,7 +52,9 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
         section,
         http: metrics.clone(),
         credential: credential::CredentialWatcher::new(found, meta.clone()),
-        reload_fn: Box::new(move |config, settings| export_config(args, config, settings).map(drop)),
+        reload_fn: Box::new(move |config, settings| {
+            export_config(args, config, settings).and_then(|_| check_users(args, config))
+        }),
     };
     if args.process.check {
         return reloader.check();
@@ -64,8 +71,8 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
         .then(|| rustix::process::configure_io_flusher_behavior(true));
     super::run("export", &settings, |shutdown| async move {
         if let Some(Err(error)) = flusher {
-            tracing::warn!(%error, "block devices can hang under memory pressure: grant the export process \
-                 CAP_SYS_RESOURCE");
+            let message = format!("block devices can hang under memory pressure ({error}): needs CAP_SYS_RESOURCE");
+            impairments::record(OptionalPart::IoFlusher, Err(message));
         }
         reloader.spawn();
         super::check_level(&meta).await?;
@@ -100,17 +107,14 @@ async fn serve(
             tracing::warn!("plain_tcp is set: anyone who can connect to {place} can read and write the volumes");
         }
     }
-    let mut written = None;
+    let mut _pid_file = None;
     let succeed = || {
         replace::note_program();
         if takes_over {
             super::systemd::become_main();
         }
         super::systemd::ready();
-        written = pid_file.as_deref().map(PidFile::replace);
-        if let Some(Err(failure)) = &written {
-            tracing::warn!("{}", failure.message);
-        }
+        _pid_file = pid_file.as_deref().map(PidFile::replace);
     };
     let life = async {
         let taken = server.take_over(succeed).await;
@@ -153,12 +157,15 @@ async fn report(meta: MetaClient, server: &ExportServer) -> Infallible {
         version: crate::VERSION.to_string(),
         ids: server.ids().iter().map(Vec::from).collect(),
         first: true,
+        instance_id: cairn_api::instance::of_machine(),
+        ..Default::default()
     };
     let name = tokio::sync::watch::Sender::default();
     super::diagnostics::spawn_responder(meta.clone(), name.subscribe());
     let meta = meta.with_attempt_deadline(EXPORT_REPORT_DEADLINE);
     let mut has_failed = false;
     loop {
+        request.fixed_sizes = server.fixed_sizes().into_iter().take(REPORTED_GUESTS_MAX).collect();
         let response = meta.report_export(request.clone()).await;
         match &response {
             Ok(response) => {
@@ -205,6 +212,15 @@ pub(crate) fn socket_access(socket: &Socket) -> Result<SocketAccess, Failure> {
     Ok(SocketAccess { mode, group })
 }
 
+/// Fails if `[export.users]` names a user that this host does not know.
+fn check_users(args: &Export, config: &Config) -> Result<(), Failure> {
+    let section = config.export.as_ref().filter(|_| !args.block_service);
+    for name in section.iter().flat_map(|it| &it.users).flat_map(|users| users.keys()) {
+        user_id(name).map_err(|message| Failure::usage(format!("[export.users]: {message}")))?;
+    }
+    Ok(())
+}
+
 fn access(args: &Export, section: &ExportSection) -> Result<Access, Failure> {
     let socket = socket_access(&Socket {
         group: args.socket.group.clone().or_else(|| section.socket_group.clone()),
@@ -212,8 +228,9 @@ fn access(args: &Export, section: &ExportSection) -> Result<Access, Failure> {
     })?;
     let mut users: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for (name, patterns) in section.users.iter().flatten() {
-        let id = user_id(name).map_err(|message| Failure::usage(format!("[export.users]: {message}")))?;
-        users.entry(id).or_default().extend_from_slice(patterns);
+        if let Ok(id) = user_id(name) {
+            users.entry(id).or_default().extend_from_slice(patterns);
+        }
     }
     Ok(Access {
         socket,
@@ -315,6 +332,7 @@ mod tests {
         };
         let config = Config::parse(Path::new("c.toml"), config).unwrap();
         let settings = Settings::new(None, &args.process, &config.process);
+        check_users(args, &config)?;
         export_config(args, &config, &settings)
     }
 

@@ -1,16 +1,14 @@
 //! Logging setup for server processes: output to a file, the systemd journal or stderr, with a filter that can be
 //! changed at run time.
 
-use std::fs::File;
 use std::io::{self, IsTerminal as _};
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::path::Path;
+use std::sync::OnceLock;
 
 use cairn_api::FreeText;
 use cairn_ops::Failure;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::Targets;
-use tracing_subscriber::fmt::MakeWriter as _;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
@@ -18,9 +16,10 @@ use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Registry, reload};
 
 use super::diagnostics::RecentLog;
+use super::log_file::LogFile;
 
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
-static FILE: OnceLock<(PathBuf, Mutex<File>)> = OnceLock::new();
+static FILE: OnceLock<LogFile> = OnceLock::new();
 
 /// Parses a log filter such as `info,cairn_meta=debug`.
 pub(super) fn parse_filter(filter: &str) -> Result<Targets, Failure> {
@@ -41,22 +40,7 @@ pub(super) fn set_filter(filter: Targets) {
 
 /// Reopens the log file, if there is one, to support log rotation. On failure, logging continues to the old file.
 pub(super) fn reopen() -> Result<(), Failure> {
-    if let Some((path, file)) = FILE.get() {
-        let opened = open(path)?;
-        *file.lock().unwrap_or_else(PoisonError::into_inner) = opened;
-    }
-    Ok(())
-}
-
-fn open(path: &Path) -> Result<File, Failure> {
-    cairn_trust::atomic_file::no_follow()
-        .create(true)
-        .append(true)
-        .open(path)
-        .map_err(|error| {
-            Failure::failed(format!("can't write logs to {}: {error}", path.display()))
-                .hint("Check that the directory exists and is writable by this user, and that the file is not a link.")
-        })
+    FILE.get().map_or(Ok(()), LogFile::reopen).map_err(Failure::failed)
 }
 
 /// Log field formatter that escapes control characters, so that text from a peer cannot control a terminal or forge a
@@ -87,9 +71,9 @@ pub(crate) fn init(filter: &str, file: Option<&Path>) -> Result<(), Failure> {
     };
     let writer = match file {
         Some(path) => {
-            let opened = Mutex::new(open(path)?);
-            let (_, file) = FILE.get_or_init(|| (path.to_path_buf(), opened));
-            BoxMakeWriter::new(move || file.make_writer())
+            let file = FILE.get_or_init(|| LogFile::new(path));
+            file.open();
+            BoxMakeWriter::new(move || file)
         }
         None => journal.map_or_else(|| BoxMakeWriter::new(io::stderr), BoxMakeWriter::new),
     };

@@ -1,8 +1,12 @@
 //! `cairn serve meta`: builds the metadata server's configuration from flags and the configuration file, and runs the
 //! server.
 
+use std::cell::Cell;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
 use cairn_cli::config::Config;
-use cairn_http::MetricsError;
+
 use cairn_meta_server::MetaError;
 use cairn_meta_server::config::MetaConfig;
 use cairn_ops::{Failure, FailureKind};
@@ -12,6 +16,7 @@ use super::reload::Reloader;
 use super::{Settings, credential, required};
 use crate::args::Global;
 use crate::context::{self, named_config};
+use crate::limits::META_RESTART_PAUSE;
 use crate::serve::args::Meta;
 
 pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Failure> {
@@ -35,6 +40,7 @@ pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Fa
     if args.process.check {
         return reloader.check();
     }
+    let shall_restart = &Cell::new(false);
     super::run("meta", &settings, |shutdown| async move {
         let files = reloader.credential.files();
         reloader.spawn();
@@ -45,11 +51,45 @@ pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Fa
             let client = client.clone();
             tokio::spawn(async move { client.watch().await });
         }
+        tokio::spawn(check_paths(client.clone(), meta.listen.to_string()));
         meta.planted = cairn_client::planted::chosen();
-        cairn_meta_server::run(meta, client, files, super::shutdown_requested(shutdown))
-            .await
-            .map_err(failure)
-    })
+        match cairn_meta_server::run(meta, client, files, super::shutdown_requested(shutdown.clone())).await {
+            Err(error) if error.is_exhausted() => {
+                tracing::error!("{error}: the metadata server restarts, and continues as soon as it can write");
+                let stopped = tokio::time::timeout(META_RESTART_PAUSE, super::shutdown_requested(shutdown)).await;
+                shall_restart.set(stopped.is_err());
+                Ok(())
+            }
+            ended => ended.map_err(failure),
+        }
+    })?;
+    if shall_restart.get() { Err(restart()) } else { Ok(()) }
+}
+
+/// Replaces this process with a new run of its command line, under the same process id. Only that releases the Raft log
+/// after a failed write (rule F4 in `meta/DESIGN.md`). Returns only on failure.
+fn restart() -> Failure {
+    let error = match std::env::current_exe() {
+        Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).exec(),
+        Err(error) => error,
+    };
+    Failure::failed(format!("can't restart the metadata server: {error}")).hint("Start it again.")
+}
+
+/// Checks the network paths to the other metadata servers. Those between followers carry nothing until an election.
+async fn check_paths(client: cairn_api::MetaClient, listen: String) {
+    // The server's id is in its data directory, which only the server itself may open.
+    let member_id = loop {
+        tokio::time::sleep(cairn_client::paths::limits::CHECK_INTERVAL).await;
+        if let Ok(status) = client.status_of(&listen).await {
+            break status.answered_by;
+        }
+    };
+    let origin = cairn_api::internal::ReportPathsRequest {
+        member_id,
+        ..Default::default()
+    };
+    match cairn_client::paths::run(client, move || Some(origin.clone())).await {}
 }
 
 /// Disables transparent huge pages (2 MiB), which the allocator would otherwise request. This process uses small
@@ -64,7 +104,7 @@ pub(crate) fn failure(error: MetaError) -> Failure {
         MetaError::Config(_) => FailureKind::Usage,
         MetaError::AlreadyExists(_) => FailureKind::Exists,
         MetaError::Listen(_, source) if source.kind() == std::io::ErrorKind::AddrInUse => FailureKind::Occupied,
-        MetaError::Metrics(MetricsError::Listen(..)) => FailureKind::Occupied,
+
         MetaError::Removed(_) | MetaError::Rejected(_) => FailureKind::Refused,
         _ if error.needs_other_version() => FailureKind::Refused,
         _ => FailureKind::Failed,
@@ -100,7 +140,7 @@ fn meta_config(
             .or_else(|| Some(dir.join("audit.log"))),
         backup_to: args.backup_to.clone().or(section.backup_to),
         planted: Default::default(),
-        metrics_listen: settings.http_port()?,
+        metrics_listen: settings.http_port(),
     })
 }
 

@@ -11,6 +11,7 @@ mod descriptors;
 pub(crate) mod diagnostics;
 pub(crate) mod export;
 pub(crate) mod linger;
+mod log_file;
 mod logging;
 pub(crate) mod meta;
 pub(crate) mod mover;
@@ -20,6 +21,7 @@ mod pid_file;
 pub(crate) mod reload;
 mod replace;
 mod signals;
+pub(crate) mod smart;
 pub(crate) mod systemd;
 
 use std::future::Future;
@@ -79,8 +81,15 @@ impl Settings {
         }
     }
 
-    /// Returns the HTTP endpoint for metrics, or `None` if none is configured. Reads the access token file.
-    fn http_port(&self) -> Result<Option<HttpPort>, Failure> {
+    /// Returns the HTTP endpoint for metrics, or `None` if none is configured. Its token is read when it is served, so
+    /// that a bad token file does not stop the server.
+    fn http_port(&self) -> Option<HttpPort> {
+        let port = |address| HttpPort::unchecked(address, self.http_token_file.as_deref());
+        self.metrics.map(port)
+    }
+
+    /// Like [`http_port`](Self::http_port), but reads the token now, to validate a configuration.
+    fn checked_http_port(&self) -> Result<Option<HttpPort>, Failure> {
         let port = |address| HttpPort::new(address, self.http_token_file.as_deref());
         Ok(self.metrics.map(port).transpose()?)
     }
@@ -96,6 +105,7 @@ where
     refuse_canary()?;
     parent::die_with_parent()?;
     logging::init(&settings.log, settings.log_file.as_deref())?;
+    cairn_api::impairments::log_all();
     descriptors::raise_limit();
     cairn_http::record_metrics(name, crate::VERSION).map_err(metrics_failure)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -166,10 +176,7 @@ async fn check_level(meta: &cairn_api::MetaClient) -> Result<(), Failure> {
 }
 
 fn metrics_failure(error: MetricsError) -> Failure {
-    match error {
-        MetricsError::Listen(..) => Failure::new(FailureKind::Occupied, error.to_string()),
-        MetricsError::Recorder(_) => Failure::failed(error.to_string()),
-    }
+    Failure::failed(error.to_string())
 }
 
 /// Guards against accidental use of a test build that contains deliberately injected bugs (feature `canary`): in such a

@@ -30,7 +30,7 @@ pub(crate) fn run(global: &'static Global, args: &'static args::Mover) -> Result
         stores: stores.clone(),
         commit_interval: section.commit_interval.map(|span| span.0),
     };
-    let metrics = settings.http_port()?;
+    let metrics = settings.http_port();
     let reloader = Reloader {
         global,
         flags: &args.process,
@@ -77,6 +77,14 @@ async fn serve(mover: Mover, metrics: Option<HttpPort>, shutdown: Shutdown) -> R
     };
     let name = watch::Sender::new(format!("mover/{}", mover.name));
     super::diagnostics::spawn_responder(mover.meta.clone(), name.subscribe());
+    let origin = cairn_api::internal::ReportPathsRequest {
+        name: format!("mover `{}`", mover.name),
+        client_ids: vec![cairn_trust::random::<16>().to_vec()],
+        ..Default::default()
+    };
+    tokio::spawn(cairn_client::paths::run(mover.meta.clone(), move || {
+        Some(origin.clone())
+    }));
     super::systemd::ready();
     mover.run(shutdown_requested(shutdown)).await;
     Ok(())

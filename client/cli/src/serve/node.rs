@@ -7,7 +7,7 @@ use cairn_api::MetaClient;
 use cairn_cli::config::{Config, DeviceSection, Span, WriteCache};
 use cairn_client::planted;
 use cairn_client::repair_worker::{self, Task, Tasks};
-use cairn_http::MetricsError;
+
 use cairn_ops::{Failure, FailureKind};
 use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::units::ByteSize;
@@ -81,6 +81,14 @@ async fn serve(
         }
     };
     let stop = super::shutdown_requested(shutdown.clone());
+    let assigned = tasks.clone();
+    tokio::spawn(cairn_client::paths::run(meta.clone(), move || {
+        let node_id = assigned.borrow().node_id;
+        (node_id != 0).then(|| cairn_api::internal::ReportPathsRequest {
+            node_id,
+            ..Default::default()
+        })
+    }));
     let repair_worker = tokio::spawn(repair_worker::run(meta, name, tasks, stop));
     let configured = tokio::spawn(notify_all);
     let outcome = node.run(super::shutdown_requested(shutdown)).await;
@@ -105,7 +113,7 @@ fn tasks_of(repair_tasks: &RepairTasks) -> Tasks {
 fn failure(error: &NodeError) -> Failure {
     let kind = match error {
         NodeError::Config(_) => FailureKind::Usage,
-        NodeError::Metrics(MetricsError::Listen(..)) | NodeError::Listen { .. } => FailureKind::Occupied,
+        NodeError::Listen { .. } => FailureKind::Occupied,
         NodeError::Refused { .. }
         | NodeError::Store {
             error: OpenError::Level(_),
@@ -160,6 +168,9 @@ fn node_config(
     limits.driver.busy_poll = settings.busy_poll;
     limits.driver.io_engine = args.io_engine.or(section.io_engine).unwrap_or_default();
     Ok(NodeConfig {
+        smart_dir: section
+            .smart_dir
+            .unwrap_or_else(|| cairn_storage_node::smart::DEFAULT_DIR.into()),
         memory: section.memory.unwrap_or_else(|| memory::default_budget(devices.len())),
         devices: devices.into_iter().map(device).collect(),
         listen,
@@ -170,7 +181,7 @@ fn node_config(
             rack: args.rack.clone().or(section.rack).unwrap_or_default(),
             host: args.host.clone().or(section.host).unwrap_or_else(|| name.clone()),
         },
-        metrics_listen: settings.http_port()?,
+        metrics_listen: settings.http_port(),
         background: BackgroundConfig {
             scrub_rate: rate("scrub_rate", section.scrub_rate, background.scrub_rate)?,
             scrub_interval: interval(section.scrub_interval)?.unwrap_or(background.scrub_interval),

@@ -3,13 +3,17 @@
 use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use cairn_api::impairments::{self, OptionalPart};
 use cairn_ops::{Failure, FailureKind};
+
+use crate::limits::OPTIONAL_PART_RETRY;
 
 /// Guard for a PID file, which is written at startup and removed when the guard is dropped at a clean exit.
 #[derive(Debug)]
 pub(crate) struct PidFile {
-    path: PathBuf,
+    path: Arc<PathBuf>,
 }
 
 impl PidFile {
@@ -30,35 +34,44 @@ impl PidFile {
                 .hint(format!("Stop it first: kill {other}")));
             }
         }
-        PidFile::replace(path)
+        Ok(PidFile::replace(path))
     }
 
-    /// Writes this process's id to `path`, even if the file names another running process.
-    pub(crate) fn replace(path: &Path) -> Result<PidFile, Failure> {
-        let own = std::process::id();
-        let file = cairn_trust::atomic_file::no_follow()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(path);
-        file.and_then(|mut file| file.write_all(format!("{own}\n").as_bytes()))
-            .map_err(|error| {
-                Failure::failed(format!("can't write the PID file {}: {error}", path.display())).hint(
-                    "Check that the directory exists and is writable by this user, and that the file is not a \
-                         link.",
-                )
-            })?;
-        Ok(PidFile {
-            path: path.to_path_buf(),
-        })
+    /// Writes this process's id to `path`, even if the file names another running process. A failure is retried in the
+    /// background for as long as the guard exists.
+    pub(crate) fn replace(path: &Path) -> PidFile {
+        let path = Arc::new(path.to_path_buf());
+        if !try_write(&path) {
+            let wanted = Arc::downgrade(&path);
+            std::thread::spawn(move || {
+                while wanted.upgrade().is_some_and(|path| !try_write(&path)) {
+                    std::thread::sleep(OPTIONAL_PART_RETRY);
+                }
+            });
+        }
+        PidFile { path }
     }
+}
+
+/// Writes this process's id to `path`, and records the outcome. Returns whether it succeeded.
+fn try_write(path: &Path) -> bool {
+    let file = cairn_trust::atomic_file::no_follow()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .open(path);
+    let written = file.and_then(|mut file| file.write_all(format!("{}\n", std::process::id()).as_bytes()));
+    let has_succeeded = written.is_ok();
+    let describe = |error| format!("can't write the PID file {}: {error}", path.display());
+    impairments::record(OptionalPart::PidFile, written.map_err(describe));
+    has_succeeded
 }
 
 impl Drop for PidFile {
     fn drop(&mut self) {
         // Leave the file alone if a newer process has written its own id to it.
         if read(&self.path) == Some(std::process::id()) {
-            let _ = fs::remove_file(&self.path);
+            let _ = fs::remove_file(self.path.as_path());
         }
     }
 }

@@ -104,7 +104,7 @@ impl Reloader {
         live.process.metrics = self.started.process_of(self.section).metrics;
         let settings = Settings::new(self.global.log.as_deref(), self.flags, &live.process);
         let filter = logging::parse_filter(&settings.log)?;
-        let http = settings.http_port()?;
+        let http = settings.checked_http_port()?;
         let found = context::credential(self.global, &live)?;
         for address in &found.credential.meta {
             host_port(address)

@@ -30,6 +30,7 @@ async fn query_host_check(meta: &MetaClient, plan: &Plan, wants_member_id: bool)
         address: String::new(),
         node: plan.config.node.as_ref().map(|_| plan.name.clone()).unwrap_or_default(),
         wants_member_id,
+        wants_paths: false,
     };
     meta.check_host(request).await.map_err(failed(meta))
 }
@@ -80,6 +81,9 @@ pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool
     }
     if should_run {
         report.add("cluster", presence(&meta, plan).await);
+        let mut own = Vec::from_iter(member(&meta, plan).await?.map(|it| it.id.to_string()));
+        own.extend(plan.config.node.as_ref().map(|_| plan.name.clone()));
+        super::paths::check(&meta, &own, report).await?;
     } else if is_new_member {
         if let Some(Member { id, address, .. }) = member(&meta, plan).await? {
             let what = format!(

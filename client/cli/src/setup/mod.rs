@@ -8,6 +8,7 @@ mod block;
 mod checks;
 mod cluster;
 mod host;
+mod paths;
 mod plan;
 mod steps;
 
@@ -82,7 +83,7 @@ pub(crate) struct Options {
 #[derive(Args, Debug)]
 struct Scope {
     /// Checks to skip, separated by commas
-    #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = ["clock", "memory", "route", "space"])]
+    #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = ["clock", "memory", "path", "route", "space"])]
     skip: Vec<String>,
     /// Use neither systemd nor root: all files are under DIR, and you start the servers yourself
     #[arg(long, value_name = "DIR")]
@@ -92,7 +93,8 @@ struct Scope {
 /// Check this host for problems; exit with code 8 if any are found.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Runs the same checks as `cairn setup`, without changing anything.
+Runs the same checks as `cairn setup`, without changing anything. Also tests the network paths from this
+host to all metadata servers and nodes.
 
 Example:
   cairn doctor")]

@@ -19,7 +19,7 @@ fn reads_and_backups_are_in_the_audit_log_and_tampering_shows() {
         ask(&dev, line);
     }
     disk(&dev, "demo@s").read(0, 4096);
-    let events = ask(&dev, "events --limit 1000").to_string();
+    let events = ask(&dev, "events --all --limit 1000").to_string();
     dev.kill("meta-1");
     let path = dev.path().join("meta-1/audit.log");
     let log = fs::read_to_string(&path).unwrap();

@@ -4,6 +4,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use cairn_client::volume::limits::SPACE_FORECAST_AGE_MAX;
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::stamped::{BLOCK, Stamped};
@@ -232,6 +233,49 @@ fn grown_volumes_fill_unequal_devices_as_far_as_status_says() {
     );
     assert!(error == ENOSPC && share > 0.85 && truths.iter().all(|truth| (0.9..=1.1).contains(truth)));
     wait(&dev, || ends(&dev, 0, "status").contains("pool-full"));
+}
+
+#[test]
+fn a_writer_that_never_pauses_fills_new_nodes_with_a_thin_volume() {
+    let options = DevOptions::new(cairn()).volumes(&["v:128M"]).device_size("768M");
+    let dev = start_with(options.args(&["--metas", "1"]));
+    ends(&dev, 0, "volume resize v 1536M");
+    let mut guest = Connection::open(&dev.socket(), "v").unwrap();
+    let mut write = |mib: u64| {
+        let result = guest.try_write(mib * MIB, &vec![mib as u8 | 1; MIB as usize]).unwrap();
+        assert_eq!(result, Ok(()), "after {mib} MiB, at the levels {:?}", levels(&dev));
+    };
+    (0..448).for_each(&mut write);
+    wait(&dev, || levels(&dev).iter().all(|level| *level > 55.0));
+    grow(&dev, 6, "768M");
+    wait_balanced(&dev);
+    let allowed = devices(&dev).iter().map(|[_, capacity]| capacity).sum::<f64>() / 3.0;
+    let end = (allowed * 0.85 / MIB as f64).ceil() as u64;
+    (448..end).for_each(write);
+    for mib in (0..end).step_by(16) {
+        assert!(guest.read(mib * MIB, 4096) == [mib as u8 | 1; 4096], "at {mib} MiB");
+    }
+}
+
+#[test]
+fn a_write_to_a_full_device_waits_for_the_move_that_makes_room() {
+    let options = DevOptions::new(cairn()).volumes(&["v:64M"]).device_size("256M");
+    let dev = start_with(options.args(&["--metas", "1", "--nodes", "1"]));
+    ends(&dev, 0, "volume resize v 384M");
+    let mut guest = Connection::open(&dev.socket(), "v").unwrap();
+    let mut write = |mib: u64| guest.try_write(mib * MIB, &vec![7; MIB as usize]).unwrap();
+    let full_at = (0..).find(|mib| write(*mib).is_err()).unwrap();
+    grow(&dev, 2, "256M");
+    // The new device takes no replica in its first seconds. An earlier forecast may fail a write for a moment.
+    assert!(holds_within(BALANCE_BOUND, || levels(&dev).len() == 2));
+    assert_eq!(
+        write(full_at).or_else(|_| {
+            thread::sleep(SPACE_FORECAST_AGE_MAX);
+            write(full_at)
+        }),
+        Ok(())
+    );
+    (full_at..384).for_each(|mib| assert_eq!(write(mib), Ok(()), "after {mib} MiB"));
 }
 
 #[test]

@@ -14,7 +14,8 @@ use rustix::io::Errno;
 use rustix::process::Signal;
 
 use crate::reload::edit;
-use crate::support::cluster::{WHOLE_BOUND, json};
+use crate::support::cluster::{WHOLE_BOUND, json, says};
+use crate::support::runbook::Runbook;
 use crate::support::{cairn, start_with};
 
 fn one_node() -> DevOptions {
@@ -48,6 +49,10 @@ fn a_cluster_keeps_its_data_when_io_uring_becomes_blocked_and_logs_the_reason_on
     deny_on_this_thread(&[Denial::IoUringSetup(Errno::PERM)]);
     let dev = dev.kill_all_and_start_again().unwrap();
     assert_engine(&dev, "threads");
+    let seen = Runbook::of(&dev).sees("service-fallback");
+    assert_eq!(seen.subject(), "node/node-1");
+    says(&dev, 0, "status", "slower I/O engine `threads`");
+    says(&dev, 0, "node show node-1", "I/O engine  threads");
     blocks.check(&mut Connection::open(&dev.socket(), "demo").unwrap());
     write(&dev, &mut blocks);
     blocks.check(&mut Connection::open(&dev.socket(), "demo").unwrap());

@@ -72,7 +72,7 @@ fn tenants_reach_only_their_own_series_also_in_a_new_cluster() {
     for key in ["name", "consistency_group_id"] {
         assert_eq!(text(&db, key), text(&log, key));
     }
-    for list in ["backup list", "backup jobs --all", "events"] {
+    for list in ["backup list", "backup jobs --all", "events --all"] {
         let seen = ends(&old, 0, &by(&old, "beta", list));
         assert!(
             seen.contains("beta/db@") && !seen.contains("alpha") && !seen.contains("_metadata"),
@@ -125,7 +125,7 @@ fn tenants_reach_only_their_own_series_also_in_a_new_cluster() {
         &format!("backup restore demo@latest x --series {series}"),
         "has free space for only",
     );
-    assert!(!ends(&new, 0, "events --limit 1000").contains("x.restoring"));
+    assert!(!ends(&new, 0, "events --all --limit 1000").contains("x.restoring"));
 }
 
 #[test]

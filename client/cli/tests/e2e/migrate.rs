@@ -5,7 +5,7 @@ use std::process::Command;
 
 use cairn_testkit::dev::Dev;
 use cairn_testkit::machine::Guest;
-use cairn_testkit::machine::workload::{BOUND, Vm};
+use cairn_testkit::machine::workload::Vm;
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::run;
 use cairn_testkit::tools;
@@ -14,14 +14,6 @@ use serde_json::json;
 use crate::support::cluster::{events, is_held};
 use crate::support::export::{Export, guest_certificate, qemu_credentials, qemu_disk};
 use crate::support::start;
-
-/// The same VM, started a second time. It reads until the first one has written, then tries to write.
-const TWIN: &str = r#"
-look() { must dd if=/dev/vda of=/tmp/$1 bs=1M count=1 iflag=direct; }
-look before
-until look now; ! cmp -s /tmp/before /tmp/now; do sleep 0.2; done
-dd if=/dev/zero of=/dev/vda bs=1M count=1 oflag=direct 2>&1 | while read -r line; do say "dd $line"; done
-"#;
 
 fn over_tls(guest: &Guest, export: &Export, certificate: &Path, awaits_another: bool) -> Vm {
     let drive = qemu_disk(export.port(), "demo") + ",file.tls-hostname=cairn";
@@ -45,6 +37,7 @@ fn a_guest_moves_to_another_tls_export_while_it_runs() {
         return;
     }
     let dev = start(&["demo:256M"]);
+    run(&mut dev.cairn(&["volume", "set", "demo", "--tcp-takeover"])).expect_success();
     let here = Export::with_tls(&dev);
     let there = Export::with_tls(&dev);
     let certificate = guest_certificate(&dev, "demo-guest", "demo", &[]);
@@ -81,7 +74,7 @@ fn a_guest_moves_to_another_tls_export_while_it_runs() {
 }
 
 #[test]
-fn neither_a_twin_nor_the_source_of_a_migration_gets_the_disk() {
+fn the_source_of_a_migration_does_not_get_the_disk_back() {
     let Some(guest) = Guest::new() else { return };
     let mut dev = start(&["demo:64M"]);
     let socket = dev.path().join("there.sock");
@@ -94,11 +87,6 @@ fn neither_a_twin_nor_the_source_of_a_migration_gets_the_disk() {
     });
     let mut first = Vm::on(&guest, &here, &[], false);
     first.expect_work();
-    let twin = guest.run(&dev.uri("demo"), TWIN, &[], BOUND).expect_success();
-    let said = twin.said_after("dd ").join("\n");
-    assert!(said.contains("Input/output error"), "{said}");
-    first.expect_work();
-    assert_eq!(taken_over(&dev), 0);
 
     let moved = |source: &mut Vm, drive: &str| {
         let mut target = Vm::on(&guest, drive, &[], true);

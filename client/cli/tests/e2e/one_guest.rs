@@ -23,15 +23,15 @@ pub(crate) struct Io {
 }
 
 impl Io {
-    fn local(dev: &Dev, export: &str) -> Io {
+    pub(crate) fn local(dev: &Dev, export: &str) -> Io {
         Io::start(&format!("path={},export={export}", dev.socket().display()))
     }
 
-    fn remote(dev: &Dev, export: &str) -> Io {
+    pub(crate) fn remote(dev: &Dev, export: &str) -> Io {
         Io::start(&format!("host=127.0.0.1,port={},export={export}", port(dev)))
     }
 
-    fn start(place: &str) -> Io {
+    pub(crate) fn start(place: &str) -> Io {
         Io::with(&["--image-opts", &format!("driver=nbd,reconnect-delay=600,{place}")])
     }
 
@@ -53,6 +53,10 @@ impl Io {
         };
         io.answer();
         io
+    }
+
+    pub(crate) fn pid(&self) -> i32 {
+        self.process.pid()
     }
 
     pub(crate) fn send(&mut self, command: &str) {
@@ -95,23 +99,23 @@ impl Io {
     }
 
     #[track_caller]
-    fn is_refused(&mut self, verb: &str) -> &mut Io {
+    pub(crate) fn is_refused(&mut self, verb: &str) -> &mut Io {
         self.send(&format!("{verb} 1M 4k"));
         assert!(self.answer().contains("Input/output error"), "{}", self.answer());
         self
     }
 
-    fn quit(&mut self) {
+    pub(crate) fn quit(&mut self) {
         self.send("quit");
         assert!(self.process.wait(PROGRAM_BOUND).is_some());
     }
 }
 
-fn port(dev: &Dev) -> u16 {
+pub(crate) fn port(dev: &Dev) -> u16 {
     port_after(&log_of(dev, "export"), "serving NBD on TCP ")
 }
 
-fn restart_export(dev: &mut Dev) {
+pub(crate) fn restart_export(dev: &mut Dev) {
     let line = dev.kill("export");
     dev.restart("export", &line);
     let listens = || std::os::unix::net::UnixStream::connect(dev.socket()).is_ok();
@@ -167,15 +171,13 @@ fn a_second_guest_reads_beside_the_first(dev: &mut Dev) {
     stale.does("read", 1);
     first.does("write", 2);
     stale.is_refused("write").does("read", 2);
+    // A reader that is up to date may not write either, as long as the first guest lives.
+    let mut tool = Io::local(dev, "v");
+    tool.does("read", 2).is_refused("write").does("read", 2).quit();
+    first.does("read", 2);
+    json(dev, &["volume", "evict", "v", "--yes"]);
     second.does("read", 2).does("write", 3);
     first.is_refused("read").is_refused("write");
-    let listed = json(dev, &["events", "--volume", "v"]).to_string();
-    for (io, place) in [(&mut second, "\""), (&mut first, "took over volume `v` from ")] {
-        assert!(
-            listed.contains(&format!("{place}qemu-io (process {})", io.process.child().id())),
-            "{listed}"
-        );
-    }
 
     restart_export(dev);
     // A backup tool is quicker than the guest.
@@ -187,11 +189,14 @@ fn a_second_guest_reads_beside_the_first(dev: &mut Dev) {
 }
 
 fn over_tcp_each_connection_claims_for_itself(dev: &Dev) {
+    json(dev, &["volume", "set", "tcp", "--tcp-takeover"]);
     let [mut old, mut new] = ["tcp:old", "tcp:new"].map(|export| Io::remote(dev, export));
     old.does("write", 1);
     new.does("read", 1).does("write", 2);
     assert_eq!(log_of(dev, "export").matches("the client must reconnect").count(), 1);
     old.is_refused("write");
+    let listed = json(dev, &["events", "--volume", "tcp"]).to_string();
+    assert!(listed.contains("took over volume `tcp` from guest `old`"), "{listed}");
     Io::remote(dev, "tcp:old").is_refused("read");
     new.does("read", 2);
     let multi_conn = |export: &str| {
@@ -261,18 +266,25 @@ async fn a_program_keeps_its_name(dev: &Dev) {
     // This guest's export does not notice that it loses the volume.
     let mut idle = Io::local(dev, "lib");
     idle.does("write", 9);
+    let refused = run_once("b").await;
+    assert!(
+        matches!(&refused, Err(VolumeError::Lost(why)) if why.contains("in use by qemu-io")),
+        "{refused:?}"
+    );
+    json(dev, &["volume", "evict", "lib", "--yes"]);
     assert_eq!((run_once("a").await, run_once("a").await), (Ok(()), Ok(())));
     let command = Client::start_command(&credential, "import", Keks::default())
         .await
         .unwrap();
     let refused = write(&command.open("lib").await.unwrap()).await.unwrap_err();
     assert!(refused.to_string().contains("in use"), "{refused}");
+    json(dev, &["volume", "evict", "lib", "--yes"]);
     Io::local(dev, "lib").does("read", 1).quit();
     idle.is_refused("read").quit();
     for _ in 0..2 {
         let result = run_once("a").await;
         assert!(
-            matches!(&result, Err(VolumeError::Lost(why)) if why.contains("qemu-io")),
+            matches!(&result, Err(VolumeError::Lost(why)) if why.contains("cairn volume evict")),
             "{result:?}"
         );
     }

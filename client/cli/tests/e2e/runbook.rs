@@ -180,7 +180,8 @@ fn nodes_are_down() {
             .concat()
     };
     let words = rules.split(|c: char| !c.is_alphanumeric() && c != '_');
-    for name in words.filter(|word| word.starts_with("cairn_")) {
+    // `cairn_console` is an external label of Prometheus.
+    for name in words.filter(|word| word.starts_with("cairn_") && *word != "cairn_console") {
         assert!(
             wait_until(WHOLE_BOUND, || served().contains(&format!("# TYPE {name} "))),
             "{name}"
@@ -399,15 +400,16 @@ fn a_tenant_at_its_quotas_is_no_problem_of_the_operator() {
             "snapshot create shop/v@only",
         ],
     );
-    let is_only_the_tenants = || {
+    let is_only_the_tenants = |codes: &[&str]| {
         let operator = ask(&dev, "status --check");
         let tenant = ask(&dev, "--credential shop status");
         assert!(
             operator["state"] == "healthy" && operator["notices"][0]["subject"] == "shop",
             "{operator}"
         );
+        let has = |(index, code): (usize, &&str)| tenant["problems"][index]["code"] == *code;
         assert!(
-            tenant["state"] == "degraded" && tenant["problems"][0]["code"] == "tenant-full",
+            tenant["state"] == "degraded" && codes.iter().enumerate().all(has),
             "{tenant}"
         );
     };
@@ -422,7 +424,7 @@ fn a_tenant_at_its_quotas_is_no_problem_of_the_operator() {
         }
     });
     wait_for(&dev, "status", |said| said["waits"][0]["reason"] == "space");
-    is_only_the_tenants();
+    is_only_the_tenants(&["tenant-guests", "tenant-full"]);
     full.with("SIZE", "1G").follow(|| ());
     stop.send(()).unwrap();
     writer.join().unwrap();
@@ -433,7 +435,7 @@ fn a_tenant_at_its_quotas_is_no_problem_of_the_operator() {
             .contains("scheduled snapshots of volume `shop/v` are failing")
             && said["waits"] == json!([])
     });
-    is_only_the_tenants();
+    is_only_the_tenants(&["tenant-full"]);
 }
 
 #[test]

@@ -360,3 +360,41 @@ fn three_hosts_are_set_up_and_only_one_may_leave_a_guest() {
         assert!(log.contains(&format!("device={name}")), "{log}");
     }
 }
+
+#[test]
+fn the_doctor_tests_the_paths_to_all_servers() {
+    if !crate::paths::can_filter() {
+        return;
+    }
+    let mut namespaces = cairn_testkit::inject::netns::Network::new().unwrap();
+    let namespace = namespaces.join().unwrap();
+    let story = || {
+        let network = Loopback::lease();
+        let [first, second, _third] = three_hosts(&network);
+        let doctor = || first.cairn("doctor --prefix . --skip space");
+        let iptables = |rule: &str| {
+            let program = cairn_testkit::tools::find("iptables").unwrap();
+            run(Command::new(program).args(rule.split_whitespace())).expect_success();
+        };
+        let reaches_all = || doctor().out.contains("this host reaches 6 servers");
+        assert!(wait_until(WHOLE_BOUND, reaches_all), "{:#?}", doctor());
+        for (condition, symptom) in [
+            ("", "connections fail or time out"),
+            (
+                "-m length --length 4000:65535",
+                "small packets pass, but large ones are lost",
+            ),
+        ] {
+            let ip = second.ip;
+            iptables(&format!("-A INPUT -d {ip} -p tcp --dport 7402 {condition} -j DROP"));
+            ends(
+                doctor(),
+                8,
+                &format!("can't reach node `host2` at {ip}:7402: {symptom}"),
+            );
+            iptables("-F");
+        }
+        first.eventually("doctor --prefix . --skip space");
+    };
+    namespaces.within(namespace, story).unwrap();
+}

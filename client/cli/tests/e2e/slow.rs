@@ -360,3 +360,34 @@ fn starve(pid: i32) -> Repeated {
     }
     Repeated::start(move || sched_setaffinity(None, &cpu).unwrap())
 }
+
+#[test]
+fn writes_that_take_far_longer_than_usual_are_a_problem() {
+    let mut rig = Rig::new(1);
+    let part = Part::Node(1);
+    let [before, own] = [rig.cluster.address_before(part), rig.cluster.address(part)].map(|it| it.parse().unwrap());
+    rig.cluster.advertise(part, before);
+    rig.links.push(Proxy::start(before, own, 1).unwrap());
+    rig.begin();
+    rig.cairn("volume create vm 16M --replicas 1");
+    rig.cairn("setting set slow-after 10s");
+    let _guest = rig.guest("vm", 1, 4096, 50);
+    // The leader learns the usual latency from several reports.
+    let mut reports = BTreeSet::new();
+    assert!(wait_until(WHOLE_BOUND, || {
+        thread::sleep(Duration::from_millis(500));
+        reports.insert(rig.json("top")["volumes"][0]["write"].to_string());
+        reports.len() > 5
+    }));
+    let delay = Fault::Delay {
+        fixed: Duration::from_millis(700),
+        jitter: Duration::ZERO,
+    };
+    rig.links[0].set(delay).unwrap();
+    let credential = rig.cluster.credential(Part::Meta(1));
+    let seen = Runbook::new(rig.cluster.dir(), "CAIRN_CREDENTIAL", &credential).sees("volume-slow");
+    assert_eq!(seen.subject(), "vm");
+    let status = rig.cairn("status");
+    assert!(status.contains("slow I/O") && !status.contains("healthy"), "{status}");
+    seen.follow(|| rig.links[0].heal().unwrap());
+}

@@ -156,6 +156,9 @@ fn a_lost_disk_stays_lost(dev: &Dev, export: &mut Export) {
     let names = ["renamed:w", "unix:w", "named:z", "plain:w", "shared:w"];
     let mut winners = names.map(|name| Connection::open(&dev.socket(), name).unwrap());
     process::freeze(export.pid());
+    for volume in ["renamed", "unix", "plain", "shared"] {
+        ends(dev, 0, &format!("volume evict {volume} --yes"));
+    }
     winners.iter_mut().for_each(|it| it.write(0, b"kept"));
     process::resume(export.pid());
     assert_eq!(losers[0].try_write(0, b"late").unwrap(), Err(EIO));

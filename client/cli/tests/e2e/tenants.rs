@@ -89,7 +89,13 @@ fn each_tenant_has_its_own_names_and_lists_and_sees_only_public_snapshots_of_oth
             "schedule set own --volume beta/small --every 1h --keep 1",
         ],
     );
-    for list in ["tenant list", "volume list", "access list", "schedule list", "events"] {
+    for list in [
+        "tenant list",
+        "volume list",
+        "access list",
+        "schedule list",
+        "events --all",
+    ] {
         says(&dev, 0, list, "alpha");
         let seen = ends(&dev, 0, &by(&dev, "beta", list));
         assert!(seen.contains("beta") && !seen.contains("alpha"), "{list}: {seen}");

@@ -92,8 +92,8 @@ fn an_export_has_another_version(dev: &mut Dev) {
         host,
         listen,
         version: "0.0.1".into(),
-        ids: Vec::new(),
         first: true,
+        ..Default::default()
     };
     tokio::runtime::Runtime::new()
         .unwrap()

@@ -75,6 +75,12 @@ const ALL: &[Action] = &[
         ],
     },
     Action {
+        id: "tcp-takeover", label: "TCP takeover", call: "UpdateVolume", redirect_to: "volume", is_dangerous: false,
+        about: "If allowed, a guest that connects over TCP takes the volume from a running guest, which then gets I/O \
+             errors. Allow it only during a live migration over TCP.",
+        command: "volume set {on} --tcp-takeover={allow}", fields: &[("allow", "Allow (true or false)", "false")],
+    },
+    Action {
         id: "evict", label: "Evict", call: "EvictVolume", redirect_to: "volume", is_dangerous: true,
         about: "The current guest permanently loses access to the volume and gets I/O errors. Another guest can use \
              the volume immediately.",
@@ -133,9 +139,26 @@ const ALL: &[Action] = &[
         fields: &[("time", "Duration", "4h"), ("why", "Reason", "replacement disk ordered")],
     },
     Action {
+        id: "acknowledge", label: "Acknowledge errors", call: "AcknowledgeGuestErrors", redirect_to: "volume",
+        is_dangerous: false,
+        about: "Clears the I/O errors that the volume's guests have received. A new error raises the problem again.",
+        command: "health ack {on}", fields: &[],
+    },
+    Action {
         id: "unmute", label: "Unmute", call: "UnmuteProblem", redirect_to: "problems", is_dangerous: false,
         about: "The problem raises alerts again.",
         command: "health unmute {on}", fields: &[],
+    },
+    Action {
+        id: "test-receiver", label: "Test", call: "TestReceiver", redirect_to: "notifications", is_dangerous: false,
+        about: "The metadata leader sends a test notification to the receiver, and shows the result.",
+        command: "notify test {on}", fields: &[],
+    },
+    Action {
+        id: "remove-receiver", label: "Remove", call: "RemoveReceiver", redirect_to: "notifications",
+        is_dangerous: false,
+        about: "The receiver gets no more notifications. Those that are pending are discarded.",
+        command: "notify remove {on}", fields: &[],
     },
 ];
 

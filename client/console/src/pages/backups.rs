@@ -43,7 +43,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let names = Vec::from_iter(stores.stores.iter().map(|it| it.name.as_str()));
     let about = "Backup services (movers) copy volumes to backup stores outside the cluster.";
     let body = html! {
-        (heading("Backups", about, search(&visit.params, "Search volumes", "")))
+        (heading("Backups", about, search(&visit.params, "Search volumes", &[])))
         (super::problems::about(visit, &names))
         div.stack {
             (card("Volumes", prose("`cairn backup list` shows all backups"), volumes))

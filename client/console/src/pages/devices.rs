@@ -97,7 +97,7 @@ pub(super) async fn grid(visit: &PageContext<'_>) -> Result<Page, Failure> {
         SHADES_PERCENT.map(|it| format!("{it} %"))
     };
     let tools = html! {
-        (search(params, "Node, rack or room", "colour"))
+        (search(params, "Node, rack or room", &["colour"]))
         (switch(params, "Colour by", "colour", &["Use", "Latency"]))
     };
     let body = html! {
@@ -122,7 +122,7 @@ pub(super) async fn grid(visit: &PageContext<'_>) -> Result<Page, Failure> {
         ul.legend.shades {
             li.shade0 { "below " (bounds[0]) }
             @for (index, bound) in bounds.iter().enumerate() { li class={ "shade" (index + 1) } { "from " (bound) } }
-            li.warn { "slow or nearly full" }
+            li.warn { "slow, nearly full, worn or with a disk warning" }
             li.bad { "down, failed or full" }
         }
         (pager)
@@ -139,7 +139,10 @@ fn tile(device: &Device, load: Option<&DeviceLoad>, by_latency: bool) -> Markup 
         true => (io.mean_us, SHADES_US, text::latency(io.mean_us)),
         false => (percent, SHADES_PERCENT, format!("{percent} %")),
     };
+    let has_disk_in = |condition| device.disks.iter().any(|disk| disk.condition() == condition);
     let (tone, figure) = match device.state() {
+        State::Up if has_disk_in(DiskCondition::Warning) => ("warn", format!("{figure}, disk warning")),
+        State::Up if has_disk_in(DiskCondition::Worn) => ("warn", format!("{figure}, worn")),
         State::Up if load.is_some_and(|it| it.slow) => ("warn", format!("{figure}, slow")),
         State::Up => (fullness(percent), figure),
         State::Unknown => ("calm", word(State::Unknown)),
@@ -238,6 +241,8 @@ fn details(device: &Device) -> Markup {
         (fact("Medium", device.medium()))
         (fact("Model", device.model()))
         (fact("Serial number", device.serial()))
+        @if device.disks.is_empty() { (fact("Disk health", "unknown")) }
+        @for it in &device.disks { (fact("Disk health", prose(&it.summary()))) }
         (fact("I/O engine", device.io_engine()))
         (fact("Weight", device.weight))
         (fact(

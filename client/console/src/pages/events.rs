@@ -14,7 +14,13 @@ use crate::widgets::*;
 pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let volume = visit.params.get("volume");
     let wanted = visit.params.get("q");
-    let response = visit.events(volume, LISTED_MAX).await?;
+    let least = match visit.params.get("severity") {
+        "routine" => EventSeverity::Routine,
+        "warning" => EventSeverity::Warning,
+        "critical" => EventSeverity::Critical,
+        _ => EventSeverity::Notice,
+    };
+    let response = visit.events(volume, least, LISTED_MAX).await?;
     let matches = |it: &&Event| {
         [it.kind.as_str(), &it.message, it.cause(), it.by()]
             .iter()
@@ -24,16 +30,32 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let (shown, pager) = paged(&visit.params, &events, ROWS_MAX);
     let rows = html! { @for it in shown { tr {
         td { (time(it.unix_ms)) }
+        td { (severity(it)) }
         td { a.tag href=(link("events", &[("q", &it.kind)])) { (it.kind) } }
         td.long { (prose(&it.message)) @if let Some(cause) = &it.cause { p.dim { (prose(cause)) } } }
         td.dim title=[&it.from] { (it.by()) }
     } } };
     let about = html! { "Newest first" @if !volume.is_empty() { ", for volume " (named("volume", volume)) } "." };
+    let headings = ["Time", "Severity", "Type", "Message", "By"];
+    let tools = html! {
+        (switch(&visit.params, "From", "severity", &["Notice", "Warning", "Critical", "Routine"]))
+        (search(&visit.params, "Search events", &["volume", "severity"]))
+    };
     let body = html! {
-        (heading("Events", about, search(&visit.params, "Search events", "volume")))
-        section.card.events { (table(&["Time", "Type", "Message", "By"], "No matching events.", rows)) (pager) }
+        (heading("Events", about, tools))
+        section.card.events { (table(&headings, "No matching events.", rows)) (pager) }
     };
     Ok(Page::new("Events", "Events", body))
+}
+
+fn severity(event: &Event) -> Markup {
+    match event.severity() {
+        EventSeverity::Unspecified => html! {},
+        _ if event.kind == "problem-ended" => badge("good", "resolved"),
+        EventSeverity::Critical => badge("bad", "critical"),
+        EventSeverity::Warning => badge("warn", "warning"),
+        other => badge("calm", &word(other)),
+    }
 }
 
 pub(super) fn recent(events: &QueryResult<ListEventsResponse>, volume: &str) -> Markup {

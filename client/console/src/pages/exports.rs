@@ -26,7 +26,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         (heading(
             "Exports",
             "An export is the process that serves volumes to the VMs on its host.",
-            search(&visit.params, "Search exports", ""),
+            search(&visit.params, "Search exports", &[]),
         ))
         section.card { (table(&headings, none, html! { @for it in shown { (row(it)) } })) (pager) }
     };

@@ -7,6 +7,7 @@ mod events;
 mod exports;
 mod overview;
 mod problems;
+mod receivers;
 mod repairs;
 mod tenants;
 mod volume;
@@ -35,6 +36,7 @@ pub(crate) async fn get(name: &str, visit: &PageContext<'_>) -> Page {
         "exports" => Box::pin(exports::page(visit)),
         "tenants" => Box::pin(tenants::page(visit)),
         "events" => Box::pin(events::page(visit)),
+        "notifications" => Box::pin(receivers::page(visit)),
         "do" => Box::pin(crate::actions::page(visit)),
         _ => return Page::failed(not_found("page", name)),
     };

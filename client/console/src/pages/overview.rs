@@ -24,7 +24,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         visit.volume_loads(LoadOrder::Iops, ""),
         visit.explain_slow(""),
         visit.balance(),
-        visit.events("", GLANCE_MAX),
+        visit.events("", EventSeverity::Notice, GLANCE_MAX),
         visit.exports(),
         visit.nodes(),
     );
@@ -144,7 +144,13 @@ fn figures(visit: &PageContext<'_>, status: &ClusterStatus, exports: Option<&Lis
         a href=[devices] {
             span { "Used" } b.figure { (bytes(status.used_bytes)) small { " of " (bytes(status.capacity_bytes)) } }
         }
-        a href=[devices] { span { "Devices" } (up(status.devices_up(), status.devices)) }
+        a href=[devices] { span { "Devices" }
+            @if let Some(count) = status.devices_up {
+                (up(count, status.devices))
+            } @else {
+                b.figure { (number(status.devices)) small { " state unknown" } }
+            }
+        }
         @if let Some(all) = exports.map(|it| &it.exports) {
             a href="exports" {
                 span { "Exports" } (up(
@@ -157,7 +163,11 @@ fn figures(visit: &PageContext<'_>, status: &ClusterStatus, exports: Option<&Lis
 }
 
 fn busiest(loads: &ListVolumeLoadsResponse) -> Markup {
-    let rows = html! { @for it in loads.volumes.iter().take(GLANCE_MAX) {
+    let rows = html! {
+        @for it in loads.stalled.iter().take(GLANCE_MAX) {
+            tr { td { (named("volume", &it.volume)) } td colspan="3" { (prose(&it.message)) } }
+        }
+        @for it in loads.volumes.iter().take(GLANCE_MAX) {
         tr { td { (named("volume", &it.volume)) } (load_cells(Some(text::combined_load(it.read, it.write)))) }
     } };
     table(

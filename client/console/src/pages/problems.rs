@@ -130,6 +130,9 @@ pub(super) async fn one(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let tools = html! {
         @if let Ok(kind) = kind { a.button href=(link(kind, &[("name", subject)])) { "Open the " (kind) } }
         @if let Some(problem) = problem {
+            @if code == cairn_api::ProblemCode::GuestErrors.as_str() && !subject.is_empty() {
+                (button(visit, "acknowledge", subject))
+            }
             @if let Some(mute) = &problem.mute { (button(visit, "unmute", &selector(&mute.subject))) }
             @else { (button(visit, "mute", &selector(subject))) }
         }
@@ -148,10 +151,7 @@ pub(super) async fn one(visit: &PageContext<'_>) -> Result<Page, Failure> {
 }
 
 pub(super) fn runbook(visit: &PageContext<'_>) -> Page {
-    let (name, page) = *guide::PAGES
-        .iter()
-        .find(|it| it.0 == visit.params.get("name"))
-        .unwrap_or(&guide::PAGES[0]);
+    let (name, page) = guide::find(visit.params.get("name"));
     let body = html! { div.book {
         article.card.guide { (guide::render(name, page, "")) }
         nav aria-label="Guide" { @for (other, page) in guide::PAGES {

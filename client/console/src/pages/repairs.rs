@@ -27,21 +27,26 @@ fn of_volume(volume: &VolumeHealth) -> Markup {
     let node = first.node();
     let percent = text::percent(copied, copied.saturating_add(sum(|it| it.remaining_bytes)));
     let (doing, percent) = match first.state() {
-        RepairState::AwaitingReturn => (
-            format!("waiting for {node} to come back online; otherwise needs a spare device"),
-            None,
-        ),
+        RepairState::AwaitingReturn => {
+            let otherwise = match first.outlook() {
+                RebuildOutlook::Possible => "; otherwise the replica is rebuilt on another device",
+                RebuildOutlook::NoSpare => "; no other device can hold the replica",
+                RebuildOutlook::TooFewReplicas => "; too few replicas are left to rebuild it",
+                RebuildOutlook::Unspecified => "",
+            };
+            (format!("waiting for {node} to come back online{otherwise}"), None)
+        }
         RepairState::NoSpare => ("no device is available for a new replica".to_string(), None),
         RepairState::Comparing => (format!("comparing replica data on {node}"), Some(percent)),
         RepairState::Copying => (format!("copying to {node}"), Some(percent)),
         _ => ("waiting".to_string(), None),
     };
-    row(
-        named("volume", &volume.volume),
-        &doing,
-        percent,
-        first.remaining_ms.map(span),
-    )
+    let is_blocked = matches!(
+        first.outlook(),
+        RebuildOutlook::NoSpare | RebuildOutlook::TooFewReplicas
+    );
+    let remaining = first.remaining_ms.filter(|_| !is_blocked).map(span);
+    row(named("volume", &volume.volume), &doing, percent, remaining)
 }
 
 fn of_drain(drain: &Drain) -> Markup {

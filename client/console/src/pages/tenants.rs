@@ -33,7 +33,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         (heading(
             "Tenants",
             "Usage and quotas per tenant. Sizes are before replication.",
-            search(&visit.params, "Search tenants", ""),
+            search(&visit.params, "Search tenants", &[]),
         ))
         section.card { (table(&headings, none, html! { @for it in shown { (row(it)) } })) (pager) }
     };

@@ -25,7 +25,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         visit.explain_heal(name),
         visit.snapshots(name),
         visit.series(name),
-        visit.events(name, GLANCE_MAX),
+        visit.events(name, EventSeverity::Notice, GLANCE_MAX),
     );
     let volume = volume?;
     let has_clones = snapshots
@@ -47,13 +47,17 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
             name,
             about,
             html! {
-                @for id in ["snapshot", "back-up", "resize", "limit", "delete"] { (button(visit, id, name)) }
+                @for id in ["snapshot", "back-up", "resize", "limit", "tcp-takeover", "delete"] {
+                    (button(visit, id, name))
+                }
                 @if volume.guest.is_some() { (button(visit, "evict", name)) }
             },
         ))
         div.stack {
             @if let Some(it) = &volume.health {
                 @if let Some(wait) = &it.wait { p.banner.bad { (prose(&wait.message)) } }
+                @for error in &it.errors { p.banner.bad { (prose(&error.message)) } }
+                @if !it.errors.is_empty() { p { (button(visit, "acknowledge", &it.volume)) } }
                 @if it.device_full {
                     p.banner.bad { "A device is full and is rejecting new data. " a href="problems" { "What to do" } }
                 }
@@ -103,12 +107,14 @@ fn details(volume: &Volume) -> Markup {
     html! { dl {
         (fact("Description", &volume.description))
         (fact("Guest", volume.guest.as_ref().map_or("", |it| it.description.as_str())))
+        @if volume.tcp_takeover == Some(true) { (fact("TCP takeover", "allowed")) }
         (fact("Attached by", volume.attachment.as_ref().map_or("no client", |it| it.address.as_str())))
         (fact("Limits", text::limits(volume.limits)))
         (fact("Replicas", format!("{}, write quorum {}", volume.replicas, volume.write_quorum)))
         (fact("Failure domain", word(volume.failure_domain())))
         (fact("Medium", volume.medium()))
         (fact("Profile", volume.profile()))
+        (fact("On full devices", word(volume.effective_on_full())))
         (fact("Tenant", volume.tenant()))
         (fact("Encryption key", volume.key.as_ref().map_or("", |it| it.kek.as_str())))
         @for it in &volume.schedules {

@@ -72,7 +72,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         (heading("Volumes", about, tools))
         section.card {
             header {
-                (search(params, "Search volumes", "sort"))
+                (search(params, "Search volumes", &["sort"]))
                 (switch(params, "Sort by", "sort", &["Name", "Use", "IOPS", "Latency"]))
             }
             (table(
@@ -95,6 +95,8 @@ fn row(volume: &Row, status: &ClusterStatus, load: Option<IoLoad>) -> Markup {
         .iter()
         .find(|it| it.volume_id == volume.id)
         .map(VolumeHealth::state);
+    let is_blocked = status.waits.iter().any(|it| it.volume_id == volume.id);
+    let listed = listed.or(is_blocked.then_some(Health::Degraded));
     html! { tr {
         td {
             (named("volume", &volume.name))

@@ -46,9 +46,10 @@ pub(super) fn of_volume(parameters: &StringMap, mutable: &StringMap) -> Result<a
             ("failureDomain", "rack") => class.set_failure_domain(FailureDomain::Rack),
             ("failureDomain", "room") => class.set_failure_domain(FailureDomain::Room),
             ("failureDomain", _) => return Err(wrong("device, host, rack or room")),
+            ("onFull", "auto") => class.set_on_full(OnFull::Auto),
             ("onFull", "error") => class.set_on_full(OnFull::Error),
             ("onFull", "wait") => class.set_on_full(OnFull::Wait),
-            ("onFull", _) => return Err(wrong("error or wait")),
+            ("onFull", _) => return Err(wrong("auto, wait or error")),
             _ => {
                 return Err(unknown(
                     key,

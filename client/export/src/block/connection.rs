@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use cairn_client::core::api::VolumeDescription;
 use cairn_client::driver::OpenError;
@@ -14,6 +14,7 @@ use cairn_client::frontend::{
     Address, BlockDevice, Context, Departure, DeviceState, DiskId, Event, FileEvent, Flow, Frontend, Interest, Lookup,
     PlugPolicy, Tag, disk_id,
 };
+use cairn_client::volume::api::Waiver;
 use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
 use cairn_proto::ids::{GuestName, VolumeId};
 use cairn_proto::time::Time;
@@ -79,6 +80,8 @@ pub(super) struct Handle {
     /// because each control request sends only a few commands.
     commands: mpsc::UnboundedSender<Command>,
     pub(super) status: watch::Receiver<Status>,
+    /// Has one more reference for each resize in progress.
+    resizes: Arc<()>,
 }
 
 impl Handle {
@@ -100,6 +103,7 @@ impl Handle {
             size: 0,
             is_progressing: false,
         });
+        let resizes = Arc::new(());
         let port = export.block_spawner.get().expect("it starts with the export");
         port.send(Connection {
             export: export.clone(),
@@ -113,11 +117,19 @@ impl Handle {
             socket: None,
             internal_ops: VecDeque::new(),
             internal_reply: None,
+            resizes: Arc::downgrade(&resizes),
         });
         Handle {
             commands: sender,
             status: receiver,
+            resizes,
         }
+    }
+
+    /// Suspends the volume's rate limits until the returned guard is dropped. The kernel resizes a device only after
+    /// all its requests have completed, and a shutdown or a take-over waits for the resize (rule Q5).
+    pub(super) fn begin_resize(&self) -> Arc<()> {
+        self.resizes.clone()
     }
 
     pub(super) fn send(&self, order: Command) {
@@ -171,6 +183,8 @@ struct Connection {
     socket: Option<KernelSocket>,
     internal_ops: VecDeque<(VolumeOp, Reply)>,
     internal_reply: Option<Reply>,
+    /// See [`Handle::begin_resize`].
+    resizes: Weak<()>,
 }
 
 /// State of one NBD socket to the kernel.
@@ -211,6 +225,9 @@ impl Frontend for Connection {
         }
         self.advance(cx);
         let flow = self.drive(cx, may_read);
+        if self.registration.is_awaited() || self.internal_reply.is_some() || self.resizes.strong_count() > 1 {
+            cx.waive_limits(Waiver::Free);
+        }
         if self.registration.is_awaited() {
             self.report_quiescent(cx);
         }
@@ -230,6 +247,10 @@ impl Frontend for Connection {
             link.has_completed = true;
             link.transmission.complete(RequestToken(tag.0), result);
         }
+    }
+
+    fn has_running_guest(&self) -> bool {
+        self.socket.is_some()
     }
 
     fn may_open(&self, volume: &VolumeDescription) -> bool {
@@ -320,8 +341,10 @@ impl Connection {
         {
             cx.describe(name, *lookup);
         }
+        // A resize would wait for these writes, and a shutdown or a take-over for the resize.
+        let lacks_space = !cx.waiting_writes().is_empty();
         let is_flowing = self.socket.as_mut().is_some_and(|link| {
-            (std::mem::take(&mut link.has_completed) || link.transmission.is_idle()) && !link.is_broken
+            (std::mem::take(&mut link.has_completed) || link.transmission.is_idle()) && !link.is_broken && !lacks_space
         });
         self.status.send_if_modified(|it| {
             let before = (it.size, it.is_progressing);
@@ -378,12 +401,13 @@ impl Connection {
     }
 
     /// During a live restart, reports that this block device's connection is idle, and offers its kernel socket for
-    /// transfer to the new server process. Does nothing until the last in-flight request has been answered.
+    /// transfer to the new server process. Does nothing while a request is in flight that does not wait for free
+    /// space.
     fn report_quiescent(&mut self, cx: &Context<'_>) {
         let Some((link, guest)) = self.socket.as_mut().zip(self.guest.as_ref()) else {
             return self.registration.report_quiescent(cx);
         };
-        if let Some(unread) = link.transmission.park() {
+        if let Some(unread) = link.transmission.park(&cx.waiting_writes()) {
             self.registration
                 .transfer(cx, Client::Block(guest.name.0), unread, &link.stream);
         }
@@ -415,6 +439,11 @@ impl Connection {
             if link.is_removed {
                 self.fail("the block device was detached".to_string());
             }
+        }
+        let has_lost_socket = self.socket.as_ref().is_some_and(|it| it.is_broken || it.readiness.gone);
+        if has_lost_socket || matches!(self.stage, Stage::Failed { .. }) {
+            // The kernel repeats these writes on the next socket, or they have failed already.
+            cx.withdraw_waiting_writes(|tag| tag != OWN_TAG);
         }
         // Accept a new socket only after all operations of the old one have finished. Otherwise:
         // 1. The kernel resends write w1 on the new socket and gets a response.
@@ -465,7 +494,7 @@ impl KernelSocket {
     fn drive(&mut self, cx: &mut Context<'_>, stage: Stage, may_read: bool) -> io::Result<()> {
         for round in 0..=ROUNDS_MAX {
             self.take_requests(cx, stage)?;
-            while self.readiness.writable && !self.transmission.outbox().is_empty() {
+            while self.readiness.writable && !self.transmission.is_parked() && !self.transmission.outbox().is_empty() {
                 self.readiness.writable = self.stream.write_from(self.transmission.outbox(), cx.calls())?;
                 // Sending replies frees capacity for more requests.
                 self.take_requests(cx, stage)?;
@@ -488,7 +517,7 @@ impl KernelSocket {
     fn take_requests(&mut self, cx: &mut Context<'_>, stage: Stage) -> io::Result<()> {
         let transmission = &mut self.transmission;
         let has_failed = matches!(stage, Stage::Failed { .. });
-        while has_failed || (stage == Stage::InSession && cx.has_room(transmission.is_idle())) {
+        while has_failed || (stage == Stage::InSession && cx.has_room(transmission.needs_admission())) {
             match transmission.next_input() {
                 None => break,
                 Some(Input::End(reason)) => {
@@ -496,6 +525,7 @@ impl KernelSocket {
                     return Err(io::ErrorKind::ConnectionAborted.into());
                 }
                 Some(Input::Request { token, .. }) if has_failed => {
+                    cx.report_error(VolumeError::Fenced);
                     transmission.complete(token, Err(VolumeError::Fenced));
                 }
                 Some(Input::Request { token, op }) => {

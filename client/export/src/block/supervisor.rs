@@ -136,6 +136,7 @@ impl Supervisor {
 
     /// Grows the kernel's device, and returns once it has at least `size` bytes.
     pub(super) async fn grow_to(&self, size: u64) -> Result<(), AttachError> {
+        let _resizing = self.handle.begin_resize();
         let growing = async {
             while self.device().size < size {
                 self.wait_served(|it| it.size >= size && it.is_progressing).await?;
@@ -153,6 +154,7 @@ impl Supervisor {
     /// cannot be given a new socket. A resize therefore starts only while requests are completing, and the export does
     /// not exit until it is done.
     async fn resize(&self) -> io::Result<()> {
+        let _resizing = self.handle.begin_resize();
         let is_ending = self.is_shutting_down.clone().read_owned().await;
         let status = self.handle.status.clone();
         let resize = move |device: &Device| {

@@ -7,17 +7,47 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cairn_api::internal::{FreezeAnswer, FreezeOrder};
 use cairn_client::driver::has_guest_ended;
 use cairn_proto::guests::Guest;
+use cairn_proto::ids::GuestName;
+use slab::Slab;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
 
 use crate::limits::CONTROL_BYTES_MAX;
 use crate::shared::ExportState;
+
+/// The guests that are flushing their file systems for a freeze. Their connections let them overdraw their rate limits,
+/// or the freeze would time out (rule Q5).
+#[derive(Default)]
+pub(crate) struct FreezingGuests(Mutex<Slab<GuestName>>);
+
+/// Keeps a guest in [`FreezingGuests`] until it is dropped.
+struct FreezingGuard<'a>(&'a FreezingGuests, usize);
+
+impl FreezingGuests {
+    fn names(&self) -> MutexGuard<'_, Slab<GuestName>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn add(&self, guest: GuestName) -> FreezingGuard<'_> {
+        FreezingGuard(self, self.names().insert(guest))
+    }
+
+    pub(crate) fn contains(&self, guest: GuestName) -> bool {
+        self.names().iter().any(|(_, name)| *name == guest)
+    }
+}
+
+impl Drop for FreezingGuard<'_> {
+    fn drop(&mut self) {
+        self.0.names().remove(self.1);
+    }
+}
 
 /// Freezes of guest file systems that the metadata leader has ordered for snapshots and that are in progress, keyed by
 /// order id.
@@ -119,8 +149,10 @@ async fn hold_frozen(export: &ExportState, guest: &Guest, thaw: &Notify, frozen:
         true => Ok(()),
         false => Err(failure(line)),
     };
+    let flushing = export.freezing.add(guest.name);
     writer.write_all(format!("freeze {process}\n").as_bytes()).await?;
     expect("frozen", lines.next_line().await?)?;
+    drop(flushing);
     frozen();
     tokio::select! {
         () = thaw.notified() => {}

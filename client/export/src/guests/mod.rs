@@ -5,7 +5,9 @@
 //! orders in its response. `qemu` finds the sockets that starting VMs are waiting for. See "libvirt" in `DESIGN.md` for
 //! the rationale.
 
+mod admission;
 mod freeze;
+mod presence;
 mod qemu;
 mod reconnect;
 mod roster;
@@ -18,7 +20,10 @@ use cairn_api::internal::ReportGuestsRequest;
 use cairn_proto::ids::ExportId;
 use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) use self::admission::{CheckOutcome, ConnectCheck, GuestOrigin};
 use self::freeze::Freezes;
+pub(crate) use self::freeze::FreezingGuests;
+pub(crate) use self::presence::PresenceGuard;
 pub(crate) use self::roster::{DomainProcess, PlugGuard, Roster};
 use crate::control::{SocketOp, send_socket_request};
 use crate::limits::{FULL_LOOK_EVERY, GUEST_REPORT_DEADLINE, GUEST_REPORT_PAUSE, OFFER_AGAIN, PROCESS_LOOK_PAUSE};
@@ -37,13 +42,18 @@ pub struct Libvirt {
 /// Runs the background tasks for this host's VMs, for the lifetime of the export: reporting them to the metadata
 /// leader, scanning for QEMU processes, and reconnecting disks. While a new export process takes over from an old one,
 /// the tasks run only in the process that accepts connections.
-pub(crate) async fn run_background_tasks(export: Arc<ExportState>, meta: MetaClient, id: ExportId) {
+pub(crate) async fn run_background_tasks(
+    export: Arc<ExportState>,
+    meta: MetaClient,
+    id: ExportId,
+    clients: Vec<[u8; 16]>,
+) {
     let meta = meta.with_deadline(GUEST_REPORT_DEADLINE);
     loop {
         export.until_accepting(true).await;
         let work = async {
             tokio::join!(
-                report(&export, meta.clone(), id),
+                report(&export, meta.clone(), id, &clients),
                 scan_processes(&export),
                 reconnect::run(&export)
             )
@@ -55,8 +65,9 @@ pub(crate) async fn run_background_tasks(export: Arc<ExportState>, meta: MetaCli
     }
 }
 
-async fn report(export: &Arc<ExportState>, meta: MetaClient, id: ExportId) {
+async fn report(export: &Arc<ExportState>, meta: MetaClient, id: ExportId, clients: &[[u8; 16]]) {
     let roster = &export.roster;
+    let mut contested = Vec::new();
     let mut freezes = Freezes::default();
     let mut last_event = 0;
     let mut listed = Instant::now();
@@ -64,7 +75,10 @@ async fn report(export: &Arc<ExportState>, meta: MetaClient, id: ExportId) {
         if listed.elapsed() >= OFFER_AGAIN {
             (last_event, listed) = (0, Instant::now());
         }
+        contested.retain(|guest| roster.presence.is_gone(guest));
         let request = ReportGuestsRequest {
+            client_ids: clients.iter().map(Vec::from).collect(),
+            gone: std::mem::take(&mut contested),
             export_id: id.to_string(),
             plugged: roster.plugged(),
             dead: roster.dead(),
@@ -76,6 +90,7 @@ async fn report(export: &Arc<ExportState>, meta: MetaClient, id: ExportId) {
                 roster.handle_response(&response.forgotten);
                 freezes.reconcile(export, response.freezes);
                 last_event = response.last_event;
+                contested = response.contested;
                 for name in response.volumes.into_iter().filter(|name| export.serves(name)) {
                     offer(export, name).await;
                 }

@@ -7,6 +7,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use cairn_api::impairments::{self, OptionalPart};
 use cairn_api::internal::DeadGuest;
 use cairn_api::limits::REPORTED_GUESTS_MAX;
 use cairn_client::driver::has_guest_ended;
@@ -17,6 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::Libvirt;
+use super::presence::Presence;
 use crate::limits::{RECONNECT_PAUSE, REMEMBERED_MAX, SIZE_GUESSED_AFTER, START_REFUSED_AFTER};
 
 #[derive(Debug)]
@@ -30,6 +32,7 @@ pub(crate) struct Roster {
     /// Signalled when a disk is plugged into or unplugged from a guest, so that the change is reported to the metadata
     /// leader at once.
     pub(super) changed: Notify,
+    pub(crate) presence: Presence,
 }
 
 #[derive(Debug)]
@@ -107,6 +110,7 @@ impl Roster {
             file: file.map(Mutex::new),
             state: Mutex::new(state),
             changed: Notify::new(),
+            presence: Presence::default(),
         };
         roster.load();
         roster
@@ -283,12 +287,12 @@ impl Roster {
         let guests = guests
             .iter()
             .map(|((volume, name), (process, _))| format!("guest {} {name} {process}\n", volume.0));
-        if let Err(error) = replace(&file, &String::from_iter(sizes.chain(guests).chain(links))) {
-            tracing::warn!(
-                %error,
-                "can't write {}: hot-plugged disks may not reconnect after the export restarts", file.display()
-            );
-        }
+        let saved = replace(&file, &String::from_iter(sizes.chain(guests).chain(links)));
+        self.state().is_unsaved |= saved.is_err();
+        let path = file.display();
+        let describe =
+            |error| format!("can't write {path} ({error}): hot-plugged disks may not reconnect after a restart");
+        impairments::record(OptionalPart::GuestRoster, saved.map_err(describe));
     }
 }
 

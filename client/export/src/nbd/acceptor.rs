@@ -3,11 +3,12 @@
 use std::io;
 use std::sync::Arc;
 
+use cairn_api::impairments::{self, OptionalPart};
 use cairn_client::driver::limits::ROUNDS_MAX;
 use cairn_client::frontend::{Context, Event, Flow, Frontend, Interest};
 
 use super::connection::Connection;
-use crate::listen::{ListenAddress, Listener};
+use crate::listen::{ListenAddress, ListenError, Listener};
 use crate::shared::ExportState;
 
 pub(crate) struct Acceptor {
@@ -69,6 +70,52 @@ impl Frontend for Acceptor {
             _ if cx.is_draining() => Flow::Close,
             Event::Turn => self.accept(cx),
             Event::Tick if self.is_stalled => Flow::Again,
+            _ => Flow::Wait,
+        }
+    }
+}
+
+/// Retries to bind a TCP address on each tick, and then replaces itself with an [`Acceptor`].
+pub(crate) struct PendingAcceptor {
+    export: Arc<ExportState>,
+    address: ListenAddress,
+}
+
+impl PendingAcceptor {
+    /// Creates the frontend after the first attempt to bind `address` has failed with `error`.
+    pub(crate) fn new(export: Arc<ExportState>, address: ListenAddress, error: &ListenError) -> PendingAcceptor {
+        record_failure(error);
+        PendingAcceptor { export, address }
+    }
+
+    fn bind(&self, cx: &mut Context<'_>) -> Result<(), ListenError> {
+        let listener = Listener::bind(&self.address, self.export.config.access.socket)?;
+        let bound = listener.local_address().clone();
+        cx.add(Acceptor::new(self.export.clone(), listener))
+            .map_err(|error| ListenError::Io(self.address.clone(), error))?;
+        impairments::record(OptionalPart::NbdOverTcp, Ok(()));
+        tracing::info!("serving NBD on {bound}");
+        Ok(())
+    }
+}
+
+fn record_failure(error: &ListenError) {
+    let message = format!("NBD over TCP is not served, and the export will retry: {error}");
+    impairments::record(OptionalPart::NbdOverTcp, Err(message));
+}
+
+impl Frontend for PendingAcceptor {
+    fn start(&mut self, _cx: &mut Context<'_>) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
+        match event {
+            _ if cx.is_draining() => Flow::Close,
+            Event::Tick => self
+                .bind(cx)
+                .inspect_err(record_failure)
+                .map_or(Flow::Wait, |()| Flow::Close),
             _ => Flow::Wait,
         }
     }

@@ -17,6 +17,7 @@ use cairn_client::driver::socket::{ReadOutcome, Readiness, Stream, SyscallCounts
 use cairn_client::frontend::{
     CloseCause, Context, Departure, DiskId, Event, FileEvent, Flow, Frontend, Interest, Lookup, Tag,
 };
+use cairn_client::volume::api::Waiver;
 use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
 use cairn_proto::guests::Guest;
 use cairn_proto::time::Time;
@@ -29,12 +30,14 @@ pub(crate) use self::takeover::adopt;
 use super::channel::Channel;
 use super::protocol::{CloseReason, Handshake, Input, Negotiated, RequestToken, Transmission};
 use crate::access::Authorization;
+use crate::guests::{ConnectCheck, PresenceGuard};
 use crate::limits::{HANDSHAKE_IDLE, PROBE_BYTES_MAX, PROBES_MAX};
 use crate::shared::{ExportState, GaugeGuard};
 use crate::takeover::{Registration, VolumeArrived};
 
 /// Request tag of a dummy one-byte read, submitted for a connection inherited from the previous server process in a
-/// live restart. The read makes this process acquire exclusive access to the volume on the client's behalf.
+/// live restart. The read makes this process acquire exclusive access to the volume on the client's behalf. Also
+/// submitted for the target of a live migration, so that it follows its source even if its guest is idle.
 const CLAIM: Tag = Tag(usize::MAX);
 
 enum Stage {
@@ -83,6 +86,12 @@ pub(super) struct Connection {
     /// Connection state received from the previous export process during a live restart, kept until the volume is open.
     adopted: Option<Box<crate::takeover::Connection>>,
     is_claiming: bool,
+    check: ConnectCheck,
+    /// Whether the client is a VM that awaits a live migration of the volume's guest (rule D11).
+    is_follower: bool,
+    presence: Option<PresenceGuard>,
+    /// Whether the guest was flushing its file systems for a snapshot at the last tick.
+    is_freezing: bool,
 }
 
 /// Reason why an NBD connection ends.
@@ -142,7 +151,10 @@ impl Frontend for Connection {
             return Flow::Close;
         }
         if self.registration.is_awaited() {
+            cx.waive_limits(Waiver::Free);
             self.notify_quiescent(cx);
+        } else if self.is_freezing {
+            cx.waive_limits(Waiver::OnCredit);
         }
         if let Stage::Transmission(transmission) = &self.stage {
             cx.hold(transmission.held_bytes());
@@ -194,9 +206,13 @@ impl Connection {
             deadline: now + HANDSHAKE_IDLE,
             closing: None,
             guest: Guest::default(),
-            registration: export.connections.add(),
+            registration: export.connections.add().with_fixed_size(),
             adopted: None,
             is_claiming: false,
+            check: ConnectCheck::default(),
+            is_follower: false,
+            presence: None,
+            is_freezing: false,
             export,
         })
     }
@@ -208,6 +224,7 @@ impl Connection {
             Event::Listed(result) => self.handle_export_list(result),
             Event::Bases(_, result) => self.handle_bitmap_list(result),
             Event::Described(result) => self.handle_lookup(cx, self.registration.filter_lookup(cx, result)),
+            Event::Admission(verdict) => self.handle_admission(cx, verdict),
             Event::Opened(volume) => self.start_transmission(cx, &*volume.map_err(EndReason::Full)?),
             Event::Message(message) if message.is::<EvictionNotice>() => {
                 return Err(EndReason::Unauthenticated(
@@ -227,6 +244,7 @@ impl Connection {
     }
 
     fn tick(&mut self, cx: &mut Context<'_>) -> Result<(), EndReason> {
+        self.is_freezing = self.export.freezing.contains(self.guest.name);
         self.check_deadline(cx.now())?;
         // The client's certificate may have been revoked or may have expired.
         if let Some(Err(why)) = self.authorization.peer().map(|peer| cx.identity().recheck(peer)) {
@@ -290,7 +308,7 @@ impl Connection {
             }
             // Idleness cannot be derived from the bytes held, because they include the payload of the request that is
             // waiting to be admitted.
-            if !cx.has_room(transmission.is_idle()) {
+            if !cx.has_room(transmission.needs_admission()) {
                 return;
             }
             match transmission.next_input() {
@@ -427,6 +445,12 @@ impl Connection {
             }
             _ if cx.may_log() => tracing::warn!(export, %from, "NBD connection closed: {over}"),
             _ => {}
+        }
+        if let Some(presence) = self
+            .presence
+            .take_if(|_| matches!(over, EndReason::Closed(_) | EndReason::Io(_)))
+        {
+            presence.leave();
         }
         if self.has_sent_disc(cx.calls()) {
             cx.end_session(Departure::Clean);

@@ -10,5 +10,5 @@ mod channel;
 mod connection;
 mod slots;
 
-pub(crate) use acceptor::Acceptor;
+pub(crate) use acceptor::{Acceptor, PendingAcceptor};
 pub(crate) use connection::{Admission, adopt};

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -137,9 +138,20 @@ impl Predecessor {
 
     async fn take_volumes(&mut self, devices: Option<&Arc<Devices>>) -> io::Result<()> {
         let mut response = Ok(());
+        let mut unread = Vec::new();
         loop {
             self.channel.respond(response).await?;
-            response = match self.channel.receive().await? {
+            let mut received = self.channel.receive().await?;
+            let mut earlier_input = std::mem::take(&mut unread);
+            if let Message::Connection(state) = &mut received.0 {
+                earlier_input.append(&mut state.unread);
+                state.unread = earlier_input;
+            }
+            response = match received {
+                (Message::Unread, file) => self.check_passed_socket(file).and_then(|file| {
+                    unread = read_passed_file(file).map_err(|error| error.to_string())?;
+                    Ok(())
+                }),
                 (Message::Prepare(disks), _) => self.prepare(disks).await,
                 (Message::Connection(state), _) if matches!(state.client, Client::Block(_)) && devices.is_none() => {
                     Err("block devices are not enabled in the new export process".to_string())
@@ -214,6 +226,13 @@ impl Predecessor {
             .expect("it starts with the export")
             .send(job);
     }
+}
+
+fn read_passed_file(file: OwnedFd) -> io::Result<Vec<u8>> {
+    let file = std::fs::File::from(file);
+    let mut bytes = vec![0; file.metadata()?.len() as usize];
+    file.read_exact_at(&mut bytes, 0)?;
+    Ok(bytes)
 }
 
 enum Job {

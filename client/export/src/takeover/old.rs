@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::io;
+use std::fs::File;
+use std::io::{self, Write as _};
 use std::os::fd::AsFd as _;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::net::UnixListener;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -17,6 +19,7 @@ use super::{Disk, Message, PassedConnection};
 use crate::block::Devices;
 use crate::limits::{
     CONTROL_DEADLINE, TAKEOVER_AGAIN, TAKEOVER_LOOK_PAUSE, TAKEOVER_PAUSE_MAX, TAKEOVER_STEP_DEADLINE,
+    TAKEOVER_UNREAD_BYTES_MAX,
 };
 use crate::listen::PassedListener;
 use crate::shared::ExportState;
@@ -73,7 +76,7 @@ impl TakeoverSender {
 
     async fn hand_over(&self, channel: &Channel) -> io::Result<()> {
         let members = &self.export.connections;
-        self.handshake(channel).await?;
+        let version = self.handshake(channel).await?;
         send_listeners(channel, &self.listeners).await?;
         channel.request_or_abort(Message::Start, None).await?;
         for disks in members.disks().into_values() {
@@ -90,7 +93,7 @@ impl TakeoverSender {
         let _ = timeout(TAKEOVER_STEP_DEADLINE, members.of(None).close()).await;
         loop {
             for (volume, disks) in std::mem::take(&mut kept) {
-                if let Err(why) = self.hand_over_volume(channel, volume, &disks).await? {
+                if let Err(why) = self.hand_over_volume(channel, version, volume, &disks).await? {
                     let name = disks.first().map(|it| it.name.as_str());
                     let pause = TAKEOVER_AGAIN.as_secs();
                     tracing::warn!(
@@ -108,7 +111,8 @@ impl TakeoverSender {
         }
     }
 
-    async fn handshake(&self, channel: &Channel) -> io::Result<()> {
+    /// Returns the protocol version on which the two processes have agreed.
+    async fn handshake(&self, channel: &Channel) -> io::Result<u32> {
         channel.check_user()?;
         let Message::Hello { versions, cluster } = timeout(CONTROL_DEADLINE, channel.receive()).await??.0 else {
             return Err(out_of_order());
@@ -126,7 +130,8 @@ impl TakeoverSender {
             );
             return Err(io::Error::other(why));
         }
-        channel.request_or_abort(Message::Welcome(version), None).await
+        channel.request_or_abort(Message::Welcome(version), None).await?;
+        Ok(version)
     }
 
     /// Stops accepting connections and control requests, and passes the vhost-user listeners. From here on, new clients
@@ -159,7 +164,13 @@ impl TakeoverSender {
     /// Pauses one volume's connections and hands them to the new export process (rules T2 and T3). If the new process
     /// refuses or an error occurs, the connections resume in this process, unless it has already closed them and
     /// released the volume.
-    async fn hand_over_volume(&self, channel: &Channel, volume: u64, disks: &BTreeSet<Disk>) -> io::Result<Response> {
+    async fn hand_over_volume(
+        &self,
+        channel: &Channel,
+        version: u32,
+        volume: u64,
+        disks: &BTreeSet<Disk>,
+    ) -> io::Result<Response> {
         let group = self.export.connections.of(Some(volume));
         let disks = disks.iter().filter(|_| !group.is_empty()).cloned().collect();
         if let Err(why) = channel.request(Message::Prepare(disks), None).await? {
@@ -170,7 +181,7 @@ impl TakeoverSender {
         let parcels = timeout_at(deadline, group.pause())
             .await
             .unwrap_or_else(|_| Err(late()));
-        let mut sending = pin!(send_connections(channel, parcels));
+        let mut sending = pin!(send_connections(channel, version, parcels));
         let sent = timeout_at(deadline, &mut sending).await;
         if !matches!(sent, Ok(Ok(Ok(())))) {
             group.resume();
@@ -215,12 +226,21 @@ async fn send_listeners(channel: &Channel, listeners: &[PassedListener]) -> io::
     Ok(())
 }
 
-async fn send_connections(channel: &Channel, parcels: Result<Vec<PassedConnection>, String>) -> io::Result<Response> {
+async fn send_connections(
+    channel: &Channel,
+    version: u32,
+    parcels: Result<Vec<PassedConnection>, String>,
+) -> io::Result<Response> {
     let parcels = match parcels {
         Ok(parcels) => parcels,
         Err(why) => return Ok(Err(why)),
     };
-    for PassedConnection { state, socket } in parcels {
+    for PassedConnection { mut state, socket } in parcels {
+        if state.unread.len() > TAKEOVER_UNREAD_BYTES_MAX
+            && let Err(why) = send_unread(channel, version, std::mem::take(&mut state.unread)).await?
+        {
+            return Ok(Err(why));
+        }
         if let Err(why) = channel
             .request(Message::Connection(state), Some(socket.as_fd()))
             .await?
@@ -229,4 +249,15 @@ async fn send_connections(channel: &Channel, parcels: Result<Vec<PassedConnectio
         }
     }
     Ok(Ok(()))
+}
+
+async fn send_unread(channel: &Channel, version: u32, input: Vec<u8>) -> io::Result<Response> {
+    if version < 2 {
+        return Ok(Err(
+            "writes are waiting for free space, and the new export's version can't take them over".to_string(),
+        ));
+    }
+    let mut file = File::from(memfd_create("cairn-unread", MemfdFlags::CLOEXEC)?);
+    file.write_all(&input)?;
+    channel.request(Message::Unread, Some(file.as_fd())).await
 }

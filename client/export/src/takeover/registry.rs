@@ -61,6 +61,8 @@ struct Table {
 #[derive(Clone)]
 struct Entry {
     disk: Option<Disk>,
+    /// Whether the connection's protocol can't notify its client of a new size.
+    has_fixed_size: bool,
     address: Option<Address>,
     /// Channel for the commands that pause, resume or close the connection during a live restart. Messages to `address`
     /// are not used for this, because they are lost while a connection moves between I/O threads. The channel can be
@@ -91,6 +93,7 @@ impl ConnectionRegistry {
             key,
             Entry {
                 disk: None,
+                has_fixed_size: false,
                 address: None,
                 commands: sender,
             },
@@ -130,6 +133,17 @@ impl ConnectionRegistry {
             disks.entry(disk.volume).or_default().insert(disk);
         }
         disks
+    }
+
+    /// Returns, for each volume that is open for writing, whether one of its clients would miss a resize.
+    pub(crate) fn fixed_sizes(&self) -> BTreeMap<u64, bool> {
+        let mut volumes = BTreeMap::new();
+        for entry in self.table().entries.values() {
+            if let Some(disk) = entry.disk.as_ref().filter(|disk| !disk.read_only) {
+                *volumes.entry(disk.volume).or_insert(false) |= entry.has_fixed_size;
+            }
+        }
+        volumes
     }
 
     /// Returns the connections to `volume`, or for `None` the connections that have not selected a volume yet.
@@ -191,6 +205,12 @@ pub(crate) struct Registration {
 impl Registration {
     fn entry<'a>(&self, table: &'a mut Table) -> &'a mut Entry {
         table.entries.get_mut(&self.key).expect("it goes with the member")
+    }
+
+    /// Records that the connection's protocol can't notify its client of a new size.
+    pub(crate) fn with_fixed_size(self) -> Registration {
+        self.entry(&mut self.registry.table()).has_fixed_size = true;
+        self
     }
 
     /// Turns a volume lookup result into `OpenError::Withheld` if the old export process that this one is replacing

@@ -14,6 +14,7 @@ use cairn_client::core::api::VolumeDescription;
 use cairn_client::driver::limits::ROUNDS_MAX;
 use cairn_client::driver::socket::{Readiness, Stream};
 use cairn_client::frontend::{CloseCause, Context, DiskId, Event, FileEvent, Flow, Frontend, Interest, Tag, disk_id};
+use cairn_client::volume::api::Waiver;
 use cairn_client::volume::api::{VolumeError, VolumeReply};
 use cairn_proto::guests::Guest;
 use cairn_proto::ids::GuestName;
@@ -27,10 +28,11 @@ use super::mapping::{self, Mapper, Mapping};
 use super::protocol::limits::RINGS_MAX;
 use super::protocol::{Action, Device, Header, Message, ProtocolViolation, Token};
 use crate::access::Authorization;
+use crate::guests::{ConnectCheck, GuestOrigin, PresenceGuard};
 use crate::guests::{DomainProcess, PlugGuard};
 use crate::limits::{REMOVED_MEMORY_KEPT, RING_REQUESTS_PER_TURN};
 use crate::shared::{ExportState, GaugeGuard, split_name};
-use crate::takeover::{self, Registration, VolumeArrived};
+use crate::takeover::{Registration, VolumeArrived};
 
 /// Key under which the control socket is polled. Each virtqueue's kick eventfd uses the virtqueue's index as its key.
 const SOCKET: usize = RINGS_MAX;
@@ -65,6 +67,9 @@ pub(super) struct Connection {
     channel: Channel,
     mapper: Mapper,
     guest: Guest,
+    origin: GuestOrigin,
+    check: ConnectCheck,
+    presence: Option<PresenceGuard>,
     device: Device<Mapping>,
     files: BTreeMap<usize, RingFiles>,
     /// Socket on which the export sends its own (back-end) requests to the hypervisor.
@@ -81,6 +86,8 @@ pub(super) struct Connection {
     /// Whether a request was dropped unanswered at shutdown. The connection must then close, so that the request is
     /// replayed after the hypervisor reconnects.
     is_abandoned: bool,
+    /// Whether the guest was flushing its file systems for a snapshot at the last tick.
+    is_freezing: bool,
 }
 
 /// Reason why a vhost-user connection ends.
@@ -112,11 +119,18 @@ impl Frontend for Connection {
             self.registration.close(cx);
             return Flow::Close;
         }
+        if self.device.is_stopping() {
+            cx.withdraw_waiting_writes(|tag| self.device.delays_stop(Token(tag.0)));
+        }
+        // The next export process finds the writes that wait for free space marked as in flight, and repeats them.
         if self.registration.is_awaited()
-            && self.device.is_idle()
+            && self.device.in_flight() == cx.waiting_writes().len()
             && matches!(self.session, Session::None | Session::Serving)
         {
             self.registration.report_quiescent(cx);
+        }
+        if let Some(waiver) = self.waiver() {
+            cx.waive_limits(waiver);
         }
         cx.hold(self.device.held_bytes());
         if self.poll() { Flow::Again } else { Flow::Wait }
@@ -125,6 +139,7 @@ impl Frontend for Connection {
     /// Puts the result into the used ring; [`Connection::drive`] interrupts the guest later.
     fn complete(&mut self, tag: Tag, result: Result<VolumeReply, VolumeError>) {
         match result {
+            Err(VolumeError::Shutdown) if self.device.delays_stop(Token(tag.0)) => self.device.put_back(Token(tag.0)),
             Err(VolumeError::Shutdown) => self.is_abandoned = true,
             // Start serving even if the claim was refused: the fencing layer then rejects each request.
             _ if tag == CLAIM => self.serve(),
@@ -143,6 +158,10 @@ impl Frontend for Connection {
             None => volume.name == self.disk_name || is_guest(self.guest.name),
         };
         is_entitled && self.device.volume().is_none_or(|id| id == volume.id)
+    }
+
+    fn has_running_guest(&self) -> bool {
+        self.session != Session::None
     }
 
     fn note(&mut self, file: usize, event: &FileEvent) {
@@ -187,7 +206,8 @@ impl Connection {
             return Err(pass.denial_message(&disk_name));
         }
         let process = link.map_or_else(|| cairn_wire::local::peer_process(&stream), |link| Some(link.process));
-        let guest = cx.name_guest(id.as_deref(), process, format_args!("user {user}"));
+        let mut guest = cx.name_guest(id.as_deref(), process, format_args!("user {user}"));
+        let origin = GuestOrigin::of_process(&mut guest, process);
         if guest.name == GuestName::NONE && !export.config.read_only {
             let description = &guest.description;
             tracing::warn!(
@@ -219,6 +239,9 @@ impl Connection {
                 user == 0 || user == own_user || export.config.access.vhost_unsealed,
             ),
             guest,
+            origin,
+            check: ConnectCheck::default(),
+            presence: None,
             device: Device::new(export.is_read_only(&disk_name)),
             disk_name,
             files: BTreeMap::new(),
@@ -229,7 +252,17 @@ impl Connection {
             session: Session::None,
             is_blocked: false,
             is_abandoned: false,
+            is_freezing: false,
         })
+    }
+
+    /// Returns the terms on which the guest's queued requests may exceed its rate limits, if a job waits for them.
+    fn waiver(&self) -> Option<Waiver> {
+        let is_stopping = self.device.is_stopping();
+        if self.registration.is_awaited() || (is_stopping && self.device.is_migrating()) {
+            return Some(Waiver::Free);
+        }
+        (is_stopping || self.is_freezing).then_some(Waiver::OnCredit)
     }
 
     fn on_event(&mut self, cx: &mut Context<'_>, event: Event) -> Result<(), EndReason> {
@@ -245,27 +278,20 @@ impl Connection {
                 cx.keep_polling();
                 return self.drive(cx, true);
             }
-            Event::Tick => self.tick(cx)?,
+            Event::Tick => {
+                self.is_freezing = self.export.freezing.contains(self.guest.name);
+                self.tick(cx)?;
+            }
             Event::Message(it) if it.is::<VolumeArrived>() && matches!(self.disk, DiskState::Opening(Some(_))) => {
                 self.open_disk(cx);
             }
             // The kick eventfds are never read, so after a move the new thread immediately gets an event for every ring
             // that was ever kicked.
             Event::Described(result) => match self.registration.filter_lookup(cx, result) {
-                Ok(volume) => {
-                    let disk = takeover::Disk::new(
-                        disk_id(&volume),
-                        &self.disk_name,
-                        self.export.is_read_only(&self.disk_name),
-                    );
-                    return self
-                        .registration
-                        .register_disk(disk)
-                        .then(|| cx.open(volume))
-                        .ok_or(EndReason::Shutdown);
-                }
+                Ok(volume) => return self.handle_lookup(cx, volume),
                 failed => self.handle_disk_opened(cx, failed)?,
             },
+            Event::Admission(verdict) => return self.handle_admission(cx, verdict),
             Event::Opened(result) => self.handle_disk_opened(cx, result)?,
             Event::HandedOver if matches!(self.session, Session::HandingOver(_)) => self.end_handover(),
             _ => {}

@@ -139,6 +139,7 @@ fn a_read_only_device_reads_on_when_the_writer_of_its_export_loses_the_volume() 
         turn: Default::default(),
         is_marked: false,
         rings: None,
+        terms: Default::default(),
     };
     bench.tell(Event::Plugged(V, session, Box::new(arrival)));
     bench.taken_by_another();

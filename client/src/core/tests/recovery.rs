@@ -324,6 +324,7 @@ fn a_guest_under_a_running_attachment_writes_only_when_the_devices_have_its_name
                 turn,
                 is_marked: false,
                 rings: None,
+                terms: Default::default(),
             },
         ),
     );

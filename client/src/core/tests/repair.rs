@@ -198,3 +198,23 @@ fn a_repair_worker_gives_way_when_it_is_told_to_and_ends_quietly_when_it_is_fenc
     bench.pass(seconds(60));
     assert_eq!(bench.asked.len(), 1, "whoever wants it asks again");
 }
+
+#[test]
+fn an_idle_holder_pings_its_devices_only_while_the_leader_does_not_respond() {
+    let mut bench = Bench::new();
+    let pings = |bench: &Bench| bench.sent.get("Ping").copied().unwrap_or(0);
+    bench.digest_error = Some(0);
+    bench.write(1, 0);
+    bench.pass(seconds(60));
+    assert_eq!(pings(&bench), 0);
+    bench.digest_error = None;
+    bench.pass(seconds(15));
+    let first = pings(&bench);
+    bench.pass(seconds(2));
+    assert!(first > 0 && pings(&bench) > first);
+    bench.digest_error = Some(0);
+    bench.pass(seconds(10));
+    let last = pings(&bench);
+    bench.pass(seconds(60));
+    assert_eq!(pings(&bench), last);
+}

@@ -148,7 +148,13 @@ impl Frontend for Handle {
             },
             Event::Bases(tag, result) => drop(self.listers.remove(tag.0).send(result)),
             Event::Close(_) => return self.end(cx, None),
-            Event::Turn | Event::Resume | Event::Tick | Event::Listed(_) | Event::HandedOver | Event::Device(_) => {}
+            Event::Turn
+            | Event::Resume
+            | Event::Tick
+            | Event::Listed(_)
+            | Event::Admission(_)
+            | Event::HandedOver
+            | Event::Device(_) => {}
         }
         if cx.is_draining() && self.waiters.is_empty() {
             return self.end(cx, None);

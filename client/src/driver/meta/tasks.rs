@@ -4,6 +4,7 @@
 use cairn_api::{Code, MetaClient, admin, internal};
 use cairn_proto::ids::{ClientId, Generation};
 use cairn_proto::qos::Qos;
+use cairn_proto::replication::{OnFull, Room};
 use cairn_proto::tasks::TaskResponse;
 use cairn_proto::units::ByteSize;
 use tokio::sync::{mpsc, oneshot};
@@ -88,6 +89,14 @@ pub(super) async fn amend(
         .map_or(Ok(()), |error| Err(failed(error)))
 }
 
+pub(super) fn room(room: internal::Room) -> Room {
+    match room {
+        internal::Room::Unspecified => Room::Unknown,
+        internal::Room::Expected => Room::Expected,
+        internal::Room::Exhausted => Room::Exhausted,
+    }
+}
+
 /// Extracts a volume's snapshot table, origin and I/O settings from a metadata response.
 pub(super) fn lineage(volume: &admin::Volume, views: Option<internal::VolumeViews>) -> Result<Lineage, MetaError> {
     // A missing table must not default to the initial one, or devices would free all snapshots.
@@ -96,7 +105,13 @@ pub(super) fn lineage(volume: &admin::Volume, views: Option<internal::VolumeView
         views: views.ok_or_else(|| malformed("table of snapshots"))?,
         origin_size: volume.origin.as_ref().map(|origin| ByteSize(origin.size_bytes)),
         flattens: volume.flatten,
-        waits_when_full: volume.on_full() == admin::OnFull::Wait,
+        on_full: match (volume.effective_on_full(), volume.on_full()) {
+            // Metadata servers at feature level 1 send no effective value, and report the default as `error`.
+            (admin::OnFull::Wait, _) | (admin::OnFull::Unspecified, admin::OnFull::Wait) => OnFull::Wait,
+            (admin::OnFull::Error, _) => OnFull::Error,
+            (admin::OnFull::Auto | admin::OnFull::Unspecified, _) => OnFull::Auto,
+        },
+        room: Vec::new(),
         rates: Qos::from(volume.limits.unwrap_or_default()).rates,
     })
 }

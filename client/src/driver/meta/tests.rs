@@ -82,6 +82,7 @@ async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_clos
     let meta = &cluster.hosts[0];
     let id = VolumeId(1);
     let identity = Identity {
+        process_name: String::new(),
         is_command: false,
         cluster: meta.identity().cluster(),
         client: ClientId([1; 16]),
@@ -120,6 +121,7 @@ async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_clos
 #[test]
 fn a_grant_is_taken_over_in_the_order_of_its_groups() {
     let identity = Identity {
+        process_name: String::new(),
         is_command: false,
         cluster: ClusterId([9; 16]),
         client: ClientId([1; 16]),
@@ -205,6 +207,7 @@ fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
     let mut bootstrap = cairn_meta_server::Bootstrap::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
     let client = MetaClient::of(&bootstrap.principal("h", &[cairn_trust::Role::Hypervisor], &[]).unwrap());
     let identity = Identity {
+        process_name: String::new(),
         is_command: false,
         cluster: ClusterId([9; 16]),
         client: ClientId([1; 16]),

@@ -20,7 +20,7 @@ impl Driver {
     /// Advances the shutdown to its next phase, if possible. Returns the summary once the shutdown is complete.
     pub(super) fn advance_shutdown(&mut self) -> Option<ShutdownSummary> {
         if let Phase::Draining(deadline) = self.phase {
-            let late = self.now >= deadline;
+            let late = self.now >= deadline || self.only_waits_for_space();
             if !late && (!self.frontends.is_empty() || !self.pending.is_empty()) {
                 return None;
             }
@@ -44,7 +44,7 @@ impl Driver {
             Phase::Releasing(deadline) => {
                 let unreleased = self.volumes.len() + self.repairing.len();
                 let unfinished = self.unfinished;
-                ((unreleased == 0 && self.claims == 0) || self.now >= deadline)
+                ((unreleased == 0 && self.claims == 0 && self.monitor.reports_in_flight == 0) || self.now >= deadline)
                     .then_some(ShutdownSummary { unfinished, unreleased })
             }
             Phase::Running | Phase::Draining(_) => None,

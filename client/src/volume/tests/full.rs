@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use cairn_proto::replication::Room;
+
 use super::*;
-use crate::volume::limits::SPACE_WAIT_MAX;
+use crate::volume::limits::SPACE_DOUBT_MAX;
 
 const START: u64 = CHUNK_BYTES - 4096;
 
@@ -13,7 +15,6 @@ fn parked() -> Bench {
         ops_max: 1,
         ..VolumeLimits::DEFAULT
     });
-    bench.layer.wait_when_full(true);
     bench.submit(
         1,
         VolumeOp::Write {
@@ -28,8 +29,10 @@ fn parked() -> Bench {
     bench
 }
 
-fn retry(bench: &mut Bench, after: Duration, is_abandoned: bool) -> Option<Result<(), VolumeError>> {
-    bench.layer.retry_parked(Time::ZERO + after, |_| is_abandoned);
+fn retry(bench: &mut Bench, after: Duration, patience: Patience, room: Room) -> Option<Result<(), VolumeError>> {
+    bench
+        .layer
+        .retry_parked(Time::ZERO + after, |_| patience.clone(), |_| room);
     bench.poll();
     bench.run(&[]);
     let reply = bench.replies.remove(&OpId(1));
@@ -53,14 +56,16 @@ fn a_discard_passes_a_parked_write_of_which_only_the_rest_is_written_later() {
     );
     bench.run(&[]);
     assert!(bench.replies[&OpId(2)].is_ok());
-    assert_eq!(retry(&mut bench, Duration::ZERO, false), Some(Ok(())));
+    assert_eq!(
+        retry(&mut bench, Duration::ZERO, Patience::Unlimited, Room::Unknown),
+        Some(Ok(()))
+    );
     assert!(bench.read(START, 8192) == [[0; 4096], [7; 4096]].concat());
 }
 
 #[test]
 fn a_piece_that_was_still_reading_at_the_refusal_is_written_later_too() {
     let mut bench = Bench::new(VolumeLimits::DEFAULT);
-    bench.layer.wait_when_full(true);
     bench.submit(
         1,
         VolumeOp::Write {
@@ -72,22 +77,60 @@ fn a_piece_that_was_still_reading_at_the_refusal_is_written_later_too() {
     bench.end_some(1);
     bench.blocks.fail = None;
     bench.run(&[]);
-    assert_eq!(retry(&mut bench, Duration::ZERO, false), Some(Ok(())));
+    assert_eq!(
+        retry(&mut bench, Duration::ZERO, Patience::Unlimited, Room::Unknown),
+        Some(Ok(()))
+    );
     assert!(bench.read(START, 4608) == [7; 4608]);
 }
 
+const YEAR: Duration = Duration::from_secs(365 * 86_400);
+const REFUSED: Option<Result<(), VolumeError>> = Some(Err(VolumeError::NoSpace));
+
 #[test]
-fn a_wait_ends_with_its_time_its_setting_its_guest_or_its_attachment() {
-    let refused = Some(Err(VolumeError::NoSpace));
+fn an_unlimited_wait_ends_only_with_its_setting_its_guest_or_its_attachment() {
     let mut bench = parked();
-    assert_eq!(retry(&mut bench, Duration::ZERO, false), None);
-    assert_eq!(retry(&mut bench, SPACE_WAIT_MAX - Duration::from_secs(1), false), None);
-    assert_eq!(retry(&mut bench, SPACE_WAIT_MAX, false), refused);
-    let mut bench = parked();
-    bench.layer.wait_when_full(false);
-    assert_eq!(retry(&mut bench, Duration::ZERO, false), refused);
-    assert_eq!(retry(&mut parked(), Duration::ZERO, true), refused);
+    assert_eq!(retry(&mut bench, YEAR, Patience::Unlimited, Room::Exhausted), None);
+    assert_eq!(
+        retry(&mut bench, YEAR, Patience::WhileRoomExpected, Room::Exhausted),
+        REFUSED
+    );
+    let fenced = Some(Err(VolumeError::Fenced));
+    let abandoned = Patience::Abandoned(VolumeError::Fenced);
+    assert_eq!(retry(&mut parked(), YEAR, abandoned, Room::Expected), fenced);
     let mut bench = parked();
     bench.layer.close(&VolumeError::Fenced);
-    assert_eq!(retry(&mut bench, Duration::ZERO, false), Some(Err(VolumeError::Fenced)));
+    assert_eq!(retry(&mut bench, YEAR, Patience::Unlimited, Room::Expected), fenced);
+}
+
+#[test]
+fn a_write_that_may_fail_waits_while_room_is_expected_and_briefly_while_that_is_unknown() {
+    let mut bench = parked();
+    let mut attempt = |after, room| retry(&mut bench, after, Patience::WhileRoomExpected, room);
+    assert_eq!(attempt(SPACE_DOUBT_MAX / 2, Room::Unknown), None);
+    assert_eq!(attempt(YEAR, Room::Expected), None);
+    assert_eq!(attempt(YEAR + SPACE_DOUBT_MAX / 2, Room::Unknown), None);
+    assert_eq!(attempt(YEAR + SPACE_DOUBT_MAX, Room::Unknown), REFUSED);
+}
+
+#[test]
+fn a_write_gets_a_last_attempt_after_room_is_ruled_out() {
+    let mut bench = parked();
+    bench.blocks.fail = None;
+    assert_eq!(
+        retry(&mut bench, YEAR, Patience::WhileRoomExpected, Room::Exhausted),
+        Some(Ok(()))
+    );
+}
+
+#[test]
+fn a_waiting_write_is_listed_as_it_was_submitted_and_can_be_withdrawn() {
+    let mut bench = parked();
+    let listed = bench.layer.waiting_writes();
+    assert!(matches!(&listed[..], [(OpId(1), VolumeOp::Write { offset: START, data })] if data[..] == [7; 8192]));
+    bench.layer.withdraw_parked(|op| op == OpId(1));
+    assert_eq!(
+        retry(&mut bench, YEAR, Patience::Unlimited, Room::Unknown),
+        Some(Err(VolumeError::Shutdown))
+    );
 }

@@ -318,6 +318,12 @@ impl Call {
         downcast(self.propose_erased(make, then))
     }
 
+    /// Describes the origin of a request that claims an identity, and has this `instance_id`.
+    pub(crate) fn sender(&self, instance_id: u64) -> cairn_meta::leader::twins::Sender {
+        let address = self.caller.from.clone();
+        cairn_meta::leader::twins::Sender { instance_id, address }
+    }
+
     /// Authorizes the caller and runs `query` as a linearizable read, on the Raft driver thread.
     pub(crate) fn read<T: Send + 'static>(
         &self,

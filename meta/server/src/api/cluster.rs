@@ -10,7 +10,7 @@ use cairn_meta::state::{command, events};
 use tonic::Status;
 
 use crate::api::call::Call;
-use crate::api::problems::{mute_problem, unmute_problem};
+use crate::api::problems::{acknowledge_guest_errors, list_affected_volumes, mute_problem, unmute_problem};
 use crate::api::recovery::{adopt_volume, discard_found, finish_recovery, get_recovery};
 use crate::driver::unix_ms;
 use crate::streams;
@@ -21,6 +21,8 @@ service! {
         ListEvents: unary(list_events),
         MuteProblem: unary(mute_problem),
         UnmuteProblem: unary(unmute_problem),
+        ListAffectedVolumes: unary(list_affected_volumes),
+        AcknowledgeGuestErrors: unary(acknowledge_guest_errors),
         ChangeSettings: unary(change_settings),
         RemoveMember: unary(remove_member),
         Backup: server_streaming(backup),
@@ -50,6 +52,7 @@ fn events_for(cluster: &ClusterView<'_>, access: &Access, request: &ListEventsRe
         let is_meant = |name: &str| name == request.by || name.split('@').next() == Some(&request.by);
         request.by.is_empty() || event.by.as_ref().is_some_and(|by| is_meant(&by.name))
     };
+    let is_severe = |event: &events::Event| EventSeverity::from(event.severity()) >= request.min_severity();
     let sees_cluster = access.check(Rpc::ListNodes).is_ok();
     let is_visible = |event: &events::Event| match event.volume {
         Some(id) => access.permits(Rpc::ListEvents, &event.tenant, cluster.repairs(access, id)),
@@ -60,7 +63,7 @@ fn events_for(cluster: &ClusterView<'_>, access: &Access, request: &ListEventsRe
     let state = cluster.state;
     let mut found = state
         .events_after(request.after)
-        .filter(|(_, event)| of_volume(event) && of_caller(event) && is_visible(event));
+        .filter(|(_, event)| is_severe(event) && of_volume(event) && of_caller(event) && is_visible(event));
     let (events, more) = if request.newest {
         let mut events: Vec<Event> = found.rev().take(limit).map(|(id, event)| to_event(id, event)).collect();
         events.reverse();

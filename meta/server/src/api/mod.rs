@@ -30,6 +30,7 @@ mod nodes;
 
 pub(crate) mod problems;
 
+mod receivers;
 mod recovery;
 mod root;
 mod router;
@@ -59,11 +60,13 @@ fn services() -> Vec<(ServiceMethods, Rpc, usize)> {
         access::service(),
         cluster::service(),
         exports::service(),
+        receivers::service(),
         upgrades::service(),
         internal::load::service(),
         internal::clients::service(),
         internal::processes::service(),
         internal::hosts::service(),
+        internal::paths::service(),
     ];
     let mut services = Vec::from(for_all_roles.map(|service| (service, Rpc::GetStatus, REQUEST_BYTES_MAX)));
     services.extend([

@@ -1,4 +1,4 @@
-//! Handlers for the RPCs that mute and unmute health problems.
+//! Handlers for the RPCs that mute and unmute health problems, and that list and acknowledge those of guests.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,9 @@ use cairn_api::{Code, admin};
 use cairn_meta::health;
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::problems::{matches_key, to_mute};
+use cairn_meta::queries::affected_volumes;
 use cairn_meta::state::access::Access;
+use cairn_meta::state::command::AcknowledgeGuestErrors;
 use cairn_meta::state::mutes::{EndMute, MuteProblem};
 use cairn_meta::state::{Refusal, mutes};
 use tonic::Status;
@@ -66,4 +68,26 @@ pub(super) async fn unmute_problem(
     };
     call.propose(|_, _| Ok(end.into()), |_, _| admin::UnmuteProblemResponse {})
         .await
+}
+
+pub(super) async fn list_affected_volumes(
+    call: Call,
+    request: admin::ListAffectedVolumesRequest,
+) -> Result<admin::ListAffectedVolumesResponse, Status> {
+    call.read(move |cluster, access| affected_volumes::list(cluster, access, &request))
+        .await
+}
+
+pub(super) async fn acknowledge_guest_errors(
+    mut call: Call,
+    request: admin::AcknowledgeGuestErrorsRequest,
+) -> Result<admin::AcknowledgeGuestErrorsResponse, Status> {
+    let command = AcknowledgeGuestErrors {
+        volume: call.target_volume(request.volume)?,
+    };
+    call.propose(
+        |_, _| Ok(command.into()),
+        |_, _| admin::AcknowledgeGuestErrorsResponse {},
+    )
+    .await
 }

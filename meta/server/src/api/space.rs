@@ -3,11 +3,12 @@
 
 use cairn_api::Code;
 use cairn_api::admin::*;
-use cairn_meta::convert::{invalid, spread, to_failure_domain};
+use cairn_meta::convert::{invalid, on_full, spread, to_failure_domain, to_on_full};
 use cairn_meta::limits::DEFAULT_REPLICAS;
 use cairn_meta::queries;
 use cairn_meta::state::labels::edited;
 use cairn_meta::state::model::Spread;
+use cairn_meta::state::on_full::ON_FULL_LEVEL;
 use cairn_meta::state::profiles::Medium;
 use cairn_meta::state::{Refusal, State, command, profiles};
 use tonic::Status;
@@ -45,6 +46,7 @@ fn to_profiles(state: &State) -> Profiles {
         failure_domain: to_failure_domain(profile.spread).into(),
         volumes: state.volumes_in_profile(name),
         limits: Limits::of(profile.qos),
+        on_full: to_on_full(state.profile_on_full(name)).into(),
     });
     Profiles {
         profiles: profiles.collect(),
@@ -58,7 +60,7 @@ async fn list_profiles(call: Call, _: ListProfilesRequest) -> Result<Profiles, S
 async fn set_profile(call: Call, request: SetProfileRequest) -> Result<Profile, Status> {
     let name = request.name.clone();
     let response = call.propose(
-        |cluster, _| changed_profile(cluster.state, request).map(Into::into),
+        |cluster, _| changed_profile(cluster.state, request),
         move |_, cluster| {
             let mut all = to_profiles(cluster.state).profiles.into_iter();
             all.find(|profile| profile.name == name).unwrap_or_default()
@@ -67,7 +69,7 @@ async fn set_profile(call: Call, request: SetProfileRequest) -> Result<Profile, 
     response.await
 }
 
-fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command::SetProfile, Refusal> {
+fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command::Command, Refusal> {
     let name = request.name;
     let default = profiles::Profile {
         medium: None,
@@ -101,14 +103,29 @@ fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command:
         },
         qos: request.limits.unwrap_or_default().applied_to(old.qos),
     };
-    if request.create && state.profile(&name).is_ok_and(|known| *known != new) {
+    let old_on_full = state.profile_on_full(&name);
+    let unspecified = if request.create {
+        Default::default()
+    } else {
+        old_on_full
+    };
+    let on_full = on_full(request.on_full, ON_FULL_LEVEL)?.unwrap_or(unspecified);
+    if request.create
+        && state
+            .profile(&name)
+            .is_ok_and(|known| *known != new || on_full != old_on_full)
+    {
         let message = format!(
             "profile `{name}` already exists with different settings: change it with `cairn profile set {name}`"
         );
         return Err(Refusal::new(Code::NameTaken, message));
     }
     let profile = Some(new);
-    Ok(command::SetProfile { name, profile })
+    let set = command::SetProfile { name, profile };
+    Ok(match on_full == old_on_full {
+        true => set.into(),
+        false => command::SetProfileOnFull { set, on_full }.into(),
+    })
 }
 
 async fn delete_profile(call: Call, DeleteProfileRequest { name }: DeleteProfileRequest) -> Result<Profiles, Status> {

@@ -7,7 +7,8 @@ use cairn_api::admin;
 use cairn_api::admin::*;
 use cairn_api::names::METADATA;
 use cairn_meta::convert::{
-    invalid, page_size, parse, spread, to_failure_domain, to_placement, to_schedule, to_volume, volume_key,
+    invalid, on_full, page_size, parse, spread, to_failure_domain, to_on_full, to_placement, to_schedule, to_volume,
+    volume_key,
 };
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::readers::check_not_open;
@@ -21,6 +22,7 @@ use cairn_meta::state::{Outcome, Refusal, State, command, history, labels};
 use cairn_meta::{health, queries};
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::layout::Layout;
+use cairn_proto::level::Level;
 use cairn_proto::limits::CHUNK_BYTES;
 use prost::Message as _;
 use tonic::Status;
@@ -63,13 +65,15 @@ pub(crate) async fn change_volume(call: &Call, command: impl Into<Command>) -> R
 }
 
 async fn create_volume(call: Call, request: CreateVolumeRequest) -> Result<Volume, Status> {
+    let level = call.level();
     let create =
-        move |cluster: &ClusterView<'_>, access: &Access| creation(request, cluster, access).map(Command::from);
+        move |cluster: &ClusterView<'_>, access: &Access| creation(request, level, cluster, access).map(Command::from);
     call.propose(create, created).await
 }
 
 fn creation(
     mut request: CreateVolumeRequest,
+    level: Level,
     cluster: &ClusterView<'_>,
     access: &Access,
 ) -> Result<command::CreateVolume, Refusal> {
@@ -112,7 +116,7 @@ fn creation(
         replicas: to_u8(replicas, "number of replicas")?,
         write_quorum: to_u8(quorum, "write quorum")?,
         allow_single_replica: request.allow_single_replica,
-        waits_when_full: parse_on_full(request.on_full)?.unwrap_or(false),
+        on_full: on_full(request.on_full, level)?.unwrap_or_default(),
         kek: request.kek,
         spread: spread(request.failure_domain)?,
         shared: request.shared,
@@ -124,7 +128,7 @@ fn creation(
 }
 
 fn created(outcome: Outcome, cluster: &ClusterView<'_>) -> Volume {
-    let volume = volume_of(outcome);
+    let volume = volume_with_profile(outcome, cluster);
     Volume {
         replicas_missing: Some(cluster.state.replicas_missing(VolumeId(volume.id)) as u32),
         coverage: queries::space::coverage(cluster.state, VolumeId(volume.id)),
@@ -133,12 +137,13 @@ fn created(outcome: Outcome, cluster: &ClusterView<'_>) -> Volume {
     }
 }
 
-/// Parses the `on_full` field of a request: true if writes wait for free space, false if they fail, `None` if
-/// unspecified.
-fn parse_on_full(on_full: i32) -> Result<Option<bool>, Refusal> {
-    let on_full =
-        OnFull::try_from(on_full).map_err(|_| invalid("invalid value for `on_full`: expected `error` or `wait`"))?;
-    Ok((on_full != OnFull::Unspecified).then_some(on_full == OnFull::Wait))
+/// Like [`volume_of`], and applies the `on_full` setting of the volume's profile.
+fn volume_with_profile(outcome: Outcome, cluster: &ClusterView<'_>) -> Volume {
+    let mut volume = volume_of(outcome);
+    if let Some(record) = cluster.state.volumes().get(&VolumeId(volume.id)) {
+        volume.set_effective_on_full(to_on_full(cluster.state.on_full_of(record)));
+    }
+    volume
 }
 
 /// Converts a request field to `u8`. `what` names the field in the error if `number` is too large.
@@ -149,6 +154,7 @@ pub(super) fn to_u8(number: u32, what: &str) -> Result<u8, Refusal> {
 async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume, Status> {
     let wanted = request.source.unwrap_or_default();
     let mut new = request.volume.unwrap_or_default();
+    let level = call.level();
     let read = call.read(move |cluster, access| {
         let (id, source) = cluster.volume_of(access, Rpc::CloneVolume, &wanted)?;
         let is_named = !request.present_state || wanted.layer.is_some() || !wanted.name.is_empty();
@@ -170,10 +176,11 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
         }
         let has_spread = new.failure_domain != 0 || !new.profile.is_empty();
         let spread = cluster.state.spread_of(source);
-        if new.on_full == 0 && source.waits_when_full {
-            new.set_on_full(OnFull::Wait);
+        let inherits_on_full = new.on_full == 0;
+        let mut volume = creation(new, level, cluster, access)?;
+        if inherits_on_full {
+            volume.on_full = source.on_full;
         }
-        let mut volume = creation(new, cluster, access)?;
         if !has_spread {
             volume.spread = spread;
         }
@@ -254,7 +261,14 @@ async fn resize_volume(mut call: Call, request: ResizeVolumeRequest) -> Result<V
         size_bytes,
         silent: Vec::new(),
     };
-    call.propose(|_, _| Ok(grow.into()), created).await
+    let resized = |outcome: Outcome, cluster: &ClusterView<'_>| {
+        let volume = created(outcome, cluster);
+        Volume {
+            guest_keeps_size: cluster.guest_keeps_size(VolumeId(volume.id)),
+            ..volume
+        }
+    };
+    call.propose(|_, _| Ok(grow.into()), resized).await
 }
 
 async fn set_volume_limits(mut call: Call, request: SetVolumeLimitsRequest) -> Result<Volume, Status> {
@@ -353,6 +367,9 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
     if let Some(shared) = request.shared {
         return set_shared(call, request, shared).await;
     }
+    if let Some(is_allowed) = request.tcp_takeover {
+        return set_tcp_takeover(call, request, is_allowed).await;
+    }
     super::backups::check_stores(&call, &request.set_schedules).await?;
     let step = |step: ImportStep| {
         let import = history::Import {
@@ -372,7 +389,7 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
         volume: call.target_volume(request.volume)?,
         name: request.name,
         force: request.force,
-        waits_when_full: parse_on_full(request.on_full).map_err(refusal_status)?,
+        on_full: on_full(request.on_full, call.level()).map_err(refusal_status)?,
         profile: request.profile,
         description: request.description,
         labels: edits(request.set_labels.into_iter(), request.remove_labels),
@@ -387,7 +404,7 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
         }
         Ok(update.into())
     };
-    call.propose(make, |outcome, _| volume_of(outcome)).await
+    call.propose(make, volume_with_profile).await
 }
 
 /// Changes a volume's `shared` flag, which lets all guests of one export write to the volume. The flag has a Raft
@@ -410,6 +427,25 @@ async fn set_shared(mut call: Call, request: UpdateVolumeRequest, shared: bool) 
     }
     let volume = call.target_volume(request.volume)?;
     change_volume(&call, command::SetVolume { volume, shared, force }).await
+}
+
+/// Changes whether a guest over TCP may take the volume from a running guest. Like `shared`, this setting has a Raft
+/// command of its own.
+async fn set_tcp_takeover(mut call: Call, request: UpdateVolumeRequest, is_allowed: bool) -> Result<Volume, Status> {
+    let alone = UpdateVolumeRequest {
+        volume: request.volume.clone(),
+        tcp_takeover: Some(is_allowed),
+        ..Default::default()
+    };
+    if request != alone {
+        return Err(refusal_status(invalid(
+            "`tcp_takeover` can't be changed together with other settings: send a separate request",
+        )));
+    }
+    let volume = call.target_volume(request.volume)?;
+    let mut changed = change_volume(&call, command::SetTcpTakeover { volume, is_allowed }).await?;
+    changed.tcp_takeover = Some(is_allowed);
+    Ok(changed)
 }
 
 async fn trash_volume(mut call: Call, request: TrashVolumeRequest) -> Result<Volume, Status> {

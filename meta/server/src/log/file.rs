@@ -9,12 +9,16 @@ use cairn_proto::codec::{Put, Reader};
 
 use cairn_meta::log::LogError;
 
+/// Free bytes that are enough for one of these files and its directory entry.
+const SMALL_FILE_BYTES: u64 = 64 << 10;
+
 /// Atomically replaces the file `name` in `dir`. Durable on return; a crash leaves either the old or the new file.
 pub(crate) fn write(dir: &Path, name: &str, magic: &[u8; 8], format: u16, body: &[u8]) -> Result<(), LogError> {
     let mut bytes = magic.to_vec();
     bytes.put_u16(format);
     bytes.put_bytes(body);
     bytes.put_u32(crc32fast::hash(&bytes));
+    super::reserve::make_room(dir, SMALL_FILE_BYTES);
     let new = dir.join(format!("{name}.new"));
     let path = dir.join(name);
     let write = || {
@@ -28,7 +32,8 @@ pub(crate) fn write(dir: &Path, name: &str, magic: &[u8; 8], format: u16, body: 
         std::fs::rename(&new, &path)?;
         File::open(dir)?.sync_all()
     };
-    write().map_err(|error| LogError::io(format!("can't write {}", path.display()), error))
+    let written = write().inspect_err(|_| drop(std::fs::remove_file(&new)));
+    written.map_err(|error| LogError::io(format!("can't write {}", path.display()), error))
 }
 
 /// Reads the file `name` in `dir`, verifies its checksum, magic and format, and returns its body. Returns `None` if the

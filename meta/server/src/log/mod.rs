@@ -1,7 +1,11 @@
 //! The durable log store of a metadata server: the Raft log and vote in sled, and the latest snapshot in a file.
 
 mod closing;
+mod database;
 mod durable;
 pub(crate) mod file;
+#[cfg(test)]
+mod full_disk_tests;
+pub(crate) mod reserve;
 pub mod sled;
 pub(crate) mod snapshot_file;

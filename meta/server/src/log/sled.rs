@@ -1,7 +1,7 @@
 //! The on-disk log store of a metadata server. Log entries and hard state are in `sled`; the snapshot is a plain file.
 //!
-//! `sled` batches are atomic only within a tree, so everything is in one tree. Each value is followed by a CRC-32 of
-//! key and value. The keys are:
+//! Changes are made one key at a time, in an order in which every prefix is a valid log (rule F3 in `meta/DESIGN.md`).
+//! Each value is followed by a CRC-32 of key and value. The keys are:
 //!
 //! - `i`: identity: `u16` format (1), `u64` member id, `u64` directory id;
 //! - `h`: hard state;
@@ -18,17 +18,15 @@
 //! in one term. The file becomes durable before the copy in the log, so at startup its term is never the lower one, and
 //! it takes precedence. A directory with a vote file but no log has lost its log, and is never reinitialised.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use raft::eraftpb::{Entry, HardState, Snapshot};
-use sled::{Batch, Db, IVec, Mode, Tree};
+use sled::IVec;
 
-use crate::log::closing::CloseGuard;
-use crate::log::durable::SledSyncer;
-use crate::log::file;
+use crate::log::database::{self, Database};
 use crate::log::snapshot_file::{self, SnapshotWriteTask};
+use crate::log::{file, reserve};
 use cairn_meta::log::{LogContents, LogError, LogStore};
 use cairn_meta::raft::message::{decode_entry, decode_hard_state, encode_entry, encode_hard_state};
 use cairn_meta::state::State;
@@ -41,8 +39,8 @@ const IDENTITY_FORMAT: u16 = 1;
 
 const VOTE_MAGIC: &[u8; 8] = b"CAIRNVOT";
 const VOTE_FORMAT: u16 = 1;
-/// Size limit of the `sled` page cache. It is small because the log entries are kept in memory anyway.
-const CACHE_BYTES: u64 = 8 << 20;
+/// Size from which on the entries of a write may make `sled` create a file, for which the log's reserve is no use.
+const LARGE_WRITE_BYTES: u64 = 64 << 10;
 
 /// Identifies a metadata server's data directory and the Raft member that owns it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,18 +55,14 @@ pub struct Identity {
 type Vote = (u64, u64);
 
 /// A `sled`-based log store in a data directory. The directory can be reopened as soon as the store has been dropped.
+/// After an I/O error, however, it may stay locked until the process ends.
 #[derive(Debug)]
 pub struct SledLogStore {
     dir: PathBuf,
     /// The background snapshot write, if any. Declared before the database so that its thread exits before the
     /// directory is unlocked.
     writing: Option<SnapshotWriteTask>,
-    _db: Db,
-    tree: Tree,
-    /// Waits on drop until `sled` has released its lock. Fields are dropped in order, so this one must follow the
-    /// `sled` handles.
-    _close_guard: CloseGuard,
-    syncer: SledSyncer,
+    database: Database,
     identity: Option<Identity>,
     /// Term and vote currently stored in the `vote` file.
     vote: Vote,
@@ -77,9 +71,10 @@ pub struct SledLogStore {
 }
 
 impl SledLogStore {
-    /// Returns whether a log store has ever been opened in `dir`.
+    /// Returns whether a log store has ever been opened in `dir`. A failing disk does not count as empty.
     pub fn exists(dir: &Path) -> bool {
-        dir.join("log").exists()
+        let found = dir.join(database::NAME).try_exists();
+        found.unwrap_or_else(|error| cairn_wire::file_system::is_transient(&error))
     }
 
     /// Opens the log store in `dir`, creating the directory if it does not exist.
@@ -91,32 +86,11 @@ impl SledLogStore {
         // Check the feature level first, because `sled` writes as soon as it opens its files.
         snapshot_file::check_level(dir)?;
         std::fs::create_dir_all(dir).map_err(|error| LogError::io(format!("can't create {}", dir.display()), error))?;
-        let path = dir.join("log");
-        let config = sled::Config::new()
-            .path(&path)
-            .mode(Mode::HighThroughput)
-            .cache_capacity(CACHE_BYTES)
-            .flush_every_ms(None);
-        // Some kinds of corruption make `sled` panic instead of returning an error.
-        let opened = catch_unwind(AssertUnwindSafe(|| {
-            let db = config.open()?;
-            let tree = db.open_tree(b"raft")?;
-            Ok((db, tree))
-        }));
-        // A failed open also holds the lock, unless it failed because the lock was already taken.
-        let closing = match &opened {
-            Ok(Err(sled::Error::Io(source))) if is_locked(source) => None,
-            _ => Some(CloseGuard::new(&path)),
-        };
-        let (db, tree) = opened
-            .map_err(|_| LogError::damaged(path.display().to_string()))?
-            .map_err(|error| to_log_error(&path, error))?;
+        let database = Database::open(dir)?;
+        snapshot_file::remove_unfinished(dir);
         let mut store = SledLogStore {
             dir: dir.to_path_buf(),
-            syncer: SledSyncer::new(&path)?,
-            _db: db,
-            tree,
-            _close_guard: closing.expect("the database is open"),
+            database,
             writing: None,
             identity: None,
             vote: (0, 0),
@@ -176,23 +150,21 @@ impl SledLogStore {
             snapshot_file::replace(&self.dir, &stored.snapshot, None)?;
         }
         // Write the vote file last, because a vote without a log would be mistaken for a lost log.
-        let mut batch = Batch::default();
+        self.put_hard_state(&stored.hard_state)?;
+        self.put_truncated(stored.truncated)?;
         let mut value = Vec::new();
         value.put_u16(IDENTITY_FORMAT);
         value.put_u64(identity.id);
         value.put_u64(identity.directory);
-        // The identity record marks the directory as initialised, so it goes into the same batch as the other records.
-        put(&mut batch, IDENTITY_KEY, value);
-        put_hard_state(&mut batch, &stored.hard_state);
-        put_truncated(&mut batch, stored.truncated);
-        self.apply(batch)?;
+        // The identity record marks the directory as initialised, so it follows the other records.
+        self.put(IDENTITY_KEY, value)?;
         self.flush()?;
         self.identity = Some(identity);
         self.persist_vote(&stored.hard_state)
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, LogError> {
-        let value = self.tree.get(key).map_err(|error| to_log_error(&self.dir, error))?;
+        let value = self.database.get(key)?;
         value.map(|value| self.verify(key, &value)).transpose()
     }
 
@@ -210,16 +182,34 @@ impl SledLogStore {
         LogError::damaged(format!("{what} in {} ({why})", self.dir.display()))
     }
 
-    fn apply(&self, batch: Batch) -> Result<(), LogError> {
-        self.tree
-            .apply_batch(batch)
-            .map_err(|error| to_log_error(&self.dir, error))
+    fn put(&self, key: &[u8], mut value: Vec<u8>) -> Result<(), LogError> {
+        let checksum = checksum_of(key, &value);
+        value.put_u32(checksum);
+        self.database.insert(key, value)
+    }
+
+    fn put_hard_state(&self, hard_state: &HardState) -> Result<(), LogError> {
+        let mut value = Vec::new();
+        encode_hard_state(&mut value, hard_state);
+        self.put(HARD_STATE_KEY, value)
+    }
+
+    fn put_truncated(&self, (index, term): (u64, u64)) -> Result<(), LogError> {
+        let mut value = Vec::new();
+        value.put_u64(index);
+        value.put_u64(term);
+        self.put(TRUNCATED_KEY, value)
     }
 
     fn read_entries(&self, truncated: u64) -> Result<Vec<Entry>, LogError> {
         let mut entries: Vec<Entry> = Vec::new();
-        for item in self.tree.scan_prefix([ENTRY_PREFIX]) {
-            let (key, value) = item.map_err(|error| to_log_error(&self.dir, error))?;
+        for item in self.database.scan(ENTRY_PREFIX) {
+            let (key, value) = item?;
+            if key[..] <= entry_key(truncated)[..] {
+                // A compaction was interrupted.
+                self.database.remove(&key)?;
+                continue;
+            }
             let body = self.verify(&key, &value)?;
             let mut reader = Reader::new(&body);
             let entry = decode_entry(&mut reader).and_then(|entry| reader.finish().map(|()| entry));
@@ -277,20 +267,19 @@ impl SledLogStore {
     /// Returns whether the log has neither a vote nor entries, as in a newly created data directory. Only such a
     /// directory may lack its `vote` file without being considered damaged.
     fn is_untouched(&self) -> Result<bool, LogError> {
-        Ok(self.read_hard_state()?.vote == 0 && self.tree.scan_prefix([ENTRY_PREFIX]).next().is_none())
+        Ok(self.read_hard_state()?.vote == 0 && self.database.scan(ENTRY_PREFIX).next().transpose()?.is_none())
     }
 
     /// Durably removes all log entries, so that the log continues after the snapshot whose index and term are
     /// `truncated`.
     fn reset(&mut self, truncated: (u64, u64), hard_state: &HardState) -> Result<(), LogError> {
         self.persist_vote(hard_state)?;
-        let mut batch = Batch::default();
-        for key in self.tree.scan_prefix([ENTRY_PREFIX]).keys() {
-            batch.remove(key.map_err(|error| to_log_error(&self.dir, error))?);
+        let keys = self.database.scan(ENTRY_PREFIX).map(|item| item.map(|(key, _)| key));
+        for key in keys.collect::<Result<Vec<_>, _>>()?.iter().rev() {
+            self.database.remove(key)?;
         }
-        put_truncated(&mut batch, truncated);
-        put_hard_state(&mut batch, hard_state);
-        self.apply(batch)?;
+        self.put_truncated(truncated)?;
+        self.put_hard_state(hard_state)?;
         self.bounds = (truncated.0, truncated.0);
         self.flush()
     }
@@ -362,38 +351,40 @@ impl LogStore for SledLogStore {
     }
 
     fn write(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), LogError> {
-        let mut batch = Batch::default();
+        if let Some(hard_state) = hard_state {
+            self.persist_vote(hard_state)?;
+        }
         if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
             assert!(
                 first.index > self.bounds.0 && first.index <= self.bounds.1 + 1,
                 "a log without gaps"
             );
-            for index in last.index + 1..=self.bounds.1 {
-                batch.remove(entry_key(index).as_slice());
+            let bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
+            reserve::make_room_in_log(&self.dir, bytes);
+            if bytes >= LARGE_WRITE_BYTES {
+                reserve::make_room(&self.dir, 2 * bytes);
+            }
+            for index in (first.index..=self.bounds.1).rev() {
+                self.database.remove(&entry_key(index))?;
             }
             for entry in entries {
                 let mut value = Vec::with_capacity(64 + entry.data.len());
                 encode_entry(&mut value, entry);
-                put(&mut batch, &entry_key(entry.index), value);
+                self.put(&entry_key(entry.index), value)?;
             }
             self.bounds.1 = last.index;
         }
-        if let Some(hard_state) = hard_state {
-            self.persist_vote(hard_state)?;
-            put_hard_state(&mut batch, hard_state);
-        }
-        self.apply(batch)
+        hard_state.map_or(Ok(()), |hard_state| self.put_hard_state(hard_state))
     }
 
     fn compact(&mut self, index: u64, term: u64) -> Result<(), LogError> {
         assert!(index <= self.bounds.1, "only what is there can be compacted");
-        let mut batch = Batch::default();
+        self.put_truncated((index, term))?;
         for index in self.bounds.0 + 1..=index {
-            batch.remove(entry_key(index).as_slice());
+            self.database.remove(&entry_key(index))?;
         }
-        put_truncated(&mut batch, (index, term));
         self.bounds.0 = self.bounds.0.max(index);
-        self.apply(batch)
+        Ok(())
     }
 
     fn load_state(&mut self) -> Result<State, LogError> {
@@ -412,11 +403,7 @@ impl LogStore for SledLogStore {
     }
 
     fn snapshot_bytes(&self) -> u64 {
-        let bytes = self
-            .dir
-            .join(snapshot_file::CURRENT)
-            .metadata()
-            .map_or(0, |file| file.len());
+        let bytes = snapshot_file::size(&self.dir);
         metrics::gauge!("cairn_meta_snapshot_bytes").set(bytes as f64);
         bytes
     }
@@ -439,8 +426,7 @@ impl LogStore for SledLogStore {
     }
 
     fn flush(&mut self) -> Result<(), LogError> {
-        self.tree.flush().map_err(|error| to_log_error(&self.dir, error))?;
-        self.syncer.sync()
+        self.database.flush()
     }
 }
 
@@ -455,41 +441,6 @@ fn checksum_of(key: &[u8], body: &[u8]) -> u32 {
     hasher.update(key);
     hasher.update(body);
     hasher.finalize()
-}
-
-fn put(batch: &mut Batch, key: &[u8], mut value: Vec<u8>) {
-    let checksum = checksum_of(key, &value);
-    value.put_u32(checksum);
-    batch.insert(key, value);
-}
-
-fn put_hard_state(batch: &mut Batch, hard_state: &HardState) {
-    let mut value = Vec::new();
-    encode_hard_state(&mut value, hard_state);
-    put(batch, HARD_STATE_KEY, value);
-}
-
-fn put_truncated(batch: &mut Batch, (index, term): (u64, u64)) {
-    let mut value = Vec::new();
-    value.put_u64(index);
-    value.put_u64(term);
-    put(batch, TRUNCATED_KEY, value);
-}
-
-fn is_locked(error: &std::io::Error) -> bool {
-    error.to_string().contains("could not acquire lock")
-}
-
-fn to_log_error(path: &Path, error: sled::Error) -> LogError {
-    let path = path.display();
-    match error {
-        sled::Error::Io(source) if is_locked(&source) => LogError::Io {
-            what: format!("{path} is locked by another process: check whether this metadata server is already running"),
-            source,
-        },
-        sled::Error::Io(source) => LogError::io(format!("can't access {path}"), source),
-        other => LogError::damaged(format!("{path} ({other})")),
-    }
 }
 
 #[cfg(test)]
@@ -579,6 +530,19 @@ mod tests {
     }
 
     #[test]
+    fn an_interrupted_compaction_is_completed() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = fresh(dir.path());
+        store.write(&entries(2..=9, 1), Some(&hard_state(1, 9))).unwrap();
+        snapshot_file::replace(dir.path(), &snapshot(6, 1), None).unwrap();
+        store.put_truncated((5, 1)).unwrap();
+        store.database.remove(&entry_key(2)).unwrap();
+        let (store, stored) = reopen(store, dir.path());
+        assert_eq!(stored.entries, entries(6..=9, 1));
+        assert_eq!(store.database.scan(ENTRY_PREFIX).count(), 4);
+    }
+
+    #[test]
     fn a_leaders_snapshot_takes_the_place_of_the_log() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = fresh(dir.path());
@@ -656,9 +620,9 @@ mod tests {
     #[test]
     fn damage_is_found_and_named() {
         let flip = |key: &[u8], store: &SledLogStore| {
-            let mut value = store.tree.get(key).unwrap().unwrap().to_vec();
+            let mut value = store.database.tree().get(key).unwrap().unwrap().to_vec();
             value[3] ^= 1;
-            store.tree.insert(key, value).unwrap();
+            store.database.tree().insert(key, value).unwrap();
         };
         for key in [&entry_key(5)[..], IDENTITY_KEY, HARD_STATE_KEY, TRUNCATED_KEY] {
             let error = tampered(|store| flip(key, store));
@@ -667,14 +631,15 @@ mod tests {
                 "{error}"
             );
         }
-        let error = tampered(|store| drop(store.tree.remove(entry_key(5)).unwrap()));
+        let error = tampered(|store| drop(store.database.tree().remove(entry_key(5)).unwrap()));
         assert!(error.contains("entry 5 is missing"), "{error}");
         let error = tampered(|store| {
-            let value = store.tree.get(entry_key(5)).unwrap().unwrap();
-            store.tree.insert(entry_key(6), value).unwrap();
+            let value = store.database.tree().get(entry_key(5)).unwrap().unwrap();
+            store.database.tree().insert(entry_key(6), value).unwrap();
         });
         assert!(error.contains("checksum"), "a record in the wrong place: {error}");
-        let error = tampered(|store| (3..=9).for_each(|index| drop(store.tree.remove(entry_key(index)).unwrap())));
+        let error =
+            tampered(|store| (3..=9).for_each(|index| drop(store.database.tree().remove(entry_key(index)).unwrap())));
         assert!(error.contains("but index 5 was committed"), "{error}");
         let error = tampered(|store| {
             let path = store.dir.join("snapshot");
@@ -690,9 +655,7 @@ mod tests {
             let mut value = Vec::new();
             value.put_u16(9);
             value.put_bytes(&[0; 16]);
-            let mut batch = Batch::default();
-            put(&mut batch, IDENTITY_KEY, value);
-            store.apply(batch).unwrap();
+            store.put(IDENTITY_KEY, value).unwrap();
         });
         assert!(error.contains("format version 9"), "{error}");
     }
@@ -750,11 +713,7 @@ mod tests {
 
         let error = tampered(|store| std::fs::remove_file(store.dir.join("vote")).unwrap());
         assert!(error.contains("the Raft vote file"), "{error}");
-        let error = tampered(|store| {
-            let mut batch = Batch::default();
-            put_hard_state(&mut batch, &hard_state(9, 5));
-            store.apply(batch).unwrap();
-        });
+        let error = tampered(|store| store.put_hard_state(&hard_state(9, 5)).unwrap());
         assert!(error.contains("has term 1, but the log has term 9"), "{error}");
     }
 
@@ -763,7 +722,7 @@ mod tests {
     fn a_dropped_store_has_waited_for_the_threads_of_sled() {
         let dir = tempfile::tempdir().unwrap();
         let store = fresh(dir.path());
-        let held = store.tree.clone();
+        let held = store.database.tree().clone();
         std::thread::scope(|scope| {
             scope.spawn(move || {
                 std::thread::sleep(std::time::Duration::from_millis(200));

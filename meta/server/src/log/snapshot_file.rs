@@ -14,10 +14,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use raft::eraftpb::Snapshot;
 
-use cairn_meta::limits::UNSYNCED_BYTES_MAX;
+use crate::log::reserve;
+use cairn_meta::limits::{SNAPSHOT_SPACE_PAUSES_MS, UNSYNCED_BYTES_MAX, WRITE_BYTES};
 use cairn_meta::log::LogError;
 use cairn_meta::state::State;
 use cairn_meta::state::parts::{PartReader, PartWriter};
@@ -43,7 +45,7 @@ impl SnapshotWriteTask {
         let is_cancelled = Arc::<AtomicBool>::default();
         let dir = dir.to_path_buf();
         let flag = is_cancelled.clone();
-        let work = move || write(&dir, &snapshot, Some(&state), Some(&flag)).map(|()| snapshot);
+        let work = move || write_when_possible(&dir, &snapshot, &state, &flag).map(|()| snapshot);
         let thread = thread::Builder::new().name("snapshot".into()).spawn(work);
         let thread = Some(thread.map_err(|error| LogError::io("can't start a thread", error))?);
         Ok(SnapshotWriteTask { thread, is_cancelled })
@@ -64,7 +66,43 @@ impl SnapshotWriteTask {
 impl Drop for SnapshotWriteTask {
     fn drop(&mut self) {
         self.is_cancelled.store(true, Ordering::Relaxed);
-        drop(self.thread.take().map(JoinHandle::join));
+        if let Some(writer) = self.thread.take() {
+            writer.thread().unpark();
+            drop(writer.join());
+        }
+    }
+}
+
+/// Returns the size in bytes of the snapshot file in `dir`, or 0 if there is none.
+pub(crate) fn size(dir: &Path) -> u64 {
+    dir.join(CURRENT).metadata().map_or(0, |file| file.len())
+}
+
+/// Frees the space of snapshots that an earlier process has not put into place. The caller must own the log.
+pub(crate) fn remove_unfinished(dir: &Path) {
+    for name in [OWN, RECEIVED] {
+        let _ = fs::remove_file(dir.join(name));
+    }
+}
+
+/// Writes a snapshot, and repeats that for as long as space or descriptors are lacking. The server goes on meanwhile,
+/// with a longer log.
+fn write_when_possible(
+    dir: &Path,
+    snapshot: &Snapshot,
+    state: &State,
+    is_cancelled: &AtomicBool,
+) -> Result<(), LogError> {
+    let (mut pause_ms, longest_ms) = SNAPSHOT_SPACE_PAUSES_MS;
+    loop {
+        match write(dir, snapshot, Some(state), Some(is_cancelled)) {
+            Err(error) if error.is_exhausted() && !is_cancelled.load(Ordering::Relaxed) => {
+                tracing::warn!("{error}: the Raft snapshot is postponed");
+                thread::park_timeout(Duration::from_millis(pause_ms));
+                pause_ms = longest_ms.min(2 * pause_ms);
+            }
+            written => return written,
+        }
     }
 }
 
@@ -81,7 +119,7 @@ fn write(
     state: Option<&State>,
     is_cancelled: Option<&AtomicBool>,
 ) -> Result<(), LogError> {
-    create(&dir.join(OWN), is_cancelled, |out| {
+    create(dir, OWN, is_cancelled, |out| {
         let mut head = PartWriter::new(out, MAGIC)?;
         head.record(snapshot)?;
         head.finish()?;
@@ -90,26 +128,36 @@ fn write(
 }
 
 fn create(
-    path: &Path,
+    dir: &Path,
+    name: &str,
     is_cancelled: Option<&AtomicBool>,
     fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> Result<(), LogError> {
+    let path = &dir.join(name);
     // Unlink instead of truncating: a thread of a server that has just stopped may still be writing to the old file.
     let _ = fs::remove_file(path);
+    reserve::make_room(dir, size(dir) + WRITE_BYTES);
     let written = File::create_new(path).and_then(|file| {
         fill(&mut PacedWriter::new(&file, is_cancelled))?;
         file.sync_all()
     });
+    if let Err(error) = &written {
+        // A partial file that has filled the disk would make other writes fail.
+        let _ = fs::remove_file(path);
+        // The state has grown, or a quota applies. The next attempt gets more space.
+        if cairn_wire::file_system::is_full(error) {
+            reserve::release(dir);
+        }
+    }
     written.map_err(|error| LogError::io(format!("can't write {}", path.display()), error))
 }
 
 /// Saves another member's snapshot file from `input` to `snapshot.received` in `dir`, and decodes it.
 pub(crate) fn receive(dir: &Path, input: &mut dyn Read) -> Result<ReceivedSnapshot, LogError> {
     let path = dir.join(RECEIVED);
-    let stored = create(&path, None, |out| io::copy(input, out).map(drop));
+    let stored = create(dir, RECEIVED, None, |out| io::copy(input, out).map(drop));
     let unusable = |error| LogError::io("can't read the received Raft snapshot", io::Error::other(error));
     let received = stored.and_then(|()| read(&path).map(Box::new).map_err(unusable));
-    // Remove the file on failure: a partial file that has filled the disk would make log writes fail.
     received.inspect_err(|_| drop(fs::remove_file(&path)))
 }
 

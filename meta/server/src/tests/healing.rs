@@ -41,8 +41,7 @@ async fn a_holder_that_reports_hears_what_has_changed() {
         let answer = client
             .report_attachments(ReportAttachmentsRequest {
                 reports,
-                waits: vec![],
-                digest: None,
+                ..Default::default()
             })
             .await;
         answer.unwrap().advice.remove(0)
@@ -74,8 +73,7 @@ async fn a_holder_that_reports_hears_what_has_changed() {
     };
     let odd = ReportAttachmentsRequest {
         reports: vec![odd],
-        waits: vec![],
-        digest: None,
+        ..Default::default()
     };
     assert_eq!(code(client.report_attachments(odd).await), Code::InvalidArgument);
     cluster.stop(1).await.unwrap();
@@ -192,8 +190,7 @@ async fn a_device_that_is_gone_is_replaced_and_all_of_it_is_told() {
     let advice = client
         .report_attachments(ReportAttachmentsRequest {
             reports,
-            waits: vec![],
-            digest: None,
+            ..Default::default()
         })
         .await;
     assert_eq!(advice.unwrap().advice[0].look, [0]);

@@ -5,6 +5,7 @@ use cairn_api::internal::{DeviceSample, IoSample, ReportDeviceLoadRequest};
 use cairn_proto::ids::{DeviceId, Incarnation};
 
 use super::{Case, Cured, DEVICE_1, eject_device_1, start_nodes, with_volume};
+use crate::health::operator;
 use crate::leader::testing::{Rig, disk};
 use crate::state::access_tests::revoke;
 use crate::state::command::ChangeSettings;
@@ -143,4 +144,13 @@ pub(super) fn a_scrub_is_overdue_until_it_finishes(case: Case) -> Cured {
         .caused_by(&uuid(), |rig| report_scrub(rig, overdue))
         .mentions(DEVICE_1)
         .cured_by(|rig| report_scrub(rig, DeviceScrub::default()))
+}
+
+#[test]
+fn a_failed_device_does_not_count_as_up() {
+    let mut rig = Rig::new(3);
+    rig.disk(1).failed = true;
+    rig.pass(1);
+    let status = rig.call(|leader, cx| leader.handle_status_request(cx, &operator()));
+    assert_eq!((status.devices_up, status.devices), (Some(2), 3));
 }

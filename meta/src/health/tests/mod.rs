@@ -3,10 +3,17 @@
 
 mod backups;
 mod devices;
+mod disk_space;
+mod disks;
+mod guest_errors;
 mod guests;
 mod nodes;
+mod paths;
+mod receivers;
 mod recovery;
 mod servers;
+mod services;
+mod slow_volumes;
 mod space;
 mod volumes;
 
@@ -43,17 +50,25 @@ scenarios! {
     MetaDown => servers::a_silent_server_is_down_until_it_sends_again,
     MetaFew => servers::two_servers_are_too_few_until_a_third_joins,
     MetaSlow => servers::slow_commits_are_reported_until_one_is_fast,
+    MetaDiskLow => disk_space::a_server_is_low_on_space_until_some_is_freed,
+    MetaDiskFull => disk_space::a_file_system_without_free_inodes_is_full_until_files_are_deleted,
     ClockWrong => servers::a_clock_is_wrong_while_it_disagrees_with_the_majority,
     VersionsMixed => servers::versions_are_mixed_while_one_node_runs_another,
     BackupOld => servers::the_metadata_backup_is_old_until_the_next_one,
+    ReceiverFailing => receivers::a_receiver_is_failing_from_its_third_failure_until_a_delivery_succeeds,
 
     BackupLate => backups::a_backup_is_late_after_two_intervals_until_its_job_finishes,
     BackupFailing => backups::backups_are_failing_until_one_succeeds,
     BackupDamaged => backups::a_backup_that_lacks_data_is_damaged_until_a_complete_one_follows,
     NoMover => backups::a_store_with_a_schedule_has_no_mover_while_none_reports,
 
+    ServiceImpaired => services::a_node_is_impaired_until_it_reports_that_its_part_works,
+    ServiceFallback => services::a_fallback_is_reported_until_its_reports_expire,
     NodeDown => nodes::a_silent_node_is_down_until_it_returns,
     NodeWithoutDevice => nodes::a_node_whose_last_device_was_removed_is_reported_until_it_gets_a_disk,
+
+    PathFailing => paths::a_path_fails_until_its_client_reaches_the_node_again,
+    CopyStalled => paths::a_copy_has_stalled_while_its_repair_worker_is_withdrawn,
 
     DeviceDown => devices::a_device_that_its_running_node_omits_is_down_until_it_returns,
     DeviceFailed => devices::a_device_has_failed_until_it_accepts_writes_again,
@@ -61,6 +76,10 @@ scenarios! {
     DeviceRevoked => devices::a_revoked_device_is_reported_until_its_replicas_are_replaced,
     DeviceDamaged => devices::a_device_is_damaged_until_a_scrub_finds_no_damage,
     DeviceSlow => devices::a_device_is_slow_until_it_keeps_up_with_its_peers_again,
+    DiskWarning => disks::a_warning_of_a_disk_is_reported_until_it_ends,
+    DiskWorn => disks::a_worn_disk_is_reported_while_it_is_served,
+    DuplicateIdentity => disks::a_twin_is_reported_until_it_stops,
+    NoRebuildRoom => disks::four_hosts_lack_room_for_a_rebuild_until_a_fifth_is_added,
     ScrubOverdue => devices::a_scrub_is_overdue_until_it_finishes,
 
     NearlyFull => space::a_pool_is_nearly_full_while_a_device_is_at_the_threshold,
@@ -74,11 +93,14 @@ scenarios! {
     NoSpare => volumes::a_lost_replica_has_no_spare_until_a_node_is_added,
     VolumesDamaged => volumes::a_volume_is_damaged_while_a_node_reports_corrupt_blocks,
     RepairWorkerAtWork => volumes::a_repair_worker_is_reported_until_its_volume_is_repaired,
+    VolumeSlow => slow_volumes::a_volume_behind_a_slow_link_is_slow_until_its_latency_is_usual_again,
     OriginUnreachable => volumes::a_clone_is_blocked_while_no_replica_of_its_origin_is_reachable,
     ScheduleFailing => volumes::a_schedule_is_failing_until_a_retry_succeeds,
     VolumeUnfinished => volumes::an_abandoned_copy_is_unfinished_until_it_is_deleted,
 
     ExportDown => guests::a_silent_export_with_guests_is_down_until_it_reports_again,
+    GuestErrors => guest_errors::an_error_outlasts_the_leader_until_it_is_acknowledged,
+    TenantGuests => guest_errors::an_error_at_a_quota_is_a_notice_until_it_is_acknowledged,
     GuestWaits => guests::a_guest_waits_until_its_client_reports_that_io_has_resumed,
 
     Recovering => recovery::a_recovery_is_reported_until_the_operator_finishes_it,

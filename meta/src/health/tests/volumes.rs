@@ -1,8 +1,10 @@
 //! Problems of volumes.
 
+use cairn_api::admin::RebuildOutlook;
 use cairn_proto::ids::NodeId;
 
 use super::{Case, Cured, eject_device_1, fill_device_1, schedule, start_nodes, stop_nodes, with_volume};
+use crate::health::operator;
 use crate::leader::testing::Rig;
 use crate::limits::{COMMAND_SILENCE_MS, SCHEDULE_PAUSE_MS, SNAPSHOT_FREE_PERCENT_MIN};
 use crate::state::command::{Attach, ChangeSettings, DeleteVolume};
@@ -36,6 +38,7 @@ pub(super) fn a_volume_is_degraded_while_a_replica_is_down(case: Case) -> Cured 
     case.given(with_volume())
         .caused_by("", |rig| stop_nodes(rig, &[1]))
         .mentions("`v` (2 of 3 replicas)")
+        .mentions("No other device can hold the missing replicas")
         .cured_by(|rig| start_nodes(rig, &[1]))
 }
 
@@ -120,4 +123,21 @@ pub(super) fn an_abandoned_copy_is_unfinished_until_it_is_deleted(case: Case) ->
                 force: false,
             });
         })
+}
+
+#[test]
+fn a_rebuild_is_announced_only_if_it_can_happen() {
+    let outlook = |rig: &mut Rig| {
+        let status = rig.call(|leader, cx| leader.handle_status_request(cx, &operator()));
+        let is_announced = status.problems.iter().any(|it| it.message.contains("Cairn rebuilds"));
+        (status.unhealthy[0].repairs[0].outlook(), is_announced)
+    };
+    let mut rig = with_volume();
+    stop_nodes(&mut rig, &[1]);
+    assert_eq!(outlook(&mut rig), (RebuildOutlook::NoSpare, false));
+    rig.add_node(4);
+    rig.pass(2);
+    assert_eq!(outlook(&mut rig), (RebuildOutlook::Possible, true));
+    stop_nodes(&mut rig, &[2]);
+    assert_eq!(outlook(&mut rig), (RebuildOutlook::TooFewReplicas, false));
 }

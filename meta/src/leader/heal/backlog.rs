@@ -63,6 +63,7 @@ impl AvailabilityMap {
         let mut lists: Vec<Keys<'a, GroupId>> = vec![
             Box::new(state.unhealthy_groups().range(from..).copied()),
             Box::new(self.refusing.iter().map(|(id, _)| *id).filter(move |id| *id >= from)),
+            Box::new(self.unreachable.iter().map(|(id, _)| *id).filter(move |id| *id >= from)),
         ];
         for device in self.unhealthy.keys() {
             lists.push(Box::new(state.groups_on(device).range(from..).copied()));

@@ -1,12 +1,13 @@
 //! Computes the health of volumes and the progress of their repairs. Everything is derived from the replicated state
 //! and from the reports that the leader has received.
 
+use cairn_api::admin::RebuildOutlook;
 use cairn_proto::ids::{DeviceId, GroupId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::replication::GroupPhase;
 use cairn_proto::time::Time;
 
-use super::decide::{Availability, AvailabilityMap, HealSettings, unejectable_lost_member};
+use super::decide::{Availability, AvailabilityMap, HealSettings, reachable_replicas, unejectable_lost_member};
 use super::observations::{GroupReport, Observations};
 use crate::limits::{SPARE_SEARCHES_MAX, TROUBLED_MAX};
 use crate::state::model::{Group, State, Volume};
@@ -33,6 +34,9 @@ pub struct GroupCondition {
     pub stale: usize,
     /// Whether fewer members are reachable than the write quorum requires.
     pub below_quorum: bool,
+    /// Whether only the volume's tenant says that replicas are missing: it runs its own exports, and no device of the
+    /// group is down or being rebuilt. That makes the group degraded, but raises no critical problem (rule E3).
+    pub is_unconfirmed: bool,
     /// The group's replication phase, such as fencing earlier clients or serving I/O, as last reported by the client
     /// that has attached the volume. `None` if there is no report.
     pub phase: Option<GroupPhase>,
@@ -49,7 +53,7 @@ impl GroupCondition {
 
     /// Whether the group is down to one reachable replica for a reason other than maintenance.
     pub fn has_one_left(&self) -> bool {
-        self.reachable == 1 && 1 + self.in_maintenance < self.desired
+        self.reachable == 1 && 1 + self.in_maintenance < self.desired && !self.is_unconfirmed
     }
 
     /// Whether the group is fully healthy: all replicas are in sync and reachable, no comparison of their contents is
@@ -272,6 +276,10 @@ impl<'a> HealthEvaluator<'a> {
                 .count(),
             joining: group.joining.len(),
             stale: group.stale.len(),
+            is_unconfirmed: !volume.tenant.is_empty()
+                && group.rebuilding.is_empty()
+                && group.listed_devices().all(|device| self.availability.is_up(device))
+                && self.state.runs_own_exports(&volume.tenant),
             below_quorum: answering.count() < volume.quorums().write(in_sync),
             phase: said
                 .map(|said| said.phase)
@@ -340,6 +348,21 @@ impl<'a> HealthEvaluator<'a> {
                 bytes_per_second: rate.map(|rate| rate.saturating_mul(BLOCK_BYTES as u64)),
                 remaining_ms,
             });
+        }
+    }
+
+    /// Returns whether the replica of group `id` on the device `down` could be rebuilt elsewhere now.
+    pub(crate) fn rebuild_outlook(&mut self, id: GroupId, down: &DeviceId) -> RebuildOutlook {
+        let state = self.state;
+        let Some((volume, group)) = state.volumes().get(&id.volume).zip(state.groups().get(&id)) else {
+            return RebuildOutlook::Unspecified;
+        };
+        if reachable_replicas(volume, group, &self.availability).is_none() {
+            return RebuildOutlook::TooFewReplicas;
+        }
+        match self.has_spare(id, down) {
+            true => RebuildOutlook::Possible,
+            false => RebuildOutlook::NoSpare,
         }
     }
 

@@ -83,6 +83,8 @@ pub(crate) struct AvailabilityMap {
     /// Old replicas on devices that returned after being replaced. They may have good copies of blocks that are damaged
     /// on the group's current members, so they are kept even on a draining or full device.
     may_repair: BTreeSet<(GroupId, DeviceId)>,
+    /// Replicas on devices that are up, but that a failing network path has made useless for too long (rule NP2).
+    pub(super) unreachable: BTreeSet<(GroupId, DeviceId)>,
 }
 
 impl AvailabilityMap {
@@ -105,6 +107,7 @@ impl AvailabilityMap {
             visited: BTreeSet::new(),
             unhealthy: all.filter(|(_, standing)| *standing != Availability::Up).collect(),
             refusing: view.refusing(now),
+            unreachable: view.paths.overdue.clone(),
             may_repair: view
                 .late
                 .iter()
@@ -120,6 +123,10 @@ impl AvailabilityMap {
 
     pub(crate) fn is_up(&self, device: &DeviceId) -> bool {
         self.of(device) == Availability::Up
+    }
+
+    pub(super) fn is_unreachable(&self, id: GroupId, device: &DeviceId) -> bool {
+        self.unreachable.contains(&(id, *device))
     }
 
     pub(super) fn refuses(&self, id: GroupId, device: &DeviceId) -> bool {
@@ -152,6 +159,7 @@ pub fn decide(state: &State, view: &mut Observations, now: Time, settings: &Heal
     view.timeout = settings.timeout();
     view.follow(state, now);
     view.usage.forget_deleted(state);
+    view.review_paths(state, now);
     let mut standings = AvailabilityMap::new(state, view, now, settings);
     standings.visited = view.next_groups(state, &standings, now);
     assign(state, view, &standings, now);
@@ -200,6 +208,7 @@ fn needed_change(
     // has no data worth waiting for.
     let is_lost = |device: &DeviceId| {
         standings.is_lost(device)
+            || standings.is_unreachable(id, device)
             || ((state.is_draining(device) || is_full(state, standings, device))
                 && !standings.may_repair.contains(&(id, *device)))
             || (state.may_be_newer(id, device) && !state.awaits_replica_report(device))
@@ -254,7 +263,14 @@ pub(super) fn unejectable_lost_member(
         refusing.first().copied().filter(|_| can_fill)
     };
     let lost = group.in_sync.iter().find(|device| standings.is_lost(device));
-    lost.copied().or_else(refusing)
+    let unreachable = || {
+        group
+            .in_sync
+            .iter()
+            .find(|it| standings.is_unreachable(id, it))
+            .copied()
+    };
+    lost.copied().or_else(refusing).or_else(unreachable)
 }
 
 /// Whether `device` is in the group only as the target of a replica move, so that the group keeps enough members if the
@@ -289,7 +305,7 @@ impl<'a> ChangeQueue<'a> {
             }
             let copies = reachable_replicas(volume, group, standings);
             if copies.is_some() && group.optional_move().is_none() {
-                for device in &group.rebuilding {
+                for device in group.rebuilding.iter().filter(|it| !standings.is_unreachable(id, it)) {
                     *filling.entry(*device).or_default() += 1;
                 }
             }
@@ -340,7 +356,8 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                 // A lost member without a spare must not block the other lost members, whose failure domains may have
                 // one.
                 let others = group.joining.iter().chain(&group.stale).copied();
-                let is_next = |it: &DeviceId| *it != lost && standings.is_lost(it) && group.moving.is_none();
+                let is_gone = |it: &DeviceId| standings.is_lost(it) || standings.is_unreachable(id, it);
+                let is_next = |it: &DeviceId| *it != lost && is_gone(it) && group.moving.is_none();
                 let mut all = [lost].into_iter().chain(others.filter(is_next));
                 let has_turn = |device: &DeviceId| queue.has_free_slot(device);
                 match all.find_map(|it| Some((it, spares.choose(&spares.vacancy(id, it), has_turn)?))) {
@@ -358,7 +375,7 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
         };
         let cause = match standings.refuses(id, &lost) {
             true => "the replica on the device can't be compared with the other replicas".to_string(),
-            false => loss_reason(state, view, standings, group, &lost, now),
+            false => loss_reason(state, view, standings, (id, group), &lost, now),
         };
         let volume = id.volume;
         let index = id.index;
@@ -390,10 +407,13 @@ pub(super) fn loss_reason(
     state: &State,
     view: &Observations,
     standings: &AvailabilityMap,
-    group: &Group,
+    (id, group): (GroupId, &Group),
     device: &DeviceId,
     now: Time,
 ) -> String {
+    if standings.is_unreachable(id, device) {
+        return "the device is up, but a network path that its replica needs is failing".to_string();
+    }
     if state.keeps_newer_copy(device) {
         return "the device holds a replica that may have newer data".to_string();
     }
@@ -484,6 +504,8 @@ fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, n
         .add_to(&mut needy, &volumes, state, standings, now, view.planted);
     needy.retain(|volume, _| may_be_repaired(state, view, *volume, now));
     end_tasks(view, &needy, now);
+    end_cut_off_tasks(state, view, standings, now);
+    resume_reachable_repairs(state, view, standings, now);
     renew_tasks(state, view, now);
     let mut load: BTreeMap<NodeId, usize> = BTreeMap::new();
     for task in view.tasks.values() {
@@ -508,7 +530,15 @@ fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, n
             false => BTreeSet::new(),
         };
         able.retain(|node| load.get(node).copied().unwrap_or(0) < task_limit(rank) || at_work == Some(*node));
-        let best = |node: &NodeId| (at_work != Some(*node), load.get(node).copied().unwrap_or(0), *node);
+        let best = |node: &NodeId| {
+            let unreachable = view.unreachable_from(state, *node, volume);
+            (
+                unreachable,
+                at_work != Some(*node),
+                load.get(node).copied().unwrap_or(0),
+                *node,
+            )
+        };
         let Some(node) = able.into_iter().min_by_key(best) else {
             view.backlog.waiting.push(volume);
             continue;
@@ -570,7 +600,7 @@ fn repair_rank(
     now: Time,
 ) -> Option<usize> {
     let volume = state.volumes().get(&id)?;
-    let is_unequal = !view.has_reporting_guest(id, volume, now) && view.needs_equal_replicas(id, state, now);
+    let is_unequal = !view.has_reporting_guest(id, volume, state, now) && view.needs_equal_replicas(id, state, now);
     // Wait for unresponsive members, because a coordinator that started now would have to eject them. A revoked holder,
     // however, must be fenced immediately.
     let mut members = state.groups_of(id).flat_map(|(_, group)| &group.in_sync);
@@ -626,6 +656,47 @@ fn end_tasks(view: &mut Observations, needy: &BTreeMap<VolumeId, usize>, now: Ti
         .collect();
     view.tasks
         .retain(|volume, task| needy.contains_key(volume) && alive.contains(&task.node));
+}
+
+/// Removes the repair tasks of nodes that reach fewer of the volume's replicas than another node does (rule NP5).
+fn end_cut_off_tasks(state: &State, view: &mut Observations, standings: &AvailabilityMap, now: Time) {
+    let has_better_node = |volume: VolumeId, node: NodeId| {
+        let own = view.unreachable_from(state, node, volume);
+        let is_better = |other: &NodeId| view.unreachable_from(state, *other, volume) < own;
+        own > 0
+            && eligible_nodes(state, view, standings, volume, now)
+                .iter()
+                .any(is_better)
+    };
+    let ended = view
+        .tasks
+        .iter()
+        .filter(|(volume, task)| has_better_node(**volume, task.node));
+    for volume in Vec::from_iter(ended.map(|(volume, _)| *volume)) {
+        view.tasks.remove(&volume);
+    }
+}
+
+/// Ends the backoff of repairs that a failing path has stalled, once some node reaches all replicas of the volume.
+fn resume_reachable_repairs(state: &State, view: &mut Observations, standings: &AvailabilityMap, now: Time) {
+    let mut blocked = std::mem::take(&mut view.paths.blocked_repairs);
+    let tasks = view.tasks.iter();
+    blocked.extend(
+        tasks
+            .filter(|(id, task)| view.unreachable_from(state, task.node, **id) > 0)
+            .map(|(id, _)| *id),
+    );
+    blocked.retain(|volume| {
+        let nodes = eligible_nodes(state, view, standings, *volume, now);
+        if nodes
+            .iter()
+            .any(|node| view.unreachable_from(state, *node, *volume) == 0)
+        {
+            view.paused.remove(volume);
+        }
+        view.paused.contains_key(volume) || view.tasks.contains_key(volume)
+    });
+    view.paths.blocked_repairs = blocked;
 }
 
 /// Reissues the repair tasks that are still needed but that the assigned storage node considers done.

@@ -216,7 +216,7 @@ impl Explainer<'_> {
                 self.explain_move(id, device, "the replica's device is being drained", turn)
             }
             ReplicaProblem::Misplaced => {
-                let turn = match ActiveMoves::new(state, self.availability).has_repairs {
+                let turn = match ActiveMoves::new(state, self.availability, |_| false).has_repairs {
                     _ if state.settings().balance_paused => {
                         diagnosis("paused", "balancing is paused").advise("Run `cairn balance resume`")
                     }
@@ -252,7 +252,7 @@ impl Explainer<'_> {
             self.state,
             self.observations,
             self.availability,
-            group,
+            (id, group),
             &device,
             self.now,
         );
@@ -321,6 +321,7 @@ impl Explainer<'_> {
                 Obstacle::Draining if node.draining.is_some() => format!("run `cairn node undrain {name}`"),
                 Obstacle::Draining => format!("run `cairn device undrain {uuid}`"),
                 Obstacle::Down => format!("bring {} back online", state.describe_device(id)),
+                Obstacle::Unreachable => "repair the network path that `cairn status` names".to_string(),
                 Obstacle::Full | Obstacle::NoRoom => "delete unneeded volumes and snapshots".to_string(),
                 Obstacle::Labels => {
                     format!("run `cairn node set {name} --label KEY=VALUE` with the labels of the profile")
@@ -339,7 +340,30 @@ impl Explainer<'_> {
         )
     }
 
-    fn explain_repair(&self, id: GroupId, repair: &Repair) -> Diagnosis {
+    /// Explains the replica of group `id` on `device`, which is down and counts as lost in `remaining_ms`.
+    fn explain_absence(&mut self, id: GroupId, device: DeviceId, remaining_ms: u64) -> Diagnosis {
+        let seconds = remaining_ms / 1000;
+        let wait = format!("Cairn waits another {seconds} s before rebuilding the replica on a different device");
+        let found = self.explain_search(
+            id,
+            device,
+            "the replica's device is down",
+            diagnosis("device-down", wait),
+        );
+        let mut advice = format!("Bring {} back online", self.state.describe_device(&device));
+        if found.reason != "device-down" {
+            advice += &format!(
+                ", or add a {}",
+                self.state.spread_of(&self.state.volumes()[&id.volume]).as_str()
+            );
+        }
+        Diagnosis {
+            reason: "device-down",
+            ..found.advise(advice)
+        }
+    }
+
+    fn explain_repair(&mut self, id: GroupId, repair: &Repair) -> Diagnosis {
         let state = self.state;
         let device = &repair.device;
         match (repair.state, repair.remaining_ms) {
@@ -347,19 +371,17 @@ impl Explainer<'_> {
                 "maintenance",
                 "the replica's node is in maintenance, so the replica is not rebuilt",
             ),
-            (RepairState::AwaitingReturn, Some(ms)) => diagnosis(
-                "device-down",
-                format!(
-                    "the replica's device is down. Cairn waits another {} s before rebuilding the replica on a \
-                     different device",
-                    ms / 1000
-                ),
-            )
-            .advise(format!("Bring {} back online", state.describe_device(device))),
+            (RepairState::AwaitingReturn, Some(ms)) => self.explain_absence(id, *device, ms),
             _ if self.availability.is_up(device) && state.devices()[device].fullness() == Fullness::Full => {
                 diagnosis("device-full", "the replica's device is full")
                     .advise("Add a device, or delete unneeded volumes and snapshots")
             }
+            _ if self.observations.is_unreachable(state, id, device, self.now) => diagnosis(
+                "unreachable",
+                "the replica's device is up, but a network path that the replica needs is failing. After \
+                 `rebuild-after` the replica is rebuilt on a reachable device, unless its client is cut off",
+            )
+            .advise("Repair the network path that `cairn status` names"),
             (RepairState::Comparing | RepairState::Copying, _) => {
                 diagnosis("copying", self.describe_progress(id, repair))
             }

@@ -13,9 +13,12 @@ pub(crate) mod explain;
 mod follow;
 mod held;
 mod late_replicas;
+pub(crate) mod liveness;
 mod marks;
 mod moves;
 pub mod observations;
+pub(crate) mod paths;
+mod stalls;
 #[cfg(test)]
 mod tests;
 

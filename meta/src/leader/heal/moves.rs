@@ -51,7 +51,7 @@ fn should_continue(
     let volume = &state.volumes()[&id.volume];
     let group = &state.groups()[id];
     let Move { from, to, purpose } = moving;
-    let is_lost = standings.is_lost(from) || standings.refuses(*id, from);
+    let is_lost = standings.is_lost(from) || standings.refuses(*id, from) || standings.is_unreachable(*id, from);
     if is_lost || view.served_for(from, now).is_none() || view.may_repair(*id, to) {
         return true;
     }
@@ -233,6 +233,7 @@ pub(super) fn usable<'a>(state: &'a State, view: &'a Observations, now: Time) ->
         move |device| view.served_for(device, now).is_none(),
         |id| view.usage.credible_bytes(state, id),
     )
+    .avoiding(move |id, device| view.is_unreachable(state, id, device, now))
 }
 
 fn has_free_slot(load: &CopyCounts, device: &DeviceId) -> bool {

@@ -16,6 +16,7 @@ use super::balance::Balancer;
 use super::cursor::Cursor;
 use super::digests::{ClientDigest, HealthySummary};
 use super::held::HeldList;
+use super::liveness::Contests;
 use crate::leader::retention::Usage;
 use crate::limits::{
     COMMAND_SILENCE_MS, DAMAGED_VOLUMES_MAX, HOLDER_SILENCE_MS, NODE_SILENCE_MS, RATE_SAMPLE_MS,
@@ -188,6 +189,7 @@ pub struct Observations {
     /// attached for that VM. The timeout for declaring the VM dead runs from then. Has no entry for a volume that has
     /// not changed since this leader began to track the state.
     pub(super) guests: BTreeMap<VolumeId, Time>,
+    pub(super) contests: Contests,
     pub(super) removal_counts: BTreeMap<DeviceId, u64>,
     pub(super) attachments: BTreeMap<VolumeId, Attachment>,
     /// Volumes whose latest report shows a member that lacks data or is unreachable, or a pending comparison.
@@ -226,6 +228,7 @@ pub struct Observations {
     pub(super) background_tasks: BackgroundTasks,
     pub(super) marks: super::marks::MarkQueries,
     pub(crate) balancing: Balancer,
+    pub(crate) paths: super::paths::Paths,
     /// Space used by each replica, as reported by the nodes.
     pub usage: Usage,
     /// A deliberately injected ("planted") bug, used to check that the tests detect it.
@@ -395,8 +398,17 @@ impl Observations {
 
     /// Returns the time since a heartbeat last listed `device`, or since this server became the leader if none has.
     pub fn time_since_seen(&self, device: &DeviceId, now: Time) -> Duration {
-        let times = self.devices.get(device).map_or(self.leader_since, |times| times.last);
-        now.saturating_since(times)
+        now.saturating_since(self.device_seen_at(device))
+    }
+
+    /// Returns the time at which a heartbeat last listed `device`, or this server became the leader if none has.
+    pub(crate) fn device_seen_at(&self, device: &DeviceId) -> Time {
+        self.devices.get(device).map_or(self.leader_since, |times| times.last)
+    }
+
+    /// Returns the time of the last heartbeat of `node`, or at which this server became the leader if there was none.
+    pub(crate) fn node_seen_at(&self, node: NodeId) -> Time {
+        self.nodes.get(&node).copied().unwrap_or(self.leader_since)
     }
 
     /// Whether `device` appears to be served by a node. A new leader assumes so for its first `NODE_SILENCE_MS`.
@@ -527,8 +539,9 @@ impl Observations {
             unresponsive_for(COMMAND_SILENCE_MS)
         } else {
             let mut groups = state.groups_of(volume);
-            unresponsive_for(state.settings().dead_after_ms)
-                && !groups.any(|(_, group)| self.may_be_partitioned(state, known, group, now))
+            let dead_after_ms = state.settings().dead_after_ms;
+            unresponsive_for(dead_after_ms)
+                && !groups.any(|(_, group)| self.may_be_partitioned(state, known, group, dead_after_ms, now))
         };
         is_dead.then_some(generation)
     }
@@ -548,15 +561,21 @@ impl Observations {
     }
 
     /// Whether a client could be writing to `group` in a network partition that this leader cannot see, because a write
-    /// quorum of members was unresponsive at some time within the `dead-after` timeout. False once a write quorum has
+    /// quorum of members was unresponsive at some time within the last `within_ms`. False once a write quorum has
     /// been down long enough to count as lost: the client is then presumed lost with those members.
-    fn may_be_partitioned(&self, state: &State, volume: &Volume, group: &Group, now: Time) -> bool {
+    pub(super) fn may_be_partitioned(
+        &self,
+        state: &State,
+        volume: &Volume,
+        group: &Group,
+        within_ms: u64,
+        now: Time,
+    ) -> bool {
         let quorum = usize::from(volume.write_quorum).min(group.in_sync.len());
-        let dead_after_ms = state.settings().dead_after_ms;
         let is_live = |device: &DeviceId| {
             let served = self.served_for(device, now);
-            served.is_some_and(|served| served >= ms(dead_after_ms))
-                && !self.has_recent_mismatch(state.devices()[device].node, dead_after_ms, now)
+            served.is_some_and(|served| served >= ms(within_ms))
+                && !self.has_recent_mismatch(state.devices()[device].node, within_ms, now)
         };
         let unheard = group.in_sync.iter().filter(|device| !is_live(device));
         let is_lost = |device: &&DeviceId| self.time_since_seen(device, now) >= self.timeout;
@@ -565,11 +584,11 @@ impl Observations {
 
     /// Whether a client has the volume attached for a VM and has reported recently. Call this after
     /// [`follow`](Self::follow), which drops the reports of earlier clients.
-    pub(super) fn has_reporting_guest(&self, id: VolumeId, volume: &Volume, now: Time) -> bool {
+    pub(super) fn has_reporting_guest(&self, id: VolumeId, volume: &Volume, state: &State, now: Time) -> bool {
         volume.is_held_for_guest()
             && self
                 .reported_at(id)
-                .is_some_and(|at| now.saturating_since(at) < ms(HOLDER_SILENCE_MS))
+                .is_some_and(|at| now.saturating_since(at) < ms(state.settings().dead_after_ms))
     }
 
     /// Whether the replicas of `volume` may differ and no ordinary client will reconcile them, so that a storage node

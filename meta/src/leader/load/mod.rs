@@ -2,10 +2,11 @@
 //! operators: placement and healing do not use it.
 //!
 //! Reading order: this file (stored samples), `history` (the last hour), `speed` (detecting slow devices), `diagnose`
-//! (diagnosing slow volumes).
+//! (diagnosing slow volumes), `latency` (detecting them).
 
 pub(crate) mod diagnose;
 pub(crate) mod history;
+pub(crate) mod latency;
 mod reports;
 pub(crate) mod speed;
 #[cfg(test)]
@@ -21,10 +22,11 @@ use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::time::Time;
 
 use self::history::{History, Sums};
+use self::latency::{LatencyTracker, SlowPeriod};
 use self::speed::{PeerBaselines, SpeedTracker};
 use crate::limits::{
     LOAD_DEVICE_HISTORIES_MAX, LOAD_SAMPLES_PER_SECOND, LOAD_SWEEP_INTERVAL, LOAD_VOLUME_HISTORIES_MAX,
-    LOAD_VOLUMES_MAX,
+    LOAD_VOLUMES_MAX, SLOW_KEPT,
 };
 use crate::state::profiles::Medium;
 
@@ -35,6 +37,7 @@ pub(crate) struct Load {
     volumes: BTreeMap<VolumeId, (VolumeSample, Time)>,
     devices: BTreeMap<DeviceId, (DeviceSample, Time)>,
     pub(crate) speeds: BTreeMap<DeviceId, SpeedTracker>,
+    latencies: BTreeMap<VolumeId, LatencyTracker>,
     peers: PeerBaselines,
     pub(crate) cluster: History,
     pub(crate) volume_histories: BTreeMap<VolumeId, History>,
@@ -85,6 +88,7 @@ impl Load {
         sample.paths.retain(|path| diagnose::device_of(path).is_some());
         // Copy instead of truncating, so that the stored vector has no spare capacity.
         sample.paths = sample.paths.iter().take(LOAD_PATHS_MAX).cloned().collect();
+        self.track_latency(now, &sample);
         self.cluster.add(now, sample.span_ms, [sample.read, sample.write]);
         if self.volume_histories.len() < LOAD_VOLUME_HISTORIES_MAX || self.volume_histories.contains_key(&id) {
             self.volume_histories
@@ -95,6 +99,25 @@ impl Load {
         if self.volumes.len() < LOAD_VOLUMES_MAX || self.volumes.contains_key(&id) {
             self.volumes.insert(id, (sample, now));
         }
+    }
+
+    fn track_latency(&mut self, now: Time, sample: &VolumeSample) {
+        let id = VolumeId(sample.volume_id);
+        let has_room = self.latencies.len() < LOAD_VOLUMES_MAX;
+        let Some(mut tracker) = self.latencies.get(&id).copied().or(has_room.then(Default::default)) else {
+            return;
+        };
+        tracker.period.take_if(|it| !self.is_fresh(now)(it.last_at));
+        let devices = || sample.paths.iter().filter_map(diagnose::device_of).collect();
+        tracker.record(now, sample, || diagnose::causes(self, now, sample, &devices()));
+        self.latencies.insert(id, tracker);
+    }
+
+    /// Iterates over the volumes whose I/O is far slower than usual. They may have been deleted since.
+    pub(crate) fn slow_volumes(&self, now: Time) -> impl Iterator<Item = (VolumeId, SlowPeriod)> {
+        let is_fresh = self.is_fresh(now);
+        let periods = self.latencies.iter().filter_map(|(id, it)| Some((*id, it.period?)));
+        periods.filter(move |(_, period)| is_fresh(period.last_at))
     }
 
     pub(crate) fn record_device(
@@ -172,6 +195,8 @@ impl Load {
         self.devices.retain(|_, (_, at)| is_fresh(*at));
         self.speeds
             .retain(|id, _| self.devices.contains_key(id) || medium(id).is_some());
+        self.latencies
+            .retain(|_, it| now.saturating_since(it.updated_at) < SLOW_KEPT);
         self.device_histories.retain(|_, history| !history.is_expired(now));
         self.peers = PeerBaselines::of(
             self.devices

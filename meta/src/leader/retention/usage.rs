@@ -7,6 +7,7 @@ use cairn_proto::time::Time;
 
 use crate::limits::{GROWTH_HALF_LIFE_MS, LEAVING_REPLICAS_MAX};
 use crate::state::State;
+use crate::state::space::Fullness;
 use crate::state::watchlist::SweepCursor;
 
 /// Space that one snapshot, or the volume's current contents, uses in one replica.
@@ -84,7 +85,8 @@ impl Usage {
                 views.iter().map(|(_, bytes)| *bytes).sum::<ViewBytes>().new,
             );
         }
-        if is_in_sync && views.len() <= state.volumes()[&id.volume].history.table.views().len() + 1 {
+        let is_short = self.is_short_of_writes(state, device, id, &views);
+        if is_in_sync && !is_short && views.len() <= state.volumes()[&id.volume].history.table.views().len() + 1 {
             let before = self.of_group(id).or(self.has_full_report(device).then_some(0));
             self.groups.insert(id, views);
             self.tenants.record(state, id, self.of_group(id).unwrap_or(0));
@@ -96,6 +98,29 @@ impl Usage {
             *growth = growth.at(now);
             growth.bytes = growth.bytes.saturating_add(grown);
         }
+    }
+
+    /// Returns whether `views` may be smaller than the group's known usage only because `device` is too full to accept
+    /// writes. Such a replica stays in sync while its guest is idle, and its report would hide those of the complete
+    /// replicas. If the group has really shrunk, the member with more room reports that too.
+    fn is_short_of_writes(&self, state: &State, device: &DeviceId, id: GroupId, views: &[(Layer, ViewBytes)]) -> bool {
+        let Some(known) = self.groups.get(&id) else {
+            return false;
+        };
+        let is_closed = |id: &DeviceId| {
+            state
+                .devices()
+                .get(id)
+                .is_some_and(|it| it.fullness() >= Fullness::Closed)
+        };
+        let total = |views: &[(Layer, ViewBytes)]| views.iter().map(|(_, bytes)| *bytes).sum::<ViewBytes>().new;
+        is_closed(device)
+            && !state.groups()[&id].in_sync.iter().all(is_closed)
+            && known
+                .iter()
+                .map(|(layer, _)| layer)
+                .eq(views.iter().map(|(layer, _)| layer))
+            && total(views) < total(known)
     }
 
     /// Records that the replica of group `id`, of `bytes` bytes, may be moving off `device`, so that its space there
@@ -161,6 +186,16 @@ impl Usage {
         Some(views.sum::<ViewBytes>().new)
     }
 
+    /// Like [`of_group`](Self::of_group), but returns 0 for a group that is missing from the complete report of one of
+    /// its in-sync devices, because it was never written.
+    pub(crate) fn known_bytes(&self, state: &State, id: GroupId) -> Option<u64> {
+        let is_unwritten = || {
+            let mut members = state.groups().get(&id)?.in_sync.iter();
+            members.any(|device| self.has_full_report(device)).then_some(0)
+        };
+        self.of_group(id).or_else(is_unwritten)
+    }
+
     /// Returns the reported size in bytes of group `id`, capped at the used bytes of its fullest in-sync device plus 1
     /// % of that device's capacity (to allow for reporting delay). The cap keeps an exaggerated last report from a lost
     /// node from making the group seem too large for any spare device. `None` if no size was reported.
@@ -215,7 +250,29 @@ mod tests {
     use cairn_proto::ids::GroupIndex;
 
     use super::*;
+    use crate::leader::testing::Rig;
     use crate::state::tests::{Fixture, GIB, create, device};
+
+    #[test]
+    fn a_full_device_that_lacks_writes_does_not_lower_the_usage() {
+        let mut rig = Rig::new(3);
+        rig.apply(create("v", GIB));
+        rig.disk(1).used_bytes = rig.state().devices()[&device(1)].capacity_bytes;
+        rig.pass(5);
+        let group = GroupId {
+            volume: VolumeId(1),
+            index: GroupIndex(0),
+        };
+        let mut usage = Usage::default();
+        let mut report = |number, new| {
+            let views = vec![(Layer(0), ViewBytes { new, exclusive: new })];
+            usage.record(rig.state(), &device(number), group, views, Time::ZERO);
+            usage.of_group(group)
+        };
+        assert_eq!(report(2, 100), Some(100));
+        assert_eq!(report(1, 60), Some(100));
+        assert_eq!(report(2, 40), Some(40), "a discard counts");
+    }
 
     #[test]
     fn one_copy_in_sync_counts_and_silence_is_not_zero() {

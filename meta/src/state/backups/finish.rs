@@ -180,7 +180,7 @@ impl State {
             volume: VolumeRef::Id(id),
             name: Some(target.to_string()),
             force: true,
-            waits_when_full: None,
+            on_full: None,
             profile: None,
             description: None,
             labels: BTreeMap::new(),

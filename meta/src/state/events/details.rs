@@ -13,7 +13,9 @@ use super::EventKind;
 use super::variants::{Truncate, truncate_fields, variants};
 use crate::state::backups::JobKind;
 use crate::state::codec::record;
+use crate::state::guest_errors::ErrorCause;
 use crate::state::model::Holder;
+use crate::state::notifications::{ProblemKey, ReceiverKind};
 use crate::state::profiles::Medium;
 use crate::state::tenants::Quotas;
 
@@ -64,7 +66,7 @@ variants! {
         VolumeRenamed { old_name: String } = 4,
         VolumeProfileSet { profile: String } = 5,
         VolumeProfileCleared = 6,
-        VolumeOnFullSet { waits: bool } = 7,
+        VolumeOnFullSet { value: String } = 7,
         VolumeLabelsSet = 8,
         VolumeDescriptionSet = 9,
         VolumeSchedulesSet = 10,
@@ -86,9 +88,14 @@ variants! {
         RollbackTookOver = 25,
         /// `guest` is `None` for the target of a live migration, which has no description yet.
         GuestEvicted { guest: Option<String> } = 26,
+        GuestRefused { guest: String, owner: String } = 195,
+        TcpTakeoverSet { is_allowed: bool } = 196,
         /// `report` is the leader's description of the wait, from the command.
         GuestWaits { report: String } = 27,
         MoreGuestsWait { volumes: u64 } = 28,
+        GuestErrors { guest: String, cause: ErrorCause } = 174,
+        MoreGuestErrors { guests: u64 } = 175,
+        GuestErrorsAcknowledged { errors: u64 } = 176,
         RepairWorkerBegan { worker: ClientName } = 29,
         RepairWorkerDone { worker: ClientName } = 30,
         Probed { reader: String } = 31,
@@ -141,6 +148,10 @@ variants! {
         ScheduleRemoved { schedule: String } = 76,
         ProblemMuted { problem: String, until_ms: u64, reason: String } = 77,
         MuteEnded { problem: String, reason: String } = 78,
+        ProblemStarted { problem: ProblemKey, message: String } = 230,
+        ProblemEnded { problem: ProblemKey } = 231,
+        ReceiverAdded { receiver: String, kind: ReceiverKind } = 232,
+        ReceiverRemoved { receiver: String } = 233,
         ProfileSet { profile: String, is_new: bool } = 79,
         ProfileDeleted { profile: String } = 80,
         TenantSet { is_new: bool, quotas: Quotas, limits: Qos } = 81,
@@ -215,6 +226,7 @@ variants! {
 truncate_fields! {
     DeviceName { host path }
     ClientName { host }
+    ProblemKey { code subject }
     JobName { store volume backup target }
 }
 
@@ -224,6 +236,7 @@ impl Truncate for u8 {}
 impl Truncate for u32 {}
 impl Truncate for u64 {}
 impl Truncate for CommitSeq {}
+impl Truncate for ErrorCause {}
 impl Truncate for EventKind {}
 impl Truncate for Fingerprint {}
 impl Truncate for GroupIndex {}
@@ -231,6 +244,7 @@ impl Truncate for Level {}
 impl Truncate for Medium {}
 impl Truncate for Qos {}
 impl Truncate for Quotas {}
+impl Truncate for ReceiverKind {}
 impl Truncate for Roles {}
 impl Truncate for Vec<GroupIndex> {}
 impl Truncate for VolumeId {}
@@ -278,7 +292,11 @@ impl EventDetails {
             Self::Detached { .. } => EventKind::Detached,
             Self::ClientTookOver { .. } | Self::GuestTookOver { .. } | Self::RollbackTookOver => EventKind::TakenOver,
             Self::GuestEvicted { .. } => EventKind::GuestEvicted,
+            Self::GuestRefused { .. } => EventKind::GuestRefused,
+            Self::TcpTakeoverSet { .. } => EventKind::VolumeSet,
             Self::GuestWaits { .. } | Self::MoreGuestsWait { .. } => EventKind::GuestWaits,
+            Self::GuestErrors { .. } | Self::MoreGuestErrors { .. } => EventKind::GuestErrors,
+            Self::GuestErrorsAcknowledged { .. } => EventKind::GuestErrorsAcknowledged,
             Self::RepairWorkerBegan { .. } => EventKind::RepairWorkerBegan,
             Self::RepairWorkerDone { .. } => EventKind::RepairWorkerDone,
             Self::Probed { .. } => EventKind::Probed,
@@ -328,6 +346,10 @@ impl EventDetails {
             | Self::ScheduleRemoved { .. } => EventKind::SettingChanged,
             Self::ProblemMuted { .. } => EventKind::ProblemMuted,
             Self::MuteEnded { .. } => EventKind::MuteEnded,
+            Self::ProblemStarted { .. } => EventKind::ProblemStarted,
+            Self::ProblemEnded { .. } => EventKind::ProblemEnded,
+            Self::ReceiverAdded { .. } => EventKind::ReceiverAdded,
+            Self::ReceiverRemoved { .. } => EventKind::ReceiverRemoved,
             Self::ProfileSet { .. } | Self::ProfileDeleted { .. } => EventKind::ProfileChanged,
             Self::TenantSet { .. } | Self::TenantDeleted => EventKind::TenantChanged,
             Self::TenantFull { .. } => EventKind::TenantFull,

@@ -60,11 +60,7 @@ impl fmt::Display for Message<'_> {
             VolumeRenamed { old_name } => write!(f, "volume `{old_name}` renamed to `{volume}`"),
             VolumeProfileSet { profile } => write!(f, "volume `{volume}` now uses profile `{profile}`"),
             VolumeProfileCleared => write!(f, "volume `{volume}` no longer has a profile"),
-            VolumeOnFullSet { waits } => write!(
-                f,
-                "volume `{volume}` now has `on_full = {}`",
-                if *waits { "wait" } else { "error" }
-            ),
+            VolumeOnFullSet { value } => write!(f, "volume `{volume}` now has `on_full = {value}`"),
             VolumeLabelsSet => write!(f, "labels of volume `{volume}` changed"),
             VolumeDescriptionSet => write!(f, "description of volume `{volume}` changed"),
             VolumeSchedulesSet => write!(f, "schedules of volume `{volume}` changed"),
@@ -105,6 +101,20 @@ impl fmt::Display for Message<'_> {
             ClientTookOver { client, previous } => write!(f, "{client} took over volume `{volume}` from {previous}"),
             GuestTookOver { guest, previous } => write!(f, "{guest} took over volume `{volume}` from {previous}"),
             RollbackTookOver => write!(f, "guest evicted from volume `{volume}` by a forced rollback"),
+            GuestRefused { guest, owner } => write!(
+                f,
+                "{guest} was refused, because volume `{volume}` is in use by {owner}: stop that guest, or evict it \
+                 with `cairn volume evict {volume}`"
+            ),
+            TcpTakeoverSet { is_allowed: true } => {
+                write!(f, "guests over TCP may now take volume `{volume}` from a running guest")
+            }
+            TcpTakeoverSet { is_allowed: false } => {
+                write!(
+                    f,
+                    "guests over TCP may no longer take volume `{volume}` from a running guest"
+                )
+            }
             GuestEvicted { guest } => write!(
                 f,
                 "{} evicted from volume `{volume}`",
@@ -112,6 +122,20 @@ impl fmt::Display for Message<'_> {
             ),
             GuestWaits { report } => f.write_str(report),
             MoreGuestsWait { volumes } => write!(f, "guest I/O is stalled on {volumes} more volumes"),
+            GuestErrors { guest, cause } => {
+                write!(
+                    f,
+                    "{guest} got an I/O error on volume `{volume}`, because {}",
+                    cause.describe()
+                )
+            }
+            MoreGuestErrors { guests } => write!(f, "{guests} more guests got I/O errors"),
+            GuestErrorsAcknowledged { errors } => {
+                write!(
+                    f,
+                    "the guest I/O errors of volume `{volume}` were acknowledged ({errors} in total)"
+                )
+            }
             RepairWorkerBegan { worker } => write!(f, "repair worker {worker} attached volume `{volume}`"),
             RepairWorkerDone { worker } => write!(f, "repair worker {worker} finished and detached volume `{volume}`"),
             Probed { reader } => write!(
@@ -226,6 +250,10 @@ impl fmt::Display for Message<'_> {
                 reason,
             } => write!(f, "health problem `{problem}` muted until {}: {reason}", utc(*until_ms)),
             MuteEnded { problem, reason } => write!(f, "health problem `{problem}` is no longer muted: {reason}"),
+            ProblemStarted { problem, message } => write!(f, "problem `{problem}` started: {message}"),
+            ProblemEnded { problem } => write!(f, "problem `{problem}` ended"),
+            ReceiverAdded { receiver, kind } => write!(f, "{} receiver `{receiver}` added", kind.as_str()),
+            ReceiverRemoved { receiver } => write!(f, "receiver `{receiver}` removed"),
             ProfileSet { profile, is_new } => write!(f, "profile `{profile}` {}", created_or_changed(*is_new)),
             ProfileDeleted { profile } => write!(f, "profile `{profile}` deleted"),
             TenantSet { is_new, quotas, limits } => write!(

@@ -108,7 +108,7 @@ fn groups_are_named_in_runs() {
 #[test]
 fn a_flood_pushes_out_only_its_own_older_events() {
     let mut state = State::default();
-    let count = EVENTS_STORED_MAX as u64 + 1;
+    let count = LEVEL_1_EVENTS_STORED_MAX as u64 + 1;
     for id in 1..=count {
         let kind = if id == 1 {
             EventKind::VolumeDeleted
@@ -129,4 +129,24 @@ fn a_flood_pushes_out_only_its_own_older_events() {
             .events()
             .all(|(_, event)| event.message().len() <= TEXT_BYTES_MAX * 2)
     );
+}
+
+#[test]
+fn routine_events_evict_no_other_event_of_the_same_caller() {
+    let mut state = State {
+        feature_level: EVENT_FIELDS_LEVEL,
+        ..State::default()
+    };
+    let rare = [EventKind::TakenOver, EventKind::Ejected];
+    let routine = [EventKind::Attached, EventKind::Detached, EventKind::Probed];
+    for kind in rare
+        .into_iter()
+        .chain(routine.into_iter().cycle().take(2 * EVENTS_STORED_MAX))
+    {
+        let text = String::new();
+        state.log_event(Event::new(1, EventDetails::Text { kind, text }));
+    }
+    assert!(state.events().count() <= EVENTS_STORED_MAX);
+    let kept = state.events().filter(|(_, it)| it.severity() > Severity::Routine);
+    assert_eq!(Vec::from_iter(kept.map(|(_, it)| it.kind)), rare);
 }

@@ -52,7 +52,7 @@ impl Story {
 
     /// Applies the command, and checks the encodings on its way.
     fn send(&mut self, command: &ClaimVolume) -> Verdict {
-        let wire = internal::ClaimVolumeRequest::of(None, command.claim.clone());
+        let wire = internal::ClaimVolumeRequest::of(None, command.claim.clone(), ClaimTerms::default());
         assert_eq!(wire.to_claim().as_ref(), Some(&command.claim));
         let logged = Logged {
             by: None,
@@ -337,6 +337,115 @@ fn an_eviction_outlasts_a_renewal_and_spares_the_next_guest() {
     assert_eq!(story.refusal(evict), Some(Code::StaleGeneration));
 }
 
+impl Story {
+    fn arbitrate(&mut self, claim: Claim, terms: ClaimTerms, liveness: Liveness) -> Verdict {
+        let wire = internal::ClaimVolumeRequest::of(None, claim.clone(), terms);
+        assert_eq!(wire.terms(), terms);
+        let command = ArbitrateClaim {
+            liveness,
+            turn: claim.turn,
+            ..ArbitrateClaim::new(by_name("v"), claim, terms)
+        };
+        let Ok(Outcome::ClaimDecided(ruling)) = self.fixture.apply(command) else {
+            panic!("the claim got no ruling")
+        };
+        assert_eq!(
+            internal::ClaimVolumeResponse::from(ruling.clone()).to_ruling().as_ref(),
+            Some(&ruling)
+        );
+        ruling.verdict
+    }
+
+    fn count_refusals(&self) -> usize {
+        self.fixture
+            .0
+            .events()
+            .filter(|(_, event)| event.kind == EventKind::GuestRefused)
+            .count()
+    }
+}
+
+#[test]
+fn a_connecting_guest_is_refused_without_a_trace_unless_the_volume_allows_tcp_takeovers() {
+    let mut story = Story::new();
+    story.fixture.0.feature_level = ARBITRATION_LEVEL;
+    story.ask(1, 1, ClaimKind::Take);
+    let before = story.guests();
+    let tcp = ClaimTerms {
+        is_tcp: true,
+        ..ClaimTerms::default()
+    };
+    let connecting = ClaimTerms {
+        is_connecting: true,
+        ..tcp
+    };
+    let query = story.claim(2, 2, ClaimKind::Query).claim;
+    let busy = "volume `v` is in use by VM1: stop the guest first, or evict it with `cairn volume evict v`";
+    for (liveness, verdict) in [
+        (Liveness::Unknown, Verdict::Contested),
+        (Liveness::Alive, Verdict::Busy(busy.into())),
+        (Liveness::Alive, Verdict::Busy(busy.into())),
+        (Liveness::Dead, Verdict::NotGranted),
+    ] {
+        assert_eq!(story.arbitrate(query.clone(), connecting, liveness), verdict);
+    }
+    assert_eq!((story.guests(), story.count_refusals()), (before, 1));
+
+    let allow = SetTcpTakeover {
+        volume: by_name("v"),
+        is_allowed: true,
+    };
+    assert_eq!(story.refusal(allow), None);
+    assert_eq!(State::decode(&story.fixture.0.encode()).as_ref(), Ok(&story.fixture.0));
+    let local = story.claim(2, 3, ClaimKind::Take).claim;
+    assert!(matches!(
+        story.arbitrate(local, ClaimTerms::default(), Liveness::Alive),
+        Verdict::Busy(_)
+    ));
+    let remote = story.claim(2, 2, ClaimKind::Take).claim;
+    assert_eq!(story.arbitrate(remote, tcp, Liveness::Alive), Verdict::Granted);
+    assert_eq!(
+        story.refusal(DeleteVolume {
+            volume: by_name("v"),
+            force: true
+        }),
+        None
+    );
+    assert!(story.fixture.0.tcp_takeovers.is_empty());
+}
+
+#[test]
+fn guests_without_a_name_differ_by_export_and_address() {
+    let mut story = Story::new();
+    let mut take = |run, address| {
+        let mut claim = story.claim(run, 0, ClaimKind::Take).claim;
+        claim.guest.family = Some(Family([address; 16]));
+        story.arbitrate(claim, ClaimTerms::default(), Liveness::Alive) == Verdict::Granted
+    };
+    assert_eq!(
+        [take(1, 1), take(1, 2), take(2, 1), take(3, 1)],
+        [true, false, false, true]
+    );
+}
+
+/// Guests 2 and 3 have one UUID, and guest 4 has another.
+#[test]
+fn an_incoming_vm_follows_only_its_own_family() {
+    let mut story = Story::new();
+    story.ask(1, 2, ClaimKind::Take);
+    let incoming = ClaimTerms {
+        is_incoming: true,
+        ..ClaimTerms::default()
+    };
+    let mut claim = |guest, kind| {
+        let claim = story.claim(2, guest, kind).claim;
+        story.arbitrate(claim, incoming, Liveness::Alive)
+    };
+    assert!(matches!(claim(4, ClaimKind::Read), Verdict::Busy(_)));
+    assert_eq!(claim(3, ClaimKind::Read), Verdict::Following);
+    assert_eq!(claim(3, ClaimKind::Take), Verdict::Granted);
+}
+
 /// What a claim of a block device may do while nobody is dead.
 fn check_device(before: &Guests, claim: &Claim, verdict: &Verdict, after: &Guests) {
     let name = claim.guest.name;
@@ -413,7 +522,7 @@ fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, a
             assert!(before.lost_names().contains(&name) || (claim.rings.is_some() && claim.rings != before.handover));
             assert_eq!(after.guest, before.guest);
         }
-        Verdict::Following | Verdict::Busy(_) => panic!("{verdict:?} is only for block devices"),
+        Verdict::Following | Verdict::Busy(_) | Verdict::Contested => panic!("{verdict:?} needs feature level 2"),
         Verdict::NotGranted => assert_eq!(after.turn, before.turn),
     }
 }

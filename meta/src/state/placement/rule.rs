@@ -27,6 +27,8 @@ pub(crate) enum Obstacle {
     NoRoom,
     Floors,
     Down,
+    /// A failing network path would keep the replica from being filled.
+    Unreachable,
     Draining,
     NoWeight,
     NoGain,
@@ -47,6 +49,7 @@ impl Obstacle {
             Obstacle::NoRoom => ("no-room", "without enough free space"),
             Obstacle::Floors => ("floors", "without spare IOPS for the volume's floor"),
             Obstacle::Down => ("down", "down or in maintenance"),
+            Obstacle::Unreachable => ("unreachable", "behind a failing network path"),
             Obstacle::Draining => ("draining", "draining"),
             Obstacle::NoWeight => ("weight", "at weight 0"),
             Obstacle::NoGain => ("no-gain", "too full for the move to improve the balance"),

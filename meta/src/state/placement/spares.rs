@@ -9,10 +9,14 @@ use crate::limits::{CLOSED_PERCENT, COPYSETS_PER_DEVICE, FULL_PERCENT, PLACEMENT
 use crate::state::model::{Device, DeviceState, Group, State};
 use crate::state::space::{Fullness, percent};
 
+/// A condition on a replica of a group on a device.
+type ReplicaFilter<'a> = dyn Fn(GroupId, &DeviceId) -> bool + 'a;
+
 /// Finds devices that can replace members of groups. A search visits only as many devices as it needs.
 pub(crate) struct SpareSelector<'a> {
     state: &'a State,
     is_down: Box<dyn Fn(&DeviceId) -> bool + 'a>,
+    is_unreachable: Box<ReplicaFilter<'a>>,
     reported_bytes: Box<dyn Fn(GroupId) -> Option<u64> + 'a>,
     /// Bytes of the replicas that each device is receiving or has just been assigned. The device's reported
     /// `used_bytes` may not include any of them yet.
@@ -36,6 +40,7 @@ struct IncomingBytes {
 
 /// The requirements for a spare device that is to replace one member of a replica group.
 pub(crate) struct Vacancy<'a> {
+    group: GroupId,
     rule: PlacementRule<'a>,
     /// The in-sync and joining members that remain in the group.
     members: Vec<DeviceId>,
@@ -86,11 +91,24 @@ impl<'a> SpareSelector<'a> {
         SpareSelector {
             state,
             is_down: Box::new(is_down),
+            is_unreachable: Box::new(|_, _| false),
             reported_bytes: Box::new(reported_bytes),
             incoming,
             failed_searches: BTreeMap::new(),
             searches: 0,
         }
+    }
+
+    /// Makes the selector skip each device on which a failing network path would keep a group's replica from being
+    /// filled. That depends on the group's client, so the cache of failed searches does not cover it.
+    pub(crate) fn avoiding(mut self, is_unreachable: impl Fn(GroupId, &DeviceId) -> bool + 'a) -> SpareSelector<'a> {
+        self.is_unreachable = Box::new(is_unreachable);
+        self
+    }
+
+    /// Whether a device that a search has found is also new to the group of `vacancy`, and reachable for it.
+    fn suits_group(&self, vacancy: &Vacancy<'a>, id: &DeviceId) -> bool {
+        vacancy.is_new(id) && !(self.is_unreachable)(vacancy.group, id)
     }
 
     /// Returns the requirements for a device to replace the member `leaving` of group `id`.
@@ -114,7 +132,8 @@ impl<'a> SpareSelector<'a> {
     /// function alone defines which devices are eligible.
     pub(crate) fn check_eligible(&self, vacancy: &Vacancy<'a>, id: &DeviceId) -> Result<(), Obstacle> {
         Obstacle::Member.when(!vacancy.is_new(id))?;
-        self.check_device_fit(vacancy, id, &self.state.devices[id])
+        self.check_device_fit(vacancy, id, &self.state.devices[id])?;
+        Obstacle::Unreachable.when((self.is_unreachable)(vacancy.group, id))
     }
 
     fn check_device_fit(&self, vacancy: &Vacancy<'a>, id: &DeviceId, device: &Device) -> Result<(), Obstacle> {
@@ -194,7 +213,7 @@ impl<'a> SpareSelector<'a> {
         let vacancy = self.vacancy(id, lost);
         self.search_once(&vacancy, &|_| true)
             .iter()
-            .any(|id| vacancy.is_new(id))
+            .any(|id| self.suits_group(&vacancy, id))
     }
 
     /// Reserves space on the device `spare` for the replica that it will take over, as described by `vacancy`, so that
@@ -250,18 +269,21 @@ impl<'a> SpareSelector<'a> {
     }
 
     fn reserve_best(&mut self, vacancy: &Vacancy<'a>, found: Vec<DeviceId>) -> Option<DeviceId> {
-        let best = found.into_iter().filter(|id| vacancy.is_new(id)).min_by_key(|id| {
-            let device = &self.state.devices[id];
-            let duties = self.state.device_entry(id);
-            let promised = self.state.promised_bytes(id) + self.incoming.get(id).map_or(0, |it| it.promised_bytes);
-            (
-                duties.copysets.len() >= COPYSETS_PER_DEVICE && !self.is_known_set(vacancy, id),
-                Site::on(self.state, device.node, id).map(|site| site.nearest(&vacancy.sites)),
-                device.fullness(),
-                load(device, promised),
-                *id,
-            )
-        })?;
+        let best = found
+            .into_iter()
+            .filter(|id| self.suits_group(vacancy, id))
+            .min_by_key(|id| {
+                let device = &self.state.devices[id];
+                let duties = self.state.device_entry(id);
+                let promised = self.state.promised_bytes(id) + self.incoming.get(id).map_or(0, |it| it.promised_bytes);
+                (
+                    duties.copysets.len() >= COPYSETS_PER_DEVICE && !self.is_known_set(vacancy, id),
+                    Site::on(self.state, device.node, id).map(|site| site.nearest(&vacancy.sites)),
+                    device.fullness(),
+                    load(device, promised),
+                    *id,
+                )
+            })?;
         self.reserve(vacancy, best);
         Some(best)
     }
@@ -298,6 +320,7 @@ impl<'a> Vacancy<'a> {
         // If the leaving replica is the only one, bound its size by the usage of its own device.
         let bytes = bytes_at_most(state, id, if without.in_sync.is_empty() { now } else { without });
         Vacancy {
+            group: id,
             rule,
             sites: members.iter().filter_map(|id| Site::of(state, id)).collect(),
             members,

@@ -8,6 +8,7 @@ mod heartbeats;
 mod incarnation;
 mod level;
 mod pages;
+mod paths;
 mod snapshots;
 mod watch;
 

@@ -43,6 +43,14 @@ impl MetaClient {
     }
 
     all_pages! {
+        /// Lists all volumes whose guests are blocked or have received I/O errors.
+        all_affected_volumes() -> ListAffectedVolumesResponse = list_affected_volumes.volumes,
+        |last| ListAffectedVolumesRequest {
+            after: last.map_or(0, |it: &AffectedVolume| it.volume_id),
+        }
+    }
+
+    all_pages! {
         /// Lists all volumes in the trash.
         all_trash() -> ListTrashResponse = list_trash.volumes, |last| ListTrashRequest {
             after: last.map_or(0, |it: &Volume| it.id),

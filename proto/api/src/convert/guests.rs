@@ -1,7 +1,7 @@
 //! Protobuf conversions for guests, claims (an export's request for a volume on behalf of a guest) and rulings (meta's
 //! responses).
 
-use cairn_proto::guests::{Claim, ClaimKind, Guest, Ruling, Verdict};
+use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Ruling, Verdict};
 use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestTurn, RingPosition};
 
 use crate::{Code, admin, internal};
@@ -35,7 +35,7 @@ impl admin::Guest {
 
 impl internal::ClaimVolumeRequest {
     /// Builds the protobuf request for `claim`, which asks the metadata service to let a VM or tool use `volume`.
-    pub fn of(volume: Option<admin::VolumeSelector>, claim: Claim) -> internal::ClaimVolumeRequest {
+    pub fn of(volume: Option<admin::VolumeSelector>, claim: Claim, terms: ClaimTerms) -> internal::ClaimVolumeRequest {
         internal::ClaimVolumeRequest {
             volume,
             number: claim.number.0,
@@ -47,6 +47,20 @@ impl internal::ClaimVolumeRequest {
             known_since: claim.known_since.0,
             rings: claim.rings.map(|rings| rings.0.to_vec()),
             may_wait: claim.may_wait,
+            forced: terms.is_forced,
+            incoming: terms.is_incoming,
+            tcp: terms.is_tcp,
+            connecting: terms.is_connecting,
+        }
+    }
+
+    /// Returns the circumstances of the claim.
+    pub fn terms(&self) -> ClaimTerms {
+        ClaimTerms {
+            is_forced: self.forced,
+            is_incoming: self.incoming,
+            is_tcp: self.tcp,
+            is_connecting: self.connecting,
         }
     }
 
@@ -74,6 +88,7 @@ impl From<Ruling> for internal::ClaimVolumeResponse {
             Verdict::ReadAlongside => ("beside", String::new()),
             Verdict::Following => ("following", String::new()),
             Verdict::Busy(reason) => ("busy", reason),
+            Verdict::Contested => ("contested", String::new()),
             Verdict::Lost(reason) => (Code::LostDisk.as_str(), reason),
             Verdict::NotGranted => ("nothing", String::new()),
         };
@@ -98,6 +113,7 @@ impl internal::ClaimVolumeResponse {
                 "beside" => Verdict::ReadAlongside,
                 "following" => Verdict::Following,
                 "busy" => Verdict::Busy(self.message),
+                "contested" => Verdict::Contested,
                 "nothing" => Verdict::NotGranted,
                 code if code == Code::LostDisk.as_str() => Verdict::Lost(self.message),
                 _ => return None,

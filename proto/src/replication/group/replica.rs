@@ -94,8 +94,8 @@ pub(super) struct Replica {
     pub(super) outstanding: usize,
     /// True if this member is sent no more writes for now, because too many await its response (rule 14).
     pub(super) behind: bool,
-    /// True if it has already been logged that this member is full.
-    pub(super) full_logged: bool,
+    /// Earliest time at which the member may be logged as full again.
+    pub(super) next_full_notice: Time,
     /// True if it has already been logged that this member has fallen behind.
     pub(super) behind_logged: bool,
     pub(super) health: Health,
@@ -169,7 +169,7 @@ impl Replica {
             lag_bytes: 0,
             outstanding: 0,
             behind: false,
-            full_logged: false,
+            next_full_notice: Time::ZERO,
             behind_logged: false,
             health: Health::default(),
         }
@@ -204,7 +204,7 @@ impl Replica {
             lag_ops: self.lag_ops,
             lag_bytes: self.lag_bytes,
             outstanding: self.outstanding,
-            full_logged: self.full_logged,
+            next_full_notice: self.next_full_notice,
             behind_logged: self.behind_logged,
             health: self.health,
             ..Replica::new(self.member, self.role, limits)

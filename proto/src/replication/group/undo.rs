@@ -14,7 +14,7 @@ use crate::message::{Blocks, Message, Read, ReadResponse, WriteData};
 use crate::replication::api::{Notice, OpError};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
-use crate::replication::limits::FULL_REMEMBERED;
+use crate::replication::limits::{FULL_NOTICE_INTERVAL, FULL_REMEMBERED};
 use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::units::BlockRange;
 
@@ -250,9 +250,6 @@ impl Group {
 
     /// Handles the retry timer: resends rejected writes, and retries reads, copies and deferred operations.
     pub(crate) fn retry(&mut self, cx: &mut Context) {
-        for replica in self.replicas.values_mut() {
-            replica.full_logged = false;
-        }
         let mut again = false;
         for write in self.io.writes.values_mut() {
             if write.acknowledged || write.undo.is_some() {
@@ -284,8 +281,8 @@ impl Group {
 
     pub(super) fn log_full(&mut self, cx: &mut Context, slot: Slot) {
         let replica = &mut self.replicas[slot];
-        if !replica.full_logged {
-            replica.full_logged = true;
+        if cx.now >= replica.next_full_notice {
+            replica.next_full_notice = cx.now + FULL_NOTICE_INTERVAL;
             let device = cx.members[replica.member].device;
             let group = self.index;
             cx.notice(Notice::Full { group, device });

@@ -15,10 +15,11 @@ mod worker_pool;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_api::impairments::{self, OptionalPart};
 use cairn_proto::disk::{DiskCompletion, DiskOp};
 use cairn_proto::time::Time;
 use cairn_wire::busy_poll::BusyPoll;
@@ -88,10 +89,10 @@ impl Engine {
     /// whether to fall back from io_uring to worker threads, because the limit on locked memory may suffice for some
     /// io_uring instances and not for all.
     pub(super) fn new(setting: IoEngineSetting) -> Result<Engine, EngineError> {
-        static LOG_FALLBACK: Once = Once::new();
         let (backend, fallback) = Backend::new(setting)?;
         if let Some(reason) = fallback {
-            LOG_FALLBACK.call_once(|| tracing::warn!("falling back to the slower I/O engine `threads`: {reason}"));
+            let message = format!("falling back to the slower I/O engine `threads`: {reason}");
+            impairments::record(OptionalPart::IoUring, Err(message));
         }
         Ok(Engine {
             backend,

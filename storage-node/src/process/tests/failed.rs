@@ -90,7 +90,7 @@ async fn a_device_that_fails_writes_is_read_from_until_it_takes_them_and_is_open
 
 /// Lets the node serve until it is so far.
 async fn serve_until(node: &mut Node, is_so_far: impl Fn(&Device) -> bool) {
-    let mut reporter = Reporter::new(&node.config, node.meta.clone(), node.repair_tasks.clone());
+    let mut reporter = Reporter::new(&node.config, 1, node.meta.clone(), node.repair_tasks.clone());
     for _ in 0..60 {
         let ended = tokio::time::timeout(Duration::from_millis(300), node.serve(&mut reporter)).await;
         assert!(ended.is_err(), "{ended:?}");

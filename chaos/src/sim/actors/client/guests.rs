@@ -2,14 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairn_api::internal::ReportAttachmentsRequest;
+use cairn_client::core::api::{ErrorReport, MonitorEvent, WaitReport};
 use cairn_client::core::api::{Event, HeldVolume, MetaError, VolumeHandle};
 use cairn_client::fencing::api::{Arrival, ClaimMode, GuestAction, GuestEvent, PlugPolicy, SessionId};
+use cairn_client::volume::api::VolumeError;
 use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_meta::state::Outcome;
-use cairn_meta::state::command::{ClaimVolume, VolumeRef};
-use cairn_proto::guests::Guest;
+use cairn_meta::state::command::{ArbitrateClaim, VolumeRef};
+use cairn_proto::guests::{ClaimTerms, Guest};
 use cairn_proto::ids::{Family, GuestName, GuestTurn, RingPosition, VolumeId};
 
+use super::Wish;
 use super::{ClientActor, Ctx, Output, entries, guest_of};
 use crate::sim::msg::{Answer, Placed, Request};
 use crate::sim::names::Named;
@@ -23,6 +27,31 @@ pub(super) struct Guests {
     pub(super) migrating: BTreeSet<VolumeHandle>,
     /// Claims in flight, by call.
     pub(super) claims: BTreeMap<u64, VolumeId>,
+    /// Calls in flight that report blocked or failed I/O.
+    pub(super) reports: BTreeSet<u64>,
+    /// The volume of each handle whose guest is still there, and whether the guest reads a snapshot.
+    disks: BTreeMap<VolumeHandle, (VolumeId, bool)>,
+}
+
+impl Guests {
+    /// Tracks which disks have a guest, as the driver does with its frontends.
+    pub(super) fn follow(&mut self, command: &Wish) {
+        match command {
+            Wish::Open(handle, id) => self.disks.insert(*handle, (*id, false)),
+            Wish::OpenSnapshot(handle, snapshot) => self.disks.insert(*handle, (snapshot.id, true)),
+            Wish::Close(handle) => self.disks.remove(handle),
+            _ => None,
+        };
+    }
+}
+
+fn guest_named(named: &Named) -> Guest {
+    let description = format!("guest-{}", named.first_session);
+    Guest {
+        name: GuestName::of_id(&description),
+        description,
+        ..Guest::default()
+    }
 }
 
 /// Where the rings of this session stand at its end. No two sessions end at the same place.
@@ -35,34 +64,39 @@ impl ClientActor {
         let Some(named) = self.guests.named.get(&volume).copied() else {
             return;
         };
-        let words = format!("guest-{}", named.first_session);
-        let guest = Guest {
-            name: GuestName::of_id(&words),
-            description: words,
-            ..Guest::default()
-        };
+        let guest = guest_named(&named);
         let mut arrival = Arrival {
             guest,
             mode: ClaimMode::Direct,
             turn,
             is_marked: false,
             rings: named.source.map(|session| end_of_rings(session as u32)),
+            terms: ClaimTerms::default(),
         };
         if let Some((plug, family)) = self.guests.devices.remove(&volume) {
             (arrival.mode, arrival.guest.family) = (ClaimMode::Device(plug), family);
+            self.space.hiding.insert(volume);
             return self.core.handle(
                 ctx.now,
                 Event::Plugged(volume, SessionId(volume.0.into()), Box::new(arrival)),
             );
         }
+        arrival.terms.is_forced = named.is_forced;
         self.tell_gate(
             ctx,
             named.volume,
             GuestEvent::Arrived(SessionId(volume.0.into()), arrival),
         );
+        // Two guests in three use vhost-user, and the third uses NBD.
+        if named.first_session % 3 != 2 {
+            self.space.hiding.insert(volume);
+            self.core
+                .handle(ctx.now, Event::HidesNoSpace(named.volume, SessionId(volume.0.into())));
+        }
     }
 
     pub(super) fn submit(&mut self, ctx: &mut Ctx<'_>, volume: VolumeHandle, op: OpId, request: VolumeOp) {
+        self.space.note_submitted(ctx.now, volume, op);
         let event = match self.guests.named.contains_key(&volume) {
             true => Event::Request {
                 volume,
@@ -98,22 +132,44 @@ impl ClientActor {
 
     pub(super) fn do_for_gate(&mut self, ctx: &mut Ctx<'_>, id: VolumeId, action: GuestAction) {
         ctx.note(format_args!("volume {id}: {action:?}"));
-        if let GuestAction::Claim(claim) = action {
+        if let GuestAction::Claim(claim, terms) = action {
             let volume = VolumeRef::Id(id);
-            let call = self.call(
-                ctx,
-                Request::Command(
-                    ClaimVolume {
-                        volume,
-                        claim,
-                        dead: None,
-                    }
-                    .into(),
-                ),
-            );
+            let call = self.call(ctx, Request::Command(ArbitrateClaim::new(volume, claim, terms).into()));
             self.guests.claims.insert(call, id);
         } else if let GuestAction::Device(session, state) = action {
             ctx.out.push(Output::Device(VolumeHandle(session.0 as u32), state));
+        }
+    }
+
+    pub(super) fn guest_failed(&mut self, ctx: &mut Ctx<'_>, handle: VolumeHandle, error: VolumeError) {
+        let Some(&(volume, is_reader)) = self.guests.disks.get(&handle) else {
+            return;
+        };
+        let event = MonitorEvent::Failed {
+            volume,
+            guest: Box::new(self.guests.named.get(&handle).map(guest_named).unwrap_or_default()),
+            is_reader,
+            error,
+        };
+        self.core.handle(ctx.now, Event::Monitor(event));
+    }
+
+    pub(super) fn report_guests(&mut self, ctx: &mut Ctx<'_>, waits: &[WaitReport], errors: &[ErrorReport]) {
+        ctx.note(format_args!("reports {waits:?} {errors:?}"));
+        let request = ReportAttachmentsRequest {
+            client_id: self.client.0.to_vec(),
+            waits: waits.iter().map(WaitReport::to_message).collect(),
+            errors: errors.iter().map(|it| it.to_message(&ctx.me.to_string())).collect(),
+            ..Default::default()
+        };
+        let call = self.call(ctx, Request::Attachments(request));
+        self.guests.reports.insert(call);
+    }
+
+    pub(super) fn guests_reported(&mut self, ctx: &mut Ctx<'_>, response: Option<Answer>) {
+        if let Some(Answer::Attachments(response)) = response {
+            self.core
+                .handle(ctx.now, Event::Monitor(MonitorEvent::Settled(response.settled_errors)));
         }
     }
 

@@ -71,7 +71,8 @@ pub(super) fn lineage(signer: &Signer, id: VolumeId, volume: &Volume, ignores_li
         views: signer.views(id, volume.generation, volume.views()),
         origin_size: volume.history.origin.map(|origin| ByteSize(origin.size_bytes)),
         flattens: volume.history.flatten,
-        waits_when_full: volume.waits_when_full,
+        on_full: volume.on_full,
+        room: Vec::new(),
         rates: if ignores_limits {
             Default::default()
         } else {

@@ -6,25 +6,21 @@ use cairn_api::Code;
 use cairn_meta::convert;
 use cairn_meta::leader::Context;
 use cairn_meta::leader::snapshot_jobs::Progress;
+use cairn_meta::leader::twins::Sender;
 use cairn_meta::raft::RequestOutcome;
-use cairn_meta::state::access::Access;
+use cairn_meta::state::access::{Access, Caller};
 use cairn_meta::state::command::{Command, Logged, VolumeRef};
 use cairn_meta::state::model::{Device, Group, State};
 use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::ids::{DeviceId, Layer, NodeId, VolumeId};
 use cairn_proto::level::Level;
 
-use super::{MetaActor, Order, Waiter};
+use super::{MetaActor, Order, Waiter, credentials};
 use crate::sim::actors::hostile::INTRUDER;
-use crate::sim::actors::{Ctx, Output};
+use crate::sim::actors::{Ctx, Output, instance_id_of};
 use crate::sim::msg::{Answer, Msg, Placed, Request};
 use crate::sim::process::Process;
-
-/// Returns the permissions of every honest process. The simulator has no credentials, so all share one principal with
-/// an empty name, which may do everything.
-pub(in crate::sim::actors) fn access() -> Access {
-    cairn_meta::health::operator()
-}
+use crate::sim::twins::judge_admission;
 
 /// The next step for a request that the leader has accepted.
 #[expect(clippy::large_enum_variant, reason = "a step is carried out at once")]
@@ -39,7 +35,9 @@ impl MetaActor {
     pub(super) fn handle_request(&mut self, ctx: &mut Ctx<'_>, from: Process, id: u64, mut request: Request) {
         if let Some(lies) = self.lies.as_mut().filter(|_| self.node.is_ready_leader()) {
             let cx = Context::of(&self.node, ctx.now, ctx.unix_ms);
-            lies.intercept(ctx, &mut self.leader, &cx, &access(), from, &mut request);
+            if let Ok(access) = self.leader.admit(&cx, &credentials::caller(from)) {
+                lies.intercept(ctx, &mut self.leader, &cx, &access, from, &mut request);
+            }
         }
         match self.dispatch(ctx, from, &request) {
             Ok(Step::Respond(answer)) => ctx.send(from, Msg::Answer { id, answer }),
@@ -63,7 +61,7 @@ impl MetaActor {
         let progress = match order {
             _ if !cx.is_leader => return,
             Order::Job(request) => self.leader.submit_snapshot_job(&cx, None, request),
-            Order::Command(command) => match self.prepare(ctx, &access(), command) {
+            Order::Command(command) => match self.prepare(ctx, None, &cairn_meta::health::operator(), command) {
                 Ok(entry) => {
                     ctx.note(format_args!("proposes {:?}", entry.command));
                     return self.propose(Waiter::Order(number), entry);
@@ -79,15 +77,19 @@ impl MetaActor {
         }
     }
 
-    fn dispatch(&mut self, ctx: &Ctx<'_>, from: Process, request: &Request) -> Result<Step, Refusal> {
+    fn dispatch(&mut self, ctx: &mut Ctx<'_>, from: Process, request: &Request) -> Result<Step, Refusal> {
         let cx = Context::of(&self.node, ctx.now, ctx.unix_ms);
         let leader = &mut self.leader;
-        let mut access = access();
+        let caller = credentials::caller(from);
+        let mut access = leader
+            .admit(&cx, &caller)
+            .map_err(|unknown| cx.check_leader().err().unwrap_or(unknown))?;
         let level = ctx.levels.of(from);
         let mut command = match request {
             Request::Heartbeat(heartbeat) => {
                 let response = leader.handle_heartbeat(&cx, &access, &heartbeat.request, Vec::new())?;
                 let node = NodeId(heartbeat.request.node_id);
+                self.heartbeats.insert(node, cx.now);
                 for held in &heartbeat.held {
                     assert!(
                         !leader.observations().rules_out(node, held, cx.now),
@@ -104,6 +106,10 @@ impl MetaActor {
             Request::Attachments(reports) => {
                 let response = leader.handle_attachment_reports(&cx, &access, reports.clone())?;
                 return Ok(Step::Respond(Answer::Attachments(response)));
+            }
+            Request::Paths(report) => {
+                let response = leader.handle_path_report(&cx, &access, report)?;
+                return Ok(Step::Respond(Answer::Paths(response)));
             }
             Request::RepairTasks(name) => {
                 cx.check_leader()?;
@@ -123,24 +129,53 @@ impl MetaActor {
                 cx.check_leader()?;
                 leader.view(&cx).job_end_command(&access, result.as_ref().clone())?
             }
-            Request::Register(register, _) => register.clone().into(),
+            Request::Register(register, _) => {
+                let sender = Sender {
+                    instance_id: instance_id_of(from),
+                    ..Sender::default()
+                };
+                let mut screening = leader.screen_registration(&cx, &access, &sender, register)?;
+                // A simulated node has one device, so its registration is admitted or withheld as a whole.
+                if let Some((_, refusal)) = screening.withheld.pop() {
+                    return Err(refusal);
+                }
+                if from == Process::Twin {
+                    let node = cx
+                        .state
+                        .devices()
+                        .get(&register.devices[0].id)
+                        .map(|device| device.node);
+                    let heartbeat = node.and_then(|node| self.heartbeats.get(&node));
+                    let silence = heartbeat.map(|at| cx.now.saturating_since(*at));
+                    ctx.out
+                        .push(Output::TwinAdmitted(judge_admission(cx.state, register, silence)));
+                    return Ok(Step::Respond(Answer::Recorded));
+                }
+                screening.admitted.expect("no device is withheld").into()
+            }
             Request::Command(command) => command.clone(),
         };
         if matches!(&command, Command::Attach(attach) if attach.address == INTRUDER) {
             access.name = INTRUDER.to_string();
         }
         set_caller_level(&mut command, level);
-        self.prepare(ctx, &access, command).map(Step::Propose)
+        self.prepare(ctx, Some(caller), &access, command).map(Step::Propose)
     }
 
     /// Has the leader complete a caller's `command`, and stamps it with the cluster's time.
-    fn prepare(&mut self, ctx: &Ctx<'_>, access: &Access, mut command: Command) -> Result<Logged, Refusal> {
+    fn prepare(
+        &mut self,
+        ctx: &Ctx<'_>,
+        by: Option<Caller>,
+        access: &Access,
+        mut command: Command,
+    ) -> Result<Logged, Refusal> {
         let cx = Context::of(&self.node, ctx.now, ctx.unix_ms);
         cx.check_leader()?;
         self.leader.prepare_command(&cx, access, &mut command)?;
         Ok(Logged {
             time_ms: self.leader.view(&cx).clocks().stamp_ms(),
-            by: None,
+            by,
             command,
         })
     }
@@ -182,7 +217,12 @@ impl MetaActor {
         match request {
             Request::Volume(id) => match state.find(&VolumeRef::Id(id)) {
                 Err(refusal) if refusal.code == Code::Recovering => Err(refusal),
-                _ => Ok(Answer::Volume(placed(state, id))),
+                _ => {
+                    let room = self.leader.view(&cx).room_of(id);
+                    Ok(Answer::Volume(
+                        placed(state, id).map(|placed| Placed { room, ..placed }),
+                    ))
+                }
             },
             Request::Volumes => Ok(Answer::Volumes(
                 state
@@ -202,7 +242,8 @@ impl MetaActor {
             }
             Request::Inventory(page) => {
                 let proof = page.proof.as_ref().map(convert::found_volume).transpose()?;
-                let response = self.leader.handle_inventory(&cx, &access(), &page, proof.as_ref())?;
+                let access = self.leader.admit(&cx, &credentials::caller(Process::Node(0)))?;
+                let response = self.leader.handle_inventory(&cx, &access, &page, proof.as_ref())?;
                 Ok(Answer::Inventory(response))
             }
             other => unreachable!("{} is not a read", other.name()),
@@ -215,6 +256,8 @@ impl MetaActor {
             Code::NotLeader => Answer::NotLeader(self.node.status().leader.checked_sub(1).map(|index| index as u8)),
             // After `FeatureLevel` the level has just risen, so the caller counts as upgraded when it retries.
             Code::NotReady | Code::Busy | Code::FeatureLevel => Answer::Unknown,
+            // The operator is about to create the principal.
+            Code::Unauthenticated => Answer::Unknown,
             _ => Answer::Refused(refusal),
         }
     }
@@ -259,6 +302,7 @@ fn placed(state: &State, id: VolumeId) -> Option<Placed> {
         volume: state.volumes().get(&id)?.clone(),
         devices: devices_of(state, &groups),
         groups,
+        room: Vec::new(),
     })
 }
 

@@ -253,6 +253,12 @@ fn show(global: &Global, device: &Device) -> Result<(), Failure> {
     table.row(["model", or_dash(&device.model)]);
     table.row(["serial", or_dash(&device.serial)]);
     table.row(["medium", or_dash(&device.medium)]);
+    if device.disks.is_empty() {
+        table.row(["disk health", "unknown (the device's node has not reported it)"]);
+    }
+    for disk in &device.disks {
+        table.row(["disk health", &disk.summary()]);
+    }
     table.row(["I/O engine", or_dash(&device.io_engine)]);
     table.row(["weight", &device.weight.to_string()]);
     let measured = device

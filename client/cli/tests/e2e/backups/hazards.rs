@@ -388,7 +388,7 @@ fn exports_and_copies_are_killed(sh: &Shell) {
         ));
         sh.ok(&format!("cairn {next}"));
         // The command has ended the grant. The leader would have given it to a repair worker instead.
-        let events = sh.ok("cairn events --limit 1000");
+        let events = sh.ok("cairn events --all --limit 1000");
         let holder = format!("(process {process})");
         assert!(
             events

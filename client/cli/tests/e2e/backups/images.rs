@@ -192,7 +192,7 @@ fn an_import_says_how_to_free_a_volume_from_a_silent_guest(sh: &Shell) {
     );
     assert!(sh.ok(free).contains("nothing was changed"));
     assert!(sh.ok(&format!("{free} --force")).contains("has lost access to it"));
-    assert!(sh.ok("cairn events --volume back").contains("was evicted"));
+    assert!(sh.ok("cairn events --all --volume back").contains("was evicted"));
     sh.fails("cairn volume import w1.qcow2 --onto back", 6, "may have changed");
     sh.ok("cairn volume import w1.qcow2 --onto back --force; same w.raw back");
 }

@@ -108,6 +108,7 @@ impl Cluster {
                 cluster_id: Vec::new(),
             };
             let request = internal::RegisterNodeRequest {
+                instance_id: 0,
                 name: format!("node-{n}"),
                 run_id: vec![n; 16],
                 location: Some(cairn_api::admin::Location {

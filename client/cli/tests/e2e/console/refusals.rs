@@ -54,6 +54,9 @@ fn attack_an_operator(dev: &Dev) {
         "content-security-policy: default-src 'none';",
     );
     assert_answer(fetch(&mut curl(&url)), 401, "not valid");
+    let runbook_url = format!("{}/guide?name=troubleshooting", session.origin);
+    let (code, answer) = fetch(&mut curl(&runbook_url));
+    assert!(code == 200 && answer.contains("id=\"node-down\"") && !answer.contains(&session.base));
     let (code, answer) = fetch(curl(&format!("{}/volumes", session.origin)).args(["--cookie", "cairn=0"]));
     assert!(
         code == 401 && !answer.contains("demo") && !answer.contains(&session.base),

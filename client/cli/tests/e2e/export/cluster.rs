@@ -93,6 +93,7 @@ impl Cluster {
     async fn start_node(&mut self, number: usize) {
         let name = format!("node-{number}");
         let config = NodeConfig {
+            smart_dir: "/nonexistent".into(),
             memory: cairn_proto::units::ByteSize(64 << 20),
             devices: vec![DeviceConfig {
                 create_size: Some(ByteSize(512 << 20)),

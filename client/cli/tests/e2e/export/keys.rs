@@ -80,6 +80,7 @@ impl Operator {
         let meta = MetaClient::of(&self.issue(name, Some("node")).await);
         let proxy = Tamperer::start().await;
         let config = NodeConfig {
+            smart_dir: "/nonexistent".into(),
             memory: cairn_proto::units::ByteSize(64 << 20),
             name: name.to_string(),
             devices: vec![DeviceConfig {

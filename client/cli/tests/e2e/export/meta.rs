@@ -88,6 +88,7 @@ fn node(number: u8) -> internal::RegisterNodeRequest {
         incarnation: 1,
     };
     internal::RegisterNodeRequest {
+        instance_id: 0,
         name: format!("host-{number}"),
         run_id: vec![number; 16],
         location: Some(cairn_api::admin::Location {
@@ -175,7 +176,7 @@ async fn exports_are_what_meta_says_and_open_ones_outlive_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_operation_takes_the_attachment_from_whoever_has_it() {
+async fn the_first_operation_takes_the_attachment_from_an_evicted_guest() {
     let meta = Meta::start().await;
     let client = Client::start(&meta.credential, "the first").await.unwrap();
     let volume = client.open("demo").await.unwrap();
@@ -189,6 +190,11 @@ async fn the_first_operation_takes_the_attachment_from_whoever_has_it() {
     let holder = meta.demo().await.attachment.unwrap();
     assert_eq!((holder.address.as_str(), holder.generation), ("the first", 1));
 
+    let evict = admin::EvictVolumeRequest {
+        volume: admin::VolumeSelector::name("demo"),
+        guest_turn: meta.demo().await.guest_turn,
+    };
+    meta.client.evict_volume(evict).await.unwrap();
     let second = Client::start(&meta.credential, "the second").await.unwrap();
     let volume = second.open("demo").await.unwrap();
     let writing = tokio::spawn(async move { volume.write_zeroes(0, 4096, true).await });

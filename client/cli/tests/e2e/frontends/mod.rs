@@ -192,10 +192,11 @@ fn deny<S: Server>(cluster: &Cluster, server: &mut S, volume: &str) {
     }
 }
 
-/// Guest `a` writes 1, then guest `b` takes the disk and writes 2.
+/// Guest `a` writes 1, and is evicted. Then guest `b` writes 2.
 fn take_over<S: Server>(cluster: &Cluster, server: &mut S, volume: &str) -> [Box<dyn Guest>; 2] {
     let mut first = server.connect(cluster, volume, "a").unwrap();
     first.write(AT, 1).unwrap();
+    cluster.cairn(&["volume", "evict", volume, "--yes"]);
     let mut second = server.connect(cluster, volume, "b").unwrap();
     assert_eq!(second.read(AT), Ok(1));
     second.write(AT, 2).unwrap();
@@ -205,6 +206,11 @@ fn take_over<S: Server>(cluster: &Cluster, server: &mut S, volume: &str) -> [Box
 fn fence<S: Server>(cluster: &Cluster, server: &mut S, volume: &str) {
     let [mut first, mut second] = take_over(cluster, server, volume);
     assert!(first.write(AT, 3).is_err() && first.read(AT).is_err());
+    let mut third = server.connect(cluster, volume, "c").unwrap();
+    assert!(
+        third.write(AT, 4).is_err(),
+        "a new guest takes no disk from a living one"
+    );
     assert_eq!(second.read(AT), Ok(2));
 }
 

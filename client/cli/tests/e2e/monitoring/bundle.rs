@@ -23,9 +23,9 @@ const VARIABLE_TOKEN: &str = "variable-of-a-key-command";
 const GUEST_DATA: &str = "the diary of the guest, page one";
 
 /// Makes a bundle, and returns its files.
-fn bundle(dev: &Dev, name: &str, more: &str) -> BTreeMap<String, String> {
+fn bundle(dev: &Dev, name: &str, more: &str, code: i32) -> BTreeMap<String, String> {
     let path = dev.path().join(name);
-    ends(dev, 0, &format!("support-bundle {}{more}", path.display()));
+    ends(dev, code, &format!("support-bundle {}{more}", path.display()));
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(fs::File::open(path).unwrap()));
     let mut files = BTreeMap::<String, String>::new();
     for mut entry in archive.entries().unwrap().map(Result::unwrap) {
@@ -56,7 +56,7 @@ fn a_bundle_has_all_hosts_and_no_key_no_token_and_no_guest_data() {
     });
     wait_healthy(&dev);
 
-    let files = bundle(&dev, "all", "");
+    let files = bundle(&dev, "all", "", 0);
     assert!(
         files["bundle.json"].contains("\"missing\": []"),
         "{}",
@@ -96,7 +96,7 @@ fn a_bundle_has_all_hosts_and_no_key_no_token_and_no_guest_data() {
         .cluster
         .credential
         .unwrap();
-    let files = bundle(&dev, "denied", &format!(" --credential {}", hypervisor.display()));
+    let files = bundle(&dev, "denied", &format!(" --credential {}", hypervisor.display()), 1);
     assert!(files["bundle.json"].contains("is not permitted to collect") && !files.contains_key("meta/1/log.txt"));
 
     let typo = dev.path().join("typo");
@@ -109,14 +109,14 @@ fn a_bundle_has_all_hosts_and_no_key_no_token_and_no_guest_data() {
     assert!(!typo.exists());
 
     dev.kill("node-3");
-    let files = bundle(&dev, "some", " --only node-1,node-3");
+    let files = bundle(&dev, "some", " --only node-1,node-3", 0);
     assert!(files.contains_key("node/node-1/log.txt") && !files.contains_key("node/node-2/log.txt"));
     assert!(files["bundle.json"].contains("node/node-3: "));
 
     dev.kill("meta-2");
     dev.kill("meta-3");
     assert!(wait_until(WHOLE_BOUND, || json(&dev, &["status"])["leader_id"].is_null()));
-    let files = bundle(&dev, "leaderless", "");
+    let files = bundle(&dev, "leaderless", "", 0);
     assert!(
         files["bundle.json"].contains("the metadata servers have no leader") && files.contains_key("meta/1/log.txt")
     );

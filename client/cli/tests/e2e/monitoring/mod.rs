@@ -1,5 +1,7 @@
-//! What an operator sees of a running cluster: exports, metrics, and support bundles.
+//! Monitoring of a running cluster: events, exports, metrics, notifications, and support bundles.
 
 mod bundle;
+mod events;
 mod exports;
+mod notifications;
 mod prometheus;

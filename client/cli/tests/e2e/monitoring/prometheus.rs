@@ -112,7 +112,9 @@ fn prometheus_scrapes_a_cluster_fires_an_alert_and_answers_the_dashboard() {
         });
         series.pop().unwrap_or_else(|| panic!("no data for {query}"))
     };
-    assert_eq!(answered(alert)["code"], "node-down");
+    let firing = answered(alert);
+    assert_eq!([&firing["code"], &firing["subject"]], ["node-down", "node-2"]);
+    answered(r#"ALERTS{alertname="CairnVolumesDegraded",subject="vm1"}"#);
     assert_eq!(answered("cairn_volume_limited_seconds_total > 0")["volume"], "vm1");
     each_query_of_the_dashboard_has_data(answered);
     dev.restart("node-2", &line);

@@ -60,11 +60,18 @@ fn a_service_writes_through_no_link() {
     fs::write(&victim, "precious\n").unwrap();
     std::os::unix::fs::symlink(&victim, dir.path().join("planted")).unwrap();
     for flag in ["--log-file", "--pid-file", "--audit-log"] {
-        let (code, text) = outcome(
-            dir.path(),
-            &format!("serve meta --dir m --listen 127.0.0.1:0 {flag} planted"),
+        let log = dir.path().join("stderr");
+        let mut server = Command::new(cairn());
+        server.current_dir(dir.path()).stderr(fs::File::create(&log).unwrap());
+        server.args(format!("serve meta --dir m --listen 127.0.0.1:0 --credential c {flag} planted").split(' '));
+        let mut server = Guarded::new(server.spawn().unwrap());
+        let text = || fs::read_to_string(&log).unwrap();
+        let is_refused = cairn_testkit::wait::wait_until(BOUND, || text().contains("symbolic link"));
+        assert!(
+            is_refused && server.child().try_wait().unwrap().is_none(),
+            "{flag}: {}",
+            text()
         );
-        assert!(code != Some(0) && text.contains("symbolic link"), "{flag}: {text}");
         assert_eq!(fs::read_to_string(&victim).unwrap(), "precious\n");
     }
 }
@@ -96,7 +103,7 @@ fn free_text_steers_no_terminal_and_forges_no_line() {
     runtime.block_on(client.register_node(node)).unwrap();
     // Meta stores this one as it is.
     ends(&dev, 0, "volume set good --description \u{202e}forged");
-    for line in ["volume show evil", "volume show good", "events", "node list"] {
+    for line in ["volume show evil", "volume show good", "events --all", "node list"] {
         for shown in [ends(&dev, 0, line), ends(&dev, 0, &format!("{line} --json"))] {
             assert!(
                 shown.contains("forged") && !shown.contains("\nforged"),

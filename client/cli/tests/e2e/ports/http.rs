@@ -33,6 +33,7 @@ fn metrics_need_tls_and_a_token_except_on_loopback() {
 
     let token = dev.path().join("token");
     let mut export = dev.cairn(&["serve", "export", "--nbd-tcp", "127.0.0.1:0", "--metrics", "0.0.0.0:0"]);
+    export.arg("--check");
     assert_refused(&mut export, "requires a token");
     export.arg("--http-token-file").arg(&token);
     for (mode, text, words) in [

@@ -84,7 +84,7 @@ pub(crate) fn settled_hosts(dev: &Dev, volume: &str) -> Option<BTreeSet<String>>
 
 /// How many events of each kind there are.
 pub(crate) fn events(dev: &Dev) -> BTreeMap<String, usize> {
-    let listing = json(dev, &["events", "--limit", "1000"]);
+    let listing = json(dev, &["events", "--all", "--limit", "1000"]);
     let mut kinds = BTreeMap::new();
     for event in listing["events"].as_array().expect("there are events") {
         *kinds

@@ -64,7 +64,8 @@ fn sockets_are_attached_outlast_their_export_and_are_detached() {
     let refusal = connect(&attach("demo@one")).unwrap_err();
     assert!(refusal.contains("read-only"), "{refusal}");
 
-    // Another guest takes the disk. The first one gets errors, also when it connects again.
+    // After an eviction another guest gets the disk. The first one gets errors, also when it connects again.
+    run(&mut dev.cairn(&["volume", "evict", "demo", "--yes"])).expect_success();
     let mut second = connect(&dev.vhost_socket("demo")).unwrap();
     assert!(ask(&mut second, Request::Read, 0, 4096) && second.buffer(0) == [1; 4096]);
     assert!(!ask(&mut first, Request::Write, 0, 4096));

@@ -4,12 +4,14 @@
 use cairn_client::core::api::{MetaError, VolumeDescription};
 use cairn_client::driver::OpenError;
 use cairn_client::driver::limits::WARNING_PERIOD;
-use cairn_client::fencing::api::ClaimMode;
 use cairn_client::frontend::{BaseRelation, Bases, Context, Lookup, Tag, disk_id};
-use cairn_proto::ids::VolumeId;
+use cairn_client::volume::api::VolumeOp;
+use cairn_proto::guests::{Guest, Verdict};
+use cairn_proto::ids::{GuestName, VolumeId};
 
-use super::{Connection, EndReason, PeerOrigin, Stage};
+use super::{CLAIM, Connection, EndReason, PeerOrigin, Stage};
 use crate::access::volume_of;
+use crate::guests::{CheckOutcome, ConnectCheck, GuestOrigin};
 use crate::limits::{BITMAPS_DEADLINE, DESCRIBE_PAUSE, HANDSHAKE_IDLE};
 use crate::nbd::protocol::limits::LISTED_EXPORTS_MAX;
 use crate::nbd::protocol::{
@@ -107,7 +109,78 @@ impl Connection {
         self.handshake().supply_bitmaps(&bitmaps.collect::<Vec<_>>());
     }
 
+    /// Handles the result of a volume lookup. Before a VM or a TCP client may select a writable volume, checks that no
+    /// living guest has it (D10). A local tool is not checked, because it may read alongside that guest (D5).
     pub(super) fn handle_lookup(&mut self, cx: &mut Context<'_>, result: Result<Box<VolumeDescription>, OpenError>) {
+        match result {
+            Ok(volume) if self.handshake().is_choosing_export() && !self.export.is_read_only(&self.name) => {
+                let mut guest = self.name_guest(cx);
+                let origin = self.inspect_origin(&mut guest);
+                match (origin.is_vm || origin.terms.is_tcp) && ConnectCheck::is_needed(&volume, &guest) {
+                    true => self.check.start(cx, volume, &guest, origin.terms),
+                    false => self.describe_export(cx, Ok(volume)),
+                }
+            }
+            result => self.describe_export(cx, result),
+        }
+    }
+
+    pub(super) fn handle_admission(&mut self, cx: &mut Context<'_>, verdict: Result<Verdict, MetaError>) {
+        match self.check.finish(cx.now(), verdict) {
+            CheckOutcome::Admitted { volume, is_follower } => {
+                self.is_follower = is_follower;
+                self.describe_export(cx, Ok(volume));
+            }
+            CheckOutcome::Undecided if self.readiness.closed => {
+                self.handshake().supply_description(Err(Refusal::Shutdown))
+            }
+            CheckOutcome::Undecided => {
+                self.deadline = cx.now() + HANDSHAKE_IDLE;
+                self.describe_at = Some(cx.now() + DESCRIBE_PAUSE);
+            }
+            CheckOutcome::Refused(message) => {
+                self.record_refusal(cx, &message);
+                self.handshake().supply_description(Err(Refusal::Denied(message)));
+            }
+        }
+    }
+
+    fn peer_process(&self) -> Option<u32> {
+        match self.caller {
+            PeerOrigin::User(_) => cairn_wire::local::peer_process(&self.channel.stream),
+            PeerOrigin::Tcp(_) => None,
+        }
+    }
+
+    fn name_guest(&self, cx: &Context<'_>) -> Guest {
+        cx.name_guest(self.id.as_deref(), self.peer_process(), self.caller)
+    }
+
+    fn inspect_origin(&self, guest: &mut Guest) -> GuestOrigin {
+        match self.caller {
+            PeerOrigin::User(_) => GuestOrigin::of_process(guest, self.peer_process()),
+            PeerOrigin::Tcp(address) => GuestOrigin::of_address(guest, address.ip()),
+        }
+    }
+
+    /// Begins the session of `self.guest` on the open volume.
+    pub(super) fn begin_session(&mut self, cx: &mut Context<'_>, volume: VolumeId) {
+        let mut guest = self.guest.clone();
+        let terms = self.inspect_origin(&mut guest).terms;
+        let mode = claim_mode(&guest, self.is_remote());
+        self.presence = self.export.roster.presence.connect(volume, &guest);
+        cx.begin_session_on_terms(guest, mode, None, terms);
+    }
+
+    /// Claims the volume without waiting for a request of the guest.
+    pub(super) fn claim_volume(&mut self, cx: &mut Context<'_>) {
+        self.is_claiming = cx.is_open();
+        if self.is_claiming {
+            cx.submit(CLAIM, VolumeOp::Read { offset: 0, length: 1 }, false);
+        }
+    }
+
+    fn describe_export(&mut self, cx: &mut Context<'_>, result: Result<Box<VolumeDescription>, OpenError>) {
         let read_only = self.export.is_read_only(&self.name);
         let info = match result {
             Ok(volume) => {
@@ -184,16 +257,11 @@ impl Connection {
     /// NBD handshake to the transmission phase.
     pub(super) fn start_transmission(&mut self, cx: &mut Context<'_>, volume: &VolumeDescription) {
         if let Some(state) = self.adopted.take() {
-            return self.resume_transmission(cx, &state);
+            return self.resume_transmission(cx, volume.id, &state);
         }
-        let process = match self.caller {
-            PeerOrigin::User(_) => cairn_wire::local::peer_process(&self.channel.stream),
-            PeerOrigin::Tcp(_) => None,
-        };
-        let guest = cx.name_guest(self.id.as_deref(), process, self.caller);
-        let mode = claim_mode(&guest, self.is_remote());
+        let guest = self.name_guest(cx);
         let name = &volume.name;
-        if mode == ClaimMode::Direct && !self.export.is_read_only(name) {
+        if guest.name == GuestName::NONE && !self.export.is_read_only(name) {
             let who = &guest.description;
             tracing::warn!(
                 "{who} connected without a guest ID, so it can't be fenced and could take the volume back from \
@@ -201,8 +269,11 @@ impl Connection {
             );
         }
         self.export.roster.record_guest(volume.id, &guest);
-        self.guest = guest.clone();
-        cx.begin_session(guest, mode, None);
+        self.guest = guest;
+        self.begin_session(cx, volume.id);
+        if self.is_follower {
+            self.claim_volume(cx);
+        }
         let negotiated = self.negotiated.take().expect("a volume is opened when it is chosen");
         let rest = std::mem::take(self.handshake()).into_rest();
         self.channel.grow_receive_buffer();

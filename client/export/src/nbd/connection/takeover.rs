@@ -6,13 +6,12 @@ use std::sync::Arc;
 use cairn_client::core::api::VolumeDescription;
 use cairn_client::driver::socket::Stream;
 use cairn_client::frontend::{Context, Frontend as _};
-use cairn_client::volume::api::VolumeOp;
 use cairn_proto::guests::Guest;
-use cairn_proto::ids::{GuestName, Version};
+use cairn_proto::ids::{GuestName, Version, VolumeId};
 
-use super::{CLAIM, Connection, Stage};
+use super::{Connection, Stage};
 use crate::nbd::protocol::{self, ExportInfo, Negotiated, Transmission, TransmissionLimits};
-use crate::shared::{ExportState, claim_mode, split_name};
+use crate::shared::{ExportState, split_name};
 use crate::takeover::{self, Client, NbdClient, PassedConnection};
 
 /// Starts serving an NBD connection inherited from the previous export process during a live restart.
@@ -84,14 +83,13 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) fn resume_transmission(&mut self, cx: &mut Context<'_>, state: &takeover::Connection) {
-        cx.begin_session(self.guest.clone(), claim_mode(&self.guest, self.is_remote()), None);
+    pub(super) fn resume_transmission(&mut self, cx: &mut Context<'_>, volume: VolumeId, state: &takeover::Connection) {
+        self.begin_session(cx, volume);
         cx.resume_session(state.carried());
         // Claim the volume even for an idle guest. Otherwise its next request would depend on the metadata servers, and
         // its clean disconnect would not count (D2).
-        self.is_claiming = state.has_disk && cx.is_open();
-        if self.is_claiming {
-            cx.submit(CLAIM, VolumeOp::Read { offset: 0, length: 1 }, false);
+        if state.has_disk {
+            self.claim_volume(cx);
         }
         let negotiated = self.negotiated.take().expect("it came with the connection");
         let mut transmission = Transmission::new(negotiated, &state.unread, TransmissionLimits::default());
@@ -100,13 +98,15 @@ impl Connection {
     }
 
     /// During a live restart, reports that this NBD connection is idle, and offers its socket for transfer to the new
-    /// server process unless it uses TLS. Does nothing until the last in-flight request has been answered.
+    /// server process unless it uses TLS. Does nothing while a request is in flight that does not wait for free space.
     pub(super) fn notify_quiescent(&mut self, cx: &Context<'_>) {
         let is_quiet = !self.is_claiming && self.channel.has_sent(&self.outbox);
         let (Stage::Transmission(transmission), true) = (&mut self.stage, is_quiet) else {
             return;
         };
-        let Some(unread) = transmission.park() else { return };
+        let Some(unread) = transmission.park(&cx.waiting_writes()) else {
+            return;
+        };
         if self.channel.tls().is_some() {
             return self.registration.report_quiescent(cx);
         }

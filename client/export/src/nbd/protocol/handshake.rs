@@ -284,6 +284,12 @@ impl Handshake {
         self.advance();
     }
 
+    /// Returns whether the pending [`HandshakeAction::Describe`] ends the handshake, as opposed to only requesting
+    /// information.
+    pub fn is_choosing_export(&self) -> bool {
+        matches!(&self.state, State::AwaitDescription(it) if matches!(it.option, option::GO | option::EXPORT_NAME))
+    }
+
     /// Returns whether the pending [`HandshakeAction::ListBitmaps`] is for selecting metadata contexts, as opposed to
     /// listing them.
     pub fn is_selecting(&self) -> bool {

@@ -5,7 +5,7 @@ use cairn_client::volume::api::VolumeOp;
 
 use super::handshake::{ExportInfo, Negotiated};
 use super::limits::{BLOCK_BYTES_PREFERRED, PAYLOAD_BYTES_MAX};
-use super::wire::{Errno, REQUEST_BYTES, command, command_flag};
+use super::wire::{Errno, REQUEST_BYTES, REQUEST_MAGIC, command, command_flag};
 
 /// The 28-byte header of an NBD request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -166,6 +166,29 @@ impl RequestHeader {
         }
         Ok(())
     }
+}
+
+/// Appends to `out` a request that is equivalent to the one from which `op` was made.
+pub(super) fn encode_write(cookie: u64, op: &VolumeOp, out: &mut Vec<u8>) {
+    let (flags, command, offset, length, payload) = match *op {
+        VolumeOp::Write { offset, ref data } => (0, command::WRITE, offset, data.len() as u64, &data[..]),
+        VolumeOp::WriteZeroes {
+            offset,
+            length,
+            may_discard,
+        } => {
+            let flags = if may_discard { 0 } else { command_flag::NO_HOLE };
+            (flags, command::WRITE_ZEROES, offset, length, &[][..])
+        }
+        _ => unreachable!("only writes and zeroes wait for free space"),
+    };
+    out.extend(REQUEST_MAGIC.to_be_bytes());
+    out.extend(flags.to_be_bytes());
+    out.extend(command.to_be_bytes());
+    out.extend(cookie.to_be_bytes());
+    out.extend(offset.to_be_bytes());
+    out.extend((length as u32).to_be_bytes());
+    out.extend_from_slice(payload);
 }
 
 /// An error found by validating a request, before it reaches the volume.

@@ -1,6 +1,7 @@
 //! The NBD transmission phase as a state machine without I/O. It turns requests into volume operations, and their
 //! results into replies.
 
+use cairn_client::frontend::Tag;
 use cairn_client::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::limits::BLOCK_BYTES;
@@ -13,7 +14,7 @@ use super::limits::{
     STATUS_WINDOW_BYTES_MAX, STATUS_WINDOW_BYTES_MIN,
 };
 use super::reply::{ReplyEncoder, ReplyShape, StatusShape, block_status};
-use super::request::{RequestError, RequestHeader};
+use super::request::{RequestError, RequestHeader, encode_write};
 use super::wire::{REQUEST_BYTES, REQUEST_MAGIC, command, command_flag};
 
 /// Token that matches a result to its request. Unique among one connection's in-flight requests, even if the client
@@ -239,14 +240,34 @@ impl Transmission {
         }
     }
 
-    /// Prepares to pass the socket to a new server process in a live restart. If the connection is idle and between two
-    /// requests, stops reading until `set_paused(false)` is called, and returns the unparsed input, which the new
-    /// process passes as `rest` to [new](Self::new). Otherwise returns `None`.
-    pub fn park(&mut self) -> Option<Vec<u8>> {
-        (self.is_idle() && matches!(self.state, State::Header | State::Parked)).then(|| {
-            self.state = State::Parked;
-            self.ahead.filled().to_vec()
-        })
+    /// Prepares to pass the socket to a new server process in a live restart. If the connection is between two requests
+    /// and idle apart from the writes in `waiting`, stops reading until `set_paused(false)` is called, and returns the
+    /// input that the new process passes as `rest` to [new](Self::new): these writes, and then the unparsed bytes.
+    /// Otherwise returns `None`. The owner must send no reply while the connection [is parked](Self::is_parked).
+    pub fn park(&mut self, waiting: &[(Tag, VolumeOp)]) -> Option<Vec<u8>> {
+        let own = || waiting.iter().filter(|(tag, _)| self.pending.contains(tag.0));
+        let is_quiet = own().count() == self.pending.len() && self.outbox.is_empty();
+        if !is_quiet || !matches!(self.state, State::Header | State::Parked) {
+            return None;
+        }
+        let mut input = Vec::new();
+        for (tag, op) in own() {
+            encode_write(self.pending[tag.0].shape.cookie(), op, &mut input);
+        }
+        input.extend_from_slice(self.ahead.filled());
+        self.state = State::Parked;
+        Some(input)
+    }
+
+    /// Returns whether the socket may belong to a new server process. See [`park`](Self::park).
+    pub fn is_parked(&self) -> bool {
+        matches!(self.state, State::Parked)
+    }
+
+    /// Returns whether the thread's memory limit must not hold back the next request: the connection is idle, or it is
+    /// paused and only finishes receiving a write.
+    pub fn needs_admission(&self) -> bool {
+        self.is_idle() || self.is_paused
     }
 
     /// Returns the number of payload bytes that this connection holds in memory.
@@ -463,6 +484,10 @@ impl ReadAhead {
     /// Returns the free space for more input. Called only when less than a request header is buffered, so compacting
     /// the buffer is cheap.
     fn free(&mut self) -> &mut [u8] {
+        // Release the memory of the writes that came with a live restart.
+        if self.buf.len() > READ_AHEAD_BYTES && self.filled().len() < REQUEST_BYTES {
+            *self = ReadAhead::new(self.filled());
+        }
         if self.start > 0 {
             self.buf.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, self.end - self.start);

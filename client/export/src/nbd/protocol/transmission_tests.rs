@@ -497,6 +497,30 @@ fn an_exhausted_connection_is_not_read_until_answers_are_written() {
 }
 
 #[test]
+fn parking_returns_the_waiting_writes_as_input_for_the_next_process() {
+    let mut old = start(false, TransmissionLimits::default());
+    let input = [
+        request(0, command::WRITE, 7, 4096, 100_000),
+        vec![5; 100_000],
+        request(command_flag::NO_HOLE, command::WRITE_ZEROES, 8, 512, 1024),
+    ]
+    .concat();
+    let waiting = feed(&mut old, &mut &input[..], usize::MAX)
+        .into_iter()
+        .map(|input| match input {
+            Input::Request { token, op } => (Tag(token.0), op),
+            Input::End(reason) => panic!("{reason:?}"),
+        });
+    let waiting = Vec::from_iter(waiting);
+    assert_eq!(old.park(&waiting[..1]), None);
+    assert!(old.park(&waiting) == Some(input.clone()) && old.is_parked());
+
+    let mut new = Transmission::new(old.negotiated().clone(), &input, TransmissionLimits::default());
+    assert_eq!(std::iter::from_fn(|| new.next_input()).count(), 2);
+    assert_eq!(new.read_target().unwrap().1.len(), READ_AHEAD_BYTES);
+}
+
+#[test]
 fn cookies_may_repeat() {
     let mut t = start(false, TransmissionLimits::default());
     let input = request(0, command::FLUSH, 7, 0, 0).repeat(2);

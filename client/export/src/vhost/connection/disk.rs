@@ -1,16 +1,20 @@
 //! Opens, claims, hands over and releases the volume of a vhost-user connection.
 
+use cairn_client::core::api::MetaError;
 use cairn_client::core::api::VolumeDescription;
 use cairn_client::driver::OpenError;
 use cairn_client::frontend::{Context, Departure, Lookup, disk_id};
 use cairn_client::volume::api::VolumeOp;
+use cairn_proto::guests::Verdict;
 use cairn_proto::ids::{GuestName, RingPosition, VolumeId};
 use cairn_proto::time::Time;
 
 use super::{CLAIM, Connection, EndReason};
 use crate::access::volume_of;
+use crate::guests::{CheckOutcome, ConnectCheck};
 use crate::limits::{DESCRIBE_PAUSE, HANDOVER_DEADLINE};
 use crate::shared::claim_mode;
+use crate::takeover;
 use crate::vhost::protocol;
 
 /// State of a vhost-user connection's volume.
@@ -52,6 +56,46 @@ impl Connection {
         self.disk = DiskState::Opening(None);
     }
 
+    /// Opens the volume that was looked up. For a VM that is starting, first checks that no living guest has the volume
+    /// (D10). The target of a migration or restore is not checked, because D6 decides when its virtqueues start.
+    pub(super) fn handle_lookup(
+        &mut self,
+        cx: &mut Context<'_>,
+        volume: Box<VolumeDescription>,
+    ) -> Result<(), EndReason> {
+        let is_starting = self.origin.is_vm && !self.origin.terms.is_incoming && self.device.awaits_size();
+        if is_starting && !self.export.is_read_only(&self.disk_name) && ConnectCheck::is_needed(&volume, &self.guest) {
+            self.check.start(cx, volume, &self.guest, self.origin.terms);
+            return Ok(());
+        }
+        self.open_volume(cx, volume)
+    }
+
+    pub(super) fn handle_admission(
+        &mut self,
+        cx: &mut Context<'_>,
+        verdict: Result<Verdict, MetaError>,
+    ) -> Result<(), EndReason> {
+        match self.check.finish(cx.now(), verdict) {
+            CheckOutcome::Admitted { volume, .. } => self.open_volume(cx, volume),
+            CheckOutcome::Refused(message) if self.device.awaits_size() => Err(EndReason::Refused(message)),
+            // A VM that has meanwhile started with a guessed size is refused when it claims the volume.
+            CheckOutcome::Refused(_) | CheckOutcome::Undecided => {
+                self.disk = DiskState::Opening(Some(cx.now() + DESCRIBE_PAUSE));
+                Ok(())
+            }
+        }
+    }
+
+    fn open_volume(&mut self, cx: &mut Context<'_>, volume: Box<VolumeDescription>) -> Result<(), EndReason> {
+        let is_read_only = self.export.is_read_only(&self.disk_name);
+        let disk = takeover::Disk::new(disk_id(&volume), &self.disk_name, is_read_only);
+        self.registration
+            .register_disk(disk)
+            .then(|| cx.open(volume))
+            .ok_or(EndReason::Shutdown)
+    }
+
     /// Handles the result of looking up and opening the volume.
     pub(super) fn handle_disk_opened(
         &mut self,
@@ -68,6 +112,7 @@ impl Connection {
                     bytes: volume.size.0,
                 });
                 self.export.roster.record_guest(volume.id, &self.guest);
+                self.presence = self.export.roster.presence.connect(volume.id, &self.guest);
                 (self.opened, self.disk) = (Some(disk_id(&volume)), DiskState::Open(volume.id));
             }
             Err(error @ OpenError::NotFound(_)) if is_running && self.device.wants_message() => {
@@ -106,7 +151,9 @@ impl Connection {
             (_, DiskState::Open(_)) if cx.is_open() => {
                 // For an unnamed guest, the metadata servers cannot distinguish the migration source from the target.
                 let rings = rings.filter(|_| self.guest.name != GuestName::NONE);
-                cx.begin_session(self.guest.clone(), claim_mode(&self.guest, false), rings);
+                let mode = claim_mode(&self.guest, false);
+                cx.begin_session_on_terms(self.guest.clone(), mode, rings, self.origin.terms);
+                cx.hide_no_space();
                 self.claim_disk(cx);
             }
             (_, disk) => {
@@ -161,6 +208,9 @@ impl Connection {
     /// running but idle virtqueues. They are also recorded for a paused VM when the export shuts down, because a paused
     /// VM may be migrated and the next export process would never see its virtqueues stop.
     pub(super) fn end_session(&mut self, cx: &mut Context<'_>, over: &EndReason) {
+        if let Some(presence) = self.presence.take_if(|_| !matches!(over, EndReason::Shutdown)) {
+            presence.leave();
+        }
         let is_named = self.guest.name != GuestName::NONE;
         let (rings, is_stopped) = self.device.idle_position().unzip();
         let is_clean_disconnect = matches!((over, is_stopped), (EndReason::Closed, Some(true)));

@@ -63,6 +63,8 @@ pub(super) struct Ring {
     signalled: u16,
     /// Head descriptors of the requests that a previous export process took but did not complete, oldest first.
     inherited: VecDeque<u16>,
+    /// Head descriptors of the requests that were taken and will not be completed before the virtqueue stops.
+    put_back: Vec<u16>,
     /// Whether each request is in flight, indexed by its head descriptor.
     is_in_flight: Vec<bool>,
     order: u64,
@@ -107,6 +109,7 @@ impl Ring {
             next_used: used,
             signalled: used,
             inherited: VecDeque::new(),
+            put_back: Vec::new(),
             is_in_flight: vec![false; layout.size.into()],
             order: 0,
         };
@@ -120,6 +123,27 @@ impl Ring {
     /// Returns the available index of the first request that no export process has taken.
     pub(super) fn next_available(&self) -> u16 {
         self.next_available
+    }
+
+    pub(super) fn put_back(&mut self, head: u16) {
+        self.put_back.push(head);
+    }
+
+    /// Stops the virtqueue, and returns the available index at which it must continue.
+    ///
+    /// The target of a migration gets guest memory and this index, but no record of in-flight requests. Requests
+    /// complete out of order, so the entries just before `next_available` are overwritten with the requests that were
+    /// put back. The guest cannot be reusing these entries, because it has no more requests outstanding than the ring
+    /// holds. The requests also stay marked as in flight, which is enough for a restart on this host, even after a
+    /// crash in here.
+    pub(super) fn stop<M: Memory>(self, memory: &GuestMemory<M>) -> u16 {
+        let mut index = self.next_available;
+        for head in self.put_back.into_iter().rev() {
+            index = index.wrapping_sub(1);
+            // A fault can be ignored here, because it recurs when the virtqueue starts.
+            let _ = memory.store(self.layout.available_at(index % self.layout.size), head);
+        }
+        index
     }
 
     pub(super) fn has_inherited(&self) -> bool {

@@ -8,6 +8,7 @@ use cairn_meta::convert::{
     client_id, device_id, device_ids, found_volume, generation, group_index, invalid, routes_of, to_group, to_volume,
     volume_key,
 };
+use cairn_meta::convert::{to_on_full, to_room};
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::keys::ReadTarget;
 use cairn_meta::limits::{CHANGES_MAX, TEXT_BYTES_MAX};
@@ -156,18 +157,12 @@ impl ServiceContext {
 
 async fn claim_volume(mut call: Call, mut request: ClaimVolumeRequest) -> Result<ClaimVolumeResponse, Status> {
     let volume = call.target_volume(request.volume.take())?;
+    let terms = request.terms();
     let claim = request
         .to_claim()
         .ok_or_else(|| invalid("the request to claim the volume has a missing or invalid field"));
     let response = call.propose(
-        |_, _| {
-            Ok(command::ClaimVolume {
-                volume,
-                claim: claim?,
-                dead: None,
-            }
-            .into())
-        },
+        move |_, _| Ok(command::ArbitrateClaim::new(volume, claim?, terms).into()),
         |outcome, _| match outcome {
             Outcome::ClaimDecided(ruling) => ClaimVolumeResponse::from(ruling),
             other => unreachable!("not the outcome of a claim: {other:?}"),
@@ -200,8 +195,10 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
             let Outcome::Attached { id, volume, groups } = outcome else {
                 unreachable!("not the outcome of an attachment: {outcome:?}")
             };
+            let mut described = to_volume(id, &volume);
+            described.set_effective_on_full(to_on_full(cluster.state.on_full_of(&volume)));
             let response = AttachResponse {
-                volume: Some(to_volume(id, &volume)),
+                volume: Some(described),
                 generation: volume.generation.get(),
                 groups: groups
                     .iter()
@@ -283,6 +280,7 @@ async fn get_groups(mut call: Call, request: GetGroupsRequest) -> Result<GetGrou
             groups,
             devices,
             views: Some((&record.views()).into()),
+            room: Vec::from_iter(cluster.room_of(id).into_iter().map(|room| to_room(room).into())),
             ..GetGroupsResponse::default()
         };
         Ok((response, write, probe, record))

@@ -20,6 +20,7 @@ use crate::api::call::{Call, ServiceContext};
 use crate::api::router::RequestStream;
 use crate::driver::{Event, Failure};
 use crate::log::snapshot_file;
+use crate::process::lock;
 use crate::streams;
 
 service! {
@@ -141,6 +142,7 @@ async fn deliver(call: Call, mut stream: RequestStream<RaftPiece>) -> Result<Del
             match call.calls.handle.try_send(Event::Message {
                 from,
                 bytes,
+                space: piece.disk_space,
                 sender: MemberInfo {
                     address,
                     directory,
@@ -152,12 +154,17 @@ async fn deliver(call: Call, mut stream: RequestStream<RaftPiece>) -> Result<Del
                         run: piece.run,
                     },
                     root_step: cairn_trust::RootStep(piece.root_step),
+                    instance_id: piece.instance_id,
                 },
             }) {
                 // The driver is overloaded. Drop the message; Raft retransmits.
                 Err(refusal) if refusal.code == Code::Busy => {}
                 // The driver has exited. Dropping messages without an error would make this member look reachable.
                 other => other.map_err(Failure::from)?,
+            }
+            // A twin is rejected only after its message was passed on, so that the leader keeps reporting it.
+            if let Some(refusal) = lock(&call.calls.handle.rejections).remove(&(from, piece.run)) {
+                return Err(Failure::from(refusal).into());
             }
         }
     }

@@ -8,6 +8,7 @@ pub(super) mod load;
 pub(super) mod members;
 pub(super) mod movers;
 pub(super) mod nodes;
+pub(super) mod paths;
 pub(crate) mod processes;
 mod readers;
 pub(crate) mod relay;

@@ -25,8 +25,12 @@ async fn handle_poll_jobs(call: Call, request: AttendRequest) -> Result<AttendRe
     let id = (call.caller.name.clone(), request.mover);
     let level = call.level();
     let report = request.clone();
-    call.update_leader(move |leader, cx, access| leader.handle_mover_report(cx, access, level, report))
-        .await?;
+    let sender = call.sender(request.instance_id);
+    let recorded = call.update_leader(move |leader, cx, access| {
+        leader.screen_mover(cx, access, &sender, &report)?;
+        leader.handle_mover_report(cx, access, level, report)
+    });
+    recorded.await?;
     if request.leaving {
         return Ok(AttendResponse::default());
     }

@@ -6,7 +6,8 @@ use cairn_api::internal::*;
 use cairn_meta::convert::{cluster_id, device_id, domain, found_volume, invalid, run_id};
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::nodes::{check_node, check_own};
-use cairn_meta::limits::{ADDRESSES_MAX, DEVICES_PER_NODE_MAX, INVENTORY_PAGE_MAX};
+use cairn_meta::leader::twins::Screening;
+use cairn_meta::limits::{ADDRESSES_MAX, DEVICES_PER_NODE_MAX, INVENTORY_PAGE_MAX, NODE_HEARTBEAT_MS};
 use cairn_meta::state::access::Access;
 use cairn_meta::state::command::DeviceRegistration;
 use cairn_meta::state::{Refusal, command};
@@ -62,39 +63,76 @@ async fn signed_part(
     Ok(Some(found))
 }
 
-async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<RegisterNodeResponse, Status> {
+fn command_of(request: &RegisterNodeRequest) -> Result<command::RegisterNode, Refusal> {
     if request.devices.len() > DEVICES_PER_NODE_MAX {
-        return Err(refusal_status(invalid(format!(
+        return Err(invalid(format!(
             "a node may have at most {DEVICES_PER_NODE_MAX} devices"
-        ))));
+        )));
     }
-    let devices: Result<Vec<_>, Refusal> = request.devices.iter().map(registration).collect();
-    let register = command::RegisterNode {
-        name: request.name,
-        run: run_id(&request.run_id).map_err(refusal_status)?,
-        domain: domain(request.location),
+    Ok(command::RegisterNode {
+        name: request.name.clone(),
+        run: run_id(&request.run_id)?,
+        domain: domain(request.location.clone()),
         version: FreeText(&request.version).to_line(),
         feature_level: request.feature_level,
-        devices: devices.map_err(refusal_status)?,
+        devices: request.devices.iter().map(registration).collect::<Result<_, _>>()?,
+    })
+}
+
+async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<RegisterNodeResponse, Status> {
+    let claimed = command_of(&request).map_err(refusal_status)?;
+    let sender = call.sender(request.instance_id);
+    let screening =
+        call.update_leader(move |leader, cx, access| leader.screen_registration(cx, access, &sender, &claimed));
+    let Screening { admitted, withheld } = screening.await?;
+    let mut response = match admitted {
+        Some(register) => propose_registration(&call, &request, register).await?,
+        None => RegisterNodeResponse {
+            heartbeat_interval_ms: NODE_HEARTBEAT_MS,
+            ..RegisterNodeResponse::default()
+        },
     };
+    response.incarnation = call.calls.succession().card_bytes();
+    response
+        .devices
+        .extend(withheld.into_iter().map(|(id, refusal)| DeviceOutcome {
+            id: Some(id.into()),
+            code: refusal.code.as_str().to_string(),
+            message: refusal.message,
+            forgot: false,
+        }));
+    Ok(response)
+}
+
+/// Proposes `register`, which has the admitted devices of `request`.
+async fn propose_registration(
+    call: &Call,
+    request: &RegisterNodeRequest,
+    register: command::RegisterNode,
+) -> Result<RegisterNodeResponse, Status> {
     let mut last_volumes = Vec::new();
-    for device in &request.devices {
-        let signed = signed_part(&call, device.last_volume.as_ref()).await?;
+    for device in &register.devices {
+        let requested = request.devices.iter().find(|it| it.id == Some(device.id.into()));
+        let signed = signed_part(call, requested.and_then(|it| it.last_volume.as_ref())).await?;
         last_volumes.push(signed.filter(|it| !it.groups.is_empty()).map(|it| it.volume));
     }
     let run = register.run;
-    let incarnation = call.calls.succession().card_bytes();
     let response = call.propose_and_update(
         |_, _| Ok(register.into()),
-        move |outcome, leader, cx| RegisterNodeResponse {
-            incarnation,
-            ..leader.handle_registered(cx, outcome, run, last_volumes)
-        },
+        move |outcome, leader, cx| leader.handle_registered(cx, outcome, run, last_volumes),
     );
     response.await
 }
 
 async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<HeartbeatResponse, Status> {
+    if let Some(rejected) = &request.rejected {
+        let claimed = command_of(rejected).map_err(refusal_status)?;
+        let sender = call.sender(rejected.instance_id);
+        let recorded = call.update_leader(move |leader, cx, access| {
+            leader.handle_rejected_registration(cx, access, &sender, &claimed)
+        });
+        return recorded.await.map(|()| HeartbeatResponse::default());
+    }
     if request.relay {
         return relay::forward(call, request).await;
     }

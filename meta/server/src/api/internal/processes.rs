@@ -21,6 +21,7 @@ use crate::process::lock;
 service! {
     "cairn.internal.v1.Processes" {
         ReportExport: unary(report_export),
+        ReportImpairments: unary(report_impairments),
         CollectDiagnostics: unary(collect_diagnostics),
         ReportDiagnostics: unary(report_diagnostics),
     }
@@ -55,9 +56,14 @@ async fn report_export(call: Call, request: ReportExportRequest) -> Result<Repor
         )))
     })?;
     let reported = export.clone();
+    let sender = call.sender(request.instance_id);
     let recorded = call.update_leader(move |leader, cx, _| {
-        cx.check_leader()?;
-        Ok(leader.handle_export_report(cx, &reported, request.first))
+        leader.screen_export(cx, &sender, &reported)?;
+        let name = leader.handle_export_report(cx, &reported, request.first);
+        if let Some(name) = &name {
+            leader.record_fixed_sizes(cx, name, request.fixed_sizes);
+        }
+        Ok(name)
     });
     if let Some(name) = recorded.await? {
         return Ok(ReportExportResponse { name });
@@ -70,6 +76,14 @@ async fn report_export(call: Call, request: ReportExportRequest) -> Result<Repor
         },
     );
     registered.await
+}
+
+async fn report_impairments(
+    call: Call,
+    request: ReportImpairmentsRequest,
+) -> Result<ReportImpairmentsResponse, Status> {
+    let response = call.update_leader(move |leader, cx, access| leader.handle_impairments(cx, access, request));
+    response.await
 }
 
 /// Pending requests for the diagnostics of other processes. The leader forwards the diagnostics to the requester and
@@ -103,19 +117,8 @@ fn request_diagnostics(
     process: String,
 ) -> Result<oneshot::Receiver<Diagnostics>, Refusal> {
     cluster.check_leader()?;
-    let state = cluster.state;
-    let principal = match process.split_once('/') {
-        Some(("export", name)) => Some(&state.export(name)?.principal),
-        Some(("mover", host)) => cluster.leader.mover_principal(host),
-        Some(("node", name)) => state
-            .lookup()
-            .nodes_by_name
-            .of(name)
-            .next()
-            .map(|id| &state.nodes()[id].principal),
-        _ => None,
-    };
-    let principal = principal
+    let principal = cluster
+        .principal_of_process(&process)
         .ok_or_else(|| invalid("the requested process is unknown to this metadata server"))?
         .clone();
     let open = &mut requests.0;

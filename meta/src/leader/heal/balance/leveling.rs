@@ -11,18 +11,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_proto::ids::{DeviceId, GroupId};
 use cairn_proto::planted::Planted;
 
-use super::Round;
+use super::room::{self, Relief};
+use super::{Round, unwritten};
 use crate::limits::{
     BALANCE_DEVICES, BALANCE_FILL_PERCENT, BALANCE_POINTS, BALANCE_REPLICAS_MAX, BALANCE_SOURCES_MAX, CLOSED_PERCENT,
 };
-use crate::state::model::{Device, DeviceState, MovePurpose};
+use crate::state::model::{Device, DeviceState, MovePurpose, State};
 use crate::state::placement::{Obstacle, Obstacles, Site, Vacancy};
 use crate::state::profiles::Medium;
 use crate::state::space::{Fullness, percent};
 
 /// One percentage point of a device's fill level. A fill level is the device's used bytes divided by its capacity
 /// (scaled by the operator's weight for the device), expressed in millionths.
-const POINT: u64 = 10_000;
+pub(super) const POINT: u64 = 10_000;
 
 /// The current state of balancing in a storage pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -56,26 +57,26 @@ pub(crate) struct BalanceResult {
 }
 
 #[derive(Clone, Copy)]
-struct PoolDevice<'a> {
-    id: DeviceId,
-    device: &'a Device,
+pub(super) struct PoolDevice<'a> {
+    pub(super) id: DeviceId,
+    pub(super) device: &'a Device,
     /// Number of bytes on the device. For an entry of `Pool::compared`, the amount that it will hold once all replica
     /// moves in progress finish; otherwise the amount that it uses now.
-    bytes: u64,
+    pub(super) bytes: u64,
 }
 
 impl PoolDevice<'_> {
-    fn level_of(&self, bytes: u64) -> u64 {
+    pub(super) fn level_of(&self, bytes: u64) -> u64 {
         let level = u128::from(bytes) * u128::from(100 * POINT) / u128::from(self.device.weighted_bytes());
         // Cap the level so that adding several levels cannot overflow.
         level.min(u32::MAX.into()) as u64
     }
 
-    fn level(&self) -> u64 {
+    pub(super) fn level(&self) -> u64 {
         self.level_of(self.bytes)
     }
 
-    fn percent_with(&self, more: u64) -> u64 {
+    pub(super) fn percent_with(&self, more: u64) -> u64 {
         percent(self.bytes.saturating_add(more), self.device.capacity_bytes)
     }
 
@@ -93,6 +94,8 @@ pub(super) struct Pool<'a> {
     /// Lowest and highest fill level among the pool's devices, in millionths, computed from their currently used bytes.
     extremes: (u64, u64),
     is_uneven: bool,
+    /// Whether the previous round found balancing in progress.
+    has_begun: bool,
     /// The sample of devices between which replicas may move in this round.
     compared: Vec<PoolDevice<'a>>,
     lacks_reports: bool,
@@ -170,6 +173,7 @@ impl<'a> Pool<'a> {
             all,
             extremes: (low, high),
             is_uneven,
+            has_begun,
             compared,
             lacks_reports,
             blocked: None,
@@ -178,15 +182,25 @@ impl<'a> Pool<'a> {
 
     /// Moves replicas off devices that are nearly too full to accept writes. These moves do not wait for repairs,
     /// because a repair may need the space.
-    pub(super) fn relieve_full_devices(&mut self, round: &mut Round<'a>) {
+    pub(super) fn relieve_full_devices(&mut self, round: &mut Round<'a>, relief: &mut BTreeMap<DeviceId, Relief>) {
         if !round.state.settings().balance_paused {
             self.exchange(round, MovePurpose::Full, |from, _| from.overflows());
         }
+        room::assess(round, &self.compared, self.lacks_reports, relief);
         self.compared.retain(|member| member.device.weight() > 0);
     }
 
     /// Starts replica moves from fuller devices to emptier ones, and returns the pool's balancing status.
     pub(super) fn level(mut self, round: &mut Round<'a>) -> BalanceResult {
+        let begun_before = round.begun.len();
+        let unwritten_awaits = unwritten::level(round, &self.all, self.has_begun);
+        for moved in &round.begun[begun_before..] {
+            let id = GroupId {
+                volume: moved.volume,
+                index: moved.index,
+            };
+            self.shift(moved.from, moved.to, round.observations.usage.of_group(id).unwrap_or(0));
+        }
         let (low, high) = self.planned_extremes();
         let is_due = self.is_uneven && high - low > BALANCE_POINTS.1 * POINT;
         let is_paused = round.state.settings().balance_paused;
@@ -216,7 +230,7 @@ impl<'a> Pool<'a> {
             _ if is_wide(self.extremes) && self.compared.iter().any(frees) => Phase::Freeing,
             _ if is_wide((low, high)) => Phase::Blocked,
             _ if is_wide(self.extremes) => Phase::Freeing,
-            _ => Phase::Balanced,
+            _ => unwritten_awaits.unwrap_or(Phase::Balanced),
         };
         let under_way = moves_in(round, self.medium).filter_map(|id| round.observations.usage.of_group(id));
         let to_come = if is_due && !matches!(phase, Phase::Blocked | Phase::Balanced | Phase::Freeing) {
@@ -232,6 +246,17 @@ impl<'a> Pool<'a> {
             ),
             remaining_bytes: under_way.fold(to_come, u64::saturating_add),
             blocked: self.blocked.filter(|_| phase == Phase::Blocked),
+        }
+    }
+
+    /// Accounts for a move of `bytes` bytes that has just started.
+    fn shift(&mut self, from: DeviceId, to: DeviceId, bytes: u64) {
+        for member in &mut self.compared {
+            if member.id == from {
+                member.bytes = member.bytes.saturating_sub(bytes);
+            } else if member.id == to {
+                member.bytes = member.bytes.saturating_add(bytes);
+            }
         }
     }
 
@@ -285,13 +310,7 @@ impl<'a> Pool<'a> {
                     );
                     round.spares.reserve(&vacancy, to.id);
                     round.begin(id, (from.id, to.id), purpose, cause);
-                    for member in &mut self.compared {
-                        if member.id == from.id {
-                            member.bytes = member.bytes.saturating_sub(vacancy.bytes);
-                        } else if member.id == to.id {
-                            member.bytes = member.bytes.saturating_add(vacancy.bytes);
-                        }
-                    }
+                    self.shift(from.id, to.id, vacancy.bytes);
                 }
                 Err(obstacles) => {
                     self.blocked.get_or_insert((from.id, obstacles));
@@ -366,26 +385,33 @@ fn gain(
     Ok(u128::from(bytes) * u128::from((2 * gap).saturating_sub(step)))
 }
 
+/// Returns a sample of the non-empty replicas on device `from`.
+pub(super) fn replicas_with_data(round: &Round<'_>, from: &DeviceId) -> Vec<GroupId> {
+    let has_data = |id: &GroupId| round.observations.usage.of_group(*id).is_some_and(|bytes| bytes > 0);
+    let groups = Vec::from_iter(round.state.groups_on(from).iter().copied().filter(has_data));
+    sample(groups.into_iter(), BALANCE_REPLICAS_MAX, round.number).collect()
+}
+
 /// Returns a sample of the non-empty replicas that may move off device `from` now.
 fn movable_replicas<'a>(round: &Round<'a>, from: &DeviceId) -> Vec<(GroupId, Vacancy<'a>)> {
-    let has_data = |id: &&GroupId| round.observations.usage.of_group(**id).is_some_and(|bytes| bytes > 0);
-    let groups = Vec::from_iter(round.state.groups_on(from).iter().filter(has_data));
+    let sampled = replicas_with_data(round, from).into_iter();
+    let movable = sampled.filter(|id| round.may_move(*id, from));
+    movable.map(|id| (id, vacancy_for_space(round, id, from))).collect()
+}
+
+/// Returns the requirements for a device that takes the replica of group `id` in order to free space on `from`.
+pub(super) fn vacancy_for_space<'a>(round: &Round<'a>, id: GroupId, from: &DeviceId) -> Vacancy<'a> {
     let site = Site::of(round.state, from).filter(|_| !round.observations.planted.is(Planted::BalanceCloser));
-    let movable =
-        sample(groups.into_iter(), BALANCE_REPLICAS_MAX, round.number).filter(|id| round.may_move(**id, from));
     // The one percentage point of margin covers the replica's index.
-    let vacancy = |id: GroupId| {
-        round
-            .vacancy(id, *from)
-            .keeping_floor(id.volume)
-            .no_closer_than(site)
-            .below(CLOSED_PERCENT - 1)
-    };
-    movable.map(|id| (*id, vacancy(*id))).collect()
+    round
+        .vacancy(id, *from)
+        .keeping_floor(id.volume)
+        .no_closer_than(site)
+        .below(CLOSED_PERCENT - 1)
 }
 
 /// Samples at most `count` evenly spaced items. The offset rotates with `round`, so every item is eventually chosen.
-fn sample<I: ExactSizeIterator>(items: I, count: usize, round: usize) -> impl Iterator<Item = I::Item> {
+pub(super) fn sample<I: ExactSizeIterator>(items: I, count: usize, round: usize) -> impl Iterator<Item = I::Item> {
     let step = items.len().div_ceil(count).max(1);
     items.skip(round % step).step_by(step)
 }
@@ -398,9 +424,16 @@ fn moves_in(round: &Round<'_>, medium: Option<Medium>) -> impl Iterator<Item = G
 /// Returns the total size of the replicas that `device` will have once all moves finish, or `None` if one of their
 /// sizes has not been reported yet.
 fn planned_bytes(round: &Round<'_>, device: &DeviceId) -> Option<u64> {
-    let state = round.state;
     let usage = &round.observations.usage;
-    let leaves = |id: &GroupId| {
+    let has_reported = usage.has_full_report(device);
+    planned_replicas(round.state, device).try_fold(0u64, |sum, id| {
+        Some(sum.saturating_add(usage.of_group(id).or(has_reported.then_some(0))?))
+    })
+}
+
+/// Iterates over the groups of which `device` will have a replica once all moves finish.
+pub(super) fn planned_replicas<'a>(state: &'a State, device: &'a DeviceId) -> impl Iterator<Item = GroupId> + 'a {
+    let leaves = move |id: &GroupId| {
         let volume = &state.volumes()[&id.volume];
         let group = &state.groups()[id];
         let is_surplus = group.in_sync.len() >= volume.replicas.into() && !group.in_sync.contains(device);
@@ -409,10 +442,6 @@ fn planned_bytes(round: &Round<'_>, device: &DeviceId) -> Option<u64> {
             .as_ref()
             .map_or(is_surplus, |moving| moving.from == *device)
     };
-    let groups = state.groups_on(device).iter();
-    let has_reported = usage.has_full_report(device);
-    let mut staying = groups.filter(|id| !state.unhealthy_groups().contains(*id) || !leaves(id));
-    staying.try_fold(0u64, |sum, id| {
-        Some(sum.saturating_add(usage.of_group(*id).or(has_reported.then_some(0))?))
-    })
+    let groups = state.groups_on(device).iter().copied();
+    groups.filter(move |id| !state.unhealthy_groups().contains(id) || !leaves(id))
 }

@@ -1,16 +1,20 @@
 //! Balancing: replica moves that are not needed for any group's safety. In order of priority, replicas move off full
-//! devices, onto devices that match their volume's profile (its placement policy), and from fuller devices to emptier
-//! ones.
+//! devices, onto devices that match their volume's profile (its placement policy), from devices on which thin volumes
+//! may still write much to those on which they may write little, and from fuller devices to emptier ones.
 //!
-//! Invariants (rules L1 to L4 in `meta/DESIGN.md`):
+//! Invariants (rules L1 to L6 in `meta/DESIGN.md`):
 //! 1. Only a healthy group moves a replica, and a move for space never makes it share a failure domain with more of the
 //!    other replicas.
 //! 2. A move leaves its target below the fill level at which replicas would be moved off it again.
 //! 3. Each move that evens out a pool lowers the sum of squares of its fill levels, so no placement ever repeats.
 //! 4. No repair waits for a balancing move.
+//! 5. A move that evens out unwritten space never makes a move for the fill levels necessary.
+//! 6. Writes fail for lack of space only if no move can make room.
 
 mod leveling;
 mod misplaced;
+mod room;
+mod unwritten;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +28,8 @@ use super::decide::{AvailabilityMap, reachable_replicas};
 use super::moves::{healthy_groups, usable};
 use super::observations::Observations;
 use crate::limits::{
-    BALANCE_DEVICES_PER_SECOND, BALANCE_MOVES, BALANCE_MOVES_PER_DEVICE, BALANCE_STEADY_MS, SPARE_SEARCHES_MAX,
+    BALANCE_DEVICES_PER_SECOND, BALANCE_EMPTY_MOVES, BALANCE_MOVES, BALANCE_MOVES_PER_DEVICE, BALANCE_STEADY_MS,
+    SPARE_SEARCHES_MAX,
 };
 use crate::state::command::{Command, MoveMember, ReplaceMember};
 use crate::state::model::{MovePurpose, State};
@@ -38,6 +43,8 @@ pub(crate) struct Balancer {
     /// Result of the last balancing round for each pool, keyed by storage medium.
     pub(crate) pools: BTreeMap<Option<Medium>, BalanceResult>,
     pub(crate) misplaced: misplaced::MisplacedScan,
+    /// For each device that is too full for new replicas, whether moves can make room on it.
+    relief: BTreeMap<DeviceId, room::Relief>,
     /// Time at which the devices' fill levels are next compared.
     due: Time,
     rounds: usize,
@@ -46,17 +53,21 @@ pub(crate) struct Balancer {
 /// The replica moves and repairs in progress, which limit how many balancing moves may start.
 #[derive(Default)]
 pub(super) struct ActiveMoves {
-    /// Number of balancing moves from or to each device.
+    /// Number of balancing moves from or to each device that copy data.
     per_device: BTreeMap<DeviceId, usize>,
     /// Group and target device of each balancing move in progress.
     moves: Vec<(GroupId, DeviceId)>,
+    /// Number of entries of `moves` whose replica is empty.
+    empty_moves: usize,
+    /// Devices off which data is moving.
+    sources: BTreeSet<DeviceId>,
     moves_max: usize,
     /// Whether a repair or a drain is in progress or could make progress. Most balancing moves wait for these.
     pub(super) has_repairs: bool,
 }
 
 impl ActiveMoves {
-    pub(super) fn new(state: &State, standings: &AvailabilityMap) -> ActiveMoves {
+    pub(super) fn new(state: &State, standings: &AvailabilityMap, is_empty: impl Fn(GroupId) -> bool) -> ActiveMoves {
         let mut traffic = ActiveMoves {
             moves_max: (state.groups().len() / 100).clamp(BALANCE_MOVES.0, BALANCE_MOVES.1),
             ..ActiveMoves::default()
@@ -67,15 +78,20 @@ impl ActiveMoves {
         for (id, volume, group) in state.resolve(ids) {
             match group.optional_move() {
                 _ if reachable_replicas(volume, group, standings).is_none() => {}
-                Some(moving) => traffic.add(id, moving.from, moving.to),
+                Some(moving) => traffic.add(id, (moving.from, moving.to), is_empty(id)),
                 None => traffic.has_repairs |= group.joining.iter().chain(&group.rebuilding).any(can_be_filled),
             }
         }
         traffic
     }
 
-    fn add(&mut self, id: GroupId, from: DeviceId, to: DeviceId) {
+    fn add(&mut self, id: GroupId, (from, to): (DeviceId, DeviceId), is_empty: bool) {
         self.moves.push((id, to));
+        if is_empty {
+            self.empty_moves += 1;
+            return;
+        }
+        self.sources.insert(from);
         for device in [from, to] {
             *self.per_device.entry(device).or_default() += 1;
         }
@@ -84,7 +100,11 @@ impl ActiveMoves {
     /// Whether the concurrency limits allow another balancing move from or to `device`.
     pub(super) fn has_free_slot(&self, device: &DeviceId) -> bool {
         let own = self.per_device.get(device).copied().unwrap_or(0);
-        self.moves.len() < self.moves_max && own < BALANCE_MOVES_PER_DEVICE
+        self.moves.len() - self.empty_moves < self.moves_max && own < BALANCE_MOVES_PER_DEVICE
+    }
+
+    fn admits_empty_move(&self) -> bool {
+        self.empty_moves < BALANCE_EMPTY_MOVES
     }
 }
 
@@ -124,16 +144,22 @@ pub(super) fn balance(
         now,
         number: memory.rounds,
         spares: usable(state, view, now),
-        traffic: ActiveMoves::new(state, standings),
+        traffic: ActiveMoves::new(state, standings, |id| view.usage.known_bytes(state, id) == Some(0)),
         begun: Vec::new(),
         changing: BTreeSet::new(),
     };
     healing.iter().for_each(|command| round.yield_to(command));
     if now >= memory.due {
         let mut pools = leveling::pools(&round, &memory.pools);
+        memory.relief.retain(|id, _| {
+            state
+                .devices()
+                .get(id)
+                .is_some_and(|it| it.fullness() >= Fullness::Closed)
+        });
         pools
             .values_mut()
-            .for_each(|pool| pool.relieve_full_devices(&mut round));
+            .for_each(|pool| pool.relieve_full_devices(&mut round, &mut memory.relief));
         memory.misplaced.advance(&mut round);
         let verdicts = pools.into_iter().map(|(medium, pool)| (medium, pool.level(&mut round)));
         memory.pools = verdicts.collect();
@@ -205,7 +231,8 @@ impl<'a> Round<'a> {
     }
 
     fn begin(&mut self, id: GroupId, (from, to): (DeviceId, DeviceId), purpose: MovePurpose, cause: String) {
-        self.traffic.add(id, from, to);
+        let is_empty = self.observations.usage.known_bytes(self.state, id) == Some(0);
+        self.traffic.add(id, (from, to), is_empty);
         self.changing.insert(id);
         self.begun.push(MoveMember {
             volume: id.volume,

@@ -1,5 +1,7 @@
 //! Balancing, levels of fullness, profiles, and their explanations. Devices have 1 TiB, and full groups 3 % of that.
 
+use cairn_proto::replication::Room;
+
 use super::*;
 use crate::leader::heal::balance::Phase;
 use crate::leader::heal::explain::{Diagnosis, explain};
@@ -331,4 +333,97 @@ fn the_forecast_follows_the_usual_day() {
         state.days_until_full(&state.pools(|_| false, |_| 0)[0], time_ms)
     }));
     assert_eq!(forecasts, [None, None, None, Some(27), Some(26)]);
+}
+
+impl Story {
+    /// The devices report that each group uses `bytes(index)` bytes.
+    fn measure_thin(&mut self, bytes: impl Fn(u8) -> u64) {
+        for number in 1..=self.fixture.0.nodes().len() as u8 {
+            let groups = self.fixture.0.groups().iter();
+            let held = Vec::from_iter(
+                groups
+                    .filter(|(_, it)| it.in_sync.contains(&device(number)))
+                    .map(|it| *it.0),
+            );
+            let used = held.iter().map(|id| bytes(id.index.0)).sum();
+            self.fixture.apply(Story::uses(number, used)).unwrap();
+            self.view.usage.begin_report(device(number));
+            for id in held {
+                let size = ViewBytes {
+                    new: bytes(id.index.0),
+                    exclusive: 0,
+                };
+                self.view
+                    .usage
+                    .record(&self.fixture.0, &device(number), id, vec![(Layer(0), size)], self.now);
+            }
+            self.view.usage.end_report(device(number));
+        }
+    }
+
+    /// Three nodes with a volume of `size` bytes whose groups use `bytes(index)` bytes, and three new nodes.
+    fn thin_and_grown(size: u64, bytes: impl Fn(u8) -> u64 + Copy) -> Story {
+        let mut story = Story::filled_with(&[""; 3], create("v", size));
+        story.measure_thin(bytes);
+        (0..3).for_each(|_| story.add(""));
+        story.measure_thin(bytes);
+        story
+    }
+
+    fn settle_thin(&mut self, bytes: impl Fn(u8) -> u64 + Copy) -> usize {
+        let second = |_| {
+            let moves = self.move_for_a_second();
+            self.measure_thin(bytes);
+            moves
+        };
+        (0..120).map(second).sum()
+    }
+
+    fn room(&self) -> Vec<Room> {
+        let state = &self.fixture.0;
+        let of_group = |group| self.view.room_in(state, &state.volumes()[&V], group, |_| true);
+        state.groups().values().map(of_group).collect()
+    }
+}
+
+#[test]
+fn the_unwritten_groups_of_a_thin_volume_spread_over_new_devices() {
+    // A file system has touched each group in the second case.
+    for touched in [0, GIB / 32] {
+        let bytes = |index| if index < 10 { 64 * GIB } else { touched };
+        let mut story = Story::thin_and_grown(2 * TIB, bytes);
+        story.settle_thin(bytes);
+        let counts = story.counts();
+        assert!(counts.iter().all(|count| (15..=17).contains(count)), "{counts:?}");
+        assert_eq!(story.settle_thin(bytes), 0);
+    }
+}
+
+#[test]
+fn empty_replicas_move_without_taking_the_slots_of_devices() {
+    let mut story = Story::thin_and_grown(2 * TIB, |_| 0);
+    let at_once = (0..30).map(|_| story.move_for_a_second()).max().unwrap();
+    assert!(at_once >= 24, "{at_once}");
+}
+
+#[test]
+fn empty_replicas_stay_where_they_cannot_fill_a_device() {
+    assert_eq!(Story::thin_and_grown(TIB / 2, |_| 0).settle_thin(|_| 0), 0);
+}
+
+#[test]
+fn room_is_expected_only_while_a_move_can_make_some() {
+    let mut story = Story::filled(&["a", "b", "c"], 31);
+    story.pass(15);
+    assert!(story.room().iter().all(|room| *room == Room::Exhausted));
+    story.add("a");
+    story.add("b");
+    story.measure();
+    story.pass(2);
+    assert!(story.moves().is_empty() && story.room().iter().all(|room| *room == Room::Expected));
+    for number in [4, 5] {
+        story.set(number, 0, None);
+    }
+    story.pass(5);
+    assert!(story.room().iter().all(|room| *room == Room::Exhausted));
 }

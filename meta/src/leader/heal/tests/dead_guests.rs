@@ -1,8 +1,10 @@
-//! When a guest counts as dead (D7).
+//! Tests of the conditions under which a guest counts as dead (D7, D10).
 
 use cairn_proto::guests::{Claim, ClaimKind, Guest};
 
 use super::*;
+use crate::leader::heal::liveness::ExportEvidence;
+use crate::state::guests::Liveness;
 
 const DEAD_AFTER_S: u64 = HOLDER_SILENCE_MS / 1000;
 
@@ -70,4 +72,113 @@ fn a_guest_without_a_holder_counts_from_the_release_and_the_election_whoever_pro
     story.view.reset(story.now);
     assert!(!story.is_dead_after(0, None) && !story.is_dead_after(DEAD_AFTER_S - 2, probe));
     assert!(story.is_dead_after(4, probe));
+}
+
+impl Story {
+    /// Lets a new VM claim the volume once a second, after `each_second` has run. Returns the first certain finding,
+    /// and the seconds that it took.
+    fn contest(&mut self, mut each_second: impl FnMut(&mut Story) -> ExportEvidence) -> (Liveness, u64) {
+        let claim = Claim {
+            run: ClientId([2; 16]),
+            number: ClaimNumber(1),
+            guest: Guest {
+                name: GuestName([2; 16]),
+                ..Guest::default()
+            },
+            kind: ClaimKind::Take,
+            turn: GuestTurn(1),
+            holds: false,
+            known_since: ClaimNumber(1),
+            rings: None,
+            may_wait: false,
+        };
+        for seconds in 0..DEAD_AFTER_S {
+            let export = each_second(self);
+            match self
+                .view
+                .guest_liveness(&self.fixture.0, VolumeId(1), &claim, export, self.now)
+            {
+                Liveness::Unknown => self.pass(1),
+                certain => return (certain, seconds),
+            }
+        }
+        (Liveness::Unknown, DEAD_AFTER_S)
+    }
+
+    fn ping(&mut self) -> ExportEvidence {
+        self.view
+            .record_pings(NodeId(2), [ClientId([1; 16])].into_iter(), self.now);
+        ExportEvidence::default()
+    }
+
+    /// Returns a story whose guest has had the volume for long, and has just shown a sign of life.
+    fn with_old_guest() -> (Story, Generation) {
+        let (mut story, generation) = Story::with_device();
+        assert!(!story.is_dead_after(2 * DEAD_AFTER_S, Some(generation)));
+        story.ping();
+        (story, generation)
+    }
+}
+
+const CONFIRM_S: u64 = GUEST_CONFIRM_MS / 1000;
+const SILENCE_S: u64 = GUEST_SILENCE_MS / 1000;
+
+#[test]
+fn a_guest_lives_while_its_export_reaches_only_the_devices() {
+    let (mut story, _) = Story::with_old_guest();
+    assert_eq!(story.contest(Story::ping), (Liveness::Alive, CONFIRM_S));
+}
+
+#[test]
+fn a_frozen_export_loses_the_disk_to_a_vm_although_its_connections_stay_open() {
+    let (mut story, generation) = Story::with_old_guest();
+    let finding = story.contest(|story| {
+        story.held(generation);
+        ExportEvidence::default()
+    });
+    assert_eq!(finding, (Liveness::Dead, SILENCE_S));
+    assert!(
+        !story.is_dead_after(DEAD_AFTER_S, Some(generation)),
+        "D7 keeps its own rule"
+    );
+}
+
+#[test]
+fn a_new_leader_waits_for_the_full_time() {
+    let (mut story, generation) = Story::with_old_guest();
+    assert!(!story.is_dead_after(DEAD_AFTER_S, Some(generation)));
+    story.view.reset(story.now);
+    let (finding, seconds) = story.contest(|_| ExportEvidence::default());
+    assert!(
+        finding == Liveness::Dead && seconds >= SILENCE_S,
+        "{finding:?} after {seconds} s"
+    );
+}
+
+#[test]
+fn a_process_lives_without_a_holder_until_its_export_reports_its_end() {
+    let (mut story, _) = Story::with_old_guest();
+    story.detach(true);
+    story.pass(2 * DEAD_AFTER_S);
+    let report = |story: &mut Story| ExportEvidence {
+        reported_at: Some(story.now),
+        has_exited: false,
+    };
+    assert_eq!(story.contest(report), (Liveness::Alive, CONFIRM_S));
+    story.view.record_guest_gone(VolumeId(1), GuestTurn(0), story.now);
+    assert_eq!(
+        story.contest(report),
+        (Liveness::Alive, 0),
+        "the report is about an earlier guest"
+    );
+    story.view.record_guest_gone(VolumeId(1), GuestTurn(1), story.now);
+    assert_eq!(story.contest(report), (Liveness::Dead, 0));
+}
+
+#[test]
+fn no_guest_dies_while_its_devices_are_cut_off_from_the_leader() {
+    let (mut story, _) = Story::with_old_guest();
+    story.alive = vec![3, 4, 5];
+    story.settings.rebuild_after *= 10;
+    assert_eq!(story.contest(|_| ExportEvidence::default()).0, Liveness::Unknown);
 }

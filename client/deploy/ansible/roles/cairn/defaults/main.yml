@@ -5,3 +5,4 @@ cairn_name: "{{ inventory_hostname }}"
 cairn_setup_options: []
 cairn_wait_options: []
 cairn_new_cluster: false
+cairn_smartmontools: true

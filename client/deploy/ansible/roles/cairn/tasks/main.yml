@@ -1,6 +1,11 @@
 - name: Install the package
   ansible.builtin.import_tasks: package.yml
 
+- name: Install smartctl, which reads the health of the disks
+  ansible.builtin.package:
+    name: smartmontools
+  when: cairn_smartmontools | bool and 'node' in cairn_roles
+
 # Only on request: a reinstalled host must not create a second cluster.
 - name: Create the cluster
   ansible.builtin.command:

@@ -370,6 +370,11 @@ impl<M: Memory> Device<M> {
         self.advance();
     }
 
+    /// Returns whether the VM is being migrated or saved, which the hypervisor shows by logging changed memory.
+    pub fn is_migrating(&self) -> bool {
+        self.features & LOG_ALL != 0
+    }
+
     /// Returns whether the hypervisor is waiting to read the disk's size.
     pub fn awaits_size(&self) -> bool {
         matches!(self.deferred, Some((_, DeferredReply::Config { .. })))
@@ -424,9 +429,10 @@ impl<M: Memory> Device<M> {
         }
     }
 
-    /// Stops a virtqueue and replies to the hypervisor, provided that all its requests have completed.
+    /// Stops a virtqueue and replies to the hypervisor, provided that each of its requests has completed or has been
+    /// put back.
     fn stop_ring(&mut self, header: Header, number: usize) {
-        let is_migration = self.features & LOG_ALL != 0;
+        let is_migration = self.is_migrating();
         // A migration must wait for the claim, because only a guest that holds the volume can hand it over.
         let awaits_disk = is_migration && self.run == RunState::Starting;
         if self.queues[number].in_flight > 0 || self.may_take(number) || awaits_disk {
@@ -435,7 +441,7 @@ impl<M: Memory> Device<M> {
         self.signal();
         let queue = &mut self.queues[number];
         if let Some(ring) = queue.ring.take() {
-            (queue.base, queue.is_enabled) = (ring.next_available(), false);
+            (queue.base, queue.is_enabled) = (ring.stop(&self.memory), false);
             self.stopped_at[number] = queue.base;
         }
         let is_last = self.queues.iter().all(|queue| queue.ring.is_none());

@@ -68,6 +68,41 @@ impl<M: Memory> Device<M> {
         self.in_flight.is_empty()
     }
 
+    /// Returns the number of requests in flight.
+    pub fn in_flight(&self) -> usize {
+        self.in_flight.len()
+    }
+
+    /// Returns whether the hypervisor is waiting for a virtqueue to stop.
+    pub fn is_stopping(&self) -> bool {
+        matches!(self.deferred, Some((_, DeferredReply::Stop(_))))
+    }
+
+    /// Returns whether `token` is a request of the virtqueue that the hypervisor is waiting to stop.
+    pub fn delays_stop(&self, token: Token) -> bool {
+        let ring = self.in_flight.get(token.0).map(|request| request.ring);
+        matches!(self.deferred, Some((_, DeferredReply::Stop(number))) if ring == Some(number))
+    }
+
+    /// Ends a request that [delays a stop](Self::delays_stop) without completing it. The request is executed again when
+    /// the virtqueue next starts, on this host or on the target of a migration.
+    pub fn put_back(&mut self, token: Token) {
+        let InFlightRequest { ring, chain, bytes } = self.in_flight.remove(token.0);
+        let queue = &mut self.queues[ring];
+        queue.in_flight -= 1;
+        queue
+            .ring
+            .as_mut()
+            .expect("a ring outlasts its requests")
+            .put_back(chain.head);
+        self.held_bytes -= bytes;
+        // An earlier export may have died between writing the status and setting the bit in the dirty log.
+        if let Ok(status) = block::status_address(&chain) {
+            self.memory.mark_dirty(status, 1);
+        }
+        self.check_stop();
+    }
+
     fn has_room(&self) -> bool {
         self.run == RunState::Serving && self.in_flight.len() < REQUESTS_MAX && self.held_bytes < HELD_BYTES_MAX
     }

@@ -1,0 +1,237 @@
+//! Lasting one-way partitions, and the promises about them (rules NP1 to NP5).
+//!
+//! Random faults end within seconds, and the leader acts on a failing path only after longer. So some seeds cut paths
+//! in a phase of their own, when the cluster is healthy and its guests are idle.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use cairn_api::ProblemCode;
+use cairn_meta::state::model::{DeviceState, Group};
+use cairn_proto::ids::GroupId;
+use cairn_proto::level::FEATURE_LEVEL;
+use cairn_testkit::rng::Rng;
+
+use super::actors::address_of;
+use super::ending::Goal;
+use super::options::{Ending, Options};
+use super::process::Process;
+use super::world::{SessionPhase, World};
+use crate::checker::history::Broken;
+
+/// Virtual time in which the status must name a failing path. It covers a full rotation of a node's checks.
+const REPORT_BOUND: Duration = Duration::from_secs(70);
+/// Virtual time in which a replica must have left an unreachable node, and for which a wrong move is awaited.
+const MOVE_BOUND: Duration = Duration::from_secs(90);
+/// Virtual time in which a client replaces the connections that it has lost.
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_secs(1);
+
+/// The paths that a seed cuts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Partition {
+    /// Between a client and one node of its volume.
+    OneNode,
+    /// Between a client, one node of its volume, and all nodes that could take that replica.
+    NoSpare,
+    /// Between a client and all nodes.
+    ClientCutOff,
+    /// Between the node that would repair a volume and all other nodes.
+    NodeCutOff,
+}
+
+impl Partition {
+    /// Returns the partition of a seed. Seeds that lose or fill devices, or that have a phase of their own, have none.
+    pub(super) fn of(options: &Options) -> Option<Partition> {
+        let is_special = options.loss || options.rot || options.hostile || options.size || options.schedules;
+        let is_plain = options.recoveries == 0 && options.sizes.is_none() && options.qos.is_none() && !options.devices;
+        let kinds = [
+            Partition::OneNode,
+            Partition::NoSpare,
+            Partition::ClientCutOff,
+            Partition::NodeCutOff,
+        ];
+        let kind = *Rng::stream(options.seed, "partition").pick(&kinds);
+        let can_end = kind != Partition::NodeCutOff || options.ending != Ending::Held;
+        (!is_special && is_plain && can_end && options.rebuild_after <= Duration::from_secs(10)).then_some(kind)
+    }
+}
+
+/// A healthy group with an idle guest, and the member whose paths are cut.
+struct Subject {
+    group: GroupId,
+    client: Process,
+    node: u8,
+    /// The nodes that could take the replica of `node`.
+    spares: Vec<u8>,
+    /// Whether the packets towards the far end are lost, or those that return.
+    is_outbound: bool,
+}
+
+impl World {
+    /// Cuts the seed's partition, if it has one, checks the promises about it, and heals it.
+    pub(super) fn check_partition(&mut self) -> Result<(), Broken> {
+        let Some((kind, subject)) = Partition::of(&self.options).zip(self.partition_subject()) else {
+            return Ok(());
+        };
+        *self.faulting.counts.entry("lasting-partition").or_default() += 1;
+        self.note(format_args!("{kind:?}: {} and node-{}", subject.client, subject.node));
+        match kind {
+            Partition::OneNode => self.cut_one_node(&subject)?,
+            Partition::NoSpare => self.cut_node_and_spares(&subject)?,
+            Partition::ClientCutOff => self.cut_client_off(&subject)?,
+            Partition::NodeCutOff => self.cut_node_off(&subject)?,
+        }
+        self.net.heal(self.now());
+        self.collect_network();
+        for client in 0..self.options.clients {
+            self.start(Process::Client(client))?;
+        }
+        self.read_everything()?;
+        self.reach(Goal::Members)?;
+        self.check_health()
+    }
+
+    fn partition_subject(&self) -> Option<Subject> {
+        let state = self.newest_state()?;
+        // A single replica has no substitute, and its node is the only one that can repair it.
+        let is_healthy = state.unhealthy_groups().is_empty() && state.volumes().values().all(|it| it.replicas > 1);
+        let is_sound = |node: u8| {
+            let device = state.devices().get(&self.setup.device(node));
+            self.may_hold(state, node) && device.is_some_and(|it| it.state == DeviceState::Active && !it.lost_writes)
+        };
+        if !is_healthy || !(0..self.options.nodes).all(is_sound) || !self.setup.full_nodes().is_empty() {
+            return None;
+        }
+        // A program of the previous level lacks the message `Echo`, which tests idle paths.
+        let is_old = |process: Process| {
+            matches!(process, Process::Client(_) | Process::Node(_)) && self.levels.of(process) < FEATURE_LEVEL
+        };
+        if self.processes().into_iter().any(is_old) {
+            return None;
+        }
+        let (id, client) = self.sessions.iter().find_map(|session| {
+            let id = self.volumes[session.volume].created.id;
+            let holds = session.generation == Some(state.volumes().get(&id)?.generation);
+            (holds && session.phase == SessionPhase::Open).then_some((id, session.client))
+        })?;
+        let (index, group) = state.groups_of(id).next()?;
+        let first = group.in_sync.iter().min_by_key(|it| state.devices()[*it].node)?;
+        let node = self.setup.node_of(first)?;
+        let members = Vec::from_iter(group.in_sync.iter().filter_map(|it| self.setup.node_of(it)));
+        let taken = BTreeSet::from_iter(members.iter().filter(|it| **it != node).map(|it| self.domain(*it)));
+        let spares = (0..self.options.nodes).filter(|it| !members.contains(it) && !taken.contains(&self.domain(*it)));
+        Some(Subject {
+            group: GroupId { volume: id, index },
+            client: Process::Client(client),
+            node,
+            spares: spares.collect(),
+            is_outbound: Rng::stream(self.options.seed, "direction").permille(500),
+        })
+    }
+
+    fn cut_path(&mut self, subject: &Subject, near: Process, node: u8) {
+        let far = Process::Node(node);
+        let (from, to) = if subject.is_outbound { (near, far) } else { (far, near) };
+        let now = self.now();
+        self.net.block(now, from, to, true);
+    }
+
+    fn group_of(&self, subject: &Subject) -> Group {
+        self.newest_state().expect("all servers run").groups()[&subject.group].clone()
+    }
+
+    fn is_listed(&self, subject: &Subject) -> bool {
+        let device = self.setup.device(subject.node);
+        self.group_of(subject).listed_devices().any(|it| *it == device)
+    }
+
+    /// Lets up to `bound` pass until `is_done`. Returns whether it is.
+    fn pass_until(&mut self, bound: Duration, is_done: impl Fn(&World) -> bool) -> Result<bool, Broken> {
+        let end = self.now() + bound;
+        while !is_done(self) && self.now() < end {
+            self.pass(POLL)?;
+        }
+        Ok(is_done(self))
+    }
+
+    /// Waits for a problem that names `near`, and the node `far` with its address.
+    fn await_path_problem(&mut self, near: &str, far: u8) -> Result<(), Broken> {
+        let far = Process::Node(far);
+        let names = [near.to_string(), format!("`{far}`"), address_of(far)];
+        let problems = |world: &World| world.leader_status().map(|(_, it)| it.problems).unwrap_or_default();
+        let is_reported = |world: &World| {
+            problems(world).iter().any(|it| {
+                it.code == ProblemCode::PathFailing.as_str() && names.iter().all(|name| it.message.contains(name))
+            })
+        };
+        if self.pass_until(REPORT_BOUND, is_reported)? {
+            return Ok(());
+        }
+        let message = format!("no problem names {names:?}: {:?}", problems(self));
+        Err(self.broken("health names both ends of a failing path", message))
+    }
+
+    fn cut_one_node(&mut self, subject: &Subject) -> Result<(), Broken> {
+        self.cut_path(subject, subject.client, subject.node);
+        self.await_path_problem(&subject.client.to_string(), subject.node)?;
+        let replicas = self
+            .newest_state()
+            .map(|it| usize::from(it.volumes()[&subject.group.volume].replicas));
+        let has_moved = |world: &World| {
+            let members = world.group_of(subject).in_sync;
+            Some(members.len()) == replicas && !members.contains(&world.setup.device(subject.node))
+        };
+        if subject.spares.is_empty() || self.pass_until(MOVE_BOUND, has_moved)? {
+            return Ok(());
+        }
+        let message = format!("node-{} is cut off from {:?}", subject.node, self.group_of(subject));
+        Err(self.broken("a replica that its client can't reach moves", message))
+    }
+
+    fn cut_node_and_spares(&mut self, subject: &Subject) -> Result<(), Broken> {
+        for node in subject.spares.iter().chain([&subject.node]) {
+            self.cut_path(subject, subject.client, *node);
+        }
+        if !self.pass_until(MOVE_BOUND, |world| !world.is_listed(subject))? {
+            return Ok(());
+        }
+        if self.pass_until(MOVE_BOUND, |world| world.is_listed(subject))? {
+            let message = format!("node-{} is back in {:?}", subject.node, self.group_of(subject));
+            return Err(self.broken("no replica moves to a device that its client can't reach", message));
+        }
+        Ok(())
+    }
+
+    fn cut_client_off(&mut self, subject: &Subject) -> Result<(), Broken> {
+        // New connections test their paths at the same time. Otherwise one path could rightly seem to fail alone.
+        self.net.reset_all_of(self.now(), subject.client);
+        self.collect_network();
+        self.pass(RECONNECT_DELAY)?;
+        for node in 0..self.options.nodes {
+            self.cut_path(subject, subject.client, node);
+        }
+        let listed = |world: &World| BTreeSet::from_iter(world.group_of(subject).listed_devices().copied());
+        let before = listed(self);
+        if self.pass_until(MOVE_BOUND, |world| !listed(world).is_subset(&before))? {
+            let message = format!("{before:?} has become {:?}", self.group_of(subject));
+            return Err(self.broken("a client that is cut off moves no replica", message));
+        }
+        Ok(())
+    }
+
+    fn cut_node_off(&mut self, subject: &Subject) -> Result<(), Broken> {
+        let others = Vec::from_iter((0..self.options.nodes).filter(|it| *it != subject.node));
+        for node in &others {
+            self.cut_path(subject, Process::RepairWorker(subject.node), *node);
+            self.cut_path(subject, Process::Node(subject.node), *node);
+        }
+
+        self.await_path_problem(&format!("`{}`", Process::Node(subject.node)), others[0])?;
+        // The volumes of a dead client need a repair worker, and only the other nodes can be one.
+        for client in 0..self.options.clients {
+            self.kill(Process::Client(client), false);
+        }
+        self.reach(Goal::Settled)
+    }
+}

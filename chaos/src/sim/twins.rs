@@ -1,0 +1,198 @@
+//! Seeds in which a host is cloned, so that a twin claims a device (rules W1 to W3).
+//!
+//! A twin that the leader never saw beside its original, and whose copy is current, can't be distinguished from a disk
+//! that has moved. The leader may admit it. The twin then ends without being registered; `sim::loss` moves disks.
+
+use std::time::Duration;
+
+use cairn_api::ProblemCode;
+use cairn_meta::limits::NODE_SILENCE_MS;
+use cairn_meta::state::State;
+use cairn_meta::state::command::{DeviceRegistration, RegisterNode};
+use cairn_meta::state::twins::{IdentityKind, TWINS_LEVEL};
+use cairn_proto::ids::CommitSeq;
+use cairn_testkit::rng::Rng;
+
+use super::actors::{Actor, address_of};
+use super::faulting::Strike;
+use super::options::Options;
+use super::process::Process;
+use super::world::World;
+use crate::checker::history::Broken;
+
+/// The share of seeds with a twin, of those that can have one.
+const TWINS_PERMILLE: u32 = 300;
+/// Virtual time in which the status must report a twin, once all other faults have ended.
+const REPORT_BOUND: Duration = Duration::from_secs(60);
+/// Time for which the original is down. It exceeds an election and the silence after which a disk may move.
+const DOWNTIME: Duration = Duration::from_secs(9);
+
+impl Options {
+    /// Whether a twin can run in this seed. Its original restarts, which seeds that limit their faults don't allow.
+    pub(super) fn suits_twins(&self) -> bool {
+        self.has_faults() && !self.lonely && !self.rot && !self.loss && self.recoveries == 0
+    }
+
+    /// Whether this is one of the ordinary seeds with a twin.
+    pub(super) fn draws_twins(&self) -> bool {
+        self.suits_twins() && Rng::stream(self.seed, "with-twins").permille(TWINS_PERMILLE)
+    }
+}
+
+/// The course of a seed's twin.
+struct Plan {
+    start_after: Duration,
+    /// Whether the twin starts only when the original is down. Its copy is outdated then.
+    is_late: bool,
+    is_outdated: bool,
+    has_same_name: bool,
+    has_same_address: bool,
+    /// Whether the twin and the leader restart together with the original.
+    restarts_all: bool,
+}
+
+impl Plan {
+    fn of(options: &Options) -> Plan {
+        let mut rng = Rng::stream(options.seed, "twin");
+        let is_late = rng.permille(250);
+        let has_same_name = rng.permille(700);
+        Plan {
+            start_after: rng.span(Duration::ZERO, options.faulty),
+            is_late,
+            is_outdated: is_late || rng.permille(300),
+            has_same_name,
+            has_same_address: has_same_name && !is_late && rng.permille(300),
+            restarts_all: rng.permille(600),
+        }
+    }
+}
+
+/// Returns the promise that the leader has broken by admitting the twin's `registration`, if any. `silence` is the time
+/// since this leader's last heartbeat from the original.
+pub(super) fn judge_admission(
+    state: &State,
+    registration: &RegisterNode,
+    silence: Option<Duration>,
+) -> Option<&'static str> {
+    let copy = &registration.devices[0];
+    let original = state.devices().get(&copy.id)?;
+    let has_moved = original.addresses != copy.addresses;
+    if silence.is_some_and(|silence| silence < Duration::from_millis(NODE_SILENCE_MS)) {
+        Some("a running node keeps its device")
+    } else if state.twins().iter().any(|twin| twin.kind == IdentityKind::Device) {
+        Some("a known twin never gets the device")
+    } else if has_moved && copy.commit_seq < original.commit_seq && state.feature_level() >= TWINS_LEVEL {
+        Some("an outdated copy does not move a device")
+    } else {
+        None
+    }
+}
+
+impl World {
+    /// Schedules the start of the twin among the other faults.
+    pub(super) fn begin_twin(&mut self) {
+        let plan = Plan::of(&self.options);
+        if self.options.twins && !plan.is_late {
+            self.later(plan.start_after, Strike::Twin);
+        }
+    }
+
+    /// Clones the victim's host, unless the seed has had its twin or the device is not registered.
+    pub(super) fn start_twin(&mut self) -> Result<(), Broken> {
+        let plan = Plan::of(&self.options);
+        let id = self.setup.device(self.victim());
+        let Some(state) = self.newest_state().filter(|_| self.setup.twin.is_none()) else {
+            return Ok(());
+        };
+        let Some(device) = state.devices().get(&id) else {
+            return Ok(());
+        };
+        let node = &state.nodes()[&device.node];
+        let copy = DeviceRegistration {
+            id,
+            addresses: match plan.has_same_address {
+                true => device.addresses.clone(),
+                false => vec![address_of(Process::Twin)],
+            },
+            capacity_bytes: device.capacity_bytes,
+            used_bytes: device.used_bytes,
+            // A copy that is open makes commits of its own, so its count can overtake the original's.
+            commit_seq: CommitSeq(if plan.is_outdated { 0 } else { u32::MAX.into() }),
+            cluster: state.cluster(),
+            displace: false,
+            confirms_forgot: false,
+        };
+        let registration = RegisterNode {
+            name: match plan.has_same_name {
+                true => node.name.clone(),
+                false => Process::Twin.to_string(),
+            },
+            run: node.run,
+            domain: node.domain.clone(),
+            version: node.version.clone(),
+            feature_level: node.feature_level,
+            devices: vec![copy],
+        };
+        self.setup.twin = Some(registration);
+        *self.faulting.counts.entry("twin").or_default() += 1;
+        self.start(Process::Twin)
+    }
+
+    /// Ends the twin for good.
+    pub(super) fn end_twin(&mut self) {
+        self.kill(Process::Twin, false);
+        self.slots.remove(&Process::Twin);
+    }
+
+    /// Checks that the status reports the twin, and restarts the original while the twin keeps claiming its device.
+    pub(super) fn outlast_twin(&mut self) -> Result<(), Broken> {
+        if !self.options.twins {
+            return Ok(());
+        }
+        let plan = Plan::of(&self.options);
+        let original = Process::Node(self.victim());
+        if !plan.is_late {
+            self.start_twin()?;
+            let pause = Duration::from_secs(1);
+            self.await_promise("a problem names a twin", REPORT_BOUND, pause, World::unreported_twin)?;
+            self.pass(pause)?;
+        }
+        self.kill(original, false);
+        self.start_twin()?;
+        if plan.restarts_all {
+            let restarts = |actor: &Actor| match actor {
+                Actor::Meta(meta) => meta.is_leader(),
+                other => matches!(other, Actor::Twin(_)),
+            };
+            let slots = self.slots.iter();
+            let chosen = slots.filter(|(_, slot)| slot.actor.as_ref().is_some_and(restarts));
+            for process in Vec::from_iter(chosen.map(|(process, _)| *process)) {
+                self.kill(process, false);
+                self.start(process)?;
+            }
+        }
+        self.pass(DOWNTIME)?;
+        self.end_twin();
+        self.start(original)?;
+        self.pass(DOWNTIME)?;
+        self.complete()
+    }
+
+    fn unreported_twin(&self) -> Option<String> {
+        let twin = self
+            .setup
+            .twin
+            .as_ref()
+            .filter(|_| self.slots.contains_key(&Process::Twin))?;
+        let status = match self.leader_status() {
+            Ok((_, status)) => status,
+            Err(message) => return Some(message),
+        };
+        let addresses = [&address_of(Process::Node(self.victim())), &twin.devices[0].addresses[0]];
+        let is_reported = status.problems.iter().any(|problem| {
+            problem.code == ProblemCode::DuplicateIdentity.as_str()
+                && addresses.iter().all(|address| problem.message.contains(*address))
+        });
+        (!is_reported).then(|| format!("the problems are {:?}", status.problems))
+    }
+}

@@ -1,0 +1,338 @@
+//! Decides which notifications and heartbeats to send, and when to retry them (rules NT4 and NT5).
+//!
+//! The server polls [`Leader::due_deliveries`], sends each delivery on a task of its own, and passes the outcome to
+//! [`Leader::handle_delivery_result`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_api::admin::{self, NotificationKind};
+use cairn_api::{Code, FreeText, ProblemCode};
+use cairn_proto::time::Time;
+
+use crate::leader::problem_log::Outage;
+use crate::leader::{Context, Leader};
+use crate::limits::{
+    DELIVERY_FAILURES_MIN, DELIVERY_RETRY_MS, DELIVERY_TIMEOUT_MS, NOTIFICATION_BATCH_MAX, TEXT_BYTES_MAX,
+};
+use crate::state::notifications::{
+    Destination, NoteDelivery, Notification, Receiver, ReceiverId, ReceiverKind, Transition,
+};
+use crate::state::severity::Severity;
+use crate::state::{Refusal, State};
+
+/// One request or mail to a receiver.
+#[derive(Clone, Debug)]
+pub struct Delivery {
+    /// Name of the receiver.
+    pub name: String,
+    pub destination: Destination,
+    /// The content: nothing for a heartbeat, one notification for a webhook, and one or more otherwise.
+    pub notifications: Vec<admin::Notification>,
+    receiver: ReceiverId,
+    purpose: Purpose,
+}
+
+/// The progress that a successful delivery makes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Purpose {
+    /// The queued notifications up to this id are delivered.
+    Queued(u64),
+    Heartbeat,
+    /// The receiver has learned of an outage that began at this Unix time in milliseconds.
+    OutageStart(u64),
+    OutageEnd,
+    Test,
+}
+
+/// The progress of this server's deliveries to one receiver.
+#[derive(Debug, Default)]
+struct Progress {
+    /// Earliest time of the next delivery. While one is under way, the time at which its result counts as lost.
+    next_at: Time,
+    /// Id of the newest queued notification that the receiver has accepted from this server.
+    delivered_through: u64,
+    /// Number of consecutive failures.
+    failures: u32,
+    /// The state of the receiver according to the deliveries of this term, once they show it.
+    outcome: Option<Result<(), String>>,
+    /// Start of the outage that the receiver has learned of from this server, as Unix time in milliseconds.
+    reported_outage_ms: Option<u64>,
+}
+
+/// The progress of the deliveries to all receivers.
+#[derive(Debug, Default)]
+pub(super) struct Deliveries(BTreeMap<ReceiverId, Progress>);
+
+impl Deliveries {
+    /// Forgets the outcomes of the previous term, because another leader may have recorded newer ones since.
+    pub(super) fn reset(&mut self) {
+        self.0.values_mut().for_each(|progress| progress.outcome = None);
+    }
+
+    /// Returns a command that records progress which `state` lacks.
+    pub(super) fn due(&self, state: &State) -> Option<NoteDelivery> {
+        state.receivers().values().find_map(|receiver| {
+            let progress = self.0.get(&receiver.id)?;
+            let error = match &progress.outcome {
+                Some(outcome) => outcome.clone().err(),
+                None => receiver.delivery_error.clone(),
+            };
+            let oldest = state.notifications.pending(receiver.id).next();
+            let has_advanced = oldest.is_some_and(|(id, _)| id <= progress.delivered_through);
+            (has_advanced || error != receiver.delivery_error).then_some(NoteDelivery {
+                receiver: receiver.id,
+                delivered_through: progress.delivered_through,
+                error,
+            })
+        })
+    }
+}
+
+impl Progress {
+    /// Returns the purpose and content of the next delivery to `receiver`, if there is anything to send.
+    fn next(
+        &self,
+        cx: &Context<'_>,
+        receiver: &Receiver,
+        outage: Option<Outage>,
+    ) -> Option<(Purpose, Vec<admin::Notification>)> {
+        let kind = receiver.destination.kind;
+        if kind == ReceiverKind::Heartbeat {
+            return cx.is_leader.then(|| (Purpose::Heartbeat, Vec::new()));
+        }
+        match (self.reported_outage_ms, outage) {
+            (None, Some(outage)) if outage.is_long() && receiver.accepts(Severity::Critical) => {
+                let start = no_leader(cx, NotificationKind::Started, outage.since_ms);
+                return Some((Purpose::OutageStart(outage.since_ms), vec![start]));
+            }
+            (Some(since_ms), None) => {
+                let end = no_leader(cx, NotificationKind::Ended, since_ms);
+                return Some((Purpose::OutageEnd, vec![end]));
+            }
+            _ if !cx.is_leader => return None,
+            _ => {}
+        }
+        let batch = if kind == ReceiverKind::Webhook {
+            1
+        } else {
+            NOTIFICATION_BATCH_MAX
+        };
+        let pending = cx.state.notifications.pending(receiver.id);
+        let unsent = pending
+            .take(NOTIFICATION_BATCH_MAX)
+            .filter(|(id, _)| *id > self.delivered_through);
+        let notifications = Vec::from_iter(unsent.take(batch).map(|(id, it)| to_notification(cx.state, id, it)));
+        Some((Purpose::Queued(notifications.last()?.id()), notifications))
+    }
+}
+
+impl Leader {
+    /// Returns the deliveries that must start now, at most one for each receiver. A server that is not the leader
+    /// sends only the problem `no-leader`.
+    pub fn due_deliveries(&mut self, cx: &Context<'_>) -> Vec<Delivery> {
+        let receivers = cx.state.receivers();
+        let all = &mut self.deliveries.0;
+        all.retain(|id, _| receivers.values().any(|receiver| receiver.id == *id));
+        let mut due = Vec::new();
+        for (name, receiver) in receivers.iter().filter(|(_, it)| !it.destination.lacks_secret()) {
+            let progress = all.entry(receiver.id).or_default();
+            if cx.now >= progress.next_at
+                && let Some((purpose, notifications)) = progress.next(cx, receiver, self.problem_log.outage)
+            {
+                progress.next_at = cx.now + Duration::from_millis(2 * DELIVERY_TIMEOUT_MS);
+                due.push(Delivery {
+                    name: name.clone(),
+                    destination: receiver.destination.clone(),
+                    notifications,
+                    receiver: receiver.id,
+                    purpose,
+                });
+            }
+        }
+        due
+    }
+
+    /// Returns a delivery that tests the receiver `name`.
+    ///
+    /// # Errors
+    /// This server is not the leader, the receiver does not exist, or its secret is missing.
+    pub fn test_delivery(&self, cx: &Context<'_>, name: &str) -> Result<Delivery, Refusal> {
+        cx.check_leader()?;
+        let receiver = cx.state.receiver(name)?;
+        if let Some(failure) = receiver.failure().filter(|_| receiver.destination.lacks_secret()) {
+            let message = format!("{failure}: remove the receiver, and add it again");
+            return Err(Refusal::new(Code::DeliveryFailed, message));
+        }
+        let test = admin::Notification {
+            cluster_id: cluster_id(cx.state),
+            kind: NotificationKind::Test.into(),
+            severity: admin::Severity::Notice.into(),
+            message: format!("this is a test of receiver `{name}`: no action is needed"),
+            since_unix_ms: cx.unix_ms,
+            unix_ms: cx.unix_ms,
+            ..admin::Notification::default()
+        };
+        Ok(Delivery {
+            name: name.to_string(),
+            destination: receiver.destination.clone(),
+            notifications: vec![test],
+            receiver: receiver.id,
+            purpose: Purpose::Test,
+        })
+    }
+
+    /// Records the `result` of `delivery`. An error text must not contain the receiver's secret.
+    pub fn handle_delivery_result(&mut self, cx: &Context<'_>, delivery: &Delivery, result: Result<(), String>) {
+        let receiver = cx.state.receivers().get(&delivery.name);
+        let (Some(receiver), Some(progress)) = (receiver, self.deliveries.0.get_mut(&delivery.receiver)) else {
+            return;
+        };
+        let mut pause_ms = 0;
+        match (delivery.purpose, &result) {
+            // A test counts only if it shows that a failing receiver works again.
+            (Purpose::Test, _) if result.is_err() || (progress.failures == 0 && receiver.failure().is_none()) => return,
+            (_, Err(_)) => {
+                let doubled = DELIVERY_RETRY_MS.start() << progress.failures.min(16);
+                pause_ms = doubled.min(*DELIVERY_RETRY_MS.end());
+            }
+            (Purpose::Test, Ok(())) => {}
+            (Purpose::Queued(id), Ok(())) => progress.delivered_through = progress.delivered_through.max(id),
+            (Purpose::Heartbeat, Ok(())) => pause_ms = receiver.interval_ms,
+            (Purpose::OutageStart(since_ms), Ok(())) => progress.reported_outage_ms = Some(since_ms),
+            (Purpose::OutageEnd, Ok(())) => progress.reported_outage_ms = None,
+        }
+        progress.next_at = cx.now + Duration::from_millis(pause_ms);
+        progress.failures = if result.is_ok() {
+            0
+        } else {
+            progress.failures.saturating_add(1)
+        };
+        if result.is_ok() || progress.failures >= DELIVERY_FAILURES_MIN {
+            progress.outcome = Some(result.map_err(|error| FreeText(&error).truncate(TEXT_BYTES_MAX).to_line()));
+        }
+    }
+}
+
+fn cluster_id(state: &State) -> String {
+    state.cluster().map(|id| id.to_string()).unwrap_or_default()
+}
+
+fn to_notification(state: &State, id: u64, queued: &Notification) -> admin::Notification {
+    let kind = match queued.transition {
+        Transition::Started => NotificationKind::Started,
+        Transition::Unmuted => NotificationKind::Unmuted,
+        Transition::Ended => NotificationKind::Ended,
+    };
+    admin::Notification {
+        id: Some(id),
+        cluster_id: cluster_id(state),
+        kind: kind.into(),
+        code: queued.key.code.clone(),
+        subject: queued.key.subject.clone(),
+        severity: admin::Severity::from(queued.key.severity).into(),
+        message: queued.problem.message.clone(),
+        since_unix_ms: queued.problem.since_ms,
+        unix_ms: queued.time_ms,
+    }
+}
+
+fn no_leader(cx: &Context<'_>, kind: NotificationKind, since_ms: u64) -> admin::Notification {
+    let id = cx.status.id;
+    admin::Notification {
+        id: None,
+        cluster_id: cluster_id(cx.state),
+        kind: kind.into(),
+        code: ProblemCode::NoLeader.as_str().to_string(),
+        subject: id.to_string(),
+        severity: ProblemCode::NoLeader.severity().into(),
+        message: format!(
+            "metadata server {id} has no leader: a majority of the metadata servers is down, or this server can't \
+             reach it. Run `cairn status`"
+        ),
+        since_unix_ms: since_ms,
+        unix_ms: cx.unix_ms,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::leader::testing::{OWN_ID, Rig};
+    use crate::state::notifications::NOTIFICATIONS_LEVEL;
+    use crate::state::notifications::tests::receiver;
+
+    fn rig(receivers: &[(&str, ReceiverKind)]) -> Rig {
+        let mut rig = Rig::new(3);
+        rig.fixture.0.feature_level = NOTIFICATIONS_LEVEL;
+        for (name, kind) in receivers {
+            rig.apply(receiver(name, *kind));
+        }
+        rig
+    }
+
+    /// Lets `seconds` pass, and returns the deliveries. `respond` gives the result of each, or `None` if it hangs.
+    fn deliver(rig: &mut Rig, seconds: u64, respond: impl Fn(&Delivery) -> Option<Result<(), String>>) -> Vec<String> {
+        let mut sent = Vec::new();
+        rig.pass_with(seconds, |rig| {
+            for delivery in rig.call(|leader, cx| leader.due_deliveries(cx)) {
+                let content = delivery
+                    .notifications
+                    .iter()
+                    .map(|it| format!(" {:?} {}", it.kind(), it.code));
+                sent.push(delivery.name.clone() + &String::from_iter(content));
+                if let Some(result) = respond(&delivery) {
+                    rig.call(|leader, cx| leader.handle_delivery_result(cx, &delivery, result));
+                }
+            }
+        });
+        sent
+    }
+
+    fn accept(_: &Delivery) -> Option<Result<(), String>> {
+        Some(Ok(()))
+    }
+
+    #[test]
+    fn a_new_leader_sends_what_is_pending_and_nothing_that_was_delivered() {
+        let mut rig = rig(&[("hook", ReceiverKind::Webhook)]);
+        rig.stop_node(1);
+        assert_eq!(deliver(&mut rig, 20, accept), ["hook Started node-down"]);
+        rig.node(1).is_running = true;
+        rig.pass(30);
+        rig.leader.deliveries = Deliveries::default();
+        rig.elect(OWN_ID);
+        assert_eq!(deliver(&mut rig, 60, accept), ["hook Ended node-down"]);
+    }
+
+    #[test]
+    fn a_receiver_that_hangs_has_one_delivery_at_a_time_and_delays_no_other() {
+        let mut rig = rig(&[("a", ReceiverKind::Slack), ("b", ReceiverKind::Slack)]);
+        rig.stop_node(1);
+        rig.stop_node(2);
+        rig.pass(20);
+        let sent = deliver(&mut rig, 19, |it| (it.name == "b").then_some(Ok(())));
+        assert_eq!(
+            sent,
+            ["a", "b"].map(|name| format!("{name} Started node-down Started node-down"))
+        );
+        assert_eq!(deliver(&mut rig, 5, accept), sent[..1]);
+    }
+
+    #[test]
+    fn retries_slow_down() {
+        let mut rig = rig(&[("pulse", ReceiverKind::Heartbeat)]);
+        let attempts = deliver(&mut rig, 120, |_| Some(Err("refused".into())));
+        assert_eq!(attempts.len(), 7, "after 0, 1, 3, 7, 15, 31 and 63 s");
+    }
+
+    #[test]
+    fn without_a_leader_heartbeats_stop_and_a_follower_sends_no_leader() {
+        let mut rig = rig(&[("hook", ReceiverKind::Webhook), ("pulse", ReceiverKind::Heartbeat)]);
+        assert_eq!(deliver(&mut rig, 30, accept), ["pulse"; 3]);
+        rig.elect(0);
+        assert_eq!(deliver(&mut rig, 90, accept), ["hook Started no-leader"]);
+        rig.elect(2);
+        assert_eq!(deliver(&mut rig, 30, accept), ["hook Ended no-leader"]);
+    }
+}

@@ -694,3 +694,12 @@ fn lasting_partitions_do_not_block_a_recovery() {
     };
     assert_kept(&run_seed_with(90_051_207, given, Keep::Hash).0);
 }
+
+#[test]
+fn a_lost_growth_is_repeated_once_its_devices_count_as_responsive() {
+    let given = Given {
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(90_058_716, given, Keep::Hash).0);
+}

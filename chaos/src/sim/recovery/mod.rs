@@ -44,6 +44,8 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const WAIT_BOUND: Duration = Duration::from_secs(300);
 /// When a new volume has found no place for so long, the operator ends all drains.
 const UNDRAIN_AFTER: Duration = Duration::from_secs(20);
+/// Time after which the operator repeats a growth that has not taken effect.
+const GROW_AGAIN_AFTER: Duration = Duration::from_secs(15);
 /// Volumes of a seed at the most.
 const VOLUMES_MAX: usize = 4;
 
@@ -432,7 +434,12 @@ impl World {
                 return Err(self.broken("an operator can end a drain", "a node still drains".to_string()));
             }
         }
-        self.grow_again()
+        self.grow_again()?;
+        // Meta also refuses while devices that have just returned still count as unresponsive, so the operator retries.
+        while !self.run_until(GROW_AGAIN_AFTER, |world| world.lost_growths().is_empty())? && self.now() < end {
+            self.grow_again()?;
+        }
+        Ok(())
     }
 
     fn served_bytes(&self, id: VolumeId) -> Option<u64> {

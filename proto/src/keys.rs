@@ -22,7 +22,7 @@ pub struct ClusterKey(pub [u8; 32]);
 
 impl ClusterKey {
     /// Derives the root key, which signs certificates, access tokens and the records of devices' addresses and keys.
-    /// Its seed is HKDF-SHA-256 (RFC 5869) of the cluster key, without salt, with info `cairn-root-1`.
+    /// The key's seed is HKDF-SHA-256 (RFC 5869) of the cluster key, without salt, with info `cairn-root-1`.
     pub fn root(&self) -> SecretKey {
         let mut seed = Zeroizing::new([0; 32]);
         hkdf::Salt::new(hkdf::HKDF_SHA256, &[])

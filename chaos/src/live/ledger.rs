@@ -203,8 +203,8 @@ impl Ledger {
         inner.history.check(&group_of)
     }
 
-    /// What has been checked is forgotten; blocks hold what all of them were just read to hold. Nothing is under way,
-    /// and what was never answered belongs to sessions that another followed.
+    /// Drops the checked history, and starts again from the block contents in `held`. No operation may be in flight,
+    /// and each one without a response must belong to a session that has been replaced.
     pub fn settle(&self, held: BTreeMap<(VolumeId, u64), BlockContent>) {
         let mut inner = self.lock();
         assert!(inner.busy.is_empty(), "operations are under way");

@@ -134,7 +134,7 @@ impl CollectRequest {
 }
 
 /// Returns the indexes of chunk `key`, one per interval between snapshots, that the block listing `request` must read.
-/// They are sorted by the snapshot or live volume state that they are reported under, and then newest first.
+/// The indexes are sorted by the snapshot or live volume state that they are reported under, and then newest first.
 fn sources<'a>(index: &'a Index, request: &CollectRequest, key: ChunkKey) -> Vec<Source<'a>> {
     let table = index.views(key.group.volume);
     let view = |layer| match request.born_only {

@@ -18,7 +18,7 @@ use crate::support::{cairn, cluster_dir};
 const BOUND: Duration = Duration::from_secs(120);
 const POLL_PAUSE: Duration = Duration::from_millis(500);
 const EXPORT: Part = Part::Export(1);
-const DATA: [u8; 64 << 10] = [7; 64 << 10];
+static DATA: [u8; 64 << 10] = [7; 64 << 10];
 
 /// A cluster with the volume `v`, to which a guest has written.
 struct Network {

@@ -703,3 +703,12 @@ fn a_lost_growth_is_repeated_once_its_devices_count_as_responsive() {
     };
     assert_kept(&run_seed_with(90_058_716, given, Keep::Hash).0);
 }
+
+#[test]
+fn a_node_that_is_cut_off_gets_no_repair_while_the_others_are_busy() {
+    let given = Given {
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(90_059_442, given, Keep::Hash).0);
+}

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use cairn_proto::ids::{DeviceId, Generation, Revision, TableRevision};
 use cairn_proto::planted::Planted;
 use cairn_proto::replication::{self, Coordinator, MetaQuery, MetaQueryResult, OpToken, Operation, Renewal};
+use cairn_proto::time::Time;
 use cairn_proto::units::ByteSize;
 
 use super::api::{
@@ -16,6 +17,7 @@ use super::keys::Capabilities;
 use super::limits::GRANT_TIMEOUT;
 use super::phase::{Attachment, PendingAttach, Phase, Requester};
 use super::recovery::RecoveryReport;
+use super::space::Forecast;
 use super::volume::{CloseState, ClosingStep};
 use super::{ClientCore, Device};
 use crate::fencing::Gate;
@@ -235,6 +237,7 @@ impl ClientCore {
                 mut lineage,
             }) => {
                 attachment.refresh.recovery_report = RecoveryReport::NotRequested;
+                let requested_at = attachment.refresh.requested_at.unwrap_or(Time::ZERO);
                 volume.layer.grow(size.0);
                 if volume.closing.is_none() {
                     volume.layer.limit(now, lineage.rates);
@@ -242,7 +245,12 @@ impl ClientCore {
                 for response in attachment.held_responses.resolve() {
                     attachment.coordinator.handle(now, response);
                 }
-                volume.take_forecast(now, lineage.on_full, std::mem::take(&mut lineage.room));
+                let forecast = Forecast {
+                    groups: std::mem::take(&mut lineage.room),
+                    requested_at,
+                    received_at: now,
+                };
+                volume.take_forecast(lineage.on_full, forecast);
                 let described = descriptor.map(|descriptor| SizedDescriptor { descriptor, size });
                 self.handle_refreshed_grant(handle, generation, capability, described, &groups);
                 self.take_lineage(handle, generation, &groups, *lineage);
@@ -467,7 +475,9 @@ impl ClientCore {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         if let Some(attachment) = volume.attachment() {
             attachment.refresh.request = Some(request);
-            (attachment.refresh.is_wanted, attachment.refresh.requested_at) = (false, Some(self.now));
+            attachment.refresh.requested_at = Some(self.now);
+            attachment.refresh.is_wanted = false;
+            attachment.refresh.is_urgent = false;
         }
     }
 

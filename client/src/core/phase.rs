@@ -14,6 +14,7 @@ use super::keys::Capabilities;
 use super::limits::CoreLimits;
 use super::probe::Probe;
 use super::recovery::RecoveryReport;
+use crate::volume::limits::SPACE_FORECAST_INTERVAL_MIN;
 
 /// The state of this client's exclusive write access to a volume.
 pub(super) enum Phase {
@@ -88,6 +89,8 @@ pub(super) struct Refresh {
     /// Id of the refresh request in flight, if any.
     pub(super) request: Option<MetaRequestId>,
     pub(super) is_wanted: bool,
+    /// Whether a write waits for the forecast of free space in the next response.
+    pub(super) is_urgent: bool,
     /// Time at which the last refresh request was sent.
     pub(super) requested_at: Option<Time>,
     pub(super) recovery_report: RecoveryReport,
@@ -202,11 +205,11 @@ impl Attachment {
     pub(super) fn refresh_due(&self, limits: &CoreLimits) -> Option<Time> {
         let refresh = &self.refresh;
         let is_due = refresh.is_wanted && refresh.request.is_none();
-        is_due.then(|| {
-            refresh
-                .requested_at
-                .map_or(Time::ZERO, |at| at + limits.refresh_interval)
-        })
+        let interval = match refresh.is_urgent {
+            true => SPACE_FORECAST_INTERVAL_MIN,
+            false => limits.refresh_interval,
+        };
+        is_due.then(|| refresh.requested_at.map_or(Time::ZERO, |at| at + interval))
     }
 
     fn timeout(&self, limits: &CoreLimits) -> Option<Time> {

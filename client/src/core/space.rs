@@ -16,26 +16,45 @@ use crate::volume::limits::{SPACE_FORECAST_AGE_MAX, SPACE_RETRY_INTERVAL, SPACE_
 #[derive(Default)]
 pub(super) struct SpaceOutlook {
     pub(super) on_full: OnFull,
-    /// The forecast for each group, with the time at which it arrived.
-    forecast: Option<(Vec<Room>, Time)>,
+    forecast: Option<Forecast>,
+}
+
+/// The leader's statement on whether replica moves can make room for the writes of one volume.
+pub(super) struct Forecast {
+    /// One entry for each group. Empty if the leader is too old to make forecasts.
+    pub(super) groups: Vec<Room>,
+    pub(super) requested_at: Time,
+    pub(super) received_at: Time,
+}
+
+impl Forecast {
+    /// Returns the forecast for a write to `group` that was first refused at `refused_at`. Only a forecast that was
+    /// requested after the refusal rules out room, because an earlier one may not know of a new device.
+    fn room(&self, group: usize, refused_at: Time) -> Room {
+        match self.groups.get(group) {
+            Some(Room::Exhausted) if self.requested_at < refused_at => Room::Unknown,
+            Some(room) => *room,
+            None => Room::Exhausted,
+        }
+    }
 }
 
 impl SpaceOutlook {
-    fn recent_forecast(&self, now: Time) -> Option<&[Room]> {
-        let (groups, at) = self.forecast.as_ref()?;
-        (now <= *at + SPACE_FORECAST_AGE_MAX).then_some(groups)
+    fn recent_forecast(&self, now: Time) -> Option<&Forecast> {
+        let is_recent = |forecast: &&Forecast| now <= forecast.received_at + SPACE_FORECAST_AGE_MAX;
+        self.forecast.as_ref().filter(is_recent)
     }
 }
 
 impl Volume {
-    pub(super) fn take_forecast(&mut self, now: Time, on_full: OnFull, groups: Vec<Room>) {
+    pub(super) fn take_forecast(&mut self, on_full: OnFull, forecast: Forecast) {
+        if self.layer.has_parked() {
+            self.retry_at = Some(forecast.received_at);
+        }
         self.space = SpaceOutlook {
             on_full,
-            forecast: Some((groups, now)),
+            forecast: Some(forecast),
         };
-        if self.layer.has_parked() {
-            self.retry_at = Some(now);
-        }
     }
 
     /// Schedules the next retry of the parked writes, of which there must be some. A write that has just been refused
@@ -44,12 +63,21 @@ impl Volume {
         let mut due = now + SPACE_RETRY_INTERVAL;
         if self.layer.take_newly_parked() {
             match self.space.recent_forecast(now) {
-                Some(groups) if groups.is_empty() || groups.contains(&Room::Exhausted) => due = now,
+                Some(forecast) if forecast.groups.is_empty() => due = now,
+                Some(forecast) if forecast.groups.contains(&Room::Exhausted) => self.renew_forecast(),
                 Some(_) => {}
                 None => self.request_forecast(),
             }
         }
         self.retry_at = Some(self.retry_at.map_or(due, |at| at.min(due)));
+    }
+
+    /// Requests a forecast soon, even if a request is in flight.
+    fn renew_forecast(&mut self) {
+        if let Some(attachment) = self.attachment() {
+            attachment.refresh.is_wanted = true;
+            attachment.refresh.is_urgent = true;
+        }
     }
 
     fn request_forecast(&mut self) {
@@ -97,11 +125,11 @@ impl ClientCore {
                 OnFull::Auto | OnFull::Error => Patience::WhileRoomExpected,
             }
         };
-        let room = |chunk| {
+        let room = |chunk, refused_at| {
             let group = usize::from(volume.description.layout.group_of(chunk).0);
             match volume.space.recent_forecast(now) {
                 _ if planted.is(Planted::RoomIgnored) => Room::Exhausted,
-                Some(groups) => groups.get(group).copied().unwrap_or(Room::Exhausted),
+                Some(forecast) => forecast.room(group, refused_at),
                 None => Room::Unknown,
             }
         };
@@ -113,7 +141,7 @@ impl ClientCore {
             .space
             .forecast
             .as_ref()
-            .is_none_or(|(_, at)| now >= *at + interval);
+            .is_none_or(|it| now >= it.received_at + interval);
         if is_outdated && volume.layer.lacks_space() {
             volume.request_forecast();
         }

@@ -67,6 +67,8 @@ impl Default for VolumeLimits {
 pub const SPACE_DOUBT_MAX: Duration = Duration::from_secs(30);
 /// Maximum age of a forecast of free space that decides whether a write fails.
 pub const SPACE_FORECAST_AGE_MAX: Duration = Duration::from_secs(3);
+/// Minimum time between two requests for a forecast on behalf of writes that have just been refused.
+pub const SPACE_FORECAST_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Interval at which a holder whose writes wait without a limit checks whether the volume's `on_full` has changed.
 pub const SPACE_SETTING_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval at which writes that wait for free space are retried.

@@ -33,6 +33,8 @@ pub(super) struct ParkedWrites {
 /// The state of a write that has been refused at least once.
 #[derive(Clone, Copy)]
 pub(super) struct SpaceWait {
+    /// Time of the first refusal.
+    refused_at: Time,
     /// Time of the first refusal, or the last time at which the write had a reason to wait.
     justified_at: Time,
     /// Whether the write fails if its current attempt is refused too.
@@ -100,17 +102,19 @@ impl VolumeLayer {
     }
 
     /// Retries some of the writes that wait for free space, and all for which this is the last attempt. `room` returns
-    /// the current forecast for a chunk. Returns whether any write depends on the forecast.
+    /// the forecast for a chunk, given the time of the write's first refusal. Returns whether any write depends on the
+    /// forecast.
     pub fn retry_parked(
         &mut self,
         now: Time,
         patience: impl Fn(OpId) -> Patience,
-        room: impl Fn(ChunkIndex) -> Room,
+        room: impl Fn(ChunkIndex, Time) -> Room,
     ) -> bool {
         let tries_all = std::mem::take(&mut self.parked.has_found_space);
         let mut needs_forecast = false;
         let mut bytes = 0;
         for mut op in std::mem::take(&mut self.parked.ops) {
+            let wait = op.space_wait.as_mut().expect("it was set at the first refusal");
             let forecast = match patience(op.id) {
                 Patience::Abandoned(error) => {
                     self.reply(op.id, Err(error));
@@ -119,11 +123,13 @@ impl VolumeLayer {
                 Patience::Unlimited => Room::Expected,
                 Patience::WhileRoomExpected => {
                     needs_forecast = true;
-                    let each = op.undone.iter().map(|span| room(span.blocks().chunk()));
+                    let each = op
+                        .undone
+                        .iter()
+                        .map(|span| room(span.blocks().chunk(), wait.refused_at));
                     each.max().unwrap_or(Room::Unknown)
                 }
             };
-            let wait = op.space_wait.as_mut().expect("it was set at the first refusal");
             match forecast {
                 Room::Expected => wait.justified_at = now,
                 Room::Unknown => wait.is_last_attempt = now >= wait.justified_at + SPACE_DOUBT_MAX,
@@ -153,6 +159,7 @@ impl VolumeLayer {
         }
         self.parked.has_new |= op.space_wait.is_none();
         op.space_wait.get_or_insert(SpaceWait {
+            refused_at: self.now,
             justified_at: self.now,
             is_last_attempt: false,
         });

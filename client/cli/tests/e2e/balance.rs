@@ -4,7 +4,6 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use cairn_client::volume::limits::SPACE_FORECAST_AGE_MAX;
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::stamped::{BLOCK, Stamped};
@@ -266,15 +265,8 @@ fn a_write_to_a_full_device_waits_for_the_move_that_makes_room() {
     let mut write = |mib: u64| guest.try_write(mib * MIB, &vec![7; MIB as usize]).unwrap();
     let full_at = (0..).find(|mib| write(*mib).is_err()).unwrap();
     grow(&dev, 2, "256M");
-    // The new device takes no replica in its first seconds. An earlier forecast may fail a write for a moment.
+    // The new device takes no replica in its first seconds.
     assert!(holds_within(BALANCE_BOUND, || levels(&dev).len() == 2));
-    assert_eq!(
-        write(full_at).or_else(|_| {
-            thread::sleep(SPACE_FORECAST_AGE_MAX);
-            write(full_at)
-        }),
-        Ok(())
-    );
     (full_at..384).for_each(|mib| assert_eq!(write(mib), Ok(()), "after {mib} MiB"));
 }
 

@@ -32,7 +32,7 @@ fn parked() -> Bench {
 fn retry(bench: &mut Bench, after: Duration, patience: Patience, room: Room) -> Option<Result<(), VolumeError>> {
     bench
         .layer
-        .retry_parked(Time::ZERO + after, |_| patience.clone(), |_| room);
+        .retry_parked(Time::ZERO + after, |_| patience.clone(), |_, _| room);
     bench.poll();
     bench.run(&[]);
     let reply = bench.replies.remove(&OpId(1));

@@ -529,16 +529,12 @@ fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, n
             true => eligible_nodes(state, view, standings, volume, now),
             false => BTreeSet::new(),
         };
+        // A node that reaches fewer replicas would eject healthy ones, so wait for a busy node instead (rule NP5).
+        let unreachable = |node: &NodeId| view.unreachable_from(state, *node, volume);
+        let fewest_unreachable = able.iter().map(unreachable).min();
+        able.retain(|node| Some(unreachable(node)) == fewest_unreachable);
         able.retain(|node| load.get(node).copied().unwrap_or(0) < task_limit(rank) || at_work == Some(*node));
-        let best = |node: &NodeId| {
-            let unreachable = view.unreachable_from(state, *node, volume);
-            (
-                unreachable,
-                at_work != Some(*node),
-                load.get(node).copied().unwrap_or(0),
-                *node,
-            )
-        };
+        let best = |node: &NodeId| (at_work != Some(*node), load.get(node).copied().unwrap_or(0), *node);
         let Some(node) = able.into_iter().min_by_key(best) else {
             view.backlog.waiting.push(volume);
             continue;

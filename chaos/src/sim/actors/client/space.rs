@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_client::core::api::VolumeHandle;
 use cairn_client::volume::api::{OpId, VolumeError, VolumeReply};
-use cairn_client::volume::limits::{SPACE_DOUBT_MAX, SPACE_FORECAST_AGE_MAX};
+use cairn_client::volume::limits::SPACE_DOUBT_MAX;
 use cairn_proto::replication::Room;
 use cairn_proto::time::Time;
 
@@ -44,7 +44,7 @@ impl SpaceChecker {
             return None;
         } else if self.hiding.contains(&volume) {
             "its guest cannot see ENOSPC"
-        } else if now < since + SPACE_DOUBT_MAX && exhausted_at.is_none_or(|at| *at + SPACE_FORECAST_AGE_MAX < since) {
+        } else if now < since + SPACE_DOUBT_MAX && exhausted_at.is_none_or(|at| *at < since) {
             "the leader has not ruled out making room"
         } else {
             return None;

@@ -45,6 +45,8 @@ pub(crate) struct Balancer {
     pub(crate) misplaced: misplaced::MisplacedScan,
     /// For each device that is too full for new replicas, whether moves can make room on it.
     relief: BTreeMap<DeviceId, room::Relief>,
+    /// Number of devices in the cluster when `relief` was last updated. A new device invalidates those results.
+    assessed_devices: usize,
     /// Time at which the devices' fill levels are next compared.
     due: Time,
     rounds: usize,
@@ -151,6 +153,9 @@ pub(super) fn balance(
     healing.iter().for_each(|command| round.yield_to(command));
     if now >= memory.due {
         let mut pools = leveling::pools(&round, &memory.pools);
+        if std::mem::replace(&mut memory.assessed_devices, state.devices().len()) < state.devices().len() {
+            memory.relief.clear();
+        }
         memory.relief.retain(|id, _| {
             state
                 .devices()

@@ -113,7 +113,8 @@ impl Observations {
         }
         let relief = |device: &DeviceId| self.balancing.relief.get(device).copied();
         let has_room = |device: &DeviceId| is_up(device) && state.devices()[device].fullness() < Fullness::Full;
-        let is_stuck = |device: &DeviceId| matches!(relief(device), Some(Relief::Blocked(RELIEF_ROUNDS..)));
+        let is_current = state.devices().len() <= self.balancing.assessed_devices;
+        let is_stuck = |it: &DeviceId| is_current && matches!(relief(it), Some(Relief::Blocked(RELIEF_ROUNDS..)));
         if group.in_sync.iter().any(|it| relief(it) == Some(Relief::Coming))
             || group.joining.iter().chain(&group.rebuilding).any(has_room)
         {

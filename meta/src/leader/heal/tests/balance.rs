@@ -417,6 +417,7 @@ fn room_is_expected_only_while_a_move_can_make_some() {
     story.pass(15);
     assert!(story.room().iter().all(|room| *room == Room::Exhausted));
     story.add("a");
+    assert!(!story.room().contains(&Room::Exhausted), "no round has seen the device");
     story.add("b");
     story.measure();
     story.pass(2);

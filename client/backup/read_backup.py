@@ -63,13 +63,17 @@ def store_key(store, key_file):
     about, kek = json.loads((store / "cairn-store").read_text()), key_file.read_text().strip()
     need(about["format"] == 1, f"the store has format {about['format']}, not 1")
     need(re.fullmatch("[0-9a-fA-F]{64}", kek), f"{key_file} must have 64 hexadecimal digits")
-    context = b"cairn-store-key-1" + uuid.UUID(about["id"]).bytes
-    for path in store.glob("keys/*-" + "[0-9a-f]" * 32):
-        with suppress(InvalidTag, ValueError):
+    store_id, name = uuid.UUID(about["id"]).bytes, "*-" + "[0-9a-f]" * 32
+    paths = [*store.glob(f"keys/{name}"), *store.glob(f"spare-keys/{about['id']}/{name}")]
+    for path in sorted(paths, key=lambda path: path.lstat().st_mtime):
+        with suppress(InvalidTag, OSError, ValueError):
             f = Fields(path.read_bytes())
-            if f.u(32) == 1:
-                return AESGCM(bytes.fromhex(kek)).decrypt(f.take(12), f.take(48), context + f.text().encode())
-    raise ValueError("no key object opens: the key is wrong, or its object is damaged")
+            need(f.u(32) == 1, "the key object has another format")
+            nonce, sealed, ticket = f.take(12), f.take(48), f.text().encode()
+            key = AESGCM(bytes.fromhex(kek)).decrypt(nonce, sealed, b"cairn-store-key-1" + store_id + ticket)
+            if not store_id.endswith(b"CKV1") or store_id[:12] == hmac.digest(key, b"cairn-check-1", "sha256")[:12]:
+                return key
+    raise ValueError("no key object opens: the key is wrong, or its objects are damaged or forged")
 
 
 def find_backup(store, key, volume, backup):

@@ -1,5 +1,7 @@
 //! Conversions between the records of the replicated state and the gRPC messages.
 
+mod schedules;
+
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
@@ -12,6 +14,7 @@ use cairn_proto::ids::{ClientId, DeviceId, DeviceUuid, NodeId, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, GROUPS_PER_VOLUME_MAX};
 use cairn_proto::replication::{OnFull, Room};
 use cairn_proto::volume_report::VolumeReport;
+pub use schedules::{from_cluster_schedule, from_schedule, to_cluster_schedule, to_schedule, to_schedules};
 
 use crate::leader::ClusterView;
 use crate::leader::heal::condition::{GroupCondition, Repair, RepairState, VolumeCondition};
@@ -21,7 +24,7 @@ use crate::state::command::{DeviceReport, VolumeRef};
 use crate::state::model::{DeviceState, Group, Holder, Node, Spread, Volume};
 use crate::state::on_full::ON_FULL_LEVEL;
 use crate::state::principals::Principal;
-use crate::state::{Refusal, State, events, labels, model};
+use crate::state::{Refusal, State, events, model};
 
 /// Creates an `invalid-argument` error.
 pub fn invalid(message: impl Into<String>) -> Refusal {
@@ -307,6 +310,7 @@ pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
             .key
             .clone()
             .map(|model::VolumeKey { kek, wrapped }| admin::VolumeKey { kek, wrapped }),
+        former_keys: Vec::new(),
         layer: volume.layer.0,
         origin: volume.history.origin.map(admin::CloneOrigin::from),
         flatten: volume.history.flatten,
@@ -382,19 +386,6 @@ fn to_domain(domain: &model::FailureDomain) -> admin::Location {
     admin::Location { room, rack, host }
 }
 
-/// Builds the API message for a schedule, without the volume or label that it applies to.
-pub fn to_schedule(name: &str, schedule: &labels::Schedule) -> admin::Schedule {
-    admin::Schedule {
-        name: name.to_string(),
-        every_ms: schedule.every_ms,
-        keep: schedule.keep,
-        lock_ms: schedule.lock_ms,
-        freeze: schedule.freeze,
-        store: schedule.store.clone(),
-        ..Default::default()
-    }
-}
-
 /// Builds the API message with all cluster settings.
 pub fn to_settings(state: &State) -> admin::Settings {
     admin::Settings {
@@ -407,6 +398,7 @@ pub fn to_settings(state: &State) -> admin::Settings {
         overcommit_percent: Some(state.settings().overcommit_percent),
         refuse_overcommit: Some(state.settings().refuse_overcommit),
         balance_paused: Some(state.settings().balance_paused),
+        max_lock_ms: Some(state.lock_limit_ms("")),
     }
 }
 

@@ -134,12 +134,18 @@ pub const LABEL_KEY_BYTES_MAX: usize = 64;
 pub const DESCRIPTION_BYTES_MAX: usize = 1024;
 /// Maximum number of snapshot schedules set directly on one volume.
 pub const VOLUME_SCHEDULES_MAX: usize = 8;
-/// Maximum number of snapshot schedules that select volumes by label.
-pub const LABEL_SCHEDULES_MAX: usize = 64;
+/// Maximum number of schedules that belong to the cluster instead of one volume.
+pub const CLUSTER_SCHEDULES_MAX: usize = 64;
 /// Maximum length in bytes of a schedule's name.
 pub const SCHEDULE_NAME_BYTES_MAX: usize = 32;
 /// Allowed range of a schedule's interval. The minimum is a minute, the resolution of the timestamps in snapshot names.
 pub const SCHEDULE_EVERY_MS: std::ops::RangeInclusive<u64> = 60_000..=366 * 86_400_000;
+/// Allowed range of the ages at which a schedule lets snapshots and backups expire.
+pub const SCHEDULE_AGE_MS: std::ops::RangeInclusive<u64> = 60_000..=100 * 366 * 86_400_000;
+/// Default time after a schedule's start time for which a run may still start.
+pub const SCHEDULE_WINDOW_MS: u64 = 4 * 3_600_000;
+/// Maximum length in bytes of the name of a time zone.
+pub const TIME_ZONE_BYTES_MAX: usize = 64;
 /// Maximum total number of snapshots that all schedules of one volume keep.
 pub const SCHEDULE_KEEP_MAX: u32 = 200;
 /// Maximum number of scheduled snapshots in progress at once.
@@ -158,10 +164,27 @@ pub const RETENTION_COMMANDS_MAX: usize = 32;
 pub const SCHEDULE_BACKUPS_MAX: u32 = 900;
 /// Number of unfinished scheduled backup jobs for one backup store at which schedules stop adding more.
 pub const SCHEDULED_JOBS_MAX: usize = 256;
-/// Maximum number of unfinished backup jobs requested by one tenant. The same limit applies separately to the
-/// unfinished scheduled jobs of one store.
+/// Number of a tenant's unfinished backups with a window, for each mover of their store, at which its schedules with a
+/// window stop adding more. A longer queue would still start backups long after the window has closed.
+pub const WINDOW_JOBS_PER_MOVER: usize = 8;
+/// Maximum number of unfinished jobs that delete expired backups in one store.
+pub const EXPIRY_JOBS_MAX: usize = 32;
+/// Range of the interval at which a volume's backups are checked for their age. Within it, the interval is a quarter of
+/// the age at which they expire.
+pub const EXPIRY_EVERY_MS: std::ops::RangeInclusive<u64> = 30_000..=86_400_000;
+/// Delay before a failed verification or expiry of a schedule is retried, unless its own interval is shorter.
+pub const UPKEEP_RETRY_MS: u64 = 3_600_000;
+/// Number of scheduled jobs beyond `SCHEDULED_JOBS_MAX` that are reserved for tenants without a job in the queue.
+pub const SCHEDULED_JOBS_RESERVED: usize = 48;
+/// Number of a mover's job slots in one store that any job may use.
+pub const COMMON_JOB_SLOTS: usize = 4;
+/// Number of further job slots in one store that are reserved for tenants without a running job there.
+pub const TENANT_JOB_SLOTS: usize = 4;
+/// Maximum number of unfinished backup jobs requested by one tenant in one store. The same limit applies separately to
+/// the unfinished scheduled jobs of one store.
 pub const JOBS_PER_SHARE_MAX: usize = 512;
-/// Maximum number of open backup jobs that were requested manually rather than by a schedule.
+/// Number of open backup jobs, requested manually rather than by a schedule, beyond which only a tenant without such a
+/// job in the store may add more. Twice this number is never exceeded.
 pub const MANUAL_JOBS_MAX: usize = 4096;
 /// Number of finished backup jobs that the state keeps.
 pub const ENDED_JOBS_KEPT: usize = 1024;
@@ -169,6 +192,12 @@ pub const ENDED_JOBS_KEPT: usize = 1024;
 pub const JOB_PAGE_MAX: usize = 500;
 /// Maximum length in bytes of the message stored about the last failed backup of a volume to a store.
 pub const SERIES_FAILURE_BYTES_MAX: usize = 512;
+/// Maximum number of series, in all stores, whose size is recorded. A store can contain any number of folders.
+pub(crate) const MEASURED_SERIES_MAX: usize = 500_000;
+/// A backup store is nearly full if less than this percentage of the space that its backups can use is free.
+pub(crate) const STORE_FREE_PERCENT_MIN: u64 = 15;
+/// A directory store is also nearly full if its file system has less than this many bytes, and that percentage, free.
+pub(crate) const STORE_FREE_BYTES_MIN: u64 = 1 << 30;
 /// Maximum number of movers (backup worker processes) in a cluster.
 pub const MOVERS_MAX: usize = 64;
 /// Time without a report after which a mover (a backup worker process) loses the leases on its backup jobs, which are
@@ -186,7 +215,7 @@ pub const MOVER_WAIT_MS: u64 = 1000;
 /// Interval at which the leader checks for new work for a mover (a backup worker process) that is waiting in the
 /// long-polling `Attend` RPC.
 pub const MOVER_POLL_MS: u64 = 100;
-/// Maximum number of pending queries that list a backup store: in total, and per principal.
+/// Maximum number of pending queries that list one backup store: in total, and per principal.
 pub const QUERIES_MAX: (usize, usize) = (64, 8);
 /// Interval at which a request that lists backups polls for the response of the mover, the worker process that reads
 /// the backup store.
@@ -202,7 +231,12 @@ pub const FAILURE_SHOWN_MS: u64 = 86_400_000;
 pub const STORE_SWEEP_MS: (u64, u64) = (86_400_000, 3_600_000);
 /// Maximum number of volumes that export the metric `cairn_backup_age_seconds`.
 pub const BACKUP_GAUGES_MAX: usize = 10_000;
-const _: () = assert!(SCHEDULED_JOBS_MAX + 2 * SCHEDULED_AT_ONCE_MAX < JOBS_PER_SHARE_MAX);
+const _: () = assert!(
+    SCHEDULED_JOBS_MAX + SCHEDULED_JOBS_RESERVED + 2 * (SCHEDULED_AT_ONCE_MAX + VOLUMES_AT_ONCE_MAX)
+        < JOBS_PER_SHARE_MAX
+);
+// Each of the two job classes that are not running may add one job.
+const _: () = assert!(COMMON_JOB_SLOTS + TENANT_JOB_SLOTS + 2 == cairn_api::limits::JOBS_PER_STORE_MAX);
 const _: () = assert!(MOVER_WAIT_MS < MOVER_ATTENTIVE_MS && MOVER_ATTENTIVE_MS < MOVER_LEASE_MS);
 
 /// Maximum difference at which the wall clocks of two metadata servers count as agreeing.
@@ -792,12 +826,18 @@ pub const POLICY_GROUPS_MAX: usize = 8192;
 /// Maximum time that a new leader waits for usage reports from all devices before it may declare a tenant below its
 /// quota again.
 pub const USAGE_WAIT_MS: u64 = 600_000;
-/// Maximum duration of a snapshot lock, which prevents the snapshot's deletion. Bounded because a lock cannot be
-/// undone, even after a typo.
+/// Highest value to which an operator can set the longest snapshot lock.
 pub const LOCK_MS_MAX: u64 = 3660 * 86_400_000;
-/// Maximum number of entries for snapshot locks (protection against deletion) in the volume record that devices store
-/// for metadata recovery. If there are more locks, they are merged into ranges of snapshots.
-pub const LOCK_SPANS_MAX: usize = 8;
+/// Default for the longest snapshot lock (the setting `max-lock`).
+pub const LOCK_LIMIT_MS: u64 = 30 * 86_400_000;
+/// Number of snapshots and bookmarks of a volume from which only a backup may add one.
+pub const ORDINARY_SNAPSHOTS_MAX: usize = cairn_proto::limits::SNAPSHOTS_PER_VOLUME_MAX - 16;
+/// Number of snapshots and bookmarks of a volume from which only a scheduled backup may add one.
+pub const MANUAL_BACKUP_SNAPSHOTS_MAX: usize = cairn_proto::limits::SNAPSHOTS_PER_VOLUME_MAX - 8;
+/// Maximum number of replaced wrappings of a volume's key that are kept for an undo.
+pub const FORMER_KEYS_MAX: usize = 32;
+/// Maximum number of lost replicas for which one health check searches all devices for a spare that is not admitted.
+pub const ADMISSION_SEARCHES_MAX: usize = 8;
 /// Interval at which the leader commits the elapsed time to the Raft log while any snapshot is locked against deletion.
 /// A lock expires only when both this logged clock and the wall clock have passed its end.
 pub const LOCK_CLOCK_STEP_MS: u64 = 5000;
@@ -929,6 +969,14 @@ pub const GUEST_REPORTS_MAX: (usize, usize) = (8192, 128);
 pub const OFFERED_VOLUMES_MAX: usize = 2000;
 /// Timeout for a host to freeze its guest's file systems for a snapshot, and again for thawing them.
 pub const FREEZE_RESPONSE_MS: u64 = 15_000;
+/// Time for which a backup waits for a host to read the XML of its domain.
+pub const DOMAIN_RESPONSE_MS: u64 = 15_000;
+/// Interval at which the XML of a running domain is read between its backups.
+pub const DOMAIN_REFRESH_MS: u64 = 3_600_000;
+/// Maximum number of domains that are read at a time: between backups in the cluster, and by one export.
+pub const DOMAIN_READS_MAX: (usize, usize) = (16, 4);
+/// Maximum size in bytes of the XML of all domains in the state.
+pub const DOMAIN_XML_TOTAL_BYTES_MAX: usize = 128 << 20;
 /// Maximum number of open snapshots that the leader tracks per principal.
 pub const OPEN_SNAPSHOTS_MAX: usize = 4096;
 
@@ -952,3 +1000,9 @@ const _: () = assert!(REBUILDS_MAX.1 <= REBUILDS_MAX.0 && URGENT_TASKS_PER_NODE_
 const _: () = assert!(SPREADS_MAX <= DRAINS_MAX && DRAINS_MAX <= REBUILDS_MAX.0);
 const _: () = assert!(NODE_SILENCE_MS < SILENCE_NOTED_MS.0);
 const _: () = assert!(NODE_SILENCE_MS < REPAIR_WORKER_SILENCE_MS && REPAIR_WORKER_SILENCE_MS <= HOLDER_SILENCE_MS);
+
+/// Maximum size in bytes of a job's checkpoint. Most of it is the damage that the job has found.
+pub const JOB_CHECKPOINT_BYTES_MAX: usize = 256 << 10;
+/// Time for which a job may retry without progress before that is a problem.
+pub const JOB_STALL_S: u64 = 300;
+const _: () = assert!(JOB_CHECKPOINT_BYTES_MAX < COMMAND_BYTES_MAX);

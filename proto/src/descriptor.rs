@@ -8,7 +8,8 @@ use crate::ids::{ClusterId, ClusterIncarnation, Revision, VolumeId};
 use crate::keys::{Roots, SecretKey, Signature};
 use crate::limits::DESCRIPTOR_BYTES_MAX;
 
-const BODY_BYTES_MAX: usize = DESCRIPTOR_BYTES_MAX - 24 - 64;
+/// Maximum length in bytes of a descriptor's body.
+pub const BODY_BYTES_MAX: usize = DESCRIPTOR_BYTES_MAX - 24 - 64;
 
 /// Signed record of a volume's name, size, key and settings, which devices store so that lost metadata can be
 /// recovered. Only the metadata service interprets the body. The signature prevents clients from forging it.

@@ -249,6 +249,21 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: the metadata leader empties the trash and expires snapshots by its own wall clock, even if the
     /// other servers' clocks disagree.
     ExpiryByOwnClock = ("expiry-by-own-clock", "meta"),
+    /// Planted bug: the metadata leader lets backups age by its own wall clock, even if the other servers' clocks
+    /// disagree (rule SC3).
+    RetentionByOwnClock = ("retention-by-own-clock", "meta"),
+    /// Planted bug: a schedule starts by its zone's standard time all year (rule SC2).
+    DaylightSavingIgnored = ("daylight-saving-ignored", "meta"),
+    /// Planted bug: a start time in the hour that the end of daylight saving time repeats comes twice (rule SC2).
+    RepeatedHourRunsTwice = ("repeated-hour-runs-twice", "meta"),
+    /// Planted bug: retention by day, week and month uses the calendar of UTC, not of the schedule's zone (rule SC4).
+    RetentionDaysInUtc = ("retention-days-in-utc", "retention"),
+    /// Planted bug: the newest good backup expires like any other, if a damaged one is newer (rule SC4).
+    NewestGoodExpires = ("newest-good-expires", "retention"),
+    /// Planted bug: a schedule backs up each volume of a set at a time of its own (rule VS1).
+    SetTakenApart = ("set-taken-apart", "meta"),
+    /// Planted bug: retention drops a backup of the last complete set before the next set is complete (rule VS2).
+    CompleteSetExpires = ("complete-set-expires", "retention"),
     /// Planted bug: the metadata leader never takes a backup job away from a worker process that has died.
     MoverLeaseKept = ("mover-lease-kept", "meta"),
     /// Planted bug: a metadata server keeps its first reading of another server's wall clock, so it still reports that
@@ -352,6 +367,10 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: garbage collection of backups also deletes objects uploaded by jobs later than the one whose
     /// catalog (list of backups) it has read (rule BK8).
     SweepHigherRuns = ("sweep-higher-runs", "backup"),
+    /// Planted bug: a backup in a full store deletes its objects although its catalog may have arrived (rule SF2).
+    DiscardAfterCatalog = ("discard-after-catalog", "backup"),
+    /// Planted bug: the objects of an open run are deleted before a higher run has overtaken it (rule SF3).
+    AbandonUnfenced = ("abandon-unfenced", "backup"),
     /// Planted bug: the backup sweep (garbage collection) continues despite an unreadable manifest (rule BK9).
     SweepFailsOpen = ("sweep-fails-open", "backup"),
     /// Planted bug: a backup job continues although the backup store's history of jobs ends before the last one that
@@ -363,6 +382,12 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: a former owner of a backup series (the chain of backups of one volume) can still add backups to it
     /// after a takeover (rule BK14).
     OwnerNotChecked = ("owner-not-checked", "backup"),
+    /// Planted bug: a process that still has the key of a backup store does not replace lost key objects (rule BI2).
+    KeyNotWrittenBack = ("key-not-written-back", "backup"),
+    /// Planted bug: a restore forgets the damage that it finds, so the next backup is damaged too (rule BI4).
+    FindingsDropped = ("findings-dropped", "backup"),
+    /// Planted bug: a restore moves its cursor past writes that have not completed (rule JC1).
+    CursorBeforeWrites = ("cursor-before-writes", "backup"),
     /// Planted bug: the metadata service gives two snapshot attempts the same snapshot number, which also tags the
     /// writes made after the snapshot (rule V11).
     ReusedNumber = ("reused-number", "meta"),

@@ -31,6 +31,12 @@ pub(super) fn prepare(options: &mut RunOptions) {
 
 /// Replaces the KEK again and again.
 pub(super) fn play(run: &mut Run, is_over: impl Fn() -> bool) -> Result<(), Failure> {
+    // A volume can have only so many rekeys within the time for which they can be undone.
+    let set = run.cluster.ask(&["setting", "set", "trash-keep", "10s"]);
+    if !set.is_success() {
+        let message = format!("the setting trash-keep can't be changed: {}", set.err.trim());
+        return Err(Failure::new(FailureKind::Operation, message));
+    }
     for round in (1..).take_while(|round| *round <= ROUNDS_MIN || !is_over()) {
         run.step("rekey", Some(PAUSE_MAX), |run| rotate(run, round))?;
         run.step("migrate", None, |run| {

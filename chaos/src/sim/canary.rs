@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cairn_proto::planted::Planted;
 
+use super::calendar::Calendar;
 use super::nemesis::FaultKind;
 use super::options::{Ending, Focus, Options, Plot, VolumeOptions};
 use super::partitions::Partition;
@@ -28,6 +29,8 @@ pub struct Found {
 fn is_about(planted: Planted, options: &Options) -> bool {
     match planted {
         Planted::LostTooEarly => options.rot,
+        Planted::RepeatedHourRunsTwice => Calendar::new(options.seed).repeats_start(),
+        Planted::RetentionByOwnClock => Calendar::new(options.seed).keeps_by_age(),
         _ if OF_TWINS.contains(&planted) => options.twins,
         Planted::IdlePathUnwatched => Partition::of(options) == Some(Partition::OneNode),
         Planted::UnreachableKept => Partition::of(options) == Some(Partition::OneNode) && options.nodes > 3,
@@ -145,6 +148,9 @@ fn focus_of(planted: Planted) -> Option<Focus> {
 fn known_seed(planted: Planted) -> Option<u64> {
     match planted {
         Planted::SkipDataChecksum => Some(370),
+        Planted::RetentionByOwnClock => Some(23),
+        Planted::RepeatedHourRunsTwice => Some(44),
+        Planted::RetentionDaysInUtc => Some(11),
         Planted::ReuseTooEarly => Some(10),
         Planted::ForgetTombstones => Some(13),
         Planted::GenerationIgnored => Some(21),
@@ -202,6 +208,8 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::OldCapabilityTaken => Some(30),
         Planted::NewGroupUnannounced => Some(1021),
         Planted::GenerationsNotRaised => Some(86),
+        Planted::SetTakenApart => Some(1),
+        Planted::CompleteSetExpires => Some(2),
         _ => None,
     }
 }
@@ -219,6 +227,12 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         Planted::ExpiryByOwnClock | Planted::MoverLeaseKept | Planted::WrongClockRemembered => {
             Options::with_schedules(seed)
         }
+        Planted::RetentionByOwnClock
+        | Planted::DaylightSavingIgnored
+        | Planted::RepeatedHourRunsTwice
+        | Planted::RetentionDaysInUtc
+        | Planted::NewestGoodExpires => Options::with_calendar(seed),
+        Planted::SetTakenApart | Planted::CompleteSetExpires => Options::with_sets(seed),
         _ => Options::of_seed(seed),
     };
     options.planted = planted;

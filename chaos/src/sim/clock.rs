@@ -12,6 +12,8 @@ pub struct Clock {
     drift_ppm: i64,
     /// Difference between the wall clock and the true time, in milliseconds.
     wall_error_ms: i64,
+    /// Milliseconds by which the true time has skipped ahead of the virtual time.
+    skipped_ms: u64,
 }
 
 /// Returns the true Unix time in milliseconds at the simulator's virtual time `world`.
@@ -27,6 +29,7 @@ impl Clock {
             origin_nanos,
             drift_ppm,
             wall_error_ms: 0,
+            skipped_ms: 0,
         }
     }
 
@@ -35,9 +38,14 @@ impl Clock {
         self.wall_error_ms = error_ms;
     }
 
+    /// Advances the wall clock by `ms`, as the true time skips ahead. The monotonic clock is not affected.
+    pub fn skip_wall_ms(&mut self, ms: u64) {
+        self.skipped_ms += ms;
+    }
+
     /// Returns the reading of the wall clock at the virtual time `world`, as Unix time in milliseconds.
     pub fn unix_ms(&self, world: Time) -> u64 {
-        true_unix_ms(world).saturating_add_signed(self.wall_error_ms)
+        (true_unix_ms(world) + self.skipped_ms).saturating_add_signed(self.wall_error_ms)
     }
 
     /// From now on it shows so much more.

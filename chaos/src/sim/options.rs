@@ -225,6 +225,10 @@ pub struct Options {
     pub size: bool,
     /// Whether the seed is about schedules, the trash and expiry.
     pub schedules: bool,
+    /// Whether such a seed is about start times and retention by the calendar instead.
+    pub calendar: bool,
+    /// Whether such a seed is about backups of several volumes as one set instead.
+    pub sets: bool,
     /// Volumes have limits, floors and weights.
     pub qos: Option<QosLoad>,
     /// In a seed about space: the sizes that nodes report.
@@ -320,6 +324,8 @@ impl Options {
             plot: None,
             size: false,
             schedules: false,
+            calendar: false,
+            sets: false,
             qos: None,
             sizes: None,
             snapshots: false,
@@ -807,7 +813,9 @@ impl fmt::Display for Options {
             writeln!(f, "  with limits: {load:?}")?;
         }
         if self.schedules {
-            writeln!(f, "  about schedules")?;
+            let subject = if self.calendar { " and the calendar" } else { "" };
+            let subject = if self.sets { " of sets" } else { subject };
+            writeln!(f, "  about schedules{subject}")?;
         }
         if self.strays {
             writeln!(f, "  requests arrive late")?;

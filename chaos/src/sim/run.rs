@@ -181,7 +181,11 @@ pub fn run_seed_with(seed: u64, mut given: Given, keep: Keep) -> (Report, Trace)
         return run(Options::at_size(seed), keep);
     }
     if given.schedules || (given == Given::default() && options.draws_schedules()) {
-        return run(Options::with_schedules(seed), keep);
+        return match seed % 2 {
+            0 => run(Options::with_calendar(seed), keep),
+            _ if seed % 6 == 5 => run(Options::with_sets(seed), keep),
+            _ => run(Options::with_schedules(seed), keep),
+        };
     }
     options.qos = options
         .draws_qos(given.qos)

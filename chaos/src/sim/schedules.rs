@@ -17,9 +17,9 @@ use cairn_meta::limits::{CLOCK_TOLERANCE_MS, SCHEDULE_EVERY_MS};
 use cairn_meta::state::backups::JobKind;
 use cairn_meta::state::command::{ChangeSettings, Command, RestoreVolume, TrashVolume, UpdateVolume, VolumeRef};
 use cairn_meta::state::history::{RequestId, SnapshotKind, SnapshotOptions};
-use cairn_meta::state::labels::Schedule;
 use cairn_meta::state::model::{State, Volume};
 use cairn_meta::state::samples::create_volume;
+use cairn_meta::state::schedules::Schedule;
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_proto::time::Time;
@@ -165,6 +165,12 @@ impl World {
             return Ok(());
         }
         self.schedule.at(self.now() + TURN_INTERVAL, Event::Schedules);
+        if self.options.calendar {
+            return self.calendar_turn();
+        }
+        if self.options.sets {
+            return self.sets_turn();
+        }
         if let Some(command) = self.missing_configuration() {
             return self.tell_leader(Order::Command(command));
         }
@@ -185,7 +191,7 @@ impl World {
         Ok(())
     }
 
-    fn leader_process(&self) -> Option<Process> {
+    pub(super) fn leader_process(&self) -> Option<Process> {
         let mut running = self.slots.iter().filter(|(_, slot)| slot.frozen == 0);
         running
             .find(|(_, slot)| matches!(&slot.actor, Some(Actor::Meta(meta)) if meta.is_leader()))
@@ -193,7 +199,7 @@ impl World {
     }
 
     /// Gives `order` to the leader, if there is one. The checkers learn its effect from the state.
-    fn tell_leader(&mut self, order: Order) -> Result<(), Broken> {
+    pub(super) fn tell_leader(&mut self, order: Order) -> Result<(), Broken> {
         self.leader_process()
             .map_or(Ok(()), |leader| self.deliver(leader, Input::Order(0, order)))
     }
@@ -217,9 +223,8 @@ impl World {
             let schedule = Schedule {
                 every_ms: *SCHEDULE_EVERY_MS.start(),
                 keep: self.schedules.keep,
-                lock_ms: None,
-                freeze: false,
                 store: store.map(String::from),
+                ..Schedule::default()
             };
             (name.to_string(), Some(schedule))
         };
@@ -237,7 +242,18 @@ impl World {
         Some(update.into())
     }
 
-    fn set_wrong_clock(&mut self) {
+    /// Makes the present leader one of the servers whose clocks may be wrong, because its clock matters most. Call it
+    /// before any clock is wrong.
+    pub(super) fn distrust_leader(&mut self) {
+        if let Some(leader) = self
+            .leader_process()
+            .filter(|it| !self.schedules.unreliable.contains(it))
+        {
+            self.schedules.unreliable[0] = leader;
+        }
+    }
+
+    pub(super) fn set_wrong_clock(&mut self) {
         let Schedules { rng, unreliable, .. } = &mut self.schedules;
         let server = *rng.pick(unreliable);
         let error_s = if rng.permille(250) {
@@ -252,7 +268,7 @@ impl World {
         }
     }
 
-    fn crash(&mut self, process: Option<Process>) {
+    pub(super) fn crash(&mut self, process: Option<Process>) {
         if let Some(process) = process {
             self.kill(process, false);
             let pause = self
@@ -404,7 +420,7 @@ impl World {
         }
     }
 
-    fn count_for_schedules(&mut self, name: &'static str) {
+    pub(super) fn count_for_schedules(&mut self, name: &'static str) {
         *self.users.counts.entry(name).or_default() += 1;
     }
 
@@ -416,6 +432,12 @@ impl World {
         self.slots.values_mut().for_each(|slot| slot.clock.set_wall_error_ms(0));
         // A change of leader also ends all leases, so one mover dies after the last one.
         self.crash(Some(Process::Mover(0)));
+        if self.options.calendar {
+            return self.finish_calendar();
+        }
+        if self.options.sets {
+            return self.finish_sets();
+        }
         self.await_promise(
             "a due job runs in the end",
             DUE_BOUND,

@@ -260,7 +260,11 @@ impl Setup {
     pub(super) fn clock(&self, process: Process, options: &Options) -> Clock {
         let mut rng = Rng::stream(options.seed, &clock_stream(process));
         let drift = rng.within(0, 2 * options.drift_ppm) as i64 - options.drift_ppm as i64;
-        Clock::new(rng.within(0, 1 << 40), drift)
+        let mut clock = Clock::new(rng.within(0, 1 << 40), drift);
+        if options.calendar {
+            clock.skip_wall_ms(super::calendar::Calendar::new(options.seed).skipped_ms);
+        }
+        clock
     }
 
     /// A process that has just started.

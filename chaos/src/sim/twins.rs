@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use cairn_api::ProblemCode;
 use cairn_meta::limits::NODE_SILENCE_MS;
-use cairn_meta::state::State;
-use cairn_meta::state::command::{DeviceRegistration, RegisterNode};
+use cairn_meta::state::command::{DeviceRegistration, Logged, RegisterNode};
 use cairn_meta::state::twins::{IdentityKind, TWINS_LEVEL};
+use cairn_meta::state::{Outcome, Refusal, State};
 use cairn_proto::ids::CommitSeq;
 use cairn_testkit::rng::Rng;
 
@@ -85,6 +85,15 @@ pub(super) fn judge_admission(
         Some("an outdated copy does not move a device")
     } else {
         None
+    }
+}
+
+/// Applies a twin's registration to `state`, a copy, and returns the refusal if its device is not registered. The
+/// leader leaves some claims to the state machine, such as one for a disk that its node reports as failed.
+pub(super) fn check_registers(mut state: State, registration: &Logged) -> Result<(), Refusal> {
+    match state.apply(registration)? {
+        Outcome::Registered { devices, .. } => devices.into_iter().find_map(|it| it.refusal).map_or(Ok(()), Err),
+        _ => Ok(()),
     }
 }
 

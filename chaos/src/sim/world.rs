@@ -171,6 +171,8 @@ pub struct World {
     pub(super) recoveries: super::recovery::Recoveries,
     pub(super) users: super::snapshots::Users,
     pub(super) schedules: super::schedules::Schedules,
+    pub(super) calendar: super::calendar::Calendar,
+    pub(super) sets: super::sets::Sets,
     pub(super) rng: Rng,
     pub(super) probe_rng: Rng,
     pub(super) probes: u64,
@@ -212,6 +214,8 @@ impl World {
             recoveries: super::recovery::Recoveries::new(&options),
             users: super::snapshots::Users::new(&options),
             schedules: super::schedules::Schedules::new(&options),
+            calendar: super::calendar::Calendar::new(options.seed),
+            sets: super::sets::Sets::new(options.seed),
             rng: Rng::stream(seed, "world"),
             probe_rng: Rng::stream(seed, "probes"),
             probes: 0,
@@ -397,7 +401,11 @@ impl World {
         if self.options.snapshots {
             self.watch_snapshots(process)?;
         }
-        if self.options.schedules {
+        if self.options.calendar {
+            self.watch_calendar(process)?;
+        } else if self.options.sets {
+            self.watch_sets(process)?;
+        } else if self.options.schedules {
             self.watch_schedules(process)?;
         }
         if self.options.devices && matches!(process, Process::Meta(_)) {
@@ -526,6 +534,8 @@ impl World {
             }
             Output::HoldsBack(id, number) => self.hold_begins(process, id, number),
             Output::LetsGo(id, number) => self.recoveries.seen.hold_ends(process, id, number),
+            Output::JobDone { job, .. } if self.options.sets => self.store_set_job(&job)?,
+            Output::JobDone { job, lost_bytes } => self.store_job(&job, lost_bytes)?,
             Output::OrderEnded(_, result) if self.options.schedules => self.note(format_args!("order: {result:?}")),
             Output::OrderEnded(number, result) => self.order_ended(number, result)?,
             Output::Reply { volume, op, result, .. } if self.users.is_reader(volume) => {

@@ -40,9 +40,18 @@ impl Golden {
         }
     }
 
+    /// Returns the samples of `format` that `level` has recorded. Panics if there are none.
+    pub fn of_level(&self, level: Level, format: &str) -> Samples {
+        load(&self.path(level, format))
+    }
+
+    fn path(&self, level: Level, format: &str) -> PathBuf {
+        self.dir.join(format!("level-{level}/{format}.txt"))
+    }
+
     /// The samples of each level, for a format whose bytes differ from run to run. `record` makes those of a new level.
     pub fn recorded(&self, format: &str, record: impl FnOnce() -> Samples) -> Vec<(Level, Samples)> {
-        let path = |level| self.dir.join(format!("level-{level}/{format}.txt"));
+        let path = |level| self.path(level, format);
         let newest = path(self.level);
         if !newest.exists() {
             assert!(

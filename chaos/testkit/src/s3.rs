@@ -18,6 +18,9 @@ pub const KEY_ID: &str = "GK0123456789abcdef01234567";
 /// Its secret.
 pub const SECRET: &str = "5ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2";
 
+/// The domain below which MinIO accepts a bucket in the host name. It does not resolve: use the server as HTTP proxy.
+pub const DOMAIN: &str = "s3.test";
+
 const REGION: &str = "us-east-1";
 
 /// An S3 server on the loopback network. Dropping it deletes all its data.
@@ -90,6 +93,7 @@ impl Server {
         command.args(words).current_dir(self.dir()).envs([
             ("MINIO_UPDATE", "off"),
             ("MINIO_BROWSER", "off"),
+            ("MINIO_DOMAIN", DOMAIN),
             ("MINIO_ROOT_USER", KEY_ID),
             ("MINIO_ROOT_PASSWORD", SECRET),
             ("GARAGE_CONFIG_FILE", "garage.toml"),

@@ -664,6 +664,29 @@ fn schedules_the_trash_and_backups_run_with_wrong_clocks_and_the_same_twice() {
 }
 
 #[test]
+fn nightly_schedules_and_their_retention_follow_the_calendar_and_the_same_twice() {
+    let reports = [2, 4].map(|seed| run(Options::with_calendar(seed), Keep::Hash).0);
+    reports.iter().for_each(assert_kept);
+    for name in ["calendar-runs", "calendar-dropped", "deleted-expired"] {
+        let has_it = |report: &Report| report.stats.snapshots.contains_key(name);
+        assert!(reports.iter().any(has_it), "no seed has {name}");
+    }
+    assert!(reports.iter().any(|it| it.stats.faults.contains_key("wrong-clock")));
+    assert_eq!(run(Options::with_calendar(2), Keep::Hash).0.hash, reports[0].hash);
+}
+
+#[test]
+fn a_set_is_backed_up_entirely_and_a_complete_one_stays() {
+    let reports = [5, 11].map(|seed| run(Options::with_sets(seed), Keep::Hash).0);
+    reports.iter().for_each(assert_kept);
+    assert!(
+        reports
+            .iter()
+            .any(|it| it.stats.snapshots.contains_key("set-backups-dropped"))
+    );
+}
+
+#[test]
 fn a_drain_that_takes_effect_late_is_ended_too() {
     let given = Given {
         upgrade: Mixing::Sometimes,
@@ -711,4 +734,13 @@ fn a_node_that_is_cut_off_gets_no_repair_while_the_others_are_busy() {
         ..Given::default()
     };
     assert_kept(&run_seed_with(90_059_442, given, Keep::Hash).0);
+}
+
+#[test]
+fn the_twin_of_a_failed_device_is_refused_by_the_state_machine() {
+    let given = Given {
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(90_071_262, given, Keep::Hash).0);
 }

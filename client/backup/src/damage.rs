@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 
+use crate::cursor::{Cursor, Position, VerifyPosition};
 use crate::error::join_truncated;
 use crate::fetch::SeriesFolder;
 use crate::format::manifest::Section;
@@ -125,7 +126,7 @@ impl VerifyReport {
 
 impl Store {
     /// Reads and checks every byte needed by the backup `name`, or by all backups in `catalog` if `name` is `None`.
-    /// Does not modify the store.
+    /// Starts at the cursor of `progress`. Does not modify the store.
     pub async fn verify(&self, catalog: &Catalog, name: Option<&str>, progress: &Progress) -> Result<VerifyReport> {
         let backups = match name {
             Some(name) => std::slice::from_ref(catalog.find(name)?),
@@ -144,11 +145,21 @@ impl Store {
             ..VerifyReport::default()
         };
         progress.enter(Phase::Verifying, 0, verified.read_bytes);
+        let mut position = match progress.position_in(catalog.series) {
+            Some(Position::Verify(position)) => position,
+            _ => VerifyPosition::default(),
+        };
         let mut gets = Window::new(STORE_REQUESTS_MAX);
         loop {
             while gets.has_room()
                 && let Some((id, length)) = needed.pop()
             {
+                // Another job may have recorded damage since the earlier attempt read the object.
+                if position.is_known_intact(id) && !catalog.damaged.contains_key(&id) {
+                    verified.objects += 1;
+                    progress.status().done_bytes += u64::from(length);
+                    continue;
+                }
                 gets.push(length.into(), async move {
                     Ok((id, length, folder.check_object(id, length).await?))
                 });
@@ -156,6 +167,8 @@ impl Store {
             let Some((id, length, error)) = gets.next().await? else {
                 break;
             };
+            position.advance(id, error.is_some());
+            progress.set_position(catalog.series, Position::Verify(position.clone()));
             if let Some(error) = error {
                 needed.record_damage(id, error);
             }
@@ -164,6 +177,7 @@ impl Store {
             progress.status().transferred_bytes += u64::from(length);
         }
         verified.damage = folder.locate(catalog, &needed.damaged).await?;
+        progress.set_cursor(Cursor::default());
         Ok(verified)
     }
 
@@ -203,6 +217,23 @@ impl Store {
             Ok(())
         };
         self.change(series, &record).await.map(Some)
+    }
+
+    /// Withdraws the damage that `verified` records, after [`verify`](Self::verify) has found all backups of that
+    /// catalog intact: the objects have been put back, or are readable again. Keeps records that were added since.
+    pub async fn clear_damage(&self, series: Series, verified: &Catalog) -> Result<()> {
+        // A verification does not read an unfinished backup, which may need a recorded object.
+        if verified.unfinished.is_some() || verified.backups.iter().all(|backup| !backup.damaged) {
+            return Ok(());
+        }
+        let clear = |catalog: &mut Catalog| {
+            if catalog.damaged == verified.damaged && catalog.manifests() == verified.manifests() {
+                catalog.damaged.clear();
+                catalog.backups.iter_mut().for_each(|backup| backup.damaged = false);
+            }
+            Ok(())
+        };
+        self.change(series, &clear).await.map(drop)
     }
 }
 

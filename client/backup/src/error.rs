@@ -26,6 +26,8 @@ pub enum ErrorKind {
     StoreMissing,
     /// The store has lost data: it lacks a change to the volume's backups that is known to have been committed (BK9).
     StoreBehind,
+    /// The store has no space left, or its quota is used up.
+    StoreFull,
     /// None of the available key-encryption keys opens the store.
     WrongKek,
     /// The data was written by a newer version of Cairn, in a format that this version cannot read.
@@ -54,6 +56,7 @@ impl ErrorKind {
             ErrorKind::Refused => "refused",
             ErrorKind::StoreMissing => "store-missing",
             ErrorKind::StoreBehind => "store-behind",
+            ErrorKind::StoreFull => "store-full",
             ErrorKind::WrongKek => "wrong-kek",
             ErrorKind::NewerFormat => "newer-format",
             ErrorKind::TakenOver => "series-taken-over",
@@ -95,6 +98,12 @@ impl Error {
     /// Creates an error whose message includes the name of its kind, so that users can look it up in the guide.
     pub(crate) fn with_code(kind: ErrorKind, what: impl Display) -> Error {
         Error::new(kind, format!("{what} ({})", kind.name()))
+    }
+
+    /// Returns whether this failure of a read may be a fault of that one object, such as an I/O error, a missing
+    /// permission, or a move to an archive.
+    pub(crate) fn may_concern_one_object(&self) -> bool {
+        matches!(self.kind, ErrorKind::Failed | ErrorKind::Denied | ErrorKind::Refused)
     }
 
     pub(crate) fn newer_format(object: &str, format: u64) -> Error {

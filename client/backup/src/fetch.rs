@@ -13,7 +13,7 @@ use crate::format::{FormatError, FormatResult, Record, volume_block};
 use crate::limits::{INDEXES_KEPT_MAX, PART_BYTES_MAX, STORE_REQUESTS_MAX};
 use crate::store::unsuitable_store;
 use crate::window::Window;
-use crate::{Catalog, Object, ObjectStore, Result, RunId, SeriesId, Store};
+use crate::{Catalog, Error, Object, ObjectStore, Result, RunId, SeriesId, Store};
 
 /// Iterator over an object store listing that holds one page in memory at a time.
 pub(crate) struct Lister<'a> {
@@ -64,12 +64,19 @@ impl Store {
 
 impl SeriesFolder<'_> {
     async fn get_named(self, name: String, range: Range<u32>) -> Result<FormatResult<SealedBytes>> {
-        let Some(bytes) = self
-            .store
-            .objects
-            .get(&name, range.start.into()..range.end.into())
-            .await?
-        else {
+        let get = || self.store.objects.get(&name, range.start.into()..range.end.into());
+        let response = match get().await {
+            Err(error) if error.may_concern_one_object() => {
+                // The object is at fault only if it fails before and after a successful read of the marker (BI5).
+                self.store.check().await?;
+                get().await
+            }
+            response => response,
+        };
+        if response.as_ref().is_err_and(Error::may_concern_one_object) {
+            return Ok(Err(FormatError::Unreadable));
+        }
+        let Some(bytes) = response? else {
             self.store.check().await?;
             return Ok(Err(FormatError::Missing));
         };

@@ -2,17 +2,23 @@
 #![forbid(unsafe_code)]
 
 mod backup;
+mod cursor;
 mod damage;
 mod error;
+mod expiry;
 mod fetch;
+mod findings;
 mod format;
+mod keyring;
 pub mod limits;
+mod owners;
 mod progress;
 mod reachable;
 mod reader;
 mod run;
 mod series;
 mod snapshot;
+mod space;
 mod store;
 mod sweep;
 #[cfg(any(test, feature = "testing"))]
@@ -25,14 +31,18 @@ mod window;
 pub use async_trait::async_trait;
 pub use backup::{BackupOutcome, BackupRequest};
 pub use cairn_crypt::Kek;
+pub use cursor::Cursor;
 pub use damage::{Damage, Ranges, VerifyReport};
 pub use error::{Error, ErrorKind, Result};
+pub use expiry::Expiry;
 pub use format::catalog::{Backup, Catalog, Group, Label, Owner, UnfinishedBackup};
 pub use format::manifest::VolumeInfo;
 pub use format::names::{RunId, SeriesId, Uuid};
+pub use owners::FormerOwner;
 pub use progress::{Phase, Progress, Status};
 pub use reader::{Reader, RestoreOutcome};
-pub use series::{Retention, Series, find_series, last_complete_group};
+pub use series::{Retention, Series, find_series};
+pub use space::SeriesSize;
 pub use store::{OpenOptions, Store, Tuning};
 pub use sweep::SweepReport;
 pub use traits::{Extents, Host, Keys, Listing, Object, ObjectStore, Sink, Source, SystemHost};

@@ -34,10 +34,15 @@ pub const PART_BYTES_MAX: usize = 16 << 20;
 pub const OBJECT_BYTES_MAX: u64 = 128 << 20;
 /// Maximum size in bytes of the `cairn-store` marker object, and of a key object.
 pub const SMALL_OBJECT_BYTES_MAX: u64 = 16 << 10;
+/// Maximum number of key objects that are considered in one folder: the oldest ones.
+pub const KEY_OBJECTS_MAX: usize = 1000;
 /// Highest sequence number of a run (one change to a volume's backups). Object names encode it with ten digits.
 pub const RUN_NUMBER_MAX: u64 = 9_999_999_999;
 /// Maximum number of backups of one volume in a store.
 pub const BACKUPS_MAX: usize = 1000;
+/// Time in milliseconds for which retention spares the backups of another cluster, from the first backup after a
+/// take-over (ID3): 30 days.
+pub const FOREIGN_BACKUPS_SPARED_MS: u64 = 30 * 86_400_000;
 /// Maximum size in bytes of a name or a setting stored in a backup.
 pub const TEXT_BYTES_MAX: usize = 4096;
 /// Maximum number of volume settings stored in a backup.
@@ -53,12 +58,20 @@ pub const SHOWN_MAX: usize = 8;
 /// examines only this many of the newest.
 pub const LOG_ENTRIES_MAX: usize = 200_000;
 
+/// Number of objects in a store's reserve (SF1). They are released in steps, because another writer may take the
+/// freed space.
+pub const RESERVE_OBJECTS: usize = 8;
+/// Size in bytes of one object of the reserve: about that of a catalog with 1,000 backups.
+pub const RESERVE_OBJECT_BYTES: usize = 128 << 10;
+
 /// Maximum number of requests that a job has in flight to the object store, in each direction.
 pub const STORE_REQUESTS_MAX: usize = 16;
 /// Maximum number of requests that a job has in flight to a volume.
 pub const VOLUME_REQUESTS_MAX: usize = 32;
 /// Number of in-flight bytes at which a job starts no further request.
 pub const WINDOW_BYTES: u64 = 48 << 20;
+/// Number of fetched bytes after which a restore waits for its writes, so that it can move its cursor.
+pub const CURSOR_STEP_BYTES: u64 = 8 << 20;
 /// Maximum size in bytes of one read from a snapshot.
 pub const READ_BYTES_MAX: u64 = 1 << 20;
 /// Maximum size in bytes of the snapshot range covered by one query for extents.

@@ -2,6 +2,9 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use crate::SeriesId;
+use crate::cursor::{Cursor, Position};
+
 /// The stage that a job is currently in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Phase {
@@ -52,7 +55,10 @@ pub struct Status {
 
 /// Shared progress of a job. The job updates it, and any thread may read it.
 #[derive(Debug, Default)]
-pub struct Progress(Mutex<Status>);
+pub struct Progress {
+    status: Mutex<Status>,
+    cursor: Mutex<Cursor>,
+}
 
 impl Progress {
     /// Returns a copy of the current progress.
@@ -60,8 +66,28 @@ impl Progress {
         *self.status()
     }
 
+    /// Returns the position from which another attempt can continue the job.
+    pub fn cursor(&self) -> Cursor {
+        self.cursor.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Sets the position from which the next job with this progress starts. The target of a restore must be the one
+    /// that the cursor's job has written.
+    pub fn set_cursor(&self, cursor: Cursor) {
+        *self.cursor.lock().unwrap_or_else(PoisonError::into_inner) = cursor;
+    }
+
+    pub(crate) fn position_in(&self, series: SeriesId) -> Option<Position> {
+        let (own, position) = self.cursor().0?;
+        (own == series).then_some(position)
+    }
+
+    pub(crate) fn set_position(&self, series: SeriesId, position: Position) {
+        self.set_cursor(Cursor(Some((series, position))));
+    }
+
     pub(crate) fn status(&self) -> MutexGuard<'_, Status> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn enter(&self, phase: Phase, done_bytes: u64, total_bytes: u64) {

@@ -129,7 +129,7 @@ impl Store {
             return Ok(0);
         };
         let mut needed = ReachableSet::default();
-        let mut names = self.key_objects().await?;
+        let mut names = Vec::from(self.key_object.names(self.id()));
         needed.add(self.folder(series.id), catalog.manifests()).await?;
         names.extend([MARKER.to_string(), catalog.run.catalog_name(series.id)]);
         let mut trouble = needed

@@ -6,7 +6,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES};
+use cairn_proto::planted::Planted;
 
+use crate::Cursor;
+use crate::RunId;
+use crate::cursor::{Position, RestorePosition};
 use crate::fetch::Indexes;
 use crate::format::manifest::Manifest;
 use crate::format::map::{Map, Pack};
@@ -15,6 +19,8 @@ use crate::format::pack::{Frame, frame_offsets};
 use crate::format::page::{BlockLocation, Page};
 use crate::format::seal::SealedBytes;
 use crate::format::{BLOCK, FormatError, FormatResult, byte_range, invalid, volume_block};
+use crate::limits::CURSOR_STEP_BYTES;
+use crate::limits::DAMAGED_OBJECTS_MAX;
 use crate::limits::{SECTION_BYTES, SECTION_CHUNKS, STORE_REQUESTS_MAX, VOLUME_REQUESTS_MAX};
 use crate::snapshot::{ReadAhead, Scan, pieces};
 use crate::window::Window;
@@ -28,6 +34,8 @@ const CHECKED: &str = "the map was checked when it was loaded";
 /// Reader for one backup. Keeps the block map of only one 64 GiB section in memory at a time.
 pub struct Reader {
     store: Store,
+    /// The run that has made the backup.
+    run: RunId,
     manifest: Manifest,
     /// Number of the 64 GiB section of the volume whose block map is loaded in `map`, if any.
     section: Option<u32>,
@@ -50,18 +58,22 @@ impl Store {
     /// error.
     pub async fn reader(&self, series: SeriesId, backup: &Backup, skip_damaged: bool) -> Result<Reader> {
         let gaps = GapHandler {
+            store: self.clone(),
             series,
             backup: backup.label.name.clone(),
             skip_damaged,
             zeroed: Ranges::default(),
             maps: Vec::new(),
+            objects: Vec::new(),
         };
         let (manifest, _) = self.folder(series).manifest(backup.run).await?.map_err(|error| {
+            self.note_damage(series, backup.run.object(Item::Manifest), error);
             let what = gaps.describe(backup.run.object(Item::Manifest), error, &(0..backup.size_bytes).into());
             Error::new(ErrorKind::Damaged, what).hint("Restore another backup, or try `--as-of`.")
         })?;
         Ok(Reader {
             store: self.clone(),
+            run: backup.run,
             manifest,
             section: None,
             map: Map::default(),
@@ -82,38 +94,94 @@ impl Reader {
         &self.gaps.zeroed
     }
 
-    /// Writes all of the backup's data to `sink`. Each data object is fetched once, in full.
+    /// Returns a text that identifies the bytes that this reader returns. `None` if it replaces damaged data with
+    /// zeroes, because the bytes then depend on the moment.
+    pub fn content_id(&self) -> Option<String> {
+        (!self.gaps.skip_damaged).then(|| format!("{}/{}", self.gaps.series, self.run))
+    }
+
+    /// Writes all of the backup's data to `sink`, starting at the cursor of `progress`. Each data object is fetched
+    /// once, in full.
     ///
     /// # Errors
     /// [`ErrorKind::Damaged`], naming the object and the affected ranges. If the backup lacks blocks that were
     /// unreadable when it was made, the restore fails before anything is written.
     pub async fn restore(&mut self, sink: &dyn Sink, progress: &Progress) -> Result<RestoreOutcome> {
-        progress.enter(Phase::Restoring, 0, self.manifest.data_bytes());
-        let mut sections = Vec::from_iter(self.manifest.sections.clone());
-        let mut written_bytes = 0;
-        sections.sort_by_key(|(_, section)| section.lost == 0);
-        for (number, _) in sections {
+        let mut position = match progress.position_in(self.gaps.series) {
+            Some(Position::Restore(position)) if position.run == self.run => position,
+            _ => RestorePosition {
+                run: self.run,
+                ..RestorePosition::default()
+            },
+        };
+        self.gaps.zeroed = position.zeroed.clone();
+        self.gaps.objects = position.damaged.clone();
+        // The earlier attempt has not recorded its findings (BI4).
+        for id in &position.damaged {
+            self.store.note_damage(self.gaps.series, *id, FormatError::Unreadable);
+        }
+        progress.enter(Phase::Restoring, position.written_bytes, self.manifest.data_bytes());
+        let mut sections = Vec::from_iter(0..self.volume().sections());
+        sections.sort_by_key(|number| self.manifest.sections.get(number).is_none_or(|it| it.lost == 0));
+        for number in sections.into_iter().skip(position.sections as usize) {
             self.load(number).await?;
-            if self.map.lost > 0 {
+            if self.map.lost > 0 && position.packs == 0 {
                 self.gaps
                     .lost(ranges_of(&self.map, self.volume().size_bytes, BlockLocation::LOST, &[]))?;
             }
-            written_bytes += self.restore_section(sink, progress).await?;
+            if !sink.is_blank() {
+                self.clear_holes(number, sink).await?;
+            }
+            self.restore_section(sink, progress, &mut position).await?;
+            position.sections += 1;
+            position.packs = 0;
+            self.publish(&mut position, progress);
         }
         Ok(RestoreOutcome {
-            written_bytes,
+            written_bytes: position.written_bytes,
             zeroed: self.gaps.zeroed.clone(),
         })
     }
 
-    async fn restore_section(&mut self, sink: &dyn Sink, progress: &Progress) -> Result<u64> {
+    /// Moves the job's cursor to `position`. All writes up to there must have completed (JC1).
+    fn publish(&self, position: &mut RestorePosition, progress: &Progress) {
+        position.zeroed = self.gaps.zeroed.clone();
+        position.damaged = self.gaps.objects.clone();
+        progress.set_position(self.gaps.series, Position::Restore(position.clone()));
+    }
+
+    /// Clears all ranges of the loaded section `number` for which the backup has no data.
+    async fn clear_holes(&self, number: u32, sink: &dyn Sink) -> Result<()> {
+        let section = self.volume().bytes_of(number);
+        let mut offset = section.start;
+        for chunk in self.map.pages.keys() {
+            let mut holes = Vec::new();
+            for (blocks, place) in self.map.page(*chunk).expect(CHECKED).extents {
+                let bytes = byte_range(*chunk, &blocks, self.volume().size_bytes);
+                if place.is_pack() {
+                    holes.extend((offset < bytes.start).then_some(offset..bytes.start));
+                    offset = bytes.end;
+                }
+            }
+            sink.clear(&holes).await?;
+        }
+        sink.clear(&Vec::from_iter((offset < section.end).then_some(offset..section.end)))
+            .await
+    }
+
+    async fn restore_section(
+        &mut self,
+        sink: &dyn Sink,
+        progress: &Progress,
+        position: &mut RestorePosition,
+    ) -> Result<()> {
         let folder = self.store.folder(self.gaps.series);
         let size = self.manifest.volume.size_bytes;
         let mut gets = Window::new(STORE_REQUESTS_MAX);
         let mut writes = Window::new(VOLUME_REQUESTS_MAX);
-        let mut packs = self.map.packs.iter();
+        let mut packs = self.map.packs.iter().skip(position.packs as usize);
         let mut page = (None, Page::zero());
-        let mut written = 0;
+        let mut unpublished_bytes = 0;
         loop {
             while gets.has_room()
                 && let Some((&place, &pack)) = packs.next()
@@ -137,7 +205,7 @@ impl Reader {
                 for (offset, data) in live_data(frame, &page.1, place, size) {
                     let length = data.len() as u64;
                     found.extend(offset / BLOCK..(offset + length).div_ceil(BLOCK));
-                    written += length;
+                    position.written_bytes += length;
                     progress.status().done_bytes += length;
                     writes.push(length, sink.write(offset, data));
                     gets.drive_while(writes.wait_for_room()).await?;
@@ -146,10 +214,23 @@ impl Reader {
             if found.len() != pack.live as usize {
                 self.gaps
                     .damaged(pack.id(), frames.error(), ranges_of(&self.map, size, place, &found))?;
+                if !sink.is_blank() {
+                    let missing = missing_blocks(&self.map, size, place, &found);
+                    gets.drive_while(writes.drive_while(sink.clear(&missing))).await?;
+                }
+            }
+            position.packs += 1;
+            unpublished_bytes += u64::from(pack.shape.length);
+            // Waiting for the writes costs nothing while the next pack has not arrived.
+            if unpublished_bytes >= CURSOR_STEP_BYTES || !gets.has_result() {
+                if !self.store.has_bug(Planted::CursorBeforeWrites) {
+                    gets.drive_while(writes.finish()).await?;
+                }
+                self.publish(position, progress);
+                unpublished_bytes = 0;
             }
         }
-        writes.finish().await?;
-        Ok(written)
+        writes.finish().await
     }
 
     /// Lists the backup's byte ranges that are not known to be zero: those with data, and those that were unreadable at
@@ -249,10 +330,19 @@ impl Reader {
     pub async fn compare(&mut self, source: &dyn Source, since: Option<Uuid>, progress: &Progress) -> Result<Ranges> {
         let size = self.volume().size_bytes;
         let mut different = Ranges::default();
-        let mut allocated = Scan::new(source, None, 0..size);
-        let mut changes = Scan::new(source, since, 0..size);
+        let first_chunk = match progress.position_in(self.gaps.series) {
+            Some(Position::Compare { run, chunk }) if run == self.run => chunk,
+            _ => 0,
+        };
+        let rest = size.min(u64::from(first_chunk) * CHUNK_BYTES)..size;
+        let mut allocated = Scan::new(source, None, rest.clone());
+        let mut changes = Scan::new(source, since, rest);
         let mut reads = ReadAhead::new(source, progress);
-        for chunk in 0..size.div_ceil(CHUNK_BYTES) as u32 {
+        for chunk in first_chunk..size.div_ceil(CHUNK_BYTES) as u32 {
+            // The cursor stops at the first difference, so that the next attempt reports it too.
+            if different.bytes == 0 {
+                progress.set_position(self.gaps.series, Position::Compare { run: self.run, chunk });
+            }
             progress.enter(
                 Phase::Comparing,
                 byte_range(chunk, &(0..BLOCKS_PER_CHUNK), size).start,
@@ -288,6 +378,7 @@ impl Reader {
                 }
             }
         }
+        progress.set_cursor(Cursor::default());
         Ok(different)
     }
 
@@ -318,12 +409,15 @@ impl Reader {
 /// Handles lost or damaged data while a backup is read: either fails the read, or substitutes zeroes and records the
 /// affected ranges.
 struct GapHandler {
+    store: Store,
     series: SeriesId,
     backup: String,
     skip_damaged: bool,
     zeroed: Ranges,
     /// Numbers of the volume's 64 GiB sections that are treated as all zeroes because their block maps are damaged.
     maps: Vec<u32>,
+    /// The first damaged objects that were met.
+    objects: Vec<ObjectId>,
 }
 
 impl GapHandler {
@@ -338,6 +432,10 @@ impl GapHandler {
     }
 
     fn damaged(&mut self, id: ObjectId, error: FormatError, ranges: Ranges) -> Result<()> {
+        self.store.note_damage(self.series, id, error);
+        if self.objects.len() < DAMAGED_OBJECTS_MAX && !self.objects.contains(&id) {
+            self.objects.push(id);
+        }
         self.skip(self.describe(id, error, &ranges), ranges)
     }
 
@@ -451,6 +549,23 @@ fn ranges_of(map: &Map, size: u64, place: BlockLocation, found: &[u64]) -> Range
     });
     visited.expect(CHECKED);
     ranges
+}
+
+/// Returns the byte range of each block that `map` assigns to the location `place`, except for the blocks in `found`.
+fn missing_blocks(map: &Map, size: u64, place: BlockLocation, found: &[u64]) -> Vec<Range<u64>> {
+    let mut blocks = Vec::new();
+    let visited = map.visit(size, |bytes, at| {
+        if at == place {
+            blocks.extend(bytes.start / BLOCK..bytes.end.div_ceil(BLOCK));
+        }
+    });
+    visited.expect(CHECKED);
+    blocks.retain(|block| found.binary_search(block).is_err());
+    Vec::from_iter(
+        blocks
+            .into_iter()
+            .map(|block| block * BLOCK..size.min((block + 1) * BLOCK)),
+    )
 }
 
 fn ranges_without(blocks: impl IntoIterator<Item = u64>, found: &[u64], size: u64) -> Ranges {

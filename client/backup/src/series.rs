@@ -1,8 +1,8 @@
 //! Operations on a series, the backups of one volume in a store: lookup, retention (BK11), deletion, and change of
 //! owner (BK14).
 
-use std::collections::BTreeMap;
-
+use cairn_calendar::{RestorePoint, TimeRules};
+use cairn_proto::planted::Planted;
 use cairn_proto::units::utc;
 
 use crate::error::join_truncated;
@@ -32,15 +32,19 @@ impl From<SeriesId> for Series {
     }
 }
 
-/// Retention policy: which of a schedule's backups are kept when it adds a new one. The newest backup without lost or
-/// damaged blocks is always kept as well.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// Retention policy: which of a schedule's backups are kept. The newest backup, and the newest one without lost or
+/// damaged blocks, are always kept as well.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Retention {
     /// Number of newest backups to keep, including the new one.
     pub keep: u32,
+    /// Rules that keep further backups by their age, day, week or month.
+    pub rules: TimeRules,
     /// Id of a set of simultaneous snapshots of several volumes. The backup that belongs to this set is kept regardless
-    /// of age, so that the volumes can be restored together; see [`last_complete_group`].
+    /// of age, so that the volumes can be restored together.
     pub protect_group: Option<Uuid>,
+    /// Id of an incomplete set that the new backup repeats. An intact new backup replaces the backup of that set.
+    pub superseded_group: Option<Uuid>,
 }
 
 impl Store {
@@ -126,14 +130,14 @@ impl Store {
             if catalog.owner.cluster == owner.cluster && catalog.owner.volume > owner.volume {
                 return Err(self.folder(series.id).superseded());
             }
-            (catalog.owner, catalog.adopted, catalog.unfinished) = (owner.clone(), adopted, None);
+            catalog.hand_over(owner, adopted);
             Ok(())
         })
         .await
     }
 
     /// Applies `edit` to the latest catalog (list of backups) of `series`, and commits the result as a new catalog.
-    /// Uploads no block data.
+    /// Uploads no block data, so it may use the store's reserve (SF1).
     pub(crate) async fn change(
         &self,
         series: Series,
@@ -144,10 +148,45 @@ impl Store {
             None => Err(no_series(&series.id.to_string())),
         };
         let folder = self.folder(series.id);
-        let mut catalog = folder.begin(series.confirmed, false, &admit).await?;
-        edit(&mut catalog)?;
-        folder.commit(&mut catalog).await?;
-        Ok(catalog)
+        let run = || async {
+            let mut catalog = folder.begin(series.confirmed, false, &admit).await?;
+            edit(&mut catalog)?;
+            folder.commit(&mut catalog).await?;
+            Ok(catalog)
+        };
+        self.with_reserve(run).await
+    }
+}
+
+impl Retention {
+    /// Returns the names of the backups that no rule keeps. `own` has the backups of one schedule, in the order in
+    /// which they were added.
+    pub(crate) fn outdated(&self, own: &[&Backup]) -> Vec<String> {
+        let mut by_time = own.to_vec();
+        // Sort by snapshot time, so that a job that finishes late does not displace a newer backup.
+        by_time.sort_by_key(|backup| backup.label.taken_unix_ms);
+        // "Newest" is taken in both orders, because a wrong clock may have stamped an older backup with a later time.
+        let mut newest = Vec::from_iter(own.last().copied());
+        if !self.rules.planted.is(Planted::NewestGoodExpires) {
+            newest.extend(own.iter().copied().rfind(|backup| backup.is_intact()));
+            newest.extend(by_time.iter().copied().rfind(|backup| backup.is_intact()));
+        }
+        let points = Vec::from_iter(by_time.iter().map(|backup| RestorePoint {
+            taken_ms: backup.label.taken_unix_ms,
+            is_good: backup.is_intact(),
+        }));
+        let kept = self.rules.kept(&points);
+        by_time.truncate(by_time.len().saturating_sub(self.keep as usize));
+        let outdated = by_time.into_iter().enumerate().filter(|(index, backup)| {
+            let is_protected = backup
+                .label
+                .group
+                .is_some_and(|group| Some(group.id) == self.protect_group);
+            !kept.contains(index)
+                && !newest.contains(backup)
+                && (!is_protected || self.rules.planted.is(Planted::CompleteSetExpires))
+        });
+        outdated.map(|(_, backup)| backup.label.name.clone()).collect()
     }
 }
 
@@ -184,7 +223,9 @@ impl Catalog {
 
     /// Adds a complete backup, and drops the backups of its schedule that `retention` no longer keeps (BK11). Returns
     /// the names of the dropped backups.
-    pub(crate) fn add(&mut self, backup: Backup, retention: Option<Retention>) -> Result<Vec<String>> {
+    pub fn add(&mut self, backup: Backup, retention: Option<&Retention>) -> Result<Vec<String>> {
+        let mut dropped = retention.map_or_else(Vec::new, |retention| self.expired(&backup, retention));
+        self.spare_foreign(&mut dropped, backup.label.taken_unix_ms);
         let volume = &self.owner.name;
         let name = &backup.label.name;
         if name == LATEST || self.find(name).is_ok() {
@@ -194,7 +235,7 @@ impl Catalog {
             )
             .hint("Choose another name."));
         }
-        let dropped = retention.map_or_else(Vec::new, |retention| self.expired(&backup, retention));
+
         if self.backups.len() - dropped.len() >= BACKUPS_MAX {
             return Err(Error::new(
                 ErrorKind::Refused,
@@ -208,27 +249,23 @@ impl Catalog {
         Ok(dropped)
     }
 
-    fn expired(&self, new: &Backup, retention: Retention) -> Vec<String> {
+    fn expired(&self, new: &Backup, retention: &Retention) -> Vec<String> {
         let schedule = &new.label.schedule;
         let mut own: Vec<&Backup> = self.backups.iter().chain([new]).collect();
         own.retain(|backup| schedule.is_some() && backup.label.schedule == *schedule);
-        // Sort by snapshot time, so that a job that finishes late does not displace a newer backup.
-        own.sort_by_key(|backup| backup.label.taken_unix_ms);
-        let sound = own.iter().copied().rfind(|backup| backup.is_intact());
-        own.truncate(own.len().saturating_sub(retention.keep as usize));
-        own.retain(|backup| {
-            let is_protected = backup
-                .label
-                .group
-                .is_some_and(|group| Some(group.id) == retention.protect_group);
-            *backup != new && Some(*backup) != sound && !is_protected
-        });
-        own.iter().map(|backup| backup.label.name.clone()).collect()
+        let is_superseded = |backup: &mut &Backup| {
+            let group = backup.label.group.filter(|_| new.is_intact() && *backup != new);
+            group.is_some_and(|group| Some(group.id) == retention.superseded_group)
+        };
+        let mut dropped = Vec::from_iter(own.extract_if(.., is_superseded).map(|it| it.label.name.clone()));
+        dropped.extend(retention.outdated(&own));
+        dropped
     }
 
     /// Removes the records of damaged objects and of a change of owner from this list of backups, if they concern only
     /// backups that no longer exist.
     pub(crate) fn prune_stale_records(&mut self) {
+        self.prune_former_owners();
         let runs = self.manifests();
         self.adopted = self.adopted.filter(|adopted| runs.contains(&adopted.run));
         if self.unfinished.is_none() {
@@ -249,7 +286,7 @@ pub fn find_series<'a>(all: &'a [Catalog], name: &str) -> Result<&'a Catalog> {
         .parse()
         .ok()
         .filter(|id| all.iter().any(|catalog| catalog.series == *id));
-    let is_meant = |catalog: &&Catalog| id.map_or(catalog.owner.name == name, |id: SeriesId| catalog.series == id);
+    let is_meant = |catalog: &&Catalog| id.map_or(catalog.has_name(name), |id: SeriesId| catalog.series == id);
     let dated = |catalog: &'a Catalog| Some((catalog, catalog.find(LATEST).ok()?.label.taken_unix_ms));
     match &all.iter().filter(is_meant).filter_map(dated).collect::<Vec<_>>()[..] {
         [] => all.iter().find(is_meant).ok_or_else(|| no_series(name)),
@@ -268,26 +305,6 @@ pub fn find_series<'a>(all: &'a [Catalog], name: &str) -> Result<&'a Catalog> {
             .hint("Specify the backup series by its id."))
         }
     }
-}
-
-/// Returns the id of the newest consistency group (set of simultaneous snapshots) backed up by `schedule` for which
-/// every volume has a backup without lost or damaged blocks.
-pub fn last_complete_group(all: &[Catalog], schedule: &str) -> Option<Uuid> {
-    let mut counts = BTreeMap::<Uuid, u32>::new();
-    let mut newest = None;
-    for backup in all.iter().flat_map(|catalog| &catalog.backups) {
-        if let Some(group) = backup.label.group
-            && backup.label.schedule.as_deref() == Some(schedule)
-            && backup.is_intact()
-        {
-            let count = counts.entry(group.id).or_default();
-            *count += 1;
-            if *count == group.volumes {
-                newest = newest.max(Some((backup.label.taken_unix_ms, group.id)));
-            }
-        }
-    }
-    newest.map(|(_, id)| id)
 }
 
 fn no_series(name: &str) -> Error {

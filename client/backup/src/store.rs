@@ -1,4 +1,4 @@
-//! Operations on an entire backup store: creating it, opening it, and changing the key that protects it.
+//! Operations on an entire backup store: creating it, opening it, and reading its clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +10,9 @@ use cairn_proto::planted::Planted;
 
 use crate::error::join_truncated;
 use crate::fetch::Lister;
-use crate::format::Record;
-use crate::format::key::{KEYS, MARKER, StoreKey, WrappedKey, decode_marker, encode_marker, is_random, kek_of};
+use crate::findings::Findings;
+use crate::format::key::{MARKER, StoreKey, decode_marker, encode_marker, is_key_object, is_random};
+use crate::keyring::{KeyObject, find_key};
 use crate::limits::{COMMIT_INTERVAL, FORMAT, PACK_BLOCKS_MAX, SHOWN_MAX, SMALL_OBJECT_BYTES_MAX, TEXT_BYTES_MAX};
 use crate::{Error, ErrorKind, Host, Keys, ObjectStore, Result, Uuid};
 
@@ -20,12 +21,15 @@ const PROBES: &str = "probes/";
 /// Age in milliseconds after which a probe object is assumed to be left over from a dead process.
 const PROBE_ABANDONED_AFTER_MS: u64 = 3_600_000;
 
-/// Handle to an open backup store. It holds the store's key and no mutable state, so any number of jobs may share it.
+/// Handle to an open backup store. It holds the store's key. Any number of jobs may share it.
 #[derive(Clone)]
 pub struct Store {
     pub(crate) objects: Arc<dyn ObjectStore>,
     pub(crate) host: Arc<dyn Host>,
     pub(crate) key: Arc<StoreKey>,
+    /// The key object from which `key` was unwrapped.
+    pub(crate) key_object: Arc<KeyObject>,
+    pub(crate) findings: Arc<Findings>,
     pub(crate) tuning: Tuning,
     pub(crate) level: Level,
     pub(crate) version: Option<&'static str>,
@@ -76,18 +80,10 @@ impl Store {
     /// [`ErrorKind::Exists`] if the location already contains other objects. Nothing is written in that case.
     pub async fn init(objects: Arc<dyn ObjectStore>, host: Arc<dyn Host>, keys: &dyn Keys, kek: &str) -> Result<Store> {
         check_empty(&*objects).await?;
-        let store = Store {
-            key: Arc::new(StoreKey::new(random(&*host))),
-            id: Uuid(random(&*host)),
-            tuning: Tuning::default(),
-            level: Level::FIRST,
-            version: None,
-            as_of_unix_ms: None,
-            objects,
-            host,
-        };
+        let key = StoreKey::new(random(&*host));
+        let mut store = Store::new(objects, host, key.check_value(), key, KeyObject::default());
         store.try_requests().await?;
-        store.put_key(keys, kek).await?;
+        store.key_object = Arc::new(store.put_key(keys, kek).await?);
         // Check again: a key command may have been slow, and another process may have created a store here in the
         // meantime.
         check_empty(&*store.objects).await?;
@@ -96,7 +92,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Opens an existing store with any of its key-encryption keys. Never creates a store or a key (BK9, BK13).
+    /// Opens an existing store with either copy of its key. Writes nothing (BK9, BI1).
     ///
     /// # Errors
     /// [`ErrorKind::StoreMissing`], [`ErrorKind::NewerFormat`], [`ErrorKind::WrongKek`].
@@ -113,20 +109,35 @@ impl Store {
             objects = oldest;
         }
         let id = read_marker(&*objects, options.id).await?;
-        let key = Arc::new(find_key(&*objects, id, keys).await?);
+        let (key, key_object) = find_key(&*objects, id, keys).await?;
         Ok(Store {
-            objects,
-            host,
-            key,
-            tuning: Tuning::default(),
-            level: Level::FIRST,
-            version: None,
             as_of_unix_ms,
-            id,
+            ..Store::new(objects, host, id, key, key_object)
         })
     }
 
-    /// Returns the store's unique id.
+    pub(crate) fn new(
+        objects: Arc<dyn ObjectStore>,
+        host: Arc<dyn Host>,
+        id: Uuid,
+        key: StoreKey,
+        key_object: KeyObject,
+    ) -> Store {
+        Store {
+            objects,
+            host,
+            key: Arc::new(key),
+            key_object: Arc::new(key_object),
+            findings: Arc::default(),
+            tuning: Tuning::default(),
+            level: Level::FIRST,
+            version: None,
+            as_of_unix_ms: None,
+            id,
+        }
+    }
+
+    /// Returns the store's unique id. It is also the check value of the store's key (BI1).
     pub fn id(&self) -> Uuid {
         self.id
     }
@@ -151,56 +162,6 @@ impl Store {
     /// Replaces the default limits with `tuning`.
     pub fn with_tuning(self, tuning: Tuning) -> Store {
         Store { tuning, ..self }
-    }
-
-    /// Encrypts the store's master key under the key-encryption key named `kek`, then deletes all other encrypted
-    /// copies of the master key. Returns the names of the key-encryption keys of the deleted copies.
-    pub async fn rekey(&self, keys: &dyn Keys, kek: &str) -> Result<Vec<String>> {
-        self.check_writable()?;
-        self.check().await?;
-        // List before writing. Otherwise two concurrent rekeys could delete each other's wrapped key and leave none.
-        let older = self.key_objects().await?;
-        self.put_key(keys, kek).await?;
-        for name in &older {
-            self.objects.delete(name).await?;
-        }
-        Ok(older
-            .iter()
-            .filter_map(|name| kek_of(name))
-            .map(str::to_string)
-            .collect())
-    }
-
-    pub(crate) async fn key_objects(&self) -> Result<Vec<String>> {
-        let mut listing = Lister::new(&*self.objects, KEYS, None);
-        let mut names = Vec::new();
-        while let Some(object) = listing.next().await? {
-            names.extend(kek_of(&object.name).is_some().then_some(object.name));
-        }
-        Ok(names)
-    }
-
-    async fn put_key(&self, keys: &dyn Keys, kek: &str) -> Result<()> {
-        let name = self.random_name(&format!("{KEYS}{kek}-"));
-        if kek_of(&name) != Some(kek) {
-            return Err(Error::new(
-                ErrorKind::Usage,
-                format!("`{kek}` is not a valid name for a key-encryption key (KEK)"),
-            )
-            .hint("Use letters, digits, dots, hyphens and underscores."));
-        }
-        let (secret, ticket) = keys.for_wrapping(kek).await?;
-        check_texts([&ticket])?;
-        let wrapped = WrappedKey::new(&self.key, self.id, &secret, ticket, random(&*self.host));
-        self.objects.put(&name, wrapped.encode().into()).await?;
-        // Read it back, because a wrapped key that cannot be opened would make every backup unreadable.
-        let opened = open_key(&*self.objects, self.id, keys, &name, kek).await?;
-        opened.map(drop).map_err(|why| {
-            Error::new(
-                ErrorKind::WrongKek,
-                format!("can't use the key-encryption key `{kek}`: {why}"),
-            )
-        })
     }
 
     async fn try_requests(&self) -> Result<()> {
@@ -305,7 +266,7 @@ async fn check_empty(objects: &dyn ObjectStore) -> Result<()> {
     while found.len() <= SHOWN_MAX
         && let Some(object) = listing.next().await?
     {
-        if kek_of(&object.name).is_none() && !is_probe(&object.name) {
+        if !is_key_object(&object.name) && !is_probe(&object.name) {
             found.push(object.name.escape_debug().to_string());
         }
     }
@@ -340,52 +301,4 @@ async fn read_marker(objects: &dyn ObjectStore, expected: Option<Uuid>) -> Resul
     };
     Err(Error::with_code(ErrorKind::StoreMissing, what)
         .hint("Check the URL, and that the directory is mounted. A new store must be created with `cairn store init`."))
-}
-
-async fn find_key(objects: &dyn ObjectStore, id: Uuid, keys: &dyn Keys) -> Result<StoreKey> {
-    let mut listing = Lister::new(objects, KEYS, None);
-    let mut tried = Vec::new();
-    while let Some(object) = listing.next().await? {
-        let Some(kek) = kek_of(&object.name) else { continue };
-        match open_key(objects, id, keys, &object.name, kek).await? {
-            Ok(key) => return Ok(key),
-            Err(why) => tried.push(format!("`{kek}` ({why})")),
-        }
-        tried.truncate(SHOWN_MAX + 1);
-    }
-    if tried.is_empty() {
-        return Err(Error::new(
-            ErrorKind::Damaged,
-            format!("the backup store's encryption keys are missing: no objects found under {KEYS}"),
-        )
-        .hint("If the bucket has versioning enabled, restore with `--as-of`."));
-    }
-    Err(Error::new(
-        ErrorKind::WrongKek,
-        format!(
-            "no available key-encryption key (KEK) unlocks the backup store. The store's KEKs are: {}",
-            join_truncated(tried)
-        ),
-    )
-    .hint("Use the key-encryption key that was given to `cairn store init` or to the last `cairn store rekey`."))
-}
-
-/// Unwraps the store key from the key object `name`. The inner error explains why that object could not be used.
-async fn open_key(
-    objects: &dyn ObjectStore,
-    id: Uuid,
-    keys: &dyn Keys,
-    name: &str,
-    kek: &str,
-) -> Result<Result<StoreKey, String>> {
-    let bytes = objects.get(name, 0..SMALL_OBJECT_BYTES_MAX).await?;
-    let Ok(wrapped) = WrappedKey::decode(&bytes.unwrap_or_default()) else {
-        return Ok(Err(format!("{name} is damaged")));
-    };
-    Ok(match keys.for_unwrapping(kek, &wrapped.ticket).await {
-        Ok(kek) => wrapped
-            .open(id, &kek)
-            .ok_or_else(|| "the supplied key does not match".to_string()),
-        Err(error) => Err(error.what),
-    })
 }

@@ -12,7 +12,7 @@ use crate::limits::{RUN_ABANDONED_AFTER, STORE_REQUESTS_MAX};
 use crate::reachable::ReachableSet;
 use crate::run::{Entry, Log};
 use crate::window::Window;
-use crate::{Damage, Result, RunId, Series, Store};
+use crate::{Damage, ErrorKind, Result, RunId, Series, Store};
 
 /// Result of sweeping (garbage-collecting) the backups of one volume.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -25,6 +25,10 @@ pub struct SweepReport {
     pub deleted_bytes: u64,
     /// Total size in bytes of the data and index objects that remain in the store.
     pub kept_bytes: u64,
+    /// Time since the highest run began, if it has no catalog. Its job may be dead: see [`Store::abandon_runs`].
+    pub open_run_age: Option<Duration>,
+    /// Time since the last checkpoint of an unfinished backup, if there is one.
+    pub unfinished_age: Option<Duration>,
     /// Objects needed by listed backups that are missing or damaged. Pass them to [`Store::record_damage`].
     pub damage: Vec<Damage>,
 }
@@ -42,21 +46,20 @@ impl Store {
             report: SweepReport::default(),
         };
         let mut log = folder.log(None).await?;
-        let Some(mut top) = folder.latest_catalog(&log, series.confirmed).await? else {
+        let top = folder.latest_catalog(&log, series.confirmed).await?;
+        let now = self.sweep_time(&log, grace).await?;
+        let age = |entry: &Entry| Duration::from_millis(now.saturating_sub(entry.stamp_unix_ms));
+        let open_run_age = |log: &Log| log.entries.back().filter(|last| !last.is_catalog).map(age);
+        let Some(mut top) = top else {
             // Without a catalog, the leftovers of a failed first run cannot be distinguished from backups whose log was
             // lost.
             return Ok(SweepReport {
                 skipped: Some("the backup series has no catalog".to_string()),
+                open_run_age: open_run_age(&log),
                 ..sweep.report
             });
         };
-        let now = self.now_unix_ms().await?;
-        let age = |entry: &Entry| Duration::from_millis(now.saturating_sub(entry.stamp_unix_ms));
-        if log
-            .entries
-            .back()
-            .is_some_and(|last| !last.is_catalog && age(last) > RUN_ABANDONED_AFTER)
-        {
+        if open_run_age(&log).is_some_and(|age| age > RUN_ABANDONED_AFTER) {
             // Supersede the abandoned run with an empty one. Otherwise the last run of a deleted volume could block the
             // sweep forever.
             let run = self.change(series, &|_| Ok(())).await?.run;
@@ -66,6 +69,10 @@ impl Store {
                 .await?
                 .ok_or_else(|| folder.superseded())?;
         }
+        sweep.report.open_run_age = open_run_age(&log);
+        // A sweep may have deleted the checkpoint's own catalog. The next entry is then the best estimate.
+        let since = |run: RunId| log.entries.iter().find(|entry| entry.is_catalog && entry.run >= run);
+        sweep.report.unfinished_age = top.unfinished.and_then(|it| since(it.run)).map(age);
         // The floor is the catalog that was the latest when the grace period began.
         let is_old = |entry: &Entry| age(entry) >= grace || self.has_bug(Planted::SweepWithoutGrace);
         let mut floor = log
@@ -88,8 +95,27 @@ impl Store {
         while let Some((id, _)) = sweep.reachable.pop() {
             sweep.reachable.record_damage(id, FormatError::Missing);
         }
+        // A command without a cluster may have recorded damage. The cluster learns of it only from this report (BI4).
+        for id in top.damaged.keys() {
+            sweep.reachable.record_damage(*id, FormatError::Recorded);
+        }
         sweep.report.damage = folder.locate(&top, &sweep.reachable.damaged).await?;
         Ok(sweep.report)
+    }
+
+    /// Returns the time by the store's clock, in Unix milliseconds. If a full store refuses the probe, returns the time
+    /// of the newest entry in `log`, which is earlier and therefore only keeps more objects (SF4).
+    async fn sweep_time(&self, log: &Log, grace: Duration) -> Result<u64> {
+        let probed = match grace.is_zero() {
+            true => self.now_unix_ms().await,
+            false => self.with_reserve(|| self.now_unix_ms()).await,
+        };
+        match probed {
+            Err(error) if error.kind == ErrorKind::StoreFull => {
+                Ok(log.entries.back().map_or(0, |entry| entry.stamp_unix_ms))
+            }
+            probed => probed,
+        }
     }
 }
 

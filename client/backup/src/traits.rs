@@ -169,11 +169,21 @@ impl Source for Bytes {
     }
 }
 
-/// An empty volume that a restore writes to. Each block that has data is written once, in any order. The caller is
-/// responsible for flushing.
+/// The volume that a restore writes to. Each attempt writes a block at most once, in any order. A completed call must
+/// be durable, because the restore's cursor moves past it.
 #[async_trait]
 pub trait Sink: Send + Sync {
     /// Writes `data` at byte `offset`. The data consists of full blocks, except that the volume's last block may be
     /// short.
     async fn write(&self, offset: u64, data: Bytes) -> Result<()>;
+
+    /// Returns whether the volume is known to hold only zeroes. If not, the restore calls [`clear`](Self::clear).
+    fn is_blank(&self) -> bool {
+        true
+    }
+
+    /// Sets the byte `ranges` to zeroes. They are sorted, and do not overlap.
+    async fn clear(&self, _ranges: &[Range<u64>]) -> Result<()> {
+        Ok(())
+    }
 }

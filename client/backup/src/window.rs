@@ -37,6 +37,11 @@ impl<'a, T> Window<'a, T> {
         self.bytes.len() < self.requests_max && self.bytes.iter().sum::<u64>() < WINDOW_BYTES
     }
 
+    /// Returns whether [`next`](Self::next) would return a result without waiting.
+    pub(crate) fn has_result(&self) -> bool {
+        !self.results.is_empty()
+    }
+
     pub(crate) fn push(&mut self, bytes: u64, request: impl Future<Output = Result<T>> + Send + 'a) {
         self.bytes.push_back(bytes);
         self.running.push_back(Box::pin(request));

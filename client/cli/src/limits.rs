@@ -198,3 +198,5 @@ pub(crate) const SOCKETS_PAUSE: (Duration, Duration) = (Duration::from_millis(50
 /// `cairn dev` waits this multiple of the last volume listing's duration before the next listing, to limit CPU use when
 /// there are many volumes.
 pub(crate) const SOCKETS_PAUSE_FACTOR: u32 = 50;
+/// Time for which a command that has opened a backup store waits for it during an outage.
+pub(crate) const STORE_OUTAGE_BOUND: Duration = Duration::from_secs(3600);

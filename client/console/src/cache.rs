@@ -110,7 +110,7 @@ pub(crate) struct PageContext<'a> {
     oldest: Mutex<Instant>,
 }
 
-fn no_response() -> Failure {
+pub(crate) fn no_response() -> Failure {
     Failure::new(FailureKind::Unreachable, "the metadata servers have not responded yet")
 }
 

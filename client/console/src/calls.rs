@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use cairn_api::admin::*;
+use cairn_api::names::NO_BACKUP_LABEL;
 use cairn_api::{ClientError, Code, MetaClient};
 use cairn_ops::{Failure, FailureKind};
 
 use crate::cache::{PageContext, QueryResult};
-use crate::limits::{DEVICE_LOADS_MAX, LISTED_MAX, VOLUMES_MAX};
+use crate::limits::{DEVICE_LOADS_MAX, LISTED_MAX, ROWS_MAX, STORE_DEADLINE, STORE_REQUESTS_MAX, VOLUMES_MAX};
 
 /// The fields of a volume that list pages need. Kept instead of the full `Volume` message, which is several times
 /// larger.
@@ -22,6 +23,8 @@ pub(crate) struct Row {
     pub(crate) origin: Option<(u64, u32)>,
     pub(crate) is_attached: bool,
     pub(crate) is_encrypted: bool,
+    /// False if a label says that the volume needs no backup, or if it is still being imported or restored.
+    pub(crate) needs_backup: bool,
     /// Whether every replica group of the volume keeps a majority and its write quorum if any single host fails.
     pub(crate) survives_a_host: bool,
 }
@@ -30,6 +33,11 @@ impl From<Volume> for Row {
     fn from(it: Volume) -> Row {
         Row {
             survives_a_host: it.replicas > it.write_quorum.max(2) && it.failure_domain() != FailureDomain::Device,
+            needs_backup: !it.importing
+                && it
+                    .labels
+                    .get(NO_BACKUP_LABEL.0)
+                    .is_none_or(|it| it != NO_BACKUP_LABEL.1),
             id: it.id,
             name: it.name,
             size_bytes: it.size_bytes,
@@ -121,6 +129,52 @@ async fn series(meta: MetaClient, volume: Option<VolumeSelector>) -> Result<List
     Ok(ListSeriesResponse { series, next })
 }
 
+/// A part of the list of the series in a store.
+#[derive(Default)]
+pub(crate) struct StoreContents {
+    /// The newest backup of each series, and the number of its backups.
+    pub(crate) series: Vec<(StoredBackup, u64)>,
+    /// The errors of the series that can't be read.
+    pub(crate) unreadable: Vec<String>,
+    /// The series after which the list continues.
+    pub(crate) next: Option<String>,
+}
+
+async fn store_contents(meta: MetaClient, mut request: ListBackupsRequest) -> Result<StoreContents, ClientError> {
+    let meta = meta.with_deadline(STORE_DEADLINE);
+    let mut contents = StoreContents::default();
+    for _ in 0..STORE_REQUESTS_MAX {
+        let page = meta.list_backups(request.clone()).await?;
+        let series = page.backups.chunk_by(|a, b| a.series == b.series);
+        let newest = series.filter_map(|backups| Some((backups.last()?.clone(), backups.len() as u64)));
+        contents.series.extend(newest);
+        contents.unreadable.extend(page.unreadable);
+        contents.next = page.next;
+        match &contents.next {
+            Some(next) if contents.series.len() < ROWS_MAX => request.after.clone_from(next),
+            _ => break,
+        }
+    }
+    Ok(contents)
+}
+
+async fn schedules(meta: MetaClient) -> Result<Schedules, ClientError> {
+    let mut all = meta.list_schedules(ListSchedulesRequest {}).await?;
+    let mut request = ListVolumesRequest {
+        scheduled: true,
+        ..Default::default()
+    };
+    while all.schedules.len() < VOLUMES_MAX {
+        let page = meta.list_volumes(request.clone()).await?;
+        let last = page.volumes.last().filter(|_| page.more).map(|it| it.name.clone());
+        all.schedules
+            .extend(page.volumes.into_iter().flat_map(|it| it.schedules));
+        let Some(last) = last else { break };
+        request.after = last;
+    }
+    Ok(all)
+}
+
 /// Returns a selector for the named volume, or `None` (all volumes) if the name is empty.
 fn selector(volume: &str) -> Option<VolumeSelector> {
     VolumeSelector::name(volume).filter(|_| !volume.is_empty())
@@ -178,6 +232,38 @@ impl PageContext<'_> {
             series(meta, selector(volume))
         })
         .await
+    }
+
+    /// Lists the series in `store` that sort after the id `after`, optionally only those of `volume`. Reads the store.
+    pub(crate) async fn store_contents(&self, store: &str, volume: &str, after: &str) -> QueryResult<StoreContents> {
+        self.require("ListBackups")?;
+        let request = ListBackupsRequest {
+            store: store.to_string(),
+            volume: volume.to_string(),
+            after: after.to_string(),
+            ..Default::default()
+        };
+        let doing = format!("list the backups in store {store:?} of {volume:?} after {after:?}");
+        self.query(&doing, |meta| store_contents(meta, request)).await
+    }
+
+    /// Lists the backups of one series. Reads the store.
+    pub(crate) async fn backups(&self, store: &str, series: &str) -> QueryResult<ListBackupsResponse> {
+        self.require("ListBackups")?;
+        let request = ListBackupsRequest {
+            store: store.to_string(),
+            series: series.to_string(),
+            ..Default::default()
+        };
+        let list = |meta: MetaClient| async move { meta.with_deadline(STORE_DEADLINE).list_backups(request).await };
+        self.query(&format!("list the series {series:?} in store {store:?}"), list)
+            .await
+    }
+
+    /// Lists the schedules of the cluster, and then those of single volumes.
+    pub(crate) async fn schedules(&self) -> QueryResult<Schedules> {
+        self.require("ListSchedules")?;
+        self.query("list the schedules", schedules).await
     }
 
     pub(crate) async fn stores(&self) -> QueryResult<Stores> {

@@ -42,6 +42,11 @@ pub(crate) const LISTED_MAX: usize = 1000;
 /// Maximum number of devices whose I/O statistics the console fetches. The devices with the highest latency are fetched
 /// first.
 pub(crate) const DEVICE_LOADS_MAX: usize = 20_000;
+/// Maximum number of requests for one page of the list of a store's series. Each makes a mover read the store for up to
+/// 2 s.
+pub(crate) const STORE_REQUESTS_MAX: usize = 10;
+/// Timeout of a request that lists the backups in a store.
+pub(crate) const STORE_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Maximum number of table rows per page.
 pub(crate) const ROWS_MAX: usize = 50;

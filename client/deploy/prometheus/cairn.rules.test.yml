@@ -188,6 +188,32 @@ tests:
               runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#no-mover
   - interval: 1m
     input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="store-full"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnStoreFull, eval_time: 1m}
+      - {alertname: CairnStoreFull, eval_time: 3m}
+      - alertname: CairnStoreFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: store-full, severity: warning}
+            exp_annotations:
+              summary: A backup has failed because its store is full
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#store-full
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="store-nearly-full"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnStoreNearlyFull, eval_time: 1m}
+      - {alertname: CairnStoreNearlyFull, eval_time: 3m}
+      - alertname: CairnStoreNearlyFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: store-nearly-full, severity: warning}
+            exp_annotations:
+              summary: A backup store has little free space left
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#store-nearly-full
+  - interval: 1m
+    input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="backup-failing"}', values: 0 1x1 0}
     alert_rule_test:
       - {alertname: CairnBackupFailing, eval_time: 1m}
@@ -212,6 +238,19 @@ tests:
             exp_annotations:
               summary: The latest backup of a volume is older than two intervals of its schedule
               runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#backup-late
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="backup-unscheduled"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnBackupUnscheduled, eval_time: 1m}
+      - {alertname: CairnBackupUnscheduled, eval_time: 3m}
+      - alertname: CairnBackupUnscheduled
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: backup-unscheduled, severity: warning}
+            exp_annotations:
+              summary: A volume had scheduled backups, and has no backup schedule now
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#backup-unscheduled
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="backup-damaged"}', values: 0 1x1 0}
@@ -478,6 +517,19 @@ tests:
             exp_annotations:
               summary: A lost replica can't be rebuilt because no device in another failure domain has enough free space
               runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#no-spare
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="admission-needed"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnAdmissionNeeded, eval_time: 1m}
+      - {alertname: CairnAdmissionNeeded, eval_time: 3m}
+      - alertname: CairnAdmissionNeeded
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: admission-needed, severity: warning}
+            exp_annotations:
+              summary: A locked snapshot needs a storage node whose credential is not admitted
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#admission-needed
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="volumes-damaged"}', values: 0 1x10 0}

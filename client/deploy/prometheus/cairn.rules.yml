@@ -96,6 +96,20 @@ groups:
         annotations:
           summary: No running backup mover is configured for a store that a job or schedule needs
           runbook_url: *runbook
+      - alert: CairnStoreFull
+        expr: max by (job, code, subject) (cairn_meta_problem{code="store-full"}) > 0
+        for: 1m
+        labels: {code: store-full, severity: warning}
+        annotations:
+          summary: A backup has failed because its store is full
+          runbook_url: *runbook
+      - alert: CairnStoreNearlyFull
+        expr: max by (job, code, subject) (cairn_meta_problem{code="store-nearly-full"}) > 0
+        for: 1m
+        labels: {code: store-nearly-full, severity: warning}
+        annotations:
+          summary: A backup store has little free space left
+          runbook_url: *runbook
       - alert: CairnBackupFailing
         expr: max by (job, code, subject) (cairn_meta_problem{code="backup-failing"}) > 0
         for: 1m
@@ -109,6 +123,13 @@ groups:
         labels: {code: backup-late, severity: warning}
         annotations:
           summary: The latest backup of a volume is older than two intervals of its schedule
+          runbook_url: *runbook
+      - alert: CairnBackupUnscheduled
+        expr: max by (job, code, subject) (cairn_meta_problem{code="backup-unscheduled"}) > 0
+        for: 1m
+        labels: {code: backup-unscheduled, severity: warning}
+        annotations:
+          summary: A volume had scheduled backups, and has no backup schedule now
           runbook_url: *runbook
       - alert: CairnBackupDamaged
         expr: max by (job, code, subject) (cairn_meta_problem{code="backup-damaged"}) > 0
@@ -249,6 +270,13 @@ groups:
         labels: {code: no-spare, severity: warning}
         annotations:
           summary: A lost replica can't be rebuilt because no device in another failure domain has enough free space
+          runbook_url: *runbook
+      - alert: CairnAdmissionNeeded
+        expr: max by (job, code, subject) (cairn_meta_problem{code="admission-needed"}) > 0
+        for: 1m
+        labels: {code: admission-needed, severity: warning}
+        annotations:
+          summary: A locked snapshot needs a storage node whose credential is not admitted
           runbook_url: *runbook
       - alert: CairnVolumesDamaged
         expr: max by (job, code, subject) (cairn_meta_problem{code="volumes-damaged"}) > 0

@@ -134,6 +134,8 @@ pub const OFFER_AGAIN: Duration = Duration::from_secs(600);
 pub const GUEST_REPORT_PAUSE: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
 /// Timeout for one request in which the export reports its guests to the metadata leader.
 pub const GUEST_REPORT_DEADLINE: Duration = Duration::from_secs(5);
+/// Maximum number of domains whose XML is in one report, which must fit into a request to the metadata servers.
+pub const REPORTED_DOMAINS_MAX: usize = 1;
 /// Delays for reconnecting a vhost-user disk: the time that QEMU gets to reconnect by itself, and the interval between
 /// the export's attempts after that.
 pub const RECONNECT_PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10));

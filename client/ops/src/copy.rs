@@ -8,7 +8,7 @@ use cairn_api::admin;
 use cairn_proto::units::{ByteSize, utc};
 
 use crate::transfer::{self, Session};
-use crate::volumes::{DEFAULT_KEK, create_request, look_up, look_up_optional, name_taken};
+use crate::volumes::{DEFAULT_KEK, create_request, failed, look_up, look_up_optional, name_taken};
 use crate::{Failure, Ops, clones, snapshots};
 
 /// Parameters of a volume copy.
@@ -32,6 +32,8 @@ pub struct CopyJob {
     /// Whether the copy command returns as soon as the new volume is usable, while the cluster still copies its data in
     /// the background.
     pub no_wait: bool,
+    /// Whether the new volume gets the labels, description, limits and schedules of the source.
+    pub with_settings: bool,
 }
 
 /// The result of a copy.
@@ -86,9 +88,16 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<CopyResult, Failure> {
     let inherited = source.profile.as_deref().filter(|_| args.failure_domain.is_none());
     let request = crate::volumes::with_profile(request, args.profile.as_deref().or(inherited));
     let is_smaller = request.size_bytes < size.0;
+    let settings = match args.with_settings {
+        true => admin::VolumeSettings::of(&source),
+        false => admin::VolumeSettings::default(),
+    };
     let earlier = look_up_optional(meta, "copy", &args.target).await?;
     let (volume, copied_bytes) = if source.key.is_none() && request.kek.is_none() && !is_smaller {
-        (copy_in_cluster(ops, args, snapshot, request, earlier).await?, None)
+        let clone = clone_source(ops, args, snapshot, request, earlier).await?;
+        // The cluster finishes the copy even if this process dies, so the settings must not wait for the end.
+        apply_settings(ops, &clone, &settings).await?;
+        (clones::follow(ops, &clone, !args.no_wait, None).await?, None)
     } else if earlier.is_some() {
         return Err(name_taken(&args.target));
     } else if args.no_wait {
@@ -98,7 +107,7 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<CopyResult, Failure> {
         ));
     } else {
         let copied = Session::run(ops, "copy", async |session| {
-            transfer::copy::run(session, args, snapshot.as_ref(), request).await
+            transfer::copy::run(session, args, snapshot.as_ref(), request, settings.clone()).await
         });
         let (volume, written) = copied.await?;
         (volume, Some(written))
@@ -110,10 +119,25 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<CopyResult, Failure> {
     })
 }
 
-/// Lets the cluster make the copy: takes a snapshot, clones it, and flattens the clone (copies all data into it).
+/// Gives the new volume `copy` the `settings` of its source, and warns of each that the cluster refuses.
+pub(crate) async fn apply_settings(
+    ops: &Ops,
+    copy: &admin::Volume,
+    settings: &admin::VolumeSettings,
+) -> Result<(), Failure> {
+    let refused = ops.meta.apply_settings(copy.id, settings).await;
+    let refused =
+        refused.map_err(|error| failed(&ops.meta, format!("copy the settings to `{}`", copy.name), &error))?;
+    for message in refused {
+        ops.notify(format!("warning: {message}"));
+    }
+    Ok(())
+}
+
+/// Begins a copy that the cluster makes by flattening a clone: takes a snapshot, and returns its clone.
 /// `earlier` is an existing volume with the target's name; if an interrupted copy command created it, that copy is
 /// resumed.
-async fn copy_in_cluster(
+async fn clone_source(
     ops: &Ops,
     args: &CopyJob,
     snapshot: Option<admin::Snapshot>,
@@ -151,7 +175,7 @@ async fn copy_in_cluster(
             copy?
         }
     };
-    clones::follow(ops, &copy, !args.no_wait, None).await
+    Ok(copy)
 }
 
 /// Label of a temporary snapshot taken for a volume copy. The label's value is the name of the new volume.

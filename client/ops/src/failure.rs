@@ -189,9 +189,11 @@ fn kind_of(code: Code) -> FailureKind {
         | Code::HasClones
         | Code::StoreMissing
         | Code::StoreBehind
+        | Code::StoreFull
         | Code::StoreFormat
         | Code::StoreRefused
         | Code::SeriesTakenOver
+        | Code::SeriesInUse
         | Code::NoMover
         | Code::SnapshotInUse
         | Code::SnapshotLocked
@@ -248,6 +250,7 @@ impl From<cairn_backup::Error> for Failure {
             ErrorKind::Refused
             | ErrorKind::StoreMissing
             | ErrorKind::StoreBehind
+            | ErrorKind::StoreFull
             | ErrorKind::WrongKek
             | ErrorKind::NewerFormat
             | ErrorKind::TakenOver

@@ -13,7 +13,14 @@ pub(crate) const COPY_PIECES_MAX: usize = 16;
 pub(crate) const COPY_STAGES_MAX: u64 = 20;
 /// The amount of data between two progress checkpoints of a volume copy is a multiple of this size.
 pub(crate) const COPY_STAGE_BYTES_MIN: u64 = 16 << 20;
-/// Timeout for one read or write of a copy, import or export.
+/// Time after which an import or an export saves a checkpoint, however little it has copied since the last one.
+pub(crate) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
+/// Time for which a copy, import or export that has begun waits for the replicas or the metadata servers.
+pub(crate) const OUTAGE_BOUND: Duration = Duration::from_secs(3600);
+/// Pause before a request to the metadata servers is repeated during an outage.
+pub(crate) const OUTAGE_PAUSE: Duration = Duration::from_secs(2);
+/// Time after which a copy, import or export reports that a read or a write is waiting. Also the timeout for taking a
+/// temporary snapshot.
 pub(crate) const COPY_IO_BOUND: Duration = Duration::from_secs(120);
 /// Time after which a command stops waiting for a flatten (the copy of an origin snapshot's data into its clone) that
 /// makes no progress.

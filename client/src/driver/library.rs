@@ -114,6 +114,11 @@ impl Client {
         Ok(Client { running, program })
     }
 
+    /// Returns the id under which the metadata servers record this client's attachments.
+    pub fn id(&self) -> cairn_proto::ids::ClientId {
+        cairn_proto::ids::ClientId(*self.running.ids().last().expect("a client has one I/O thread"))
+    }
+
     /// Switches to the new credential that `cairn access rotate` has created. Open volumes are not interrupted.
     ///
     /// # Errors

@@ -80,6 +80,40 @@ impl Keks {
         }
     }
 
+    /// Undoes a rekey, and returns the updated volume. Restores the most recent former wrapping of the volume's key
+    /// that this host can unwrap. Each further call goes back one more wrapping, and finally returns to the first.
+    ///
+    /// # Errors
+    /// [`Code::InvalidArgument`] if no former wrapping is kept, [`Code::KeyUnavailable`] if none can be unwrapped;
+    /// otherwise the error from the metadata servers.
+    pub async fn undo_rekey(&self, meta: &MetaClient, volume: VolumeId) -> Result<admin::Volume, ClientError> {
+        let request = admin::GetVolumeRequest {
+            volume: by_id(volume),
+            details: true,
+        };
+        let seen = meta.get_volume(request).await?;
+        let cluster = meta.identity().cluster();
+        let keeper = self.key_wrapper(KeyOwner { cluster, volume }, &seen.name);
+        let mut first_error = None;
+        for former in seen.former_keys.iter().filter_map(|it| it.key.clone()) {
+            if let Err(error) = keeper.open(&StoredKey::from(former.clone())).await {
+                first_error.get_or_insert(error);
+                continue;
+            }
+            let request = admin::RekeyVolumeRequest {
+                volume: by_id(volume),
+                old: seen.key.clone(),
+                new: Some(former),
+            };
+            return meta.rekey_volume(request).await;
+        }
+        Err(first_error.unwrap_or_else(|| ClientError {
+            code: Code::InvalidArgument,
+            message: "the volume has no rekey that can be undone: a replaced key is kept only for `trash-keep`".into(),
+            outcome_unknown: false,
+        }))
+    }
+
     /// Returns the key-encryption key `name` for wrapping a volume key, and a ticket with which `for_unwrapping`
     /// retrieves it again. If `name` refers to an external command, the key is newly generated, and the ticket is that
     /// key as encrypted by the command. Otherwise the ticket is empty.

@@ -2,13 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use cairn_api::ProblemCode;
 use cairn_api::admin::Problem;
+use cairn_api::names::KEY_DAMAGE;
+use cairn_api::{Code, ProblemCode};
 use cairn_proto::units::{ByteSize, utc};
 
 use crate::leader::ClusterView;
 use crate::leader::backups::survey::Finding;
+use crate::limits::JOB_STALL_S;
 use crate::state::access::{Access, Rpc};
+use crate::state::backups::full_backups::series_of_full_backup_key;
+use crate::state::backups::usage::StoreUsage;
 use crate::state::backups::{Series, tenant_of};
 
 /// Returns the backup problems that the caller may see, one per problem code and store. Each message describes the
@@ -35,14 +39,48 @@ pub(super) fn check<'a>(cluster: &'a ClusterView<'_>, access: &Access) -> Vec<Pr
             no_mover_message(&order.store)
         });
     }
+    for (id, progress) in watch.movers.all().flat_map(|mover| &mover.jobs) {
+        if let Some(job) = backups.open.get(id).filter(|_| progress.stalled_seconds >= JOB_STALL_S) {
+            let minutes = progress.stalled_seconds / 60;
+            let message = || {
+                format!(
+                    "job {id} has made no progress for {minutes} minutes, and is being retried: {}",
+                    progress.retry_reason()
+                )
+            };
+            report(ProblemCode::BackupFailing, &job.spec.store, &job.spec.volume, &message);
+        }
+    }
+    for (spec, failure) in super::verifications::failed(backups, cluster.clocks().expiry_ms()) {
+        let message = || {
+            format!(
+                "a verification of backup store `{}` failed: {} ({})",
+                spec.store, failure.message, failure.code
+            )
+        };
+        report(ProblemCode::BackupFailing, &spec.store, &spec.volume, &message);
+    }
+    for it in super::upkeep::failing(cluster.state) {
+        report(ProblemCode::BackupFailing, &it.task.store, it.volume, &|| it.message());
+    }
     for (name, store) in &backups.stores {
         for (series, damage) in &store.damaged {
+            if series_of_full_backup_key(series).is_some_and(|series| store.damaged.contains_key(series)) {
+                continue;
+            }
             let which = if damage.volume.is_empty() {
                 series
             } else {
                 &damage.volume
             };
-            let message = || format!("backups of `{which}` in store `{name}` are damaged: {}", damage.message);
+            let message = || match series.as_str() {
+                KEY_DAMAGE => format!(
+                    "in backup store `{name}`, {}. Find out what deletes or changes objects there, and run `cairn \
+                     backup verify --store {name}`",
+                    damage.message
+                ),
+                _ => format!("backups of `{which}` in store `{name}` are damaged: {}", damage.message),
+            };
             report(ProblemCode::BackupDamaged, name, &damage.volume, &message);
         }
         if let Some(failure) = store.sweep_failure() {
@@ -52,7 +90,16 @@ pub(super) fn check<'a>(cluster: &'a ClusterView<'_>, access: &Access) -> Vec<Pr
                     failure.message
                 )
             };
-            report(ProblemCode::BackupFailing, name, "", &message);
+            let code = match failure.is(Code::StoreFull) {
+                true => ProblemCode::StoreFull,
+                false => ProblemCode::BackupFailing,
+            };
+            report(code, name, "", &message);
+        }
+        if let Some(usage) = cluster.state.store_usage.totals(name).filter(|it| it.is_nearly_full()) {
+            report(ProblemCode::StoreNearlyFull, name, "", &|| {
+                nearly_full_message(name, usage)
+            });
         }
     }
     let counted = found.into_values().map(|mut problem| {
@@ -64,6 +111,15 @@ pub(super) fn check<'a>(cluster: &'a ClusterView<'_>, access: &Access) -> Vec<Pr
         problem
     });
     counted.collect()
+}
+
+fn nearly_full_message(store: &str, usage: &StoreUsage) -> String {
+    format!(
+        "backup store `{store}` holds {} and has only {} free: enlarge it or delete backups, then run `cairn backup \
+         sweep --store {store}`",
+        ByteSize(usage.stored_bytes()),
+        ByteSize(usage.free_bytes().unwrap_or(0))
+    )
 }
 
 pub(crate) fn no_mover_message(store: &str) -> String {
@@ -83,7 +139,14 @@ fn describe(code: ProblemCode, Finding { volume, store, .. }: &Finding, series: 
                 .unwrap_or_default();
             format!("`{volume}` has not been backed up to store `{store}`{since}: see `cairn backup jobs`")
         }
-        ProblemCode::BackupFailing => {
+        ProblemCode::BackupUnscheduled => {
+            let (key, value) = cairn_api::names::NO_BACKUP_LABEL;
+            format!(
+                "`{volume}` had scheduled backups in store `{store}`, and has no backup schedule now: set one with \
+                 `cairn schedule set`, or give the volume the label {key}={value}"
+            )
+        }
+        ProblemCode::BackupFailing | ProblemCode::StoreFull => {
             let why = series.failure.map(|(_, it)| format!(": {} ({})", it.message, it.code));
             format!(
                 "the last backup of `{volume}` to store `{store}` failed{}",

@@ -4,6 +4,7 @@
 //! A problem has a stable code, a subject (such as a node or a volume), an extent that grows when it gets worse, and a
 //! message that says what to do. Start times and mutes are added by the leader, in `leader/problems.rs`.
 
+mod admission;
 mod affected;
 pub(crate) mod backups;
 pub(crate) mod devices;
@@ -27,6 +28,8 @@ pub(crate) mod space;
 mod tenants;
 #[cfg(test)]
 mod tests;
+pub(crate) mod upkeep;
+mod verifications;
 pub mod volumes;
 
 use std::collections::BTreeMap;
@@ -163,6 +166,7 @@ fn survey(cluster: &ClusterView<'_>, access: &Access) -> ClusterStatus {
     volumes::check(cluster, &totals, &unhealthy, &outlooks, &mut report);
     problems.extend(volumes::incomplete_count(&totals, is_partial, is_cut));
     problems.extend(guests::check(cluster, access, &response.waits));
+    problems.extend(admission::check(cluster, access, &unhealthy));
     problems.extend(clones);
     problems.extend(servers::mixed_versions(&response.versions));
     problems.extend(devices::slow(cluster));

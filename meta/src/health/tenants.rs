@@ -28,6 +28,12 @@ pub(super) fn check(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem> 
         };
         messages.entry(&volume.tenant).or_insert_with(message);
     }
+    for name in cluster.state.backup_quotas.keys() {
+        let mut stores = cluster.state.backups.stores.keys();
+        if let Some(refusal) = stores.find_map(|store| cluster.state.check_backup_quota(store, name).err()) {
+            messages.entry(name).or_insert(refusal.message);
+        }
+    }
     messages.retain(|name, _| access.permits(Rpc::GetTenant, name, false));
     let problems = messages.into_iter().map(|(name, message)| {
         let mut problem = Problem::new(ProblemCode::TenantFull, message).about(name);

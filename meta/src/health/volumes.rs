@@ -264,7 +264,7 @@ pub(crate) fn unfinished(cluster: &ClusterView<'_>, access: &Access) -> Vec<Prob
         let volume = &cluster.state.volumes()[id];
         let name = &volume.name;
         let is_marked = volume.history.import.is_some() || volume.created_ms <= settled_ms;
-        if !is_marked || !cluster.may_access(access, Rpc::GetVolume, *id) {
+        if !is_marked || cluster.state.is_restore_target(*id) || !cluster.may_access(access, Rpc::GetVolume, *id) {
             return None;
         }
         if volume.is_held_for_guest()

@@ -188,6 +188,7 @@ impl Leader {
                 .record_guest_gone(VolumeId(gone.volume_id), GuestTurn(gone.turn), cx.now);
         }
         response.freezes = self.freeze_orders(access, export, &request.freezes);
+        response.domains = self.retention.domains.exchange(&access.name, export, &request.domains);
         if let Some(event) = request.volumes_after_event {
             (response.volumes, response.last_event) = volumes_after(&self.view(cx), access, event);
         }

@@ -12,6 +12,7 @@ use crate::leader::ClusterView;
 use crate::leader::backups::jobs::is_ready;
 use crate::leader::backups::movers::first_in_lane;
 use crate::limits::TEXT_BYTES_MAX;
+use crate::state::access::{Access, Rpc};
 use crate::state::backups::check_store_name;
 use crate::state::{Refusal, backups};
 
@@ -65,8 +66,16 @@ pub fn build_query(
         series,
         after,
         as_of_unix_ms,
+        settings,
+        domain_of,
     } = request;
-    if [&volume, &series, &after].iter().any(|it| it.len() > TEXT_BYTES_MAX) {
+    if series.is_empty() && !domain_of.is_empty() {
+        return Err(invalid("`domain_of` requires `series`"));
+    }
+    if [&volume, &series, &after, &domain_of]
+        .iter()
+        .any(|it| it.len() > TEXT_BYTES_MAX)
+    {
         return Err(invalid(format!("a name must be at most {TEXT_BYTES_MAX} bytes long")));
     }
     let store = store(cluster, &wanted)?;
@@ -80,6 +89,7 @@ pub fn build_query(
         .and_then(|id| backups.series_in(&store, *id))
         .filter(|it| !it.run.is_empty());
     Ok(CatalogQuery {
+        domain_of,
         id: 0,
         store_id: backups.stores.get(&store).map(|it| it.id.clone()).unwrap_or_default(),
         last_runs: known.map(|it| (it.id.clone(), it.run.clone())).into_iter().collect(),
@@ -88,11 +98,13 @@ pub fn build_query(
         after,
         volume,
         as_of_unix_ms,
+        settings,
     })
 }
 
-/// Lists the backup stores that the state or a running mover knows.
-pub fn stores(cluster: &ClusterView<'_>) -> Stores {
+/// Lists the backup stores that the state or a running mover knows, with the sizes that `access` may see.
+pub fn stores(cluster: &ClusterView<'_>, access: &Access) -> Stores {
+    let reaches = |tenant: &str| access.permits(Rpc::ListSeries, tenant, false);
     let stores = names(cluster).into_iter().map(|name| {
         let known = cluster.state.backups.stores.get(name);
         let movers = cluster
@@ -101,7 +113,14 @@ pub fn stores(cluster: &ClusterView<'_>) -> Stores {
             .movers
             .all()
             .filter(|it| it.stores.contains(name));
+        let usage = cluster.state.store_usage.totals(name);
+        let tenants = usage.into_iter().flat_map(|it| &it.tenants);
+        let tenants = tenants.filter(|(tenant, _)| !tenant.is_empty() && reaches(tenant));
+        let totals = usage.filter(|_| reaches(""));
         Store {
+            stored_bytes: totals.map(|it| it.stored_bytes()),
+            free_bytes: totals.and_then(|it| it.free_bytes()),
+            tenant_bytes: tenants.map(|(tenant, bytes)| (tenant.clone(), *bytes)).collect(),
             name: name.clone(),
             id: known.and_then(|it| non_empty(&it.id)),
             movers: movers.map(|it| it.host.clone()).collect(),

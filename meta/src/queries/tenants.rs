@@ -38,7 +38,9 @@ pub fn to_tenant(cluster: &ClusterView<'_>, name: &str, is_usage_known: bool) ->
             provisioned_bytes,
             used_bytes,
             floor_iops,
+            backup_bytes: cluster.state.backup_quota(name),
         }),
+        backup_bytes: cluster.state.largest_backup_usage(name),
         volumes: has.volumes,
         snapshots: has.snapshots,
         provisioned_bytes: has.provisioned_bytes.try_into().unwrap_or(u64::MAX),
@@ -46,6 +48,7 @@ pub fn to_tenant(cluster: &ClusterView<'_>, name: &str, is_usage_known: bool) ->
             .then(|| cluster.leader.observations().usage.tenants.used_bytes(name)),
         floor_iops: has.floor_iops,
         full: tenant.is_full,
+        max_lock_ms: cluster.state.lock_limit_ms(name),
         limits: Limits::of(tenant.qos),
     })
 }

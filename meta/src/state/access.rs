@@ -102,18 +102,19 @@ table! {
     ResizeVolume:      All      No       No         Own         No     No   No   No    "resize volumes";
     EvictVolume:       All      No       No         Own         No     No   No   No    "evict guests";
     UpdateVolume:      All      No       No         Own         No     No   No   Task  "change volumes";
-    SetVolumeLimits:   All      No       No         No          No     No   No   No    "change the limits of volumes";
+    SetVolumeLimits:   All      No       No         No          No     No   No   Task  "change the limits of volumes";
     TrashVolume:       All      No       No         Own         No     No   No   No    "delete volumes";
     RestoreVolume:     All      No       No         Own         No     No   No   No    "restore volumes";
     PurgeVolume:       All      No       No         Own         No     No   No   No    "purge the trash";
     ListTrash:         All      Own      No         Own         No     No   No   No    "list the trash";
-    ListSchedules:     All      Own      No         Own         Own    No   No   No    "list schedules";
-    ChangeSchedules:   All      No       No         No          No     No   No   No    "change label schedules";
+    ListSchedules:     All      Own      No         Own         Own    No   No   All   "list schedules";
+    ChangeSchedules:   All      No       No         No          No     No   No   No    "change cluster-wide schedules";
     RekeyVolume:       All      No       No         Own         No     No   No   No    "rekey volumes";
     DeleteVolume:      All      No       No         Own         No     No   No   Task  "delete volumes";
     CreateSnapshots:   All      No       No         Own         Own    No   No   No    "take snapshots";
     DeleteSnapshots:   All      No       No         Own         Own    No   No   No    "delete snapshots";
     LockSnapshot:      All      No       No         Own         Own    No   No   No    "lock snapshots";
+    UnlockSnapshots:   All      No       No         No          No     No   No   No    "unlock snapshots";
     PublishSnapshot:   All      No       No         Own         No     No   No   No    "publish snapshots";
     ListSnapshots:     All      Own      Own        Own         Own    Task No   All   "list snapshots";
     RollBack:          All      No       No         Own         No     No   No   No    "roll volumes back";
@@ -134,7 +135,11 @@ table! {
     ForgetStore:       All      No       No         No          No     No   No   No    "forget stores";
     Attend:            No       No       No         No          No     No   No   All   "run a mover";
     FinishJob:         No       No       No         No          No     No   No   All   "run a mover";
+    SaveCheckpoint:    No       No       No         No          No     No   No   All   "run a mover";
+    ClaimTarget:       No       No       No         No          No     No   No   All   "run a mover";
     AnswerQuery:       No       No       No         No          No     No   No   All   "run a mover";
+    ReportStoreUsage:  No       No       No         No          No     No   No   All   "run a mover";
+    GetSeriesState:    No       No       No         No          No     No   No   All   "run a mover";
     ListLastRuns:      No       No       No         No          No     No   No   All   "run a mover";
     ReportGuests:      All      No       Own        No          No     No   No   Task  "report guests";
     AnswerTask:        All      No       Own        No          No     Task No   Task  "report task results";
@@ -178,6 +183,7 @@ table! {
     FinishRotation:    All      No       No         No          No     No   No   No    "finish rotations";
     RevokePrincipal:   All      No       No         No          No     No   No   No    "revoke credentials";
     ConfirmPrincipal:  All      No       No         No          No     No   No   No    "confirm credentials";
+    AdmitPrincipal:    All      No       No         No          No     No   No   No    "admit credentials";
     RotateRoot:        All      No       No         No          No     No   No   No    "rotate the root key";
     FinishRootRotation: All     No       No         No          No     No   No   No    "finish a root key rotation";
     RemoveMember:      All      No       No         No          No     No   All  No    "remove metadata servers";
@@ -273,7 +279,11 @@ impl Access {
         repairs: impl Fn(VolumeId) -> bool,
     ) -> Result<(), Refusal> {
         self.check(rpc)?;
-        let restores = |id, volume| self.roles.has(Role::Mover) && state.is_being_restored(id, volume);
+        // A mover may write to a user's volume that it overwrites, but may neither change nor delete it.
+        let overwrites =
+            |id| !matches!(rpc, Rpc::UpdateVolume | Rpc::DeleteVolume) && state.overwrites.contains_key(&id);
+        let restores =
+            |id, volume| self.roles.has(Role::Mover) && (state.is_being_restored(id, volume) || overwrites(id));
         match state.find(selector) {
             Ok((id, volume)) if self.permits_volume(rpc, volume, repairs(id) || restores(id, volume)) => Ok(()),
             Err(doubt) if doubt.code != Code::VolumeNotFound => Err(doubt),
@@ -354,7 +364,7 @@ impl Access {
         })
     }
 
-    fn denied(&self, doing: &str) -> Refusal {
+    pub(super) fn denied(&self, doing: &str) -> Refusal {
         let roles: Vec<String> = self.roles.iter().map(|role| role.to_string()).collect();
         let is = if roles.is_empty() {
             "has no role".to_string()
@@ -452,8 +462,15 @@ impl State {
             }
             Command::CreateVolume(create) => access.check_creation(create),
             Command::QueueJob(queue) => access.check_job_request(&queue.spec),
+            Command::QueueRestoreInPlace(queue) => access
+                .check_job_request(&queue.spec)
+                .and(by_id(Rpc::RollBack, queue.volume)),
+            Command::SaveCheckpoint(_) => access.check(Rpc::SaveCheckpoint),
+            Command::ClaimTarget(_) => access.check(Rpc::ClaimTarget),
             Command::CancelJob(cancel) => access.check_cancellation(self, cancel.id),
-            Command::FinishJob(_) => access.check(Rpc::FinishJob),
+            Command::FinishJob(_) | Command::ExpectBackups(_) => access.check(Rpc::FinishJob),
+            Command::NoteUsage(_) => access.check(Rpc::ReportStoreUsage),
+            Command::QueueSweep(_) => access.check(Rpc::SweepStore),
             Command::ForgetStore(_) => access.check(Rpc::ForgetStore),
             Command::CloneVolume(clone) => {
                 let (id, layer) = clone.source;
@@ -492,7 +509,7 @@ impl State {
             Command::TrashVolume(trash) => on(Rpc::TrashVolume, &trash.volume, false),
             Command::RestoreVolume(restore) => on(Rpc::RestoreVolume, &restore.volume, false),
             Command::PurgeVolume(purge) => on(Rpc::PurgeVolume, &purge.volume, false),
-            Command::ChangeSchedules(_) => access.check(Rpc::ChangeSchedules),
+            Command::ChangeSchedules(_) | Command::CancelExpiry(_) => access.check(Rpc::ChangeSchedules),
             Command::ArbitrateClaim(claim) => on(Rpc::ClaimVolume, &claim.volume, false),
             Command::SetTcpTakeover(set) => on(Rpc::UpdateVolume, &set.volume, false),
             Command::ClaimVolume(claim) => on(Rpc::ClaimVolume, &claim.volume, false),
@@ -520,8 +537,14 @@ impl State {
             Command::CancelRestart(_) => access.check(Rpc::CancelRestart),
             Command::RaiseFeatureLevel(_) => access.check(Rpc::FinishUpgrade),
             Command::SetProfile(_) | Command::SetProfileOnFull(_) => access.check(Rpc::SetProfile),
-            Command::SetVolumeLimits(_) => access.check(Rpc::SetVolumeLimits),
+            Command::SetVolumeLimits(_) if access.roles.has(Role::Operator) => Ok(()),
+            // A member of level 1 would refuse the command of a mover, and so diverge.
+            Command::SetVolumeLimits(_) if self.feature_level < super::backups::SETTINGS_LEVEL => {
+                Err(access.denied("change the limits of volumes: use a credential with role operator"))
+            }
+            Command::SetVolumeLimits(set) => on(Rpc::SetVolumeLimits, &set.volume, false),
             Command::SetTenant(_) => access.check(Rpc::SetTenant),
+            Command::SetBackupQuota(_) => access.check(Rpc::SetTenant),
             Command::DeleteTenant(_) => access.check(Rpc::DeleteTenant),
             Command::UpdateDevice(_) => access.check(Rpc::UpdateDevice),
             Command::UpdateNode(_) => access.check(Rpc::UpdateNode),
@@ -542,6 +565,10 @@ impl State {
             Command::FinishRotation(_) => access.check(Rpc::FinishRotation),
             Command::RevokePrincipal(_) => access.check(Rpc::RevokePrincipal),
             Command::ConfirmPrincipal(_) => with_key(Rpc::ConfirmPrincipal),
+            Command::AdmitPrincipal(_) => with_key(Rpc::AdmitPrincipal),
+            Command::UnlockSnapshots(_) => with_key(Rpc::UnlockSnapshots),
+            Command::SetLockLimit(set) if set.tenant.is_empty() => access.check(Rpc::ChangeSettings),
+            Command::SetLockLimit(_) => access.check(Rpc::SetTenant),
             Command::RotateRoot(_) => with_key(Rpc::RotateRoot),
             Command::NoteRootStep(_) => access.check(Rpc::RefreshCredential),
             Command::EndRootStep(_) => access.check(Rpc::FinishRootRotation),
@@ -560,6 +587,7 @@ impl State {
             | Command::NoteReady(_)
             | Command::NoteVersion(_)
             | Command::NoteTwin(_)
+            | Command::NoteDomain(_)
             | Command::ReportDevices(_)
             | Command::UpdateMember(_)
             | Command::NoteProblems(_)
@@ -573,6 +601,7 @@ impl State {
             | Command::Expire(_)
             | Command::AdvanceLockClock(_)
             | Command::EndLocks(_)
+            | Command::DropFormerKeys(_)
             | Command::ConfirmSnapshots(_)
             | Command::NoteTenantUsage(_)
             | Command::MoveMember(_)

@@ -12,11 +12,16 @@ use cairn_proto::layout::Layout;
 use cairn_proto::level::Level;
 use cairn_proto::replication::OnFull;
 
-pub use super::history::{AdvanceLockClock, ConfirmSnapshots, EndLocks, LockSnapshot, PublishSnapshot, UndoImport};
+pub use super::history::{
+    AdvanceLockClock, ConfirmSnapshots, EndLocks, LockSnapshot, PublishSnapshot, UndoImport, UnlockSnapshots,
+};
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::access::Caller;
 pub use crate::state::audit_events::{NoteBackup, NoteRead};
-pub use crate::state::backups::{CancelJob, DropSeries, FinishJob, ForgetStore, QueueJob};
+pub use crate::state::backups::quota::SetBackupQuota;
+pub use crate::state::backups::usage::{NoteUsage, QueueSweep};
+pub use crate::state::backups::{CancelJob, DropSeries, ExpectBackups, FinishJob, ForgetStore, QueueJob};
+pub use crate::state::backups::{ClaimTarget, QueueRestoreInPlace, SaveCheckpoint};
 use crate::state::codec::{Codec, record};
 pub use crate::state::events::NoteWaits;
 pub use crate::state::exports::{RegisterExport, RemoveExport};
@@ -26,7 +31,7 @@ pub use crate::state::history::{
     CloneHead, CloneVolume, CloseSpans, CreateSnapshots, DeleteSnapshots, EndAttempt, EndOrigin, EvictGuests,
     FlattenVolume, NumberLayers, RollBack,
 };
-pub use crate::state::labels::{ChangeSchedules, UpdateVolume};
+pub use crate::state::labels::UpdateVolume;
 use crate::state::model::{FailureDomain, MovePurpose, Spread, VolumeKey};
 pub use crate::state::mutes::{EndMute, MuteProblem};
 pub use crate::state::nodes::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
@@ -36,6 +41,7 @@ pub use crate::state::principals::{
     AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
 };
 pub use crate::state::profiles::{SetProfile, UpdateDevice, UpdateNode};
+pub use crate::state::protection::{AdmitPrincipal, DropFormerKeys, SetLockLimit};
 pub use crate::state::qos::{InheritLimits, SetVolumeLimits};
 pub use crate::state::recovery::{
     AdoptVolume, ConfirmPrincipal, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal,
@@ -43,6 +49,9 @@ pub use crate::state::recovery::{
 };
 pub use crate::state::restarts::{CancelRestart, ReserveRestart};
 pub use crate::state::root::{EndRootStep, NoteRootStep, RotateRoot};
+pub use crate::state::schedules::ChangeSchedules;
+pub use crate::state::schedules::upkeep::CancelExpiry;
+pub use crate::state::sets::NoteDomain;
 pub use crate::state::settings::ChangeSettings;
 pub use crate::state::tenants::{DeleteTenant, NoteTenantUsage, SetTenant};
 pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
@@ -477,7 +486,7 @@ macro_rules! commands {
             /// of a field needs a higher level.
             pub fn level(&self) -> Level {
                 let of_tag = match self { $(Command::$name(_) => Level::FIRST$(.max(Level($level)))?,)* };
-                of_tag.max(self.on_full_level())
+                of_tag.max(self.on_full_level()).max(self.schedule_level())
             }
 
             /// Returns one sample value of each command.
@@ -541,8 +550,10 @@ commands! {
     RestoreVolume = 172,
     /// Permanently deletes a volume that is in the trash.
     PurgeVolume = 173,
-    /// Changes the snapshot schedules that select volumes by label.
+    /// Changes the schedules that belong to the cluster instead of one volume.
     ChangeSchedules = 174,
+    /// Cancels the expiry of a deleted volume's backups.
+    CancelExpiry = 455 since 2,
     /// Changes the membership of a volume's replica groups, at the request of the client that has attached the volume.
     ConfigureGroups = 9,
     /// Finishes a rolling upgrade by raising the cluster's feature level, which enables the new formats and commands.
@@ -635,12 +646,24 @@ commands! {
     QueueJob = 150,
     /// Finishes a job on an external backup store, with the result reported by the backup worker that executed it.
     FinishJob = 151,
+    /// Queues a restore into an existing volume.
+    QueueRestoreInPlace = 450 since 2,
+    /// Records how far a job has come.
+    SaveCheckpoint = 451 since 2,
+    /// Hands the target volume of a restore over to another client.
+    ClaimTarget = 452 since 2,
     /// Cancels a backup-store job.
     CancelJob = 152,
     /// Removes the record of a backup store.
     ForgetStore = 153,
     /// Removes the backup records of volumes that were deleted, or of backup stores that were removed.
     DropSeries = 154,
+    /// Records the sizes that a mover has measured in a backup store.
+    NoteUsage = 160 since 2,
+    /// Queues a sweep of a backup store with its own grace period.
+    QueueSweep = 161 since 2,
+    /// Records that a restored volume replaces one that had scheduled backups.
+    ExpectBackups = 440 since 2,
     /// Starts replacing the cluster's root key.
     RotateRoot = 240,
     /// Records that a credential file has completed a step of the root key rotation.
@@ -670,6 +693,8 @@ commands! {
     EndAttempt = 141,
     /// Commits snapshots of one or more volumes, taken at the same instant.
     CreateSnapshots = 142,
+    /// Records the name, volumes and XML of a libvirt domain for its backups.
+    NoteDomain = 460 since 2,
     /// Records that enough devices have stored all writes of the given snapshots and made the snapshots immutable.
     ConfirmSnapshots = 229,
     /// Deletes snapshots and bookmarks (markers of deleted snapshots, kept for listing changed blocks).
@@ -680,6 +705,14 @@ commands! {
     AdvanceLockClock = 226,
     /// Removes expired snapshot locks.
     EndLocks = 227,
+    /// Ends snapshot locks before their time.
+    UnlockSnapshots = 50 since 2,
+    /// Sets the longest snapshot lock of the cluster or of a tenant.
+    SetLockLimit = 51 since 2,
+    /// Admits the credential of a storage node, which may then receive replicas of locked snapshots.
+    AdmitPrincipal = 52 since 2,
+    /// Drops the replaced wrappings of a volume's key whose time is over.
+    DropFormerKeys = 53 since 2,
     /// Makes a snapshot public or private.
     PublishSnapshot = 228,
     /// Records that all replicas have removed the data of a volume's deleted snapshot branches, so that reads no longer
@@ -710,6 +743,8 @@ commands! {
     InheritLimits = 217,
     /// Creates or changes a tenant.
     SetTenant = 222,
+    /// Creates or changes a tenant, together with its quota on backups.
+    SetBackupQuota = 470 since 2,
     /// Deletes a tenant.
     DeleteTenant = 223,
     /// Records that a tenant has reached its quota of used bytes, or is below it again.

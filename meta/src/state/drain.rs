@@ -8,7 +8,7 @@ use cairn_proto::ids::*;
 use crate::state::command::{DrainDevice, DrainNode};
 use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::model::{Drain, Group, State};
-use crate::state::placement::SpareSelector;
+use crate::state::placement::{Obstacle, SpareSelector};
 use crate::state::{Outcome, Refusal};
 
 impl State {
@@ -132,12 +132,16 @@ impl State {
             return Ok(());
         };
         let spread = self.spread_of(volume).as_str();
+        let remedy = match obstacles.counts.contains_key(&Obstacle::NotAdmitted) {
+            true => "admit the new nodes with `cairn access admit`",
+            false => "add a node or start the nodes that are down",
+        };
         Err(Refusal::new(
             Code::NotEnoughDevices,
             format!(
                 "cannot drain {what}: for {stuck} of its {all} replicas (first: group {index} of volume `{}`), no \
                  other device is online, has enough free space, and is on a different {spread} than the other \
-                 replicas ({obstacles}); add a node or start the nodes that are down, and try again",
+                 replicas ({obstacles}); {remedy}, and try again",
                 volume.name
             ),
         ))

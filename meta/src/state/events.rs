@@ -199,6 +199,8 @@ numbered! {
         RootRotated = 240,
         /// A credential was confirmed after a metadata recovery, which restores its permissions.
         PrincipalConfirmed = 241,
+        /// The credential of a storage node was admitted: the node may receive replicas of locked snapshots.
+        PrincipalAdmitted = 51,
         /// A guest's I/O has been stalled for over 5 s.
         GuestWaits = 37,
         /// A guest has received an I/O error.
@@ -219,6 +221,8 @@ numbered! {
         SnapshotTaken = 140,
         /// A snapshot was locked, or its lock was extended.
         SnapshotLocked = 225,
+        /// The lock of a snapshot was ended before its time, with the cluster key.
+        SnapshotUnlocked = 50,
         /// A snapshot was made public or private.
         SnapshotSet = 226,
         /// A snapshot or a bookmark was deleted, or a snapshot was hidden.
@@ -254,9 +258,9 @@ impl EventKind {
         match self {
             PrincipalCreated | PrincipalRotated | RotationFinished | PrincipalRevoked => EventRing::Credentials,
             DeviceAssigned | MemberAdded | MemberRemoved | RecoveryBegan | RecoveryFinished => EventRing::Credentials,
-            RootRotated | PrincipalConfirmed => EventRing::Credentials,
+            RootRotated | PrincipalConfirmed | PrincipalAdmitted => EventRing::Credentials,
             VolumeTrashed | VolumeDeleted | SnapshotDeleted | RolledBack | FoundDiscarded => EventRing::Deletions,
-            DeviceRemoved | NodeRemoved | StoreForgotten => EventRing::Deletions,
+            DeviceRemoved | NodeRemoved | SnapshotUnlocked | StoreForgotten => EventRing::Deletions,
             Attached | TakenOver | GuestRefused | Probed | VolumeCloned | SnapshotRead | MetadataBackedUp
             | JobQueued => EventRing::Access,
             ProblemStarted | ProblemEnded => EventRing::Problems,
@@ -285,6 +289,7 @@ impl EventKind {
             EventKind::DeviceAssigned => "device-assigned",
             EventKind::SnapshotTaken => "snapshot-taken",
             EventKind::SnapshotLocked => "snapshot-locked",
+            EventKind::SnapshotUnlocked => "snapshot-unlocked",
             EventKind::SnapshotSet => "snapshot-set",
             EventKind::SnapshotDeleted => "snapshot-deleted",
             EventKind::RolledBack => "rolled-back",
@@ -303,6 +308,7 @@ impl EventKind {
             EventKind::StoreForgotten => "store-forgotten",
             EventKind::RootRotated => "root-rotated",
             EventKind::PrincipalConfirmed => "credential-confirmed",
+            EventKind::PrincipalAdmitted => "credential-admitted",
             EventKind::Attached => "attached",
             EventKind::TakenOver => "taken-over",
             EventKind::Detached => "detached",

@@ -158,6 +158,12 @@ impl State {
                 self.describe_device(&spare)
             ));
         }
+        if self.lacks_admission(id.volume, &spare) {
+            return refuse(format!(
+                "{} cannot take a replica that a locked snapshot needs: its node is not admitted",
+                self.describe_device(&spare)
+            ));
+        }
         if without.stale.len() >= STALE_MAX {
             return refuse(format!("the group has reached the limit of {STALE_MAX} stale replicas"));
         }

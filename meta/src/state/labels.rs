@@ -1,25 +1,21 @@
-//! User-editable properties of a volume (name, labels, description, schedules), and the schedules that select volumes
-//! by label.
+//! User-editable properties of a volume (name, labels, description, schedules).
 
 use std::collections::BTreeMap;
 
 use cairn_api::Code;
 use cairn_api::names::full_name;
-use cairn_proto::ids::VolumeId;
 use cairn_proto::replication::OnFull;
 
-use super::backups::{METADATA_ID, check_store_name};
 use super::codec::record;
 use super::command::VolumeRef;
 use super::events::{Event, EventDetails};
-use super::map::Set;
 use super::model::{State, Volume};
 use super::principals::check_name;
+use super::schedules::Schedule;
 use super::tenants::check_volume_name;
 use super::{Outcome, Refusal, is_name};
 use crate::limits::{
-    DESCRIPTION_BYTES_MAX, LABEL_KEY_BYTES_MAX, LABEL_SCHEDULES_MAX, LABELS_MAX, SCHEDULE_BACKUPS_MAX,
-    SCHEDULE_EVERY_MS, SCHEDULE_KEEP_MAX, SCHEDULE_NAME_BYTES_MAX, TEXT_BYTES_MAX, VOLUME_SCHEDULES_MAX,
+    DESCRIPTION_BYTES_MAX, LABEL_KEY_BYTES_MAX, LABELS_MAX, SCHEDULE_KEEP_MAX, TEXT_BYTES_MAX, VOLUME_SCHEDULES_MAX,
 };
 
 /// A set of edits to a string-keyed map: `Some` sets the key's value, and `None` removes the key.
@@ -36,34 +32,6 @@ record! {
         pub description: String,
         /// The volume's own snapshot and backup schedules, by name.
         pub schedules: BTreeMap<String, Schedule>,
-    }
-}
-
-record! {
-    /// A schedule that takes snapshots or backups at a fixed interval, and deletes the oldest ones.
-    pub struct Schedule {
-        /// Interval between two snapshots, in milliseconds.
-        pub every_ms: u64,
-        /// Number of snapshots or backups to retain; at least one.
-        pub keep: u32,
-        /// Time in milliseconds for which each snapshot is locked against deletion; `None` for no lock.
-        pub lock_ms: Option<u64>,
-        /// Whether the guest's file systems are frozen for each snapshot.
-        pub freeze: bool,
-        /// If set, the schedule makes backups in the backup store of this name instead of keeping snapshots.
-        pub store: Option<String>,
-    }
-}
-
-record! {
-    /// A schedule that applies to all volumes with a given label.
-    pub struct LabelSchedule {
-        /// Key of the label to match. Empty for a schedule that backs up the cluster's metadata.
-        pub key: String,
-        /// Value that the label must have.
-        pub value: String,
-        /// The schedule applied to the matching volumes.
-        pub schedule: Schedule,
     }
 }
 
@@ -92,68 +60,7 @@ record! {
     }
 }
 
-record! {
-    /// Command that changes the schedules that select volumes by label.
-    pub struct ChangeSchedules {
-        /// Schedules to set or remove, by schedule name.
-        pub schedules: Edits<LabelSchedule>,
-    }
-}
-
 impl State {
-    /// Returns the schedules that select volumes by label, by schedule name.
-    pub fn label_schedules(&self) -> &BTreeMap<String, LabelSchedule> {
-        &self.settings.schedules
-    }
-
-    /// Returns the schedules that apply to `volume`, by name. The volume's own schedule overrides a label schedule with
-    /// the same name.
-    pub fn schedules_of<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a str, &'a Schedule> {
-        let VolumeAttributes { labels, schedules, .. } = &volume.attributes;
-        let by_label = self
-            .label_schedules()
-            .iter()
-            .filter(|(_, on)| labels.get(&on.key) == Some(&on.value));
-        let all = by_label.map(|(name, on)| (name, &on.schedule)).chain(schedules);
-        all.map(|(name, schedule)| (name.as_str(), schedule)).collect()
-    }
-
-    /// Iterates over the schedules of `volume` that keep snapshots, as opposed to making backups.
-    pub(crate) fn snapshot_schedules<'a>(
-        &'a self,
-        volume: &'a Volume,
-    ) -> impl Iterator<Item = (&'a str, &'a Schedule)> {
-        self.schedules_of(volume)
-            .into_iter()
-            .filter(|(_, it)| it.store.is_none())
-    }
-
-    /// Returns the backup schedules of volume `id`, or of the metadata for `METADATA_ID`, as (schedule name, store
-    /// name, schedule).
-    pub(crate) fn backup_schedules(&self, id: VolumeId) -> Vec<(&str, &str, &Schedule)> {
-        let all = match self.volumes.get(&id) {
-            Some(volume) => self.schedules_of(volume),
-            None => {
-                let own = self
-                    .label_schedules()
-                    .iter()
-                    .filter(|(_, on)| id == METADATA_ID && on.is_of_metadata());
-                own.map(|(name, on)| (name.as_str(), &on.schedule)).collect()
-            }
-        };
-        all.into_iter()
-            .filter_map(|(name, it)| Some((name, it.store.as_deref()?, it)))
-            .collect()
-    }
-
-    /// Returns a superset of the volumes that have a schedule, either their own or through a label.
-    pub(crate) fn maybe_scheduled(&self) -> &Set<VolumeId> {
-        match self.label_schedules().values().all(LabelSchedule::is_of_metadata) {
-            true => &self.watchlist().scheduled,
-            false => &self.watchlist().schedulable,
-        }
-    }
-
     /// Fails if `name` belongs to a volume, or may belong to one that a metadata recovery has not put back into
     /// service.
     pub(super) fn check_name_is_free(&self, name: &str) -> Result<(), Refusal> {
@@ -183,7 +90,7 @@ impl State {
         let kept = |volume| {
             self.snapshot_schedules(volume)
                 .map(|(_, it)| it.max_snapshots())
-                .sum::<u32>()
+                .fold(0, u32::saturating_add)
         };
         if kept(&new) > kept(old).max(SCHEDULE_KEEP_MAX) {
             let message = format!(
@@ -263,41 +170,6 @@ impl State {
         }
         Ok(Outcome::Volume(id, self.volumes[&id].clone()))
     }
-
-    pub(super) fn change_schedules(&mut self, time_ms: u64, command: &ChangeSchedules) -> Result<Outcome, Refusal> {
-        let new = edited(self.label_schedules(), &command.schedules);
-        check_count(new.len(), LABEL_SCHEDULES_MAX, "label schedules")?;
-        for (name, on) in &new {
-            if !on.is_of_metadata() {
-                check_label(&on.key, &on.value)?;
-            } else if on.schedule.store.is_none() {
-                return Err(Refusal::new(
-                    Code::InvalidArgument,
-                    "the cluster metadata can only be backed up, not snapshotted: specify --to STORE",
-                ));
-            }
-            on.schedule.check(name)?;
-        }
-        let old = std::mem::replace(&mut self.settings.schedules, new);
-        for (name, edit) in command
-            .schedules
-            .iter()
-            .filter(|(name, edit)| old.get(*name) != edit.as_ref())
-        {
-            let schedule = name.clone();
-            let details = match edit {
-                Some(on) if on.is_of_metadata() => EventDetails::MetadataScheduleSet { schedule },
-                Some(on) => EventDetails::LabelScheduleSet {
-                    schedule,
-                    key: on.key.clone(),
-                    value: on.value.clone(),
-                },
-                None => EventDetails::ScheduleRemoved { schedule },
-            };
-            self.log_event(Event::new(time_ms, details));
-        }
-        Ok(Outcome::Done)
-    }
 }
 
 impl Volume {
@@ -331,53 +203,12 @@ impl VolumeAttributes {
     }
 }
 
-impl LabelSchedule {
-    /// Whether the schedule backs up the cluster's metadata, and not the volumes with a label.
-    pub fn is_of_metadata(&self) -> bool {
-        self.key.is_empty()
-    }
-}
-
-impl Schedule {
-    /// Returns the maximum number of snapshots that the schedule can have at once. Locked snapshots may exceed `keep`.
-    fn max_snapshots(&self) -> u32 {
-        let locked = self.lock_ms.unwrap_or(0).div_ceil(self.every_ms.max(1));
-        self.keep.max(locked.try_into().unwrap_or(u32::MAX))
-    }
-
-    fn check(&self, name: &str) -> Result<(), Refusal> {
-        check_name(name, "schedule", SCHEDULE_NAME_BYTES_MAX)?;
-        self.lock_ms.map_or(Ok(()), super::history::check_lock_length)?;
-        if self.max_snapshots() > self.keep.max(SCHEDULE_KEEP_MAX) {
-            let message = format!(
-                "schedule `{name}` would keep {} locked snapshots, but the limit is {SCHEDULE_KEEP_MAX}: use a \
-                 longer interval or a shorter lock duration",
-                self.max_snapshots()
-            );
-            return Err(Refusal::new(Code::InvalidArgument, message));
-        }
-        let (most, what) = match &self.store {
-            Some(_) if self.lock_ms.is_some() => {
-                let message = "a schedule can't lock backups: set `lock` for the store, in the movers' configuration";
-                return Err(Refusal::new(Code::InvalidArgument, message));
-            }
-            Some(store) => check_store_name(store).map(|()| (SCHEDULE_BACKUPS_MAX, "backups"))?,
-            None => (SCHEDULE_KEEP_MAX, "snapshots"),
-        };
-        if SCHEDULE_EVERY_MS.contains(&self.every_ms) && (1..=most).contains(&self.keep) {
-            return Ok(());
-        }
-        let message = format!("schedule `{name}` must have an interval of 1m to 366d and keep 1 to {most} {what}");
-        Err(Refusal::new(Code::InvalidArgument, message))
-    }
-}
-
 pub(super) fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
     check_count(labels.len(), LABELS_MAX, "labels")?;
     labels.iter().try_for_each(|(key, value)| check_label(key, value))
 }
 
-fn check_label(key: &str, value: &str) -> Result<(), Refusal> {
+pub(super) fn check_label(key: &str, value: &str) -> Result<(), Refusal> {
     // Allow `/`, because Kubernetes uses keys such as `example.com/owner`.
     if !is_name(&key.replace('/', "."), LABEL_KEY_BYTES_MAX) {
         return check_name(key, "label", LABEL_KEY_BYTES_MAX);
@@ -395,7 +226,7 @@ pub(super) fn check_text(text: &str, what: &str, bytes_max: usize) -> Result<(),
     Err(Refusal::new(Code::InvalidArgument, message))
 }
 
-fn check_count(count: usize, max: usize, what: &str) -> Result<(), Refusal> {
+pub(super) fn check_count(count: usize, max: usize, what: &str) -> Result<(), Refusal> {
     match count <= max {
         true => Ok(()),
         false => Err(Refusal::new(
@@ -419,6 +250,8 @@ pub fn edited<T: Clone>(map: &BTreeMap<String, T>, edits: &Edits<T>) -> BTreeMap
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use cairn_proto::ids::VolumeId;
+
     use super::*;
     use crate::state::tests::{Fixture, GIB, attach, by_name, create};
 
@@ -478,9 +311,7 @@ pub(crate) mod tests {
                 Some(Schedule {
                     every_ms: 60_000,
                     keep: 101,
-                    lock_ms: None,
-                    freeze: false,
-                    store: None,
+                    ..Schedule::default()
                 }),
             )
         });
@@ -495,9 +326,7 @@ pub(crate) mod tests {
                     Some(Schedule {
                         every_ms,
                         keep,
-                        lock_ms: None,
-                        freeze: false,
-                        store: None,
+                        ..Schedule::default()
                     }),
                 )]
                 .into()

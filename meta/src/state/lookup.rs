@@ -50,8 +50,15 @@ pub struct Tables {
     /// both the export id recorded for the VM and the client id of the process that last served it.
     pub(crate) volumes_by_export: Table<[u8; 16], VolumeId>,
     pub(crate) volumes_by_origin: Table<VolumeId, VolumeId>,
+    /// The clones that have a locked snapshot or clones of their own, by origin. A search for locks visits only these,
+    /// so it is cheap even for an image with thousands of clones.
+    pub(crate) locked_or_cloned_by_origin: Table<VolumeId, VolumeId>,
     /// Volumes, indexed by the ids of the requests that took their snapshots.
     pub volumes_by_request: Table<RequestId, VolumeId>,
+    /// Volumes, indexed by a hash of the tenant, key and value of each of their labels.
+    pub(crate) volumes_by_label: Table<u64, VolumeId>,
+    /// Volumes, indexed by the VM that last used them.
+    pub(crate) volumes_by_vm: Table<cairn_proto::ids::Family, VolumeId>,
     pub(crate) discovered_by_origin: Table<VolumeId, VolumeId>,
     pub(crate) discovered_by_name: Table<String, VolumeId>,
     /// Number of volumes for each (profile name, replica count).
@@ -279,6 +286,12 @@ impl State {
                 .volumes_by_holder
                 .apply_change(change, |it| Some(it.holder.as_ref()?.principal.clone()));
             tables.volumes_by_origin.apply_change(change, origin);
+            tables.volumes_by_label.apply_change(change, Volume::label_hashes);
+            tables.volumes_by_vm.apply_change(change, Volume::last_vm);
+            tables.locked_or_cloned_by_origin.apply_change(change, |it| {
+                let mut snapshots = it.history.snapshots.values();
+                origin(it).filter(|_| snapshots.any(|it| it.lock.is_some() || it.is_cloned()))
+            });
             tables.volumes_by_request.apply_change(change, |it| {
                 Vec::from_iter(it.history.snapshots.values().filter_map(Snapshot::open_request))
             });

@@ -43,11 +43,14 @@ pub mod principals;
 pub mod profiles;
 #[cfg(test)]
 mod properties;
+pub mod protection;
 pub mod qos;
 pub mod recovery;
 pub mod restarts;
 pub mod root;
 pub mod samples;
+pub mod schedules;
+pub mod sets;
 pub mod settings;
 pub mod severity;
 pub mod snapshot;
@@ -153,13 +156,23 @@ impl State {
         let time_ms = logged.time_ms;
         if let Some(caller) = &logged.by {
             self.authorize(caller, time_ms, &logged.command)?;
+            if self.feature_level >= protection::PROTECTION_LEVEL {
+                self.check_locks(caller, &self.access(caller, time_ms)?, &logged.command)?;
+            }
         }
         let by = logged.by.as_ref().map_or("", |caller| &caller.name);
         let first_event = self.last_event + 1;
         let volumes = (self.feature_level >= guest_errors::GUEST_ERRORS_LEVEL).then(|| self.volumes.clone());
+        let principals = (self.feature_level >= protection::PROTECTION_LEVEL).then(|| self.principals.clone());
         let outcome = self.admit(time_ms, by, &logged.command);
+        if let Some(principals) = principals {
+            self.follow_admissions(&principals, logged);
+        }
         if let Some(volumes) = volumes {
             self.follow_guests(&volumes, &logged.command);
+            if let Ok(Outcome::Volume(id, _)) = &outcome {
+                self.follow_settings(*id, volumes.get(id), &logged.command);
+            }
         }
         if let (Command::CreateVolume(_), Some(caller), Ok(Outcome::Volume(id, _))) =
             (&logged.command, &logged.by, &outcome)
@@ -197,6 +210,7 @@ impl State {
             Command::TrashVolume(command) => self.trash_volume(time_ms, command),
             Command::RestoreVolume(command) => self.restore_volume(time_ms, command),
             Command::PurgeVolume(command) => self.purge_volume(time_ms, command),
+            Command::CancelExpiry(command) => self.cancel_expiry(time_ms, command),
             Command::ChangeSchedules(command) => self.change_schedules(time_ms, command),
             Command::ClaimVolume(command) => self.claim_volume(time_ms, by, command),
             Command::ArbitrateClaim(command) => self.arbitrate_claim(time_ms, by, command),
@@ -239,6 +253,7 @@ impl State {
             Command::NoteTwin(command) => self.note_twin(command),
             Command::NoteHardware(command) => self.note_hardware(command),
             Command::SetProfile(command) => self.set_profile(time_ms, command),
+            Command::SetBackupQuota(command) => self.set_backup_quota(time_ms, command),
             Command::SetProfileOnFull(command) => self.set_profile_on_full(time_ms, command),
             Command::SetVolumeLimits(command) => self.set_volume_limits(time_ms, command),
             Command::InheritLimits(command) => self.inherit_limits(time_ms, command),
@@ -259,11 +274,18 @@ impl State {
             Command::EndRootStep(command) => self.end_root_step(time_ms, command),
             Command::NoteRead(command) => self.note_read(time_ms, by, command),
             Command::NoteBackup(command) => self.note_backup(by, command),
+            Command::NoteUsage(command) => self.note_usage(command),
+            Command::QueueSweep(command) => self.queue_sweep(time_ms, by, command),
             Command::QueueJob(command) => self.queue_job(time_ms, by, command),
             Command::FinishJob(command) => self.finish_job(time_ms, command),
+            Command::QueueRestoreInPlace(command) => self.queue_restore_in_place(time_ms, by, command),
+            Command::SaveCheckpoint(command) => self.save_checkpoint(command),
+            Command::ClaimTarget(command) => self.claim_target(time_ms, command),
             Command::CancelJob(command) => self.cancel_job(time_ms, by, command),
             Command::ForgetStore(command) => self.forget_store(time_ms, command),
+            Command::NoteDomain(command) => self.note_domain(command),
             Command::DropSeries(command) => self.drop_series(command),
+            Command::ExpectBackups(command) => self.expect_backups(time_ms, command),
             Command::NoteProbe(command) => self.note_probe(time_ms, by, command),
             Command::NumberLayers(command) => self.number_layers(command),
             Command::EndAttempt(command) => self.end_attempt(command),
@@ -272,6 +294,10 @@ impl State {
             Command::LockSnapshot(command) => self.lock_snapshot(time_ms, command),
             Command::AdvanceLockClock(command) => self.advance_lock_clock(command),
             Command::EndLocks(command) => self.end_locks(command),
+            Command::UnlockSnapshots(command) => self.unlock_snapshots(time_ms, command),
+            Command::SetLockLimit(command) => self.set_lock_limit(time_ms, command),
+            Command::AdmitPrincipal(command) => self.admit_principal(time_ms, command),
+            Command::DropFormerKeys(command) => self.drop_former_keys(command),
             Command::ConfirmSnapshots(command) => self.confirm_snapshots(command),
             Command::PublishSnapshot(command) => self.publish_snapshot(time_ms, command),
             Command::CloseSpans(command) => self.close_spans(command),

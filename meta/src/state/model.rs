@@ -391,6 +391,8 @@ pub struct State {
     pub(crate) versions: Vec<(u64, super::versions::NoteVersion)>,
     /// The `on_full` setting of each profile whose setting is not `auto`.
     pub(crate) profile_on_full: BTreeMap<String, OnFull>,
+    /// Maximum bytes of backups in each store, by tenant.
+    pub(crate) backup_quotas: Map<String, u64>,
     /// Id of the most recently created volume. See [`State::is_deleted`].
     pub(crate) last_volume: u64,
     pub(crate) last_node: u64,
@@ -425,13 +427,22 @@ pub struct State {
     /// errors count.
     pub(crate) displaced_guests: Map<VolumeId, cairn_proto::ids::GuestName>,
     pub(crate) twins: super::twins::Twins,
+    pub(crate) sets: super::sets::SetState,
     pub(crate) settings: Settings,
+    pub(crate) upkeep: super::schedules::upkeep::UpkeepState,
     pub(crate) usage_days: UsageDays,
     pub(crate) backups: super::backups::BackupState,
+    /// The bytes that each backup store holds. Stored from feature level 2 on.
+    pub(crate) store_usage: super::backups::usage::Usage,
+    /// The last checkpoint of each open job that has one. Stored from feature level 2 on.
+    pub(crate) job_checkpoints: Map<u64, Vec<u8>>,
+    /// The existing volumes that open restore jobs overwrite. Stored from feature level 2 on.
+    pub(crate) overwrites: Map<VolumeId, super::backups::Overwrite>,
     pub(crate) tenants: Map<String, super::tenants::Tenant>,
     /// Monotonic clock by which snapshot deletion locks expire: total time in milliseconds during which the cluster had
     /// both a leader and a locked snapshot.
     pub(crate) lock_clock_ms: u64,
+    pub(crate) protection: super::protection::Protection,
     pub(crate) members: BTreeMap<u64, Member>,
     pub(crate) notifications: super::notifications::NotificationState,
     /// The id of the newest event.
@@ -532,6 +543,11 @@ impl State {
         &self.backups
     }
 
+    /// Returns the sizes of backup stores and their series, as movers have last measured them.
+    pub fn store_usage(&self) -> &super::backups::usage::Usage {
+        &self.store_usage
+    }
+
     /// Returns the metadata servers, by Raft member id.
     pub fn members(&self) -> &BTreeMap<u64, Member> {
         &self.members
@@ -561,13 +577,18 @@ impl State {
     /// Returns whether `device` may delete its replica of group `id`. `last` is the epoch of the last configuration
     /// that listed the device. The replica is unnecessary if a later configuration no longer lists the device and the
     /// group has its full number of in-sync replicas. With fewer in sync the replica is kept, because it may turn out
-    /// to be the last copy.
+    /// to be the last copy. For a locked snapshot only the replicas on admitted nodes count (rule LK5).
     pub fn may_drop_replica(&self, id: GroupId, device: &DeviceId, last: Epoch) -> bool {
         let (Some(group), Some(volume)) = (self.groups.get(&id), self.volumes.get(&id.volume)) else {
             return false;
         };
         let is_named = group.listed_devices().any(|named| named == device) || self.may_be_newer(id, device);
-        !is_named && group.epoch > last && group.in_sync.len() >= usize::from(volume.replicas)
+        let is_needed_for_lock = || {
+            self.needs_admission(id.volume)
+                && self.is_device_admitted(device)
+                && self.lacks_admitted_replicas(id.volume, group)
+        };
+        !is_named && group.epoch > last && group.in_sync.len() >= usize::from(volume.replicas) && !is_needed_for_lock()
     }
 
     /// Returns whether `volume` has been deleted. This is permanent, because ids are never reused. An id that this

@@ -122,6 +122,7 @@ impl<'a> Placer<'a> {
                 obstacles: Obstacles::default(),
                 domains: BTreeSet::new(),
             };
+            placer.rule.needs_admission = id.is_some_and(|id| state.needs_admission(id));
             placer.sample();
             placer
         };
@@ -174,6 +175,7 @@ impl<'a> Placer<'a> {
 
     fn evaluate(&mut self, id: &DeviceId, device: &'a Device) -> Result<Candidate<'a>, Obstacle> {
         let site = self.rule.admit(self.state, id, device)?;
+        self.rule.check_admission(self.state, id)?;
         let duties = self.state.device_entry(id);
         self.domains.insert(site.domain(self.rule.spread));
         Obstacle::Full.when(device.fullness() >= Fullness::Closed)?;
@@ -324,6 +326,8 @@ impl<'a> Placer<'a> {
                  add or start storage nodes, or request fewer replicas{}",
                 if obstacles.counts.contains_key(&Obstacle::Medium) {
                     "; see `cairn device set --help` to correct a device's medium"
+                } else if obstacles.counts.contains_key(&Obstacle::NotAdmitted) {
+                    "; see `cairn access admit --help`"
                 } else {
                     ""
                 }

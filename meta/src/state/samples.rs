@@ -65,8 +65,14 @@ pub fn state(level: Level, facts: &mut SchemaFacts) -> State {
     fill! { notifications }
     fill! { guest_errors displaced_guests }
     fill! { tcp_takeovers }
+    fill! { upkeep }
     fill! { profile_on_full }
     fill! { twins }
+    fill! { backup_quotas }
+    fill! { sets }
+    fill! { protection }
+    fill! { job_checkpoints overwrites }
+    fill! { store_usage }
     state
 }
 

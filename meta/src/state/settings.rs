@@ -10,8 +10,8 @@ use crate::limits::{
 };
 use crate::state::codec::record;
 use crate::state::events::{Event, EventDetails};
-use crate::state::labels::LabelSchedule;
 use crate::state::profiles::Profile;
+use crate::state::schedules::ClusterSchedule;
 use crate::state::{Outcome, Refusal, State};
 
 record! {
@@ -43,8 +43,8 @@ record! {
         /// While changed default QoS limits are being propagated: the first volume id that may still have the old
         /// defaults.
         pub inherit_from: Option<cairn_proto::ids::VolumeId>,
-        /// Snapshot and backup schedules that select their volumes by label, by schedule name.
-        pub schedules: BTreeMap<String, LabelSchedule>,
+        /// Snapshot and backup schedules that belong to no single volume, by schedule name.
+        pub schedules: BTreeMap<String, ClusterSchedule>,
         /// Health problems that an operator has muted, by (problem code, affected subject such as a node or volume).
         pub mutes: BTreeMap<(String, String), super::mutes::Mute>,
     }

@@ -9,6 +9,9 @@ use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::level::{FEATURE_LEVEL, Level, LevelError};
 
 use crate::state::backups::BackupState;
+use crate::state::backups::CHECKPOINTS_LEVEL;
+use crate::state::backups::quota::BACKUP_SHARES_LEVEL;
+use crate::state::backups::usage::{USAGE_LEVEL, Usage};
 use crate::state::events;
 use crate::state::guest_errors::GUEST_ERRORS_LEVEL;
 use crate::state::guests::ARBITRATION_LEVEL;
@@ -17,7 +20,10 @@ use crate::state::model::State;
 use crate::state::notifications::{NOTIFICATIONS_LEVEL, NotificationState};
 use crate::state::on_full::ON_FULL_LEVEL;
 use crate::state::parts::{PartReader, PartWriter};
+use crate::state::protection::{PROTECTION_LEVEL, Protection};
 use crate::state::recovery::Recovery;
+use crate::state::schedules::SCHEDULE_OPTIONS_LEVEL;
+use crate::state::sets::{SETS_LEVEL, SetState};
 use crate::state::twins::TWINS_LEVEL;
 use crate::state::versions::HISTORY_LEVEL;
 
@@ -134,11 +140,35 @@ impl State {
         if self.feature_level >= ARBITRATION_LEVEL {
             out.map(&self.tcp_takeovers)?;
         }
+        if self.feature_level >= SCHEDULE_OPTIONS_LEVEL {
+            out.map(&self.upkeep.done)?;
+            out.map(&self.upkeep.failed)?;
+            out.map(&self.upkeep.deleted)?;
+        }
         if self.feature_level >= ON_FULL_LEVEL {
             out.record(&self.profile_on_full)?;
         }
+        if self.feature_level >= CHECKPOINTS_LEVEL {
+            out.map(&self.job_checkpoints)?;
+            out.map(&self.overwrites)?;
+        }
+        if self.feature_level >= USAGE_LEVEL {
+            self.store_usage.write(&mut out)?;
+        }
+        if self.feature_level >= BACKUP_SHARES_LEVEL {
+            out.map(&self.backup_quotas)?;
+        }
         if self.feature_level >= TWINS_LEVEL {
             out.record(&self.twins)?;
+        }
+        if self.feature_level >= SETS_LEVEL {
+            out.map(&self.sets.domains)?;
+            out.map(&self.sets.domain_of)?;
+            out.map(&self.sets.open)?;
+            out.map(&self.sets.history)?;
+        }
+        if self.feature_level >= PROTECTION_LEVEL {
+            self.protection.write(&mut out)?;
         }
         out.finish()
     }
@@ -198,11 +228,37 @@ impl State {
         if feature_level >= ARBITRATION_LEVEL {
             state.tcp_takeovers = reader.map()?;
         }
+        if feature_level >= SCHEDULE_OPTIONS_LEVEL {
+            state.upkeep.done = reader.map()?;
+            state.upkeep.failed = reader.map()?;
+            state.upkeep.deleted = reader.map()?;
+        }
         if feature_level >= ON_FULL_LEVEL {
             state.profile_on_full = reader.record()?;
         }
+        if feature_level >= CHECKPOINTS_LEVEL {
+            state.job_checkpoints = reader.map()?;
+            state.overwrites = reader.map()?;
+        }
+        if feature_level >= USAGE_LEVEL {
+            state.store_usage = Usage::read(&mut reader)?;
+        }
+        if feature_level >= BACKUP_SHARES_LEVEL {
+            state.backup_quotas = reader.map()?;
+        }
         if feature_level >= TWINS_LEVEL {
             state.twins = reader.record()?;
+        }
+        if feature_level >= SETS_LEVEL {
+            state.sets = SetState {
+                domains: reader.map()?,
+                domain_of: reader.map()?,
+                open: reader.map()?,
+                history: reader.map()?,
+            };
+        }
+        if feature_level >= PROTECTION_LEVEL {
+            state.protection = Protection::read(&mut reader)?;
         }
         reader.finish()?;
         if let Some(id) = state.groups.keys().find(|id| !state.volumes.contains_key(&id.volume)) {

@@ -4,6 +4,7 @@
 //!    compete for a name, and a name means the same volume for every caller.
 //! 2. Every volume's tenant exists.
 //! 3. No command raises a tenant's usage above its quota. Usage may exceed a quota that was lowered afterwards.
+//!    The snapshots and bookmarks of backups are exempt (rule LK4).
 //!
 //! Used bytes are not in the replicated state. The leader adds them up (`retention/policy.rs`), and records only which
 //! tenants are full.
@@ -264,8 +265,7 @@ impl State {
             return Ok(Outcome::Done);
         }
         if command.create && old.is_some() {
-            let message = format!("tenant `{name}` already exists: change it with `cairn tenant set {name}`");
-            return Err(Refusal::new(Code::NameTaken, message));
+            return Err(tenant_exists(name));
         }
         if command.create && self.tenants.len() >= TENANTS_MAX {
             let message =
@@ -307,6 +307,8 @@ impl State {
             return Err(Refusal::new(Code::TenantInUse, message));
         }
         self.tenants.remove(name);
+        self.backup_quotas.remove(name);
+        self.protection.lock_limits.remove(name);
         self.log_tenant_event(time_ms, name, EventDetails::TenantDeleted);
         Ok(Outcome::Done)
     }
@@ -333,7 +335,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn log_tenant_event(&mut self, time_ms: u64, name: &str, details: EventDetails) {
+    pub(super) fn log_tenant_event(&mut self, time_ms: u64, name: &str, details: EventDetails) {
         let mut event = Event::new(time_ms, details);
         event.tenant = name.to_string();
         self.log_event(event);
@@ -360,6 +362,11 @@ fn quota_advice(tenant: &str, flag: &str) -> String {
 
 fn size(bytes: u128) -> String {
     ByteSize(bytes.try_into().unwrap_or(u64::MAX)).to_string()
+}
+
+pub(super) fn tenant_exists(name: &str) -> Refusal {
+    let message = format!("tenant `{name}` already exists: change it with `cairn tenant set {name}`");
+    Refusal::new(Code::NameTaken, message)
 }
 
 /// Returns the error for an unknown tenant.

@@ -15,6 +15,7 @@ use cairn_proto::limits::{KEK_NAME_BYTES_MAX, WRAPPED_KEY_BYTES_MAX};
 use crate::state::command::{RekeyVolume, SetVolumeKey};
 use crate::state::events::{Event, EventDetails};
 use crate::state::model::{State, Volume, VolumeKey};
+use crate::state::protection::PROTECTION_LEVEL;
 use crate::state::{Outcome, Refusal, is_name};
 
 impl VolumeKey {
@@ -83,16 +84,18 @@ impl State {
     pub(super) fn rekey_volume(&mut self, time_ms: u64, command: &RekeyVolume) -> Result<Outcome, Refusal> {
         // Refuse while a snapshot is locked: the new wrapping cannot be verified here, and may be garbage or need an
         // attacker's key.
-        let (_, known) = self.find(&command.volume)?;
-        known.check_unlocked(
-            "the volume cannot be rekeyed until then. `cairn volume copy` creates a copy with a different key",
-        )?;
+        match self.feature_level >= PROTECTION_LEVEL {
+            true => self.check_may_rekey(command, true)?,
+            false => self.find(&command.volume)?.1.check_unlocked(
+                "the volume cannot be rekeyed until then. `cairn volume copy` creates a copy with a different key",
+            )?,
+        }
         let RekeyVolume { volume, old, new } = command;
         new.check()?;
         if old.is_generated() != new.is_generated() {
             return Err(invalid("rekeying cannot add or remove the encryption key of a volume"));
         }
-        let (id, volume) = self.find_mut(volume)?;
+        let (id, volume) = self.find(volume)?;
         let stored = key_of(volume)?;
         if stored == new {
             return Ok(Outcome::Volume(id, volume.clone()));
@@ -100,12 +103,17 @@ impl State {
         if stored != old {
             return Err(stale(volume));
         }
+        let is_undo = self.is_former_key(id, new);
+        self.keep_former_key(time_ms, id, old, new)?;
+        let (_, volume) = self.find_mut(&command.volume)?;
         volume.key = Some(new.clone());
         volume.revise_urgently();
         let volume = volume.clone();
-        let details = EventDetails::VolumeRekeyed {
-            old_kek: old.kek.clone(),
-            new_kek: new.kek.clone(),
+        let old_kek = old.kek.clone();
+        let new_kek = new.kek.clone();
+        let details = match is_undo {
+            true => EventDetails::RekeyUndone { old_kek, new_kek },
+            false => EventDetails::VolumeRekeyed { old_kek, new_kek },
         };
         self.log_event(Event::new(time_ms, details).of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))

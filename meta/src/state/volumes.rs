@@ -233,9 +233,12 @@ impl State {
         self.volumes[&id].check_not_retained(id)?;
         self.volumes[&id].check_unlocked("until then its volume can be moved to the trash, but not purged")?;
         self.check_may_delete(id, command.force)?;
+        self.start_expiry(time_ms, id);
         self.remove_groups(id);
         let volume = self.volumes.remove(&id).expect("it was just found");
+        self.remove_from_sets(id);
         self.forget_tcp_takeover(id);
+        self.protection.forget_volume(id);
         if volume.trash.is_none() {
             self.names.remove(&volume.name);
         }

@@ -36,6 +36,8 @@ pub(crate) struct Watchlist {
     pub(crate) unconfirmed: Set<VolumeId>,
     /// Volumes with a public snapshot.
     pub(crate) public: Set<VolumeId>,
+    /// Volumes outside the trash.
+    pub(crate) live: Set<VolumeId>,
     /// Volumes with schedules of their own.
     pub(crate) scheduled: Set<VolumeId>,
     /// Volumes with schedules of their own, or with labels that a schedule could select.
@@ -79,6 +81,7 @@ impl Watchlist {
             it.history.snapshots.values().any(|it| it.is_unconfirmed())
         });
         follow(&mut self.public, Volume::has_public);
+        follow(&mut self.live, |it| it.trash.is_none());
         follow(&mut self.scheduled, |it| !it.attributes.schedules.is_empty());
         follow(&mut self.schedulable, |it| {
             !it.attributes.schedules.is_empty() || !it.attributes.labels.is_empty()

@@ -79,7 +79,7 @@ codes! {
     HasClones = "has-clones" / FailedPrecondition,
     /// The chain of origins (clones of clones) would be too long.
     TooDeep = "too-deep" / FailedPrecondition,
-    /// The snapshot is locked, which protects it, its volume and its key from deletion.
+    /// The snapshot is locked, which protects it and its volume, origins, keys and replicas.
     SnapshotLocked = "snapshot-locked" / FailedPrecondition,
     /// The snapshot can't be made public, because its volume is a clone of a private snapshot.
     PrivateOrigin = "private-origin" / FailedPrecondition,
@@ -97,10 +97,14 @@ codes! {
     StoreRefused = "store-refused" / FailedPrecondition,
     /// The backup store's server rejects the mover's credentials or its clock time.
     StoreDenied = "store-denied" / FailedPrecondition,
+    /// The backup store has no space left, or its quota is used up.
+    StoreFull = "store-full" / FailedPrecondition,
     /// The backup store's server is not responding.
     StoreUnreachable = "store-unreachable" / FailedPrecondition,
     /// Another volume has taken over the backup series.
     SeriesTakenOver = "series-taken-over" / FailedPrecondition,
+    /// A take-over of the backup series would stop the backups of a volume that may still exist, and was not confirmed.
+    SeriesInUse = "series-in-use" / FailedPrecondition,
     /// No running mover is configured for the backup store.
     NoMover = "no-mover" / FailedPrecondition,
     /// The job does not exist, or is not assigned to this mover.

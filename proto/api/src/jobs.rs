@@ -1,7 +1,7 @@
 //! Display text and error codes for backup jobs.
 
 use crate::Code;
-use crate::admin::{Job, JobFailure, JobKind, JobState};
+use crate::admin::{Job, JobFailure, JobKind, JobState, StoredBackup};
 
 impl Job {
     /// Returns a human-readable name of the job's subject, such as `volume@backup`.
@@ -15,6 +15,13 @@ impl Job {
     }
 }
 
+impl StoredBackup {
+    /// Returns the name of the volume that made the backup. After a take-over it may differ from that of the series.
+    pub fn made_as(&self) -> &str {
+        self.former_volume.as_deref().unwrap_or(&self.volume)
+    }
+}
+
 impl JobKind {
     /// Returns the job kind as shown to users.
     pub fn as_str(self) -> &'static str {
@@ -25,6 +32,7 @@ impl JobKind {
             JobKind::Delete => "delete",
             JobKind::Verify => "verify",
             JobKind::Sweep => "sweep",
+            JobKind::Expire => "expire",
         }
     }
 }

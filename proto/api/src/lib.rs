@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod checkpoint;
 pub mod client;
 mod code;
 mod convert;
@@ -24,7 +25,9 @@ pub mod load;
 pub mod names;
 mod problem;
 mod program;
+pub mod schedules;
 mod text;
+mod volume_settings;
 
 pub use client::{ClientError, MetaClient};
 pub use code::*;

@@ -47,6 +47,8 @@ pub const IMPAIRMENT_INTERVAL_MIN: std::time::Duration = std::time::Duration::fr
 pub const IMPAIRMENT_INTERVAL_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 /// Maximum size of one gRPC response.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
+/// Maximum size in bytes of the XML of a libvirt domain in a backup.
+pub const DOMAIN_XML_BYTES_MAX: usize = 64 << 10;
 
 /// Shortest interval between load reports of clients and nodes, used in small clusters.
 pub const LOAD_INTERVAL_MIN: std::time::Duration = std::time::Duration::from_secs(2);
@@ -59,8 +61,9 @@ pub const LOAD_PATHS_MAX: usize = 8;
 /// Maximum number of volumes for which a load report lists their share of one device's load.
 pub const LOAD_SHARES_MAX: usize = 5;
 
-/// Maximum number of backup jobs that one mover (backup worker process) runs concurrently.
-pub const JOBS_PER_MOVER_MAX: usize = 4;
+/// Maximum number of jobs that one mover (backup worker process) runs concurrently in one store, reserved slots
+/// included.
+pub const JOBS_PER_STORE_MAX: usize = 10;
 /// Maximum number of backup stores per mover (backup worker process), and per cluster.
 pub const STORES_MAX: usize = 16;
 /// Maximum length of a backup store's name.
@@ -77,3 +80,5 @@ pub const PATH_FAILURES_MAX: usize = 128;
 pub const DISKS_PER_DEVICE_MAX: usize = 8;
 /// Maximum number of warnings that are reported for one disk.
 pub const DISK_WARNINGS_MAX: usize = 8;
+/// Maximum number of series whose sizes a mover reports in one request.
+pub const USAGE_SERIES_MAX: usize = 64;

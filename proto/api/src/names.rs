@@ -2,10 +2,14 @@
 
 /// Name used in place of a volume name for backups of the cluster's metadata. No volume can have this name.
 pub const METADATA: &str = "_metadata";
+/// Name used in place of a series id for damage to the key objects or the marker of a backup store.
+pub const KEY_DAMAGE: &str = "key";
 /// Suffix of a volume's name until its restore from a backup is complete.
 pub const RESTORING: &str = ".restoring";
 /// Reserved backup name that refers to the newest backup of a volume.
 pub const LATEST: &str = "latest";
+/// Key and value of the label which says that a volume needs no scheduled backups.
+pub const NO_BACKUP_LABEL: (&str, &str) = ("cairn/backup", "none");
 
 /// Returns the full name for a new or renamed volume: `tenant/name`, unless `name` already contains a `/` or `tenant`
 /// is empty.

@@ -115,6 +115,13 @@ pub enum Output {
     Grown(VolumeId, u64),
     /// The leader has carried out the order with this number, or has refused it.
     OrderEnded(usize, Result<(), cairn_meta::state::Refusal>),
+    /// A mover has done the work of a job, in a seed about the calendar or about sets.
+    JobDone {
+        /// The job as the leader has assigned it.
+        job: Box<cairn_api::internal::MoverJob>,
+        /// Bytes that a backup could not read.
+        lost_bytes: u64,
+    },
     /// A node can't use its device: its process ends.
     Unusable(String),
     /// A device has accepted a capability from another key than its owner's.

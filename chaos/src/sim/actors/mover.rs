@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_api::Code;
-use cairn_api::admin::JobFailure;
+use cairn_api::admin::{JobFailure, JobKind, JobResult};
 use cairn_api::internal::{AttendRequest, FinishJobRequest, MoverJob};
 use cairn_proto::time::{Time, earliest};
 use cairn_testkit::rng::Rng;
 
-use super::{Ctx, Input};
+use super::{Ctx, Input, Output};
+use crate::sim::calendar;
 use crate::sim::caller::{Caller, Ended};
 use crate::sim::msg::{Answer, Msg, Request};
 use crate::sim::network::Delivery;
@@ -19,7 +20,11 @@ use crate::sim::network::Delivery;
 pub const STORE: &str = "store";
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const JOB_DURATION: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(25));
+/// Longest duration of a job in a seed about the calendar, whose days last only seconds.
+const CALENDAR_JOB_DURATION: Duration = Duration::from_secs(3);
 const FAILURE_PERMILLE: u32 = 150;
+/// Share of the backups of a seed about the calendar that lack a block.
+const INCOMPLETE_PERMILLE: u32 = 300;
 
 /// A simulated mover process.
 pub struct MoverActor {
@@ -76,7 +81,7 @@ impl MoverActor {
     }
 
     /// Returns the result of a finished job if there is one, or else the periodic report.
-    fn next_request(&mut self, ctx: &Ctx<'_>) -> Request {
+    fn next_request(&mut self, ctx: &mut Ctx<'_>) -> Request {
         let finished = self.jobs.iter().find(|(_, (_, done_at))| *done_at <= ctx.now);
         let Some((job, _)) = finished.map(|(id, _)| *id).and_then(|id| self.jobs.remove(&id)) else {
             return Request::MoverReport(AttendRequest {
@@ -88,8 +93,24 @@ impl MoverActor {
             });
         };
         let has_failed = ctx.world < self.fails_until && self.rng.permille(FAILURE_PERMILLE);
+        let mut result = JobResult::default();
+        if job.schedule == calendar::BACKUPS && !has_failed {
+            let may_lose = ctx.world < self.fails_until && job.kind() == JobKind::Backup;
+            result.lost_bytes = u64::from(may_lose && self.rng.permille(INCOMPLETE_PERMILLE));
+            ctx.out.push(Output::JobDone {
+                job: Box::new(job.clone()),
+                lost_bytes: result.lost_bytes,
+            });
+        }
+        if job.schedule == crate::sim::sets::SCHEDULE && !has_failed {
+            ctx.out.push(Output::JobDone {
+                job: Box::new(job.clone()),
+                lost_bytes: 0,
+            });
+        }
         Request::FinishJob(Box::new(FinishJobRequest {
             mover: self.id,
+            result: Some(result).filter(|it| it.lost_bytes > 0),
             id: job.id,
             failure: has_failed.then(|| JobFailure::new(Code::StoreUnreachable, "injected".to_string())),
             store_id: STORE.to_string(),
@@ -105,7 +126,11 @@ impl MoverActor {
         let Some(Answer::Jobs(leased)) = answer else { return };
         self.jobs.retain(|id, _| leased.iter().any(|job| job.id == *id));
         for job in leased {
-            let done_at = ctx.now + self.rng.span(JOB_DURATION.0, JOB_DURATION.1);
+            let longest = match job.schedule == calendar::BACKUPS {
+                true => CALENDAR_JOB_DURATION,
+                false => JOB_DURATION.1,
+            };
+            let done_at = ctx.now + self.rng.span(JOB_DURATION.0, longest);
             self.jobs.entry(job.id).or_insert((job, done_at));
         }
     }

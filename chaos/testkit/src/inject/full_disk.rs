@@ -103,6 +103,13 @@ impl FullDisk {
         self.backing.path()
     }
 
+    /// Blocks all calls, as an unreachable file server does, until the result is dropped. No other method may be called
+    /// in the meantime.
+    #[must_use]
+    pub fn hang(&self) -> impl Sized + '_ {
+        lock(&self.state)
+    }
+
     /// Ends any shortage, lets `steps` steps succeed, and begins `shortage` at the next one.
     pub fn run_out_after(&self, steps: u32, shortage: Shortage) {
         let mut state = lock(&self.state);

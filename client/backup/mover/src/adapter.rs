@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use bytes::Bytes;
 use cairn_api::admin::VolumeSelector;
 use cairn_api::{Code, MetaClient, admin};
-use cairn_backup::{Error, ErrorKind, Extents, Sink, Source, Uuid, async_trait};
+use cairn_backup::{Error, ErrorKind, Extents, Source, Uuid, async_trait};
 use cairn_client::driver::OpenError;
 use cairn_client::volume::api::VolumeError;
 use cairn_client::{Changes, Volume};
@@ -70,12 +70,21 @@ impl<'a> VolumeAdapter<'a> {
             }
             Ok(Err(error)) => (Code::JobFailed, error.to_string()),
             Err(_) => (
-                Code::JobFailed,
+                Code::Timeout,
                 "too few replicas of the volume are responding: run `cairn status` to see which devices are down"
                     .to_string(),
             ),
         };
         Err(self.fail(JobError::new(code, format!("`{}`: {why}", self.volume.name()))))
+    }
+
+    pub(crate) async fn write(&self, offset: u64, data: Bytes) -> Result<(), Error> {
+        self.with_timeout(self.volume.write(offset, data)).await
+    }
+
+    pub(crate) async fn write_zeroes(&self, range: Range<u64>) -> Result<(), Error> {
+        self.with_timeout(self.volume.write_zeroes(range.start, range.end - range.start, true))
+            .await
     }
 
     async fn name_of(&self, snapshot: Uuid) -> Result<Option<String>, JobError> {
@@ -148,12 +157,5 @@ impl Source for VolumeAdapter<'_> {
             }
         };
         self.with_timeout(read).await
-    }
-}
-
-#[async_trait]
-impl Sink for VolumeAdapter<'_> {
-    async fn write(&self, offset: u64, data: Bytes) -> Result<(), Error> {
-        self.with_timeout(self.volume.write(offset, data)).await
     }
 }

@@ -6,20 +6,30 @@ use cairn_api::admin::VolumeSelector;
 use cairn_api::internal::FinishJobRequest;
 use cairn_api::{Code, admin};
 use cairn_backup::{
-    BackupOutcome, BackupRequest, ErrorKind, Group, Label, Owner, Retention, SeriesId, Source as _, Store, Uuid,
-    VolumeInfo,
+    BackupOutcome, BackupRequest, ErrorKind, Group, Label, Owner, SeriesId, Source as _, Store, Uuid, VolumeInfo,
 };
 use cairn_client::Volume;
 use cairn_proto::ids::{Layer, VolumeId};
 
 use crate::adapter::{VolumeAdapter, snapshots_of};
+use crate::evidence::require_full_backup;
 use crate::job::Job;
 use crate::job_error::JobError;
 use crate::limits::CLOSE_BOUND;
-use crate::maintenance::{add_damage, append_note, catalog_of, confirm, parse, series_of, with_last_run};
-use crate::restore::settings_of;
+use crate::maintenance::{append_note, catalog_of, confirm, parse, series_of, with_last_run};
+use crate::settings;
 
 pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<(), JobError> {
+    if job.order.take_back {
+        let owner = owner_of(job, job.order.volume_id);
+        store.take_back(series_of(&job.order)?, &owner).await?;
+    }
+    job.mover
+        .stores
+        .get(&job.order.store)?
+        .remote
+        .fill_reserve(store)
+        .await?;
     let done = match job.order.volume_id {
         0 => back_up_metadata(job, store).await?,
         _ => back_up_volume(job, store, report).await?,
@@ -55,7 +65,7 @@ async fn back_up_volume(job: &Job, store: &Store, report: &mut FinishJobRequest)
     let info = VolumeInfo {
         size_bytes: snapshot.size_bytes,
         encrypted: volume.key.is_some(),
-        settings: settings_of(&volume),
+        settings: settings::to_entries(job, Some(&volume)).await?,
     };
     let mut request = request(job, parse(&snapshot.id)?, snapshot.taken_unix_ms, info)?;
     if let Some(id) = &snapshot.consistency_group_id {
@@ -64,6 +74,7 @@ async fn back_up_volume(job: &Job, store: &Store, report: &mut FinishJobRequest)
             volumes: order.group_volumes,
         });
     }
+    crate::sets::add_to_request(order, &mut request, report)?;
     let done = {
         let disk = VolumeAdapter::new(meta, &opened);
         store
@@ -80,7 +91,7 @@ async fn back_up_metadata(job: &Job, store: &Store) -> Result<BackupOutcome, Job
     let info = VolumeInfo {
         size_bytes: file.len() as u64,
         encrypted: false,
-        settings: Default::default(),
+        settings: settings::to_entries(job, None).await?,
     };
     // Each attempt reads a different metadata state, so use a random snapshot id to keep it from resuming the previous
     // attempt (BK7).
@@ -112,16 +123,14 @@ fn request(job: &Job, snapshot: Uuid, taken_unix_ms: u64, volume: VolumeInfo) ->
             false => series_of(order)?,
         },
         owner,
-        retention: (order.keep > 0).then_some(Retention {
-            keep: order.keep,
-            protect_group: None,
-        }),
+        retention: crate::expiry::retention_of(order),
         label: Label {
             name: order.backup.clone(),
             taken_unix_ms,
             snapshot,
             schedule,
             group: None,
+            set: None,
         },
         volume,
         full: order.full,
@@ -168,7 +177,7 @@ pub(crate) async fn compare(job: &Job, store: &Store, report: &mut FinishJobRequ
     }
     let message =
         format!("backup {volume}@{name} differs from the volume ({differing}): create a new backup with --full");
-    add_damage(&mut report.damage, catalog.series, volume, &message);
+    require_full_backup(report, catalog.series, volume, &message);
     Err(JobError::new(Code::BackupDamaged, message))
 }
 

@@ -19,8 +19,7 @@ impl JobError {
         }
     }
 
-    /// Returns whether the failure is transient, so that the job should be retried. Store errors are not, because store
-    /// requests have already been retried.
+    /// Returns whether the failure is a transient one of the cluster. `Retries` decides about failures of the store.
     pub(crate) fn is_retryable(&self) -> bool {
         matches!(
             self.code,
@@ -73,6 +72,7 @@ impl From<Error> for JobError {
             ErrorKind::Refused => Code::StoreRefused,
             ErrorKind::StoreMissing => Code::StoreMissing,
             ErrorKind::StoreBehind => Code::StoreBehind,
+            ErrorKind::StoreFull => Code::StoreFull,
             ErrorKind::WrongKek => Code::KeyUnavailable,
             ErrorKind::NewerFormat => Code::StoreFormat,
             ErrorKind::TakenOver => Code::SeriesTakenOver,

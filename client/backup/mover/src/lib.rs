@@ -4,10 +4,10 @@
 //! Invariants:
 //!
 //! 1. The mover keeps no state on disk. A job may stop at any point, run twice, or run concurrently with its successor
-//!    (BK2).
-//! 2. The mover never creates or deletes a snapshot, and writes only to volumes that it has created itself.
+//!    (BK2). The successor continues from the checkpoint that the leader has stored (JC1).
+//! 2. The mover never creates or deletes a snapshot, and writes only to the targets of open restore jobs.
 //! 3. A restore is an import: the leader gives the new volume its name once all data is durable, and otherwise deletes
-//!    it.
+//!    it. It rolls an existing volume back instead (JC4).
 //!
 //! Reading order: `scheduler` (main loop), `job` (retries and the final report), `backup`, `restore`, `maintenance`
 //! (jobs that need only the store), `adapter` (access to snapshots and volumes), `stores`.
@@ -20,18 +20,28 @@
 
 mod adapter;
 mod backup;
+mod checkpoint;
+mod evidence;
+mod expiry;
 mod job;
 mod job_error;
 mod limits;
 mod maintenance;
 mod restore;
+mod retry;
 mod scheduler;
+mod sets;
+mod settings;
+mod space;
 mod stores;
+mod target;
 
 use std::time::Duration;
 
 use cairn_api::MetaClient;
 use cairn_client::keys::Keks;
+pub use checkpoint::Checkpoints;
+pub use evidence::record_findings;
 pub use maintenance::{sweep, to_stored_backups, verify};
 pub use stores::Stores;
 

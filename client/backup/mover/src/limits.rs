@@ -9,8 +9,25 @@ pub(crate) const CALL_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum time that a backup worker waits at shutdown for its jobs to exit, and again for the metadata leader to
 /// acknowledge the shutdown.
 pub(crate) const LEAVE_BOUND: Duration = Duration::from_secs(2);
-/// Maximum number of attempts of a job after transient failures, such as unreachable metadata servers or a conflict
-/// with another mover.
+/// Time for which a restore that has begun is retried without progress.
+pub(crate) const RESTORE_PATIENCE: Duration = Duration::from_secs(86_400);
+/// Time for which any other job that has begun is retried without progress. Its failure discards less work, and later
+/// jobs of its series wait for it.
+pub(crate) const JOB_PATIENCE: Duration = Duration::from_secs(3600);
+/// Time for which a job that has not begun is retried.
+pub(crate) const START_PATIENCE: Duration = Duration::from_secs(600);
+/// Interval at which a job checks whether a checkpoint is due.
+pub(crate) const CHECKPOINT_POLL: Duration = Duration::from_millis(50);
+/// Time after which a job stores a checkpoint, however little it has done since the last one.
+pub(crate) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
+/// A fast job also stores a checkpoint after each of this many equal parts of its bytes.
+pub(crate) const CHECKPOINT_PARTS: u64 = 128;
+/// Minimum size in bytes of such a part.
+pub(crate) const CHECKPOINT_PART_BYTES_MIN: u64 = 8 << 20;
+/// Maximum number of ranges that a restore clears at the same time.
+pub(crate) const CLEARS_AT_ONCE: usize = 16;
+/// Maximum number of attempts of a job that has not begun, after transient failures such as unreachable metadata
+/// servers or a conflict with another mover.
 pub(crate) const ATTEMPTS_MAX: u32 = 15;
 /// Linear backoff step: the delay between a job's attempts grows by this amount each time.
 pub(crate) const ATTEMPT_PAUSE: Duration = Duration::from_secs(2);
@@ -20,8 +37,8 @@ pub(crate) const IO_BOUND: Duration = Duration::from_secs(900);
 pub(crate) const CLOSE_BOUND: Duration = Duration::from_secs(10);
 /// Number of recent progress reports from which a job's rate and remaining time are estimated.
 pub(crate) const RATE_SAMPLES_MAX: usize = 30;
-/// Maximum number of requests to list backups that the mover serves concurrently. The metadata leader resends any
-/// excess requests later.
+/// Maximum number of requests to list the backups of one store that the mover serves concurrently. The metadata leader
+/// resends any excess requests later.
 pub(crate) const QUERIES_MAX: usize = 16;
 /// Soft limit on the number of backups in one page of a backup listing. Once it is reached, the backups of further
 /// volumes go to the next page.
@@ -33,3 +50,11 @@ pub(crate) const PAGE_TIME: Duration = Duration::from_secs(2);
 pub(crate) const QUERY_BOUND: Duration = Duration::from_secs(20);
 /// Number of volumes whose backups are processed concurrently when a store is listed or garbage-collected.
 pub(crate) const SERIES_AT_ONCE: usize = 8;
+/// Maximum number of series whose settings one page of a list contains. The settings of one may take about 50 KiB.
+pub(crate) const PAGE_SETTINGS: usize = 16;
+/// Lowest feature level at which the leader stores the checkpoints of jobs.
+pub(crate) const CHECKPOINTS_LEVEL: cairn_proto::level::Level = cairn_proto::level::Level(2);
+/// Maximum number of attempts to record damage in a catalog while other jobs supersede that change.
+pub(crate) const RECORD_ATTEMPTS_MAX: u32 = 3;
+/// Time after which a sweep drops the checkpoint of an unfinished backup that no job has resumed.
+pub(crate) const CHECKPOINT_KEPT: Duration = Duration::from_secs(7 * 86_400);

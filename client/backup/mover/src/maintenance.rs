@@ -6,15 +6,20 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::time::Instant;
 
+use cairn_api::MetaClient;
 use cairn_api::admin::StoredBackup;
 use cairn_api::internal::{AnswerQueryRequest, CatalogQuery, FinishJobRequest, KnownSeries, MoverJob, SeriesDamage};
 use cairn_api::limits::DAMAGED_SERIES_MAX;
-use cairn_backup::{Backup, Catalog, Damage, Error, ErrorKind, Progress, Result, Series, SeriesId, Store};
+use cairn_backup::{Backup, Catalog, Error, ErrorKind, Progress, Result, Series, SeriesId, Store};
 use cairn_stores::Remote;
 use futures_util::{StreamExt as _, stream};
 
+use crate::checkpoint::Checkpoints;
+use crate::evidence::record_damage;
 use crate::job_error::truncate;
-use crate::limits::{PAGE_BACKUPS, PAGE_TIME, SERIES_AT_ONCE};
+use crate::limits::{PAGE_BACKUPS, PAGE_SETTINGS, PAGE_TIME, SERIES_AT_ONCE};
+use crate::settings;
+use crate::space::SweepPolicy;
 
 /// Converts the complete backups of `catalog` to API messages. `store` is the configured name of their store.
 pub fn to_stored_backups(store: &str, catalog: &Catalog) -> Vec<StoredBackup> {
@@ -33,7 +38,14 @@ pub fn to_stored_backups(store: &str, catalog: &Catalog) -> Vec<StoredBackup> {
         lost_bytes: backup.lost_bytes,
         damaged: backup.damaged,
         written_by: backup.written_by.clone(),
+        former_volume: catalog.former_owner_of(backup).map(|it| it.name.clone()),
+        former_cluster_id: catalog.former_owner_of(backup).map(|it| it.cluster.to_string()),
+        foreign: false,
+        settings: None,
         schedule: backup.label.schedule.clone(),
+        set: backup.label.set.clone(),
+        domain: None,
+        consistency_group_volumes: backup.label.group.map_or(0, |group| group.volumes),
         consistency_group_id: backup.label.group.as_ref().map(|group| group.id.to_string()),
     };
     catalog.backups.iter().map(entry).collect()
@@ -49,6 +61,7 @@ pub(crate) async fn list(store: &Store, query: &CatalogQuery) -> Result<AnswerQu
     ids.sort_by_cached_key(ToString::to_string);
     ids.dedup();
     let mut response = AnswerQueryRequest::default();
+    let mut settings_count = 0;
     let began = Instant::now();
     let last = ids.last().copied();
     let series = |id: SeriesId| Series {
@@ -60,14 +73,26 @@ pub(crate) async fn list(store: &Store, query: &CatalogQuery) -> Result<AnswerQu
         .buffered(SERIES_AT_ONCE);
     while let Some((id, catalog)) = catalogs.next().await {
         match catalog {
-            Ok(Some(it)) if query.volume.is_empty() || it.owner.name == query.volume => {
-                response.backups.extend(to_stored_backups(&query.store, &it))
+            Ok(Some(it)) if query.volume.is_empty() || it.has_name(&query.volume) => {
+                let mut backups = to_stored_backups(&query.store, &it);
+                if query.settings
+                    && let Some((listed, newest)) = backups.last_mut().zip(it.backups.last())
+                {
+                    listed.settings = settings::read(store, &query.store, &it, newest).await?;
+                    settings_count += 1;
+                }
+                crate::sets::add_domain(store, &it, &query.domain_of, &mut backups).await?;
+                response.backups.extend(backups);
             }
             Ok(_) => {}
             Err(error) if is_series_error(&error) => add_damage(&mut response.damage, id, "", &error),
             Err(error) => return Err(error),
         }
-        if Some(id) != last && (response.backups.len() >= PAGE_BACKUPS || began.elapsed() >= PAGE_TIME) {
+        if Some(id) != last
+            && (response.backups.len() >= PAGE_BACKUPS
+                || settings_count >= PAGE_SETTINGS
+                || began.elapsed() >= PAGE_TIME)
+        {
             response.next = Some(id.to_string());
             break;
         }
@@ -76,6 +101,14 @@ pub(crate) async fn list(store: &Store, query: &CatalogQuery) -> Result<AnswerQu
 }
 
 pub(crate) async fn delete(store: &Store, order: &MoverJob, report: &mut FinishJobRequest) -> Result<()> {
+    if order.backup.is_empty() {
+        let catalog = store.delete_until(series_of(order)?, order.created_unix_ms).await?;
+        confirm(report, &catalog);
+        if !catalog.backups.is_empty() {
+            append_note(report, "the backups that are newer than the request were kept");
+        }
+        return Ok(());
+    }
     match store
         .delete(series_of(order)?, std::slice::from_ref(&order.backup))
         .await
@@ -88,8 +121,13 @@ pub(crate) async fn delete(store: &Store, order: &MoverJob, report: &mut FinishJ
 
 /// Returns the volumes whose backups a maintenance job must process, each as a `Series` with the volume's name if the
 /// cluster knows it. A store-wide job also includes those in `known`, the cluster's own list, so that it detects
-/// backups that have vanished from the store (BK9).
-async fn targets<'a>(store: &Store, order: &MoverJob, known: &'a [KnownSeries]) -> Result<Vec<(Series, &'a str)>> {
+/// backups that have vanished from the store (BK9). Omits the series that an earlier attempt has completed.
+async fn targets<'a>(
+    store: &Store,
+    order: &MoverJob,
+    known: &'a [KnownSeries],
+    checkpoints: &Checkpoints,
+) -> Result<Vec<(Series, &'a str)>> {
     let listed = select(store, &order.series).await?.into_iter();
     let mut all = BTreeMap::from_iter(listed.map(|id| (id, (with_last_run(order, id), ""))));
     for it in known {
@@ -99,6 +137,8 @@ async fn targets<'a>(store: &Store, order: &MoverJob, known: &'a [KnownSeries]) 
             all.insert(id, (Series { id, confirmed }, it.volume.as_str()));
         }
     }
+    let finished = checkpoints.finished_series();
+    all.retain(|id, _| Some(*id) > finished);
     Ok(all.into_values().collect())
 }
 
@@ -112,11 +152,12 @@ pub async fn verify(
     order: &MoverJob,
     known: &[KnownSeries],
     progress: &Progress,
+    checkpoints: &Checkpoints,
     report: &mut FinishJobRequest,
 ) -> Result<()> {
     let name = Some(order.backup.as_str()).filter(|name| !name.is_empty());
     let mut verdict = Ok(());
-    for (series, volume) in targets(store, order, known).await? {
+    for (series, volume) in targets(store, order, known, checkpoints).await? {
         let checked = async {
             let catalog = match catalog_of(store, series).await {
                 Err(error) if error.kind == ErrorKind::NotFound && order.series.is_empty() => return Ok(Ok(())),
@@ -127,30 +168,57 @@ pub async fn verify(
             result.store_bytes += found.read_bytes;
             result.lost_bytes += found.lost_bytes;
             record_damage(store, series, &found.damage, report).await;
+            if name.is_none()
+                && found.damage.is_empty()
+                && let Err(error) = store.clear_damage(series, &catalog).await
+            {
+                append_note(
+                    report,
+                    format_args!("can't mark the backups of {} as intact: {error}", series.id),
+                );
+            }
             Ok(found.check())
         };
         let checked = checked.await;
         verdict = verdict.and(checked.or_else(|error| skip_series_error(series.id, volume, error, report))?);
+        checkpoints.finish_series(series.id, report, &verdict);
     }
     verdict
 }
 
-/// Garbage-collects the store: deletes objects that no backup has needed within the store's `grace` period. First, if
-/// due, extends the S3 Object Lock retention that protects the needed objects from deletion (BK15).
+/// Garbage-collects the store: deletes objects that no backup has needed within the grace period of `order`, or else
+/// of the store. `meta` is the cluster, if any, that knows which jobs are still running. First, if due, extends the S3
+/// Object Lock retention that protects the needed objects from deletion (BK15).
 ///
 /// # Errors
 /// As for [`verify`].
 pub async fn sweep(
     store: &Store,
     remote: &Remote,
+    meta: Option<&MetaClient>,
     order: &MoverJob,
     known: &[KnownSeries],
+    checkpoints: &Checkpoints,
     report: &mut FinishJobRequest,
 ) -> Result<()> {
+    let policy = SweepPolicy::new(remote, order, meta)?;
+    if let Some(grace_ms) = order.grace_ms.filter(|_| checkpoints.finished_series().is_none()) {
+        append_note(report, format_args!("the grace period was {} s", grace_ms / 1000));
+    }
     // Extend the locks first, because this must happen even if the credentials do not allow deletion.
-    let mut verdict = remote.maintain(store).await;
-    let one = |(series, volume)| async move { (series, volume, store.sweep(series, remote.settings().grace).await) };
-    for some in targets(store, order, known).await?.chunks(SERIES_AT_ONCE) {
+    let mut verdict = match checkpoints.finished_series() {
+        Some(_) => Ok(()),
+        None => remote.maintain(store).await,
+    };
+    // An outage ends the attempt. The checkpoint must not record it as the job's result.
+    if verdict
+        .as_ref()
+        .is_err_and(|error| matches!(error.kind, ErrorKind::Unreachable | ErrorKind::StoreMissing))
+    {
+        return verdict;
+    }
+    let one = |(series, volume)| async move { (series, volume, policy.sweep(store, series).await) };
+    for some in targets(store, order, known, checkpoints).await?.chunks(SERIES_AT_ONCE) {
         for (series, volume, swept) in futures_util::future::join_all(some.iter().copied().map(one)).await {
             match swept {
                 Ok(swept) => {
@@ -165,6 +233,7 @@ pub async fn sweep(
                 }
                 Err(error) => verdict = verdict.and(skip_series_error(series.id, volume, error, report)?),
             }
+            checkpoints.finish_series(series.id, report, &verdict);
         }
     }
     verdict
@@ -196,30 +265,13 @@ fn skip_series_error(
     Ok(Err(error))
 }
 
-async fn record_damage(store: &Store, series: Series, damage: &[Damage], report: &mut FinishJobRequest) {
-    let Some(first) = damage.first() else { return };
-    let volume = store
-        .catalog(series)
-        .await
-        .ok()
-        .flatten()
-        .map(|it| it.owner.name)
-        .unwrap_or_default();
-    add_damage(&mut report.damage, series.id, &volume, first);
-    if let Err(error) = store.record_damage(series, damage).await {
-        append_note(
-            report,
-            format_args!("can't record the damage in the store, so back up `{volume}` with --full: {error}"),
-        );
-    }
-}
-
 pub(crate) fn add_damage(all: &mut Vec<SeriesDamage>, series: SeriesId, volume: &str, what: impl Display) {
     if all.len() < DAMAGED_SERIES_MAX {
         all.push(SeriesDamage {
             series: series.to_string(),
             volume: volume.to_string(),
             message: truncate(what.to_string()),
+            needs_full_backup: false,
         });
     }
 }

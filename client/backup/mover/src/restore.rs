@@ -1,5 +1,5 @@
 //! Restore jobs. A restore imports the backup into a new volume `NAME.restoring`, which the metadata leader renames on
-//! success and deletes on failure.
+//! success and deletes on failure. `target` has the restores that continue in an existing volume.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +7,7 @@ use cairn_api::admin::VolumeSelector;
 use cairn_api::internal::FinishJobRequest;
 use cairn_api::names::RESTORING;
 use cairn_api::{Code, MetaClient, admin};
+use cairn_backup::{Backup, Label, Sink as _};
 use cairn_backup::{Source as _, Store, VolumeInfo};
 use cairn_client::Volume;
 use cairn_proto::limits::SECTOR_BYTES;
@@ -16,24 +17,67 @@ use crate::backup::owner_of;
 use crate::job::Job;
 use crate::job_error::JobError;
 use crate::maintenance::{append_note, catalog_of, confirm, series_of};
+use crate::settings;
+use crate::target::{self, Target, TargetSink};
 
-/// Restores a backup into a new volume. Also sends the job's final report while the volume is still attached, because
+/// Restores a backup. Also sends the job's final report while the volume is still attached, because at feature level 1
 /// the metadata leader deletes an unfinished import whose client has detached.
 pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<(), JobError> {
     let meta = &job.mover.meta;
     let options = job.order.restore.clone().unwrap_or_default();
     let series = series_of(&job.order)?;
     let catalog = catalog_of(store, series).await?;
-    let mut reader = store
-        .reader(series.id, catalog.find(&job.order.backup)?, options.skip_damaged)
-        .await?;
-    let created = create(job, reader.volume(), &options, report).await?;
-    let volume = begin_import(job, &created).await?;
-    let disk = VolumeAdapter::new(meta, &volume);
+    let backup = match (catalog.find(&job.order.backup), job.progress.cursor().restored_run()) {
+        (Ok(backup), _) => backup.clone(),
+        // Retention has dropped the backup since the restore began. Its objects stay for the grace period (BK10).
+        (Err(_), Some(run)) => Backup {
+            run,
+            label: Label {
+                name: job.order.backup.clone(),
+                ..Label::default()
+            },
+            ..Backup::default()
+        },
+        (Err(error), None) => return Err(error.into()),
+    };
+    let mut reader = store.reader(series.id, &backup, options.skip_damaged).await?;
+    let target = match target::claim(job, reader.volume(), &options).await? {
+        Some(target) => target,
+        None => {
+            *report = FinishJobRequest {
+                result: None,
+                ..report.clone()
+            };
+            let created = create(job, reader.volume(), &options, report).await?;
+            Target {
+                volume: begin_import(job, &created).await?,
+                is_new: true,
+                undo_snapshot: None,
+            }
+        }
+    };
+    let volume_id = target.volume.id().0.0;
+    if volume_id != job.checkpoints.volume_id() {
+        job.checkpoints.begin_volume(volume_id, report, &job.progress);
+    }
+    let disk = VolumeAdapter::new(meta, &target.volume);
+    let sink = TargetSink {
+        disk: &disk,
+        target: &target,
+    };
     let restored = reader
-        .restore(&disk, &job.progress)
+        .restore(&sink, &job.progress)
         .await
         .map_err(|error| disk.root_cause(error))?;
+    if let Some(snapshot) = &target.undo_snapshot {
+        let excess = reader.volume().size_bytes..target.volume.size().0;
+        sink.clear(&[excess]).await.map_err(|error| disk.root_cause(error))?;
+        let name = target.volume.name();
+        append_note(
+            report,
+            format_args!("to undo this within a day, run `cairn snapshot rollback {name}@{snapshot}`"),
+        );
+    }
     let result = report.result.get_or_insert_default();
     (result.volume_bytes, result.lost_bytes) = (restored.written_bytes, restored.zeroed.bytes);
     result.store_bytes = job.progress.get().transferred_bytes;
@@ -43,21 +87,20 @@ pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest)
             format_args!("unrecoverable data was replaced with zeroes: {}", restored.zeroed),
         );
     }
+    if !options.in_place {
+        settings::restore(job, store, &catalog, &backup, volume_id, report).await?;
+    }
     if options.take_over {
-        confirm(
-            report,
-            &store.take_over(series, &owner_of(job, created.id), None).await?,
-        );
+        confirm(report, &store.take_over(series, &owner_of(job, volume_id), None).await?);
     }
     job.send(&FinishJobRequest {
-        restored_volume_id: created.id,
+        restored_volume_id: volume_id,
         ..report.clone()
     })
     .await
 }
 
-/// Returns the volume settings that a backup stores for its restore. Labels and backup schedules are omitted, so that a
-/// copy created by a test restore does not get backed up itself.
+/// Returns the manifest entries from which every restore creates its volume: placement, sharing and encryption.
 pub(crate) fn settings_of(volume: &admin::Volume) -> BTreeMap<String, String> {
     let all = [
         ("replicas", volume.replicas.to_string()),
@@ -136,7 +179,7 @@ async fn delete_leftover(meta: &MetaClient, name: &str) -> Result<(), JobError> 
 }
 
 /// Opens the new volume and marks it as being imported. From then on no guest can use it, and the leader deletes it if
-/// this client goes away.
+/// the job fails.
 async fn begin_import(job: &Job, created: &admin::Volume) -> Result<Volume, JobError> {
     let meta = &job.mover.meta;
     let update = admin::UpdateVolumeRequest {

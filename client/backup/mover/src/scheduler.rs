@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::Mutex;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use cairn_api::limits::JOBS_PER_MOVER_MAX;
+use cairn_api::limits::JOBS_PER_STORE_MAX;
 use cairn_api::{Code, admin, internal};
 use cairn_backup::Progress;
 use tokio::sync::oneshot;
@@ -16,6 +17,8 @@ use tokio::time::{sleep, timeout};
 use crate::job::Job;
 use crate::job_error::JobError;
 use crate::limits::{CALL_INTERVAL_MIN, CALL_PAUSE, LEAVE_BOUND, QUERIES_MAX, QUERY_BOUND, RATE_SAMPLES_MAX};
+use crate::retry::Retries;
+use crate::stores::lock;
 use crate::{Mover, maintenance};
 
 impl Mover {
@@ -66,14 +69,21 @@ struct JobScheduler {
     id: u64,
     /// Jobs by id. A stopped job stays listed until its thread has exited, so that it never runs twice in one process.
     jobs: BTreeMap<u64, RunningJob>,
-    queries: BTreeMap<u64, JoinHandle<()>>,
+    queries: BTreeMap<u64, RunningQuery>,
+}
+
+struct RunningQuery {
+    store: String,
+    thread: JoinHandle<()>,
 }
 
 struct RunningJob {
+    store: String,
     thread: JoinHandle<()>,
     /// Cancellation handle: dropping this sender stops the job.
     cancel: Option<oneshot::Sender<Infallible>>,
     progress: Arc<Progress>,
+    retries: Arc<Mutex<Retries>>,
     /// Recent progress samples for computing rates: time, bytes done, and bytes transferred.
     samples: VecDeque<(Instant, u64, u64)>,
 }
@@ -107,7 +117,7 @@ impl JobScheduler {
     /// 3. The response arrives and starts the job again.
     fn build_report(&mut self) -> internal::AttendRequest {
         self.jobs.retain(|_, job| !job.thread.is_finished());
-        self.queries.retain(|_, thread| !thread.is_finished());
+        self.queries.retain(|_, query| !query.thread.is_finished());
         metrics::gauge!("cairn_mover_jobs").set(self.jobs.len() as f64);
         self.mover.stores.count_traffic();
         internal::AttendRequest {
@@ -117,6 +127,7 @@ impl JobScheduler {
             jobs: self.jobs.iter_mut().map(|(id, job)| (*id, job.report())).collect(),
             queries: self.queries.keys().copied().collect(),
             leaving: false,
+            slots_per_store: true,
             instance_id: cairn_api::instance::of_machine(),
             version: cairn_api::version().to_string(),
         }
@@ -126,33 +137,42 @@ impl JobScheduler {
         for (id, job) in &mut self.jobs {
             job.cancel.take_if(|_| response.jobs.iter().all(|it| it.id != *id));
         }
+        // Threads are counted for each store, because those of a hanging store may never exit.
         for order in response.jobs {
-            if self.jobs.len() < JOBS_PER_MOVER_MAX && !self.jobs.contains_key(&order.id) {
+            let running = self.jobs.values().filter(|it| it.store == order.store).count();
+            if running < JOBS_PER_STORE_MAX && !self.jobs.contains_key(&order.id) {
                 self.start(order);
             }
         }
         for query in response.queries {
-            if self.queries.len() < QUERIES_MAX && !self.queries.contains_key(&query.id) {
+            let running = self.queries.values().filter(|it| it.store == query.store).count();
+            if running < QUERIES_MAX && !self.queries.contains_key(&query.id) {
                 let id = query.id;
                 let mover = self.mover.clone();
+                let store = query.store.clone();
+                let thread = spawn(async move || mover.handle_query(&query).await);
                 self.queries
-                    .extend(spawn(async move || mover.handle_query(&query).await).map(|thread| (id, thread)));
+                    .extend(thread.map(|thread| (id, RunningQuery { store, thread })));
             }
         }
     }
 
     fn start(&mut self, order: internal::MoverJob) {
         let id = order.id;
+        let store = order.store.clone();
         let (wanted, unwanted) = oneshot::channel();
         let job = Job::new(self.mover.clone(), self.id, order);
         let progress = job.progress.clone();
+        let retries = job.retries.clone();
         if let Some(thread) = spawn(async move || job.run(unwanted).await) {
             self.jobs.insert(
                 id,
                 RunningJob {
+                    store,
                     thread,
                     cancel: Some(wanted),
                     progress,
+                    retries,
                     samples: VecDeque::new(),
                 },
             );
@@ -184,7 +204,10 @@ impl RunningJob {
             .push_back((Instant::now(), now.done_bytes, now.transferred_bytes));
         let (since, done, transferred) = self.samples[0];
         let rate = |new: u64, old: u64| (new.saturating_sub(old) as f64 / since.elapsed().as_secs_f64()) as u64;
+        let (retry_reason, stalled) = lock(&self.retries).stall(Instant::now()).unzip();
         admin::JobProgress {
+            retry_reason,
+            stalled_seconds: stalled.unwrap_or_default().as_secs(),
             phase: now.phase.name().to_string(),
             done_bytes: now.done_bytes,
             total_bytes: now.total_bytes,

@@ -1,10 +1,10 @@
-//! The backup stores configured for a mover. Each stays open between jobs, which saves requests.
+//! The backup stores configured for a mover. The mover keeps the key of each, to write it back if it is lost.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cairn_api::Code;
-use cairn_backup::{OpenOptions, Store};
+use cairn_backup::{Error, ErrorKind, OpenOptions, Store};
 use cairn_client::keys::Keks;
 use cairn_stores::{Remote, Settings};
 
@@ -21,10 +21,19 @@ pub(crate) struct StoreEntry {
     /// A second object store client without the bandwidth limit, used to list backups. Otherwise a listing, and a
     /// restore that needs it, would time out behind the uploads of a backup.
     list_remote: Remote,
-    opened: Mutex<Option<Store>>,
+    key: Arc<Mutex<KeptKey>>,
 
     /// Totals already added to the metrics: requests, bytes sent, and bytes received.
     counted: Mutex<[u64; 3]>,
+}
+
+/// The key of a store, as the mover has last read it.
+#[derive(Default)]
+struct KeptKey {
+    /// The last handle that was opened. It serves only to repair the store, and never to run a job (BI2).
+    store: Option<Store>,
+    /// Description of damage to the key objects. A list may find it, but only a job can report it.
+    unreported_damage: Option<String>,
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -35,9 +44,12 @@ impl Stores {
     /// Replaces the store configuration. Later jobs use the stores in `all`, and reread their credentials and keys.
     pub fn configure(&self, all: BTreeMap<String, Settings>) {
         let mut places = lock(&self.0);
+        // A store keeps its key when its settings change: the mover may have the last copy.
+        let mut keys = BTreeMap::from_iter(places.iter().map(|(name, place)| (name.clone(), place.key.clone())));
         places.retain(|name, place| all.get(name) == Some(place.remote.settings()));
-        places.values().for_each(|place| place.close());
+
         for (name, settings) in all {
+            let key = keys.remove(&name).unwrap_or_default();
             places.entry(name.clone()).or_insert_with(|| {
                 Arc::new(StoreEntry {
                     name,
@@ -46,8 +58,7 @@ impl Stores {
                         ..settings.clone()
                     }),
                     remote: Remote::new(settings),
-                    opened: Mutex::default(),
-
+                    key,
                     counted: Mutex::default(),
                 })
             });
@@ -93,27 +104,10 @@ impl Stores {
 }
 
 impl StoreEntry {
-    /// Opens the backup store, reusing the cached handle if possible. Unless `id` is empty, the store's id must match
-    /// it, which detects a wrong URL or an unmounted directory (BK9).
+    /// Opens the backup store from its own objects, as a new cluster would (BI2). Unless `id` is empty, the store's id
+    /// must match it, which detects a wrong URL, an unmounted directory, and another key (BK9, BI1).
     pub(crate) async fn open(&self, keys: &Keks, id: &str, as_of_unix_ms: Option<u64>) -> Result<Store, JobError> {
-        let is_wanted = |store: &Store| as_of_unix_ms.is_none() && store.id().to_string() == id;
-        if let Some(kept) = lock(&self.opened).clone().filter(is_wanted) {
-            return Ok(kept);
-        }
-        let store = self
-            .remote
-            .open(
-                keys,
-                OpenOptions {
-                    id: None,
-                    as_of_unix_ms,
-                },
-            )
-            .await?;
-        if as_of_unix_ms.is_none() {
-            *lock(&self.opened) = Some(store.clone());
-        }
-        self.check_id(store, id)
+        self.open_through(&self.remote, keys, id, as_of_unix_ms).await
     }
 
     pub(crate) async fn open_for_list(
@@ -122,18 +116,46 @@ impl StoreEntry {
         id: &str,
         as_of_unix_ms: Option<u64>,
     ) -> Result<Store, JobError> {
-        self.check_id(
-            self.list_remote
-                .open(
-                    keys,
-                    OpenOptions {
-                        id: None,
-                        as_of_unix_ms,
-                    },
-                )
-                .await?,
-            id,
-        )
+        self.open_through(&self.list_remote, keys, id, as_of_unix_ms).await
+    }
+
+    async fn open_through(
+        &self,
+        remote: &Remote,
+        keys: &Keks,
+        id: &str,
+        as_of_unix_ms: Option<u64>,
+    ) -> Result<Store, JobError> {
+        if as_of_unix_ms.is_some() {
+            let options = OpenOptions {
+                id: None,
+                as_of_unix_ms,
+            };
+            return self.check_id(remote.open(keys, options).await.map_err(open_failure)?, id);
+        }
+        let is_wanted = |store: &Store| id.is_empty() || store.id().to_string() == id;
+        let known = lock(&self.key).store.clone().filter(is_wanted);
+        let checked = remote
+            .open_and_repair(keys, known.as_ref())
+            .await
+            .map_err(open_failure)?;
+        let store = self.check_id(checked.store, id)?;
+        // The id of a store of feature level 1 is no check value, so only this comparison protects its key.
+        if known.is_some_and(|known| known.id() == store.id() && !known.has_key_of(&store)) {
+            let message = format!(
+                "the key of backup store `{}` was replaced: find out who has changed the store",
+                self.name
+            );
+            return Err(JobError::new(Code::KeyUnavailable, message));
+        }
+        let mut key = lock(&self.key);
+        key.store = Some(store.clone());
+        if let Some(what) = checked.key_damage {
+            tracing::warn!(store = self.name, "{what}");
+            metrics::counter!("cairn_mover_key_damage_total", "store" => self.name.clone()).increment(1);
+            key.unreported_damage = Some(what);
+        }
+        Ok(store)
     }
 
     fn check_id(&self, store: Store, id: &str) -> Result<Store, JobError> {
@@ -149,8 +171,21 @@ impl StoreEntry {
         Err(JobError::new(Code::StoreMissing, message))
     }
 
-    /// Drops the cached handle, so that the next job reopens the store.
-    pub(crate) fn close(&self) {
-        *lock(&self.opened) = None;
+    /// Returns the damage of the store's key that the cluster does not know yet.
+    pub(crate) fn unreported_key_damage(&self) -> Option<String> {
+        lock(&self.key).unreported_damage.clone()
     }
+
+    pub(crate) fn mark_reported(&self, key_damage: &str) {
+        lock(&self.key).unreported_damage.take_if(|it| it == key_damage);
+    }
+}
+
+/// Converts the failure to open a store. The leader takes `backup-damaged` to mean that a job has read the backups and
+/// has reported all their damage, so a lost key must have another code.
+fn open_failure(mut error: Error) -> JobError {
+    if error.kind == ErrorKind::Damaged {
+        error.kind = ErrorKind::WrongKek;
+    }
+    error.into()
 }

@@ -114,7 +114,11 @@ impl<'a> Copier<'a> {
                 // The map is damaged, so redo the section from scratch (BK12). Also clear the base, because the rest of
                 // the draft no longer matches it: a run that resumed here with a list of changes would leave zeroes for
                 // all unchanged blocks.
-                Err(_) => (bytes, changes, draft.state.base, self.is_map_changed) = (section_range, None, None, true),
+                Err(error) => {
+                    let id = section.run.object(Item::Map(number));
+                    self.job.folder.store.note_damage(self.catalog.series, id, error);
+                    (bytes, changes, draft.state.base, self.is_map_changed) = (section_range, None, None, true);
+                }
             }
         }
         Ok(Some(Planner::new(self.job, self.catalog, &self.map, changes, bytes)))

@@ -89,7 +89,8 @@ impl Store {
                 let mut draft = job.draft(&catalog).await?;
                 compared |=
                     draft.state.cursor == 0 && draft.state.base.is_none() && !draft.manifest.sections.is_empty();
-                let is_complete = Copier::new(job, &catalog).copy(&mut draft).await?;
+                let copied = Copier::new(job, &catalog).copy(&mut draft).await;
+                let is_complete = job.discard_if_full(catalog.run, copied).await?;
                 dropped = job.commit(&mut catalog, draft, is_complete).await?;
             }
             if let Some(backup) = request.listed_in(&catalog).cloned() {
@@ -125,6 +126,7 @@ impl BackupRequest {
                 .tenant
                 .iter()
                 .chain(&label.schedule)
+                .chain(&label.set)
                 .chain([&owner.name, &label.name]),
         )
     }
@@ -170,8 +172,11 @@ impl Job<'_> {
                  backups to it",
                 catalog.series
             );
-            return Err(Error::with_code(ErrorKind::TakenOver, what)
-                .hint("Stop the backups of this volume, or send them to another store."));
+            return Err(Error::with_code(ErrorKind::TakenOver, what).hint(format!(
+                "If that was a drill or a mistake, run `cairn backup create {} --take-back`. Otherwise delete this \
+                     volume, or back it up to another store.",
+                request.owner.name
+            )));
         }
         if own.is_some_and(|own| own != catalog.run) {
             return Err(self.folder.superseded());
@@ -183,7 +188,7 @@ impl Job<'_> {
                     label: request.label.clone(),
                     ..Backup::default()
                 },
-                request.retention,
+                request.retention.as_ref(),
             )?;
         }
         Ok(())
@@ -237,7 +242,9 @@ impl Job<'_> {
         if predates_damage && catalog.damaged.len() == DAMAGED_OBJECTS_MAX {
             return Ok(draft);
         }
-        let Ok((older, _)) = self.folder.manifest(origin.run).await? else {
+        let id = origin.run.object(Item::Manifest);
+        let older = self.folder.manifest(origin.run).await?;
+        let Ok((older, _)) = older.inspect_err(|error| store.note_damage(catalog.series, id, *error)) else {
             return Ok(draft);
         };
         if let Some(base) = origin.base {
@@ -289,7 +296,7 @@ impl Job<'_> {
                 damaged: false,
                 written_by: store.version.filter(|_| catalog.records_writers()).map(str::to_string),
             };
-            dropped = catalog.add(backup, self.request.retention)?;
+            dropped = catalog.add(backup, self.request.retention.as_ref())?;
         } else {
             catalog.unfinished = Some(draft.state);
         }
@@ -298,8 +305,21 @@ impl Job<'_> {
         }
         let name = catalog.run.object(Item::Manifest).name(catalog.series);
         let bytes = Sealer::new(store.key.object_key(&name)).finish(Kind::Manifest, manifest);
-        store.objects.put(&name, bytes).await?;
-        self.folder.commit(catalog).await?;
-        Ok(dropped)
+        let written = store.objects.put(&name, bytes).await;
+        self.discard_if_full(catalog.run, written).await?;
+        let committed = self.folder.commit(catalog).await;
+        if store.has_bug(Planted::DiscardAfterCatalog) {
+            return self.discard_if_full(catalog.run, committed).await.map(|()| dropped);
+        }
+        committed.map(|()| dropped)
+    }
+
+    /// Passes `result` on. If it says that the store is full, first deletes the objects of `run`, which must not have
+    /// tried to put its catalog (SF2).
+    async fn discard_if_full<T>(self, run: RunId, result: Result<T>) -> Result<T> {
+        if result.as_ref().is_err_and(|error| error.kind == ErrorKind::StoreFull) {
+            self.folder.discard_run(run).await;
+        }
+        result
     }
 }

@@ -148,7 +148,12 @@ impl<'a> Planner<'a> {
         self.indexes.load(self.job.folder, chunk, packs).await?;
         let mut hashes = Vec::new();
         for (piece, _) in steps.iter().filter(|(_, action)| *action == Action::Compare) {
-            let index = self.indexes.of(&compared[&piece.location]).ok();
+            let pack = &compared[&piece.location];
+            let folder = self.job.folder;
+            let index = self.indexes.of(pack);
+            let index = index
+                .inspect_err(|error| folder.store.note_damage(folder.series, pack.id(), *error))
+                .ok();
             hashes.extend(
                 piece
                     .blocks

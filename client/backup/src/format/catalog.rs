@@ -10,6 +10,7 @@ use cairn_proto::level::Level;
 use super::names::{ObjectId, RunId, SeriesId, Uuid};
 use super::{FormatResult, Record, ensure, put_pairs, take_pairs};
 use crate::limits::{BACKUPS_MAX, DAMAGED_OBJECTS_MAX, FIRST_FORMAT};
+use crate::owners::FormerOwner;
 
 /// The list of all backups of one volume in a store (a series). Catalogs are immutable: every change to the series,
 /// such as adding or deleting a backup, writes a new one.
@@ -32,6 +33,8 @@ pub struct Catalog {
     /// Known damaged objects, each with the id of the catalog update that recorded the damage. Backups made after that
     /// update do not reference the object (BK12).
     pub(crate) damaged: BTreeMap<ObjectId, RunId>,
+    /// The earlier owners that have made listed backups, oldest first. Only catalogs of format 2 or higher record them.
+    pub(crate) former_owners: Vec<FormerOwner>,
 }
 
 /// The volume that owns a backup series (one volume's backup history in a store), and alone may add backups to it.
@@ -69,6 +72,8 @@ pub struct Label {
     pub schedule: Option<String>,
     /// Consistency group that the snapshot belongs to, if any.
     pub group: Option<Group>,
+    /// Name of the VM, if a schedule has backed up its volumes as a set. Only catalogs of format 2 or higher record it.
+    pub set: Option<String>,
 }
 
 /// The catalog entry of a complete backup.
@@ -147,6 +152,10 @@ impl Record for Catalog {
         if self.records_writers() {
             out.put_u32(self.backups.len() as u32);
             self.backups.iter().for_each(|backup| backup.written_by.put(out));
+            out.put_u32(self.former_owners.len() as u32);
+            self.former_owners.iter().for_each(|owner| owner.put(out));
+            out.put_u32(self.backups.len() as u32);
+            self.backups.iter().for_each(|backup| backup.label.set.put(out));
         }
     }
 
@@ -172,6 +181,13 @@ impl Record for Catalog {
             ensure(input.u32()? as usize == catalog.backups.len(), "writers")?;
             for backup in &mut catalog.backups {
                 backup.written_by = Record::take(input)?;
+            }
+            catalog.former_owners = (0..input.count("former owners", BACKUPS_MAX)?)
+                .map(|_| FormerOwner::take(input))
+                .collect::<FormatResult<_>>()?;
+            ensure(input.u32()? as usize == catalog.backups.len(), "sets")?;
+            for backup in &mut catalog.backups {
+                backup.label.set = Record::take(input)?;
             }
         }
         Ok(catalog)
@@ -216,6 +232,7 @@ impl Record for Backup {
                 snapshot: Record::take(input)?,
                 schedule: Record::take(input)?,
                 group: Record::take(input)?,
+                set: None,
             },
             run: Record::take(input)?,
             size_bytes: input.u64()?,

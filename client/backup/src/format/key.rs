@@ -16,6 +16,29 @@ use crate::{Error, ErrorKind, Kek, Result, Uuid};
 pub(crate) const MARKER: &str = "cairn-store";
 /// Name prefix of the objects that hold the wrapped store key.
 pub(crate) const KEYS: &str = "keys/";
+/// Name prefix of the second copy of each key object. The store's id follows, so that it survives the marker.
+pub(crate) const SPARE_KEYS: &str = "spare-keys/";
+/// The last bytes of a store id that is a check value of the store key. Stores of feature level 1 have random ids.
+const CHECK_VALUE_END: [u8; 4] = *b"CKV1";
+
+pub(crate) fn is_check_value(id: Uuid) -> bool {
+    id.0.ends_with(&CHECK_VALUE_END)
+}
+
+pub(crate) fn spare_folder(id: Uuid) -> String {
+    format!("{SPARE_KEYS}{id}/")
+}
+
+/// Returns the id of the store to which `object` belongs, if it has the name of a spare key object.
+pub(crate) fn spare_of(object: &str) -> Option<Uuid> {
+    let (id, file) = object.strip_prefix(SPARE_KEYS)?.split_once('/')?;
+    kek_of(file).and(id.parse().ok())
+}
+
+/// Returns whether `object` has the name of a key object, or of its spare copy.
+pub(crate) fn is_key_object(object: &str) -> bool {
+    object.strip_prefix(KEYS).and_then(kek_of).is_some() || spare_of(object).is_some()
+}
 
 pub(crate) fn encode_marker(id: Uuid) -> String {
     format!(
@@ -30,16 +53,16 @@ pub(crate) fn decode_marker(bytes: &[u8]) -> Result<Uuid> {
         (Some(format), _) if format > u64::from(FORMAT) => Err(Error::newer_format("the backup store", format)),
         (Some(1), Some(Ok(id))) => Ok(id),
         _ => Err(Error::new(
-            ErrorKind::Damaged,
+            ErrorKind::StoreMissing,
             format!("the backup store's marker object {MARKER} is damaged"),
         )
         .hint("If the bucket has versioning enabled, restore with `--as-of`.")),
     }
 }
 
-/// Extracts the name of the key-encryption key from a key object's name. Returns `None` if the name is malformed.
-pub(crate) fn kek_of(object: &str) -> Option<&str> {
-    let (kek, random) = object.strip_prefix(KEYS)?.rsplit_once('-')?;
+/// Extracts the name of the key-encryption key from a key object's file name. Returns `None` if it is malformed.
+pub(crate) fn kek_of(file: &str) -> Option<&str> {
+    let (kek, random) = file.rsplit_once('-')?;
     let is_name = (1..=KEK_NAME_BYTES_MAX).contains(&kek.len())
         && !kek.starts_with(['.', '-'])
         && kek
@@ -72,6 +95,26 @@ impl StoreKey {
             &self.secret,
             &format!("cairn-object-1:{name}"),
         ))))
+    }
+
+    /// Returns the check value of this key, which is the id of a store that is created with it (BI1).
+    pub(crate) fn check_value(&self) -> Uuid {
+        let mut id = [0; 16];
+        id[..12].copy_from_slice(&derive(&self.secret, "cairn-check-1")[..12]);
+        id[12..].copy_from_slice(&CHECK_VALUE_END);
+        Uuid(id)
+    }
+
+    /// Returns the file name for the key object `bytes`, which is wrapped under `kek`. The name authenticates the
+    /// object to a holder of this key who lacks that key-encryption key (BI2).
+    pub(crate) fn file_name(&self, kek: &str, bytes: &[u8]) -> String {
+        let key = hmac::Key::new(
+            hmac::HMAC_SHA256,
+            &*derive(&self.secret, &format!("cairn-key-name-1:{kek}")),
+        );
+        let tag = hmac::sign(&key, bytes);
+        let tag = u128::from_be_bytes(*tag.as_ref().first_chunk().expect("SHA-256 gives 32 bytes"));
+        format!("{kek}-{tag:032x}")
     }
 
     pub(crate) fn hash(&self, block: &[u8]) -> u64 {

@@ -23,6 +23,10 @@ pub(crate) const BLOCK: u64 = BLOCK_BYTES as u64;
 pub(crate) enum FormatError {
     #[error("the object is missing")]
     Missing,
+    #[error("the store fails to read the object")]
+    Unreadable,
+    #[error("an earlier job has found the object damaged")]
+    Recorded,
     #[error("the object has {found} bytes instead of {expected}")]
     Length { found: u64, expected: u64 },
     #[error("the object's trailer is truncated or modified")]

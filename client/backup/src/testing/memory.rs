@@ -56,8 +56,14 @@ pub struct Bucket {
     pub latency: u64,
     /// Whether the content of written objects is discarded, so that a test can measure a job's own memory use.
     pub discards_content: bool,
+    /// Total size in bytes beyond which puts fail with [`ErrorKind::StoreFull`]. `None` means unlimited.
+    pub capacity_bytes: Option<u64>,
+    /// Whether injected faults of puts are reported as [`ErrorKind::StoreFull`].
+    pub faults_look_full: bool,
     /// Faults to inject, keyed by the request's index in `requests`.
     pub faults: BTreeMap<usize, InjectedFault>,
+    /// Names of the objects for which each get fails, until they are written again.
+    pub unreadable: BTreeSet<String>,
     /// Log of all requests that have started, each in a form such as `put NAME`.
     pub requests: Vec<String>,
     /// Total bytes written by all puts.
@@ -73,6 +79,11 @@ pub struct Bucket {
 }
 
 impl Bucket {
+    /// Returns the total size of all objects in bytes.
+    pub fn stored_bytes(&self) -> u64 {
+        self.objects.values().map(|(bytes, _)| bytes.len() as u64).sum()
+    }
+
     /// Applies the requests held back by `InjectedFault::Late` and `InjectedFault::Repeat`.
     pub fn deliver(&mut self) {
         for (name, bytes) in std::mem::take(&mut self.late) {
@@ -86,6 +97,7 @@ impl Bucket {
             self.objects.remove(name);
             return;
         };
+        self.unreadable.remove(name);
         self.received_bytes += bytes.len() as u64;
         let object = (
             if self.discards_content { Bytes::new() } else { bytes },
@@ -159,11 +171,24 @@ impl MemoryStore {
 #[async_trait]
 impl ObjectStore for MemoryStore {
     async fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
-        self.change("put", name, Some(bytes)).await
+        let full = || Error::new(ErrorKind::StoreFull, format!("no space for {name}"));
+        let faults_look_full = {
+            let bucket = self.bucket();
+            let needed = || bucket.stored_bytes() + bytes.len() as u64;
+            if bucket.capacity_bytes.is_some_and(|capacity| needed() >= capacity) {
+                return Err(full());
+            }
+            bucket.faults_look_full
+        };
+        let result = self.change("put", name, Some(bytes)).await;
+        result.map_err(|error| if faults_look_full { full() } else { error })
     }
 
     async fn get(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>> {
         assert!(!range.is_empty(), "{range:?} of {name}");
+        if self.bucket().unreadable.contains(name) {
+            return Err(Error::new(ErrorKind::Failed, format!("I/O error in {name}")));
+        }
         self.request(format!("get {name}"), |bucket, fault| {
             let (bytes, _) = bucket
                 .objects

@@ -15,8 +15,10 @@ use std::time::Duration;
 pub use memory::{Bucket, InjectedFault, MemoryStore};
 pub use volume::Volume;
 
+use crate::format::Record;
+use crate::format::key::{StoreKey, WrappedKey};
 use crate::store::random;
-use crate::{Host, Kek, Store};
+use crate::{Host, Kek, Store, Uuid};
 
 /// A deterministic `Host` for tests: seeded random bytes, and a clock that advances by one second each time it is read.
 pub struct SeededHost {
@@ -70,6 +72,11 @@ pub fn new_store(host: Arc<SeededHost>) -> (Arc<MemoryStore>, Store) {
     (memory, store.expect("a store in memory is empty"))
 }
 
+/// Returns a key object for the store `id` that opens with `kek`, but holds an attacker's store key.
+pub fn forged_key(id: Uuid, kek: &Kek) -> Vec<u8> {
+    WrappedKey::new(&StoreKey::new([9; 32]), id, kek, String::new(), [0; 12]).encode()
+}
+
 /// Polls `job` once.
 pub fn step<F: Future + ?Sized>(job: Pin<&mut F>) -> Poll<F::Output> {
     job.poll(&mut Context::from_waker(Waker::noop()))
@@ -87,7 +94,7 @@ pub fn finish<T>(job: impl Future<Output = T>) -> T {
 }
 
 /// Yields `steps` times, so that other jobs can run.
-async fn pause(mut steps: u64) {
+pub(crate) async fn pause(mut steps: u64) {
     let paused = poll_fn(|cx| {
         let Some(left) = steps.checked_sub(1) else {
             return Poll::Ready(());

@@ -12,10 +12,12 @@ use std::time::Duration;
 
 use cairn_proto::planted::Planted;
 
-use super::{InjectedFault, MemoryStore, SeededHost, Volume, finish, new_store, step};
+use super::{InjectedFault, MemoryStore, SeededHost, Volume, finish, kek, new_store, step};
 use crate::format::BLOCK;
 use crate::limits::SECTION_BYTES;
-use crate::{BackupRequest, Catalog, ErrorKind, Progress, Result, Retention, RunId, Series, Store, Tuning, Uuid};
+use crate::{
+    Backup, BackupRequest, Catalog, ErrorKind, Progress, Result, Retention, RunId, Series, Store, Tuning, Uuid,
+};
 
 const STEPS: usize = 1200;
 const JOBS_MAX: usize = 4;
@@ -111,6 +113,8 @@ impl Model {
         let dice = SeededHost::new(seed);
         let (memory, store) = new_store(dice.clone());
         memory.bucket().page_names = dice.pick(&[None, None, Some(3)]);
+        // A quarter of the walks have a store that is short of space, in which sweeps abandon the open runs.
+        memory.bucket().faults_look_full = seed % 4 == 3;
         let volume = Volume::new((dice.pick(&BLOCKS[2..]) + 1) * BLOCK);
         Model {
             store: store.with_tuning(Tuning {
@@ -212,6 +216,11 @@ impl Model {
                 )
             }
             5 if !listed.is_empty() => ("takes over", self.take_over()),
+            6..9 if self.memory.bucket().faults_look_full => {
+                let drop_unfinished = self.rng.percent(50);
+                let job = async move { store.abandon_runs(series, drop_unfinished).await };
+                ("abandons", Box::pin(async move { job.await.map(|_| Report::Nothing) }))
+            }
             6..12 => {
                 let grace = Duration::from_millis(self.grace_ms);
                 (
@@ -244,7 +253,7 @@ impl Model {
             request.label.schedule = self.rng.percent(30).then(|| "hourly".to_string());
             request.retention = Some(Retention {
                 keep: 1,
-                protect_group: None,
+                ..Retention::default()
             });
             request
         }));
@@ -446,11 +455,42 @@ impl Model {
         if swept.map(|swept| swept.kept_bytes) != Ok(needed.map_err(|_| "the series is stuck")?) {
             return Err("garbage stays");
         }
+        if snapshot.check_with_kills(&self.store, self.series.id, &done.backup) != Ok(true) {
+            return Err("a resumed restore lacks data");
+        }
+        self.lose_the_key()?;
+        self.lose_a_map(&done.backup, &snapshot)?;
         self.memory.bucket().objects.retain(|name, _| !name.contains("/log/"));
         request.series.confirmed = Some(done.catalog.run);
         match finish(self.store.backup(&request, &snapshot, &progress)) {
             Err(error) if error.kind == ErrorKind::StoreBehind => Ok(()),
             _ => Err("a lost log goes unnoticed"),
+        }
+    }
+
+    /// Deletes both copies of the key. After a repair, the store must open without anything from memory.
+    fn lose_the_key(&self) -> Verdict {
+        self.memory.bucket().objects.retain(|name, _| !name.contains("keys/"));
+        finish(self.store.repair_key()).map_err(|_| "the series is stuck")?;
+        let opened = finish(Store::open(
+            self.memory.clone(),
+            self.rng.clone(),
+            &kek(),
+            Default::default(),
+        ));
+        opened.map(drop).map_err(|_| "a lost key stays lost")
+    }
+
+    /// Deletes the maps, and restores `backup`. If that fails, its findings must mark the backup as damaged.
+    fn lose_a_map(&self, backup: &Backup, snapshot: &Volume) -> Verdict {
+        self.memory.bucket().objects.retain(|name, _| !name.ends_with(".map"));
+        if snapshot.check(&self.store, self.series.id, backup, false).is_ok() {
+            return Ok(());
+        }
+        let damage = finish(self.store.take_findings(self.series.id)).map_err(|_| "the series is stuck")?;
+        match finish(self.store.record_damage(self.series, &damage)) {
+            Ok(Some(catalog)) if catalog.find(&backup.label.name).is_ok_and(|it| it.damaged) => Ok(()),
+            _ => Err("the damage that a restore finds is forgotten"),
         }
     }
 }

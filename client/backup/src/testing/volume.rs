@@ -119,6 +119,32 @@ impl Volume {
         bytes
     }
 
+    /// Restores `backup`, and kills each attempt one step later than the previous one. Returns whether the attempts
+    /// together have written all of this snapshot.
+    pub fn check_with_kills(&self, store: &Store, series: SeriesId, backup: &Backup) -> Result<bool> {
+        let progress = Progress::default();
+        let mut written = BTreeSet::new();
+        for steps in 1.. {
+            let mut reader = finish(store.reader(series, backup, false))?;
+            let image = Image {
+                expected: self,
+                written: Mutex::default(),
+                latency: 16,
+            };
+            let mut job = Box::pin(reader.restore(&image, &progress));
+            let outcome = (0..steps).find_map(|_| match super::step(job.as_mut()) {
+                std::task::Poll::Ready(outcome) => Some(outcome),
+                std::task::Poll::Pending => None,
+            });
+            written.append(&mut lock(&image.written));
+            if outcome.transpose()?.is_some() {
+                break;
+            }
+        }
+        let used = self.blocks.iter().filter(|(_, (content, _))| *content != 0);
+        Ok(written.iter().eq(used.map(|(block, _)| block)))
+    }
+
     /// Restores `backup` and checks that its content equals this snapshot.
     pub fn check(
         &self,
@@ -131,6 +157,7 @@ impl Volume {
         let image = Image {
             expected: self,
             written: Mutex::default(),
+            latency: 1,
         };
         let restored = finish(reader.restore(&image, &Progress::default()))?;
         let used = self
@@ -197,12 +224,14 @@ impl Source for Volume {
 struct Image<'a> {
     expected: &'a Volume,
     written: Mutex<BTreeSet<u64>>,
+    /// Number of polls before a write takes effect.
+    latency: u64,
 }
 
 #[async_trait]
 impl Sink for Image<'_> {
     async fn write(&self, offset: u64, data: Bytes) -> Result<()> {
-        pause(1).await;
+        pause(self.latency).await;
         let end = offset + data.len() as u64;
         let is_new = (offset / BLOCK..end.div_ceil(BLOCK)).all(|block| lock(&self.written).insert(block));
         if is_new && end <= self.expected.size && data[..] == self.expected.bytes(offset..end)[..] {

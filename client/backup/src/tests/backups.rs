@@ -119,10 +119,37 @@ fn a_schedule_drops_only_its_own_backups_and_only_for_a_complete_one() {
 }
 
 #[test]
+fn retries_of_an_incomplete_set_push_no_older_backup_out() {
+    let mut site = Site::new(1);
+    for number in 1..=6 {
+        let mut request = site.scheduled(3);
+        request.label.group = Some(Group {
+            id: Uuid([number; 16]),
+            volumes: 2,
+        });
+        request.retention = Some(Retention {
+            keep: 3,
+            superseded_group: (number > 3).then_some(Uuid([number - 1; 16])),
+            ..Retention::default()
+        });
+        finish(site.job(&request)).unwrap();
+    }
+    let kept = site.catalog().backups.into_iter();
+    assert_eq!(
+        Vec::from_iter(kept.map(|it| it.label.group.unwrap().id.0[0])),
+        [1, 2, 6]
+    );
+}
+
+#[test]
 fn the_last_complete_set_of_a_group_stays() {
     let mut site = Site::new(1);
+    let mut complete = None;
     let mut round = |number: u8, volumes: &[u64]| {
-        let protect_group = last_complete_group(&finish(site.store.catalogs()).unwrap().0, "nightly");
+        let protect_group = complete;
+        if volumes.len() == 2 {
+            complete = Some(Uuid([number; 16]));
+        }
         for volume in volumes {
             let mut request = site.scheduled(1);
             request.series = SeriesId {
@@ -134,7 +161,11 @@ fn the_last_complete_set_of_a_group_stays() {
                 id: Uuid([number; 16]),
                 volumes: 2,
             });
-            request.retention = Some(Retention { keep: 1, protect_group });
+            request.retention = Some(Retention {
+                keep: 1,
+                protect_group,
+                ..Retention::default()
+            });
             finish(site.job(&request)).unwrap();
         }
         Vec::from_iter(

@@ -185,3 +185,65 @@ fn renewal_keeps_the_stored_block_if_the_cluster_has_lost_it() {
     assert_eq!(site.status.read_bytes, 2 * BLOCK);
     site.restore_all();
 }
+
+#[test]
+fn damage_that_a_restore_meets_does_not_pass_on() {
+    for name in Site::small().objects("/data/") {
+        for how in ["missing", "changed", "unreadable"] {
+            println!("{name} is {how}");
+            let mut site = Site::small();
+            match how {
+                "missing" => site.set(&name, None),
+                "changed" => site.flip(&name, 9),
+                _ => assert!(site.memory.bucket().unreadable.insert(name.clone())),
+            }
+            fails(site.restore("b1"), ErrorKind::Damaged, &[&name]);
+            let damage = finish(site.store.take_findings(site.series.id)).unwrap();
+            finish(site.store.record_damage(site.series, &damage)).unwrap();
+            assert_eq!(site.sweep(GRACE).damage[0].object, name);
+            site.backup();
+            site.restore("b2").unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_backup_reports_the_damage_that_it_works_around() {
+    for part in ["manifest", "0.map", "0.pack"] {
+        let mut site = Site::small();
+        let name = site.objects(part).remove(0);
+        site.set(&name, None);
+        site.volume.bookmark = None;
+        site.backup();
+        let damage = finish(site.store.take_findings(site.series.id)).unwrap();
+        assert_eq!(damage[0].object, name);
+        assert_eq!(damage[0].backups, ["b1"]);
+    }
+}
+
+#[test]
+fn a_store_that_reads_nothing_is_not_damaged() {
+    let site = Site::small();
+    let all = [site.objects(".pack"), site.objects("cairn-store")].concat();
+    site.memory.bucket().unreadable.extend(all);
+    fails(site.restore("b1"), ErrorKind::Failed, &["I/O error"]);
+    assert_eq!(site.store.series_with_findings(), []);
+}
+
+#[test]
+fn a_clean_verification_withdraws_only_the_damage_that_it_has_checked() {
+    let site = Site::small();
+    let record = |name: &str| {
+        let sound = site.bytes(name);
+        site.set(name, None);
+        finish(site.store.record_damage(site.series, &site.verify().damage)).unwrap();
+        site.set(name, Some(sound));
+        site.catalog()
+    };
+    let packs = site.objects(".pack");
+    for (verified, stays_damaged) in [(record(&packs[0]), true), (record(&packs[1]), false)] {
+        finish(site.store.clear_damage(site.series, &verified)).unwrap();
+        assert_eq!(site.catalog().backups[0].damaged, stays_damaged);
+    }
+    assert_eq!(site.sweep(GRACE).damage, []);
+}

@@ -140,7 +140,7 @@ fn the_model_holds() {
 fn the_model_finds_each_planted_bug() {
     let bugs = Planted::ALL.iter().filter(|bug| bug.component() == "backup");
     // One bug is rare: its search begins with a seed that has shown it.
-    let first = |bug| if bug == Planted::SweepUnsettled { 252 } else { 1 };
+    let first = |bug| if bug == Planted::SweepUnsettled { 571 } else { 1 };
     let found = Vec::from_iter(bugs.map(|bug| (bug.name(), model::find_failing_seed(*bug, first(*bug)..3000))));
     found.iter().for_each(|line| println!("{line:?}"));
     assert!(found.iter().all(|(_, seed)| seed.is_some()));

@@ -3,8 +3,12 @@
 mod backups;
 mod counts;
 mod damage;
+mod expiry;
 mod faults;
 mod kept;
+mod keys;
+mod resume;
+mod space;
 mod stores;
 mod sweeps;
 
@@ -114,7 +118,7 @@ impl Site {
         request.label.schedule = Some("nightly".to_string());
         request.retention = Some(Retention {
             keep,
-            protect_group: None,
+            ..Retention::default()
         });
         request
     }

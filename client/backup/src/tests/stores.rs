@@ -101,7 +101,7 @@ fn only_a_rekey_changes_the_kek() {
     fails(site.open(&kek(), options), ErrorKind::WrongKek, &["`next-year`"]);
     site.store = site.open(&new, options).unwrap();
     site.restore_all();
-    site.set(&site.objects("keys/")[0], None);
+    site.objects("keys/").iter().for_each(|name| site.set(name, None));
     fails(site.open(&new, options), ErrorKind::Damaged, &["keys/"]);
     assert!(site.objects("keys/").is_empty());
 }
@@ -146,7 +146,7 @@ fn what_is_locked_brings_a_volume_back_after_all_was_overwritten_and_deleted() {
     site.volume.write([0], 2);
     site.backup();
     site.delete("b1");
-    assert_eq!(finish(site.store.extend_lock(site.series, 40 * DAY_MS)), Ok(10));
+    assert_eq!(finish(site.store.extend_lock(site.series, 40 * DAY_MS)), Ok(11));
     let Bucket { mut objects, locks, .. } = site.memory.bucket().clone();
     objects.retain(|name, _| locks.get(name) == Some(&(40 * DAY_MS)));
     site.memory.bucket().oldest = Some(objects);

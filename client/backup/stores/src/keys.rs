@@ -5,9 +5,9 @@ use cairn_client::keys::{Kek, Keks};
 
 pub(crate) struct HostKeys<'a> {
     pub(crate) keks: &'a Keks,
-    /// If set, the name of the only key-encryption key used to decrypt the store's key, regardless of the key name
-    /// recorded in the store.
-    pub(crate) only: Option<&'a str>,
+    /// Name of the only key-encryption key that unwraps the store's key. The name in a key object is ignored: the store
+    /// could choose a key that an attacker has, such as that of a tenant's volume (BI3).
+    pub(crate) kek: &'a str,
 }
 
 #[async_trait]
@@ -19,8 +19,8 @@ impl Keys for HostKeys<'_> {
             .map_err(|why| unavailable(name, &why))
     }
 
-    async fn for_unwrapping(&self, name: &str, ticket: &str) -> Result<Kek> {
-        let name = self.only.unwrap_or(name);
+    async fn for_unwrapping(&self, _name: &str, ticket: &str) -> Result<Kek> {
+        let name = self.kek;
         self.keks
             .for_unwrapping(name, ticket)
             .await

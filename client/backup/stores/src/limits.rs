@@ -6,6 +6,8 @@ const DAY_S: u64 = 86_400;
 
 /// Base timeout of a store request. The expected transfer time for its bytes is added to it.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for establishing a connection to a server.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial transfer rate in bytes per second assumed for computing timeouts, unless the store's rate limit is lower.
 pub(crate) const EXPECTED_RATE: u64 = 1 << 20;
 /// Maximum size in bytes assumed for a get when computing its timeout, because gets often request more than the object
@@ -14,6 +16,8 @@ pub(crate) const EXPECTED_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of times that the transfer rate assumed for computing request timeouts is halved. Each request that
 /// times out halves it once, which lengthens later timeouts.
 pub(crate) const HALVINGS_MAX: u32 = 5;
+/// Size in bytes up to which a transfer does not wait behind larger ones for the store's `rate`.
+pub(crate) const SMALL_TRANSFER_BYTES: u64 = 16 << 10;
 /// Lowest allowed value of a store's `rate` setting, in bytes per second.
 pub(crate) const RATE_MIN: u64 = 16 << 10;
 
@@ -40,8 +44,16 @@ pub(crate) const KNOWN_VERSIONS_MAX: usize = 1 << 14;
 /// Maximum number of objects in one page of a directory store's listing. Each page requires a walk of the entire
 /// directory.
 pub(crate) const DIRECTORY_PAGE: usize = if cfg!(test) { 4 } else { 1 << 17 };
+/// Maximum number of threads in the file system calls of one client of a directory store.
+pub(crate) const DIRECTORY_THREADS_MAX: usize = 64;
+/// Timeout of a request to a directory. Long enough for a file server to reboot, or to list a very large series.
+pub(crate) const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(900);
 /// Maximum number of times that a directory is listed while waiting for two consecutive listings to agree.
 pub(crate) const LISTINGS_MAX: usize = 16;
+/// Maximum depth of the folders that a listing of a directory store enters. The format needs three levels.
+pub(crate) const DIRECTORY_DEPTH_MAX: usize = 16;
+/// Maximum number of attempts to create the temporary file of a put.
+pub(crate) const PUT_TRIES: u32 = 100;
 /// Age after which a partially written file is assumed to be abandoned, and is deleted.
 pub(crate) const LEFTOVER_AGE: Duration = Duration::from_secs(DAY_S);
 

@@ -6,8 +6,10 @@ use std::time::Duration;
 use cairn_backup::{Error, ErrorKind, Result};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::blocking::BlockingCalls;
 use crate::limits::{
-    EXPECTED_BYTES_MAX, EXPECTED_RATE, FIRST_TRIES, HALVINGS_MAX, PAUSE_MAX, PAUSE_MIN, REQUEST_TIMEOUT, TRIES,
+    EXPECTED_BYTES_MAX, EXPECTED_RATE, FIRST_TRIES, HALVINGS_MAX, PAUSE_MAX, PAUSE_MIN, REQUEST_TIMEOUT,
+    SMALL_TRANSFER_BYTES, TRIES,
 };
 
 /// Counters for the traffic between this process and a backup store, including retries.
@@ -33,6 +35,7 @@ pub(crate) enum Transfer {
 pub(crate) struct Link {
     rate: Option<u64>,
     state: Mutex<State>,
+    pub(crate) blocking: BlockingCalls,
 }
 
 #[derive(Debug, Default)]
@@ -41,10 +44,15 @@ struct State {
     /// Earliest time at which the next transfer may start without exceeding the rate limit, given the bytes of all
     /// earlier transfers.
     next_transfer_at: Option<Instant>,
+    /// The same for a small transfer, which waits only for other small ones. Otherwise each catalog that a deletion or
+    /// a sweep reads would wait for all packs that the backups have queued.
+    next_small_transfer_at: Option<Instant>,
     /// Number of times that the transfer rate assumed for computing request timeouts is currently halved, because
     /// earlier requests timed out.
     halvings: u32,
     has_succeeded: bool,
+    /// Time for which a request is retried even after its last regular attempt.
+    patience: Duration,
 }
 
 impl Link {
@@ -52,7 +60,12 @@ impl Link {
         Link {
             rate,
             state: Mutex::default(),
+            blocking: BlockingCalls::new(),
         }
+    }
+
+    pub(crate) fn set_patience(&self, patience: Duration) {
+        self.state().patience = patience;
     }
 
     pub(crate) fn traffic(&self) -> Traffic {
@@ -80,6 +93,7 @@ impl Link {
         F: Future<Output = Result<T>>,
     {
         let mut tries = 0;
+        let first_attempt = Instant::now();
         loop {
             self.begin(load).await;
             let began = Instant::now();
@@ -99,13 +113,17 @@ impl Link {
             };
             tries += 1;
             let allowed = if self.state().has_succeeded { TRIES } else { FIRST_TRIES };
-            if tries >= allowed {
+            let is_patient = first_attempt.elapsed() < self.state().patience;
+            if tries >= allowed && !is_patient {
                 return Err(error.hint(
                     "Check the endpoint, the network and the server. If the server uses a private CA, set `ca_file`.",
                 ));
             }
-            tracing::info!("{}; retrying", error.what);
-            sleep(PAUSE_MAX.min(PAUSE_MIN * (1 << (tries - 1)))).await;
+            match tries >= allowed {
+                true => tracing::warn!("{}; retrying", error.what),
+                false => tracing::info!("{}; retrying", error.what),
+            }
+            sleep(PAUSE_MAX.min(PAUSE_MIN * (1 << (tries.min(TRIES) - 1)))).await;
         }
     }
 
@@ -122,6 +140,11 @@ impl Link {
         let mut state = self.state();
         let turn = state.next_transfer_at.map_or(now, |at| at.max(now));
         state.next_transfer_at = Some(turn + time_for(bytes, rate));
+        if bytes > SMALL_TRANSFER_BYTES {
+            return Some(turn);
+        }
+        let turn = state.next_small_transfer_at.map_or(now, |at| at.max(now));
+        state.next_small_transfer_at = Some(turn + time_for(bytes, rate));
         Some(turn)
     }
 
@@ -187,6 +210,14 @@ mod tests {
         );
         assert_eq!(link.state().halvings, 0);
         assert_eq!(tries(&Link::new(Some(slow)), slow), Some(1));
+    }
+
+    #[test]
+    fn small_requests_overtake_packs_and_still_count() {
+        let link = Link::new(Some(SMALL_TRANSFER_BYTES));
+        let start = Instant::now();
+        let turn = |units| (link.reserve(units * SMALL_TRANSFER_BYTES, start).unwrap() - start).as_secs();
+        assert_eq!([100, 1, 1, 100].map(turn), [0, 0, 1, 102]);
     }
 
     #[test]

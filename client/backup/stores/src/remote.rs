@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use cairn_backup::{Error, ErrorKind, ObjectStore, OpenOptions, Result, Store, SystemHost};
 use cairn_client::keys::Keks;
 
-use crate::directory::{self, Directory, MARKER};
+use crate::directory::{Directory, FileSystemSpace, MARKER};
 use crate::keys::HostKeys;
 use crate::link::{Link, Traffic};
 use crate::s3::{Bucket, locked_until_unix_ms};
@@ -18,7 +18,7 @@ use crate::settings::{Settings, StoreLocation};
 #[derive(Clone, Debug)]
 pub struct Remote {
     settings: Arc<Settings>,
-    link: Arc<Link>,
+    pub(crate) link: Arc<Link>,
     /// Expiry time, in Unix milliseconds, to which this process last extended the retention locks of all needed
     /// objects. Zero if it has not done so yet.
     extended_unix_ms: Arc<AtomicU64>,
@@ -39,6 +39,12 @@ impl Remote {
         &self.settings
     }
 
+    /// Makes later requests wait for up to `patience` for an unreachable store. A command needs this, because no leader
+    /// would start its job again.
+    pub fn set_patience(&self, patience: std::time::Duration) {
+        self.link.set_patience(patience);
+    }
+
     /// Returns the total traffic to and from the store since [`new`](Self::new).
     pub fn traffic(&self) -> Traffic {
         self.link.traffic()
@@ -56,23 +62,54 @@ impl Remote {
         check_never_used(&*objects)
             .await
             .map_err(|error| self.with_url(error))?;
-        let keys = HostKeys { keks, only: None };
+        let keys = self.keys(keks);
         let made = Store::init(objects, SystemHost::shared(), &keys, &self.settings.kek).await;
-        made.map_err(|error| self.with_url(error))
+        let store = made.map_err(|error| self.with_url(error))?;
+        self.fill_reserve(&store).await?;
+        Ok(store)
     }
 
-    /// Opens the store with the key named in the settings, or else with any key whose name is recorded in the store.
+    /// Returns whether the location holds a store, without using any key.
+    ///
+    /// # Errors
+    /// The server is unreachable, or rejects the access credentials.
+    pub async fn exists(&self) -> Result<bool> {
+        match self.objects().await?.get(MARKER, 0..1).await {
+            Err(error) if error.kind == ErrorKind::StoreMissing && self.settings.directory().is_some() => Ok(false),
+            marker => Ok(marker?.is_some()),
+        }
+    }
+
+    /// Completes the reserve of `store` (SF1); call this before each backup. A locked bucket has no reserve, because a
+    /// deletion frees no space there.
+    ///
+    /// # Errors
+    /// The store is full, or a request fails.
+    pub async fn fill_reserve(&self, store: &Store) -> Result<()> {
+        match self.settings.lock {
+            None => store.fill_reserve().await,
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// Returns the size of the file system of a directory store. `None` for a bucket, or if the size is unknown.
+    ///
+    /// # Errors
+    /// The directory is not mounted, or can't be read.
+    pub async fn file_system_space(&self) -> Result<Option<FileSystemSpace>> {
+        match self.settings.directory() {
+            Some(root) => Directory::open(root, self.link.clone()).space().await,
+            None => Ok(None),
+        }
+    }
+
+    /// Opens the store with the key named in the settings, and with no other (BI3).
     ///
     /// # Errors
     /// The store is missing, unreachable or of a newer format, or the key or the access credentials are wrong.
     pub async fn open(&self, keks: &Keks, options: OpenOptions) -> Result<Store> {
         let objects = self.objects().await?;
-        let keys = [Some(&*self.settings.kek), None].map(|only| HostKeys { keks, only });
-        let open = |which: usize| Store::open(objects.clone(), SystemHost::shared(), &keys[which], options);
-        let opened = match open(0).await {
-            Err(error) if error.kind == ErrorKind::WrongKek => open(1).await.map_err(|_| error),
-            opened => opened,
-        };
+        let opened = Store::open(objects, SystemHost::shared(), &self.keys(keks), options).await;
         opened.map_err(|error| self.with_url(error))
     }
 
@@ -83,7 +120,7 @@ impl Remote {
     /// As for [`open`](Self::open), or the new key is unavailable.
     pub async fn rekey(&self, keks: &Keks, kek: &str) -> Result<Vec<String>> {
         let store = self.open(keks, OpenOptions::default()).await?;
-        store.rekey(&HostKeys { keks, only: None }, kek).await
+        store.rekey(&HostKeys { keks, kek }, kek).await
     }
 
     /// Performs periodic maintenance; call this with every garbage collection. Extends the retention locks of needed
@@ -94,8 +131,9 @@ impl Remote {
     /// call tries again.
     pub async fn maintain(&self, store: &Store) -> Result<()> {
         if let StoreLocation::Directory(root) = self.settings.location()? {
+            let directory = Directory::open(root, self.link.clone());
             for series in store.series().await? {
-                directory::delete_leftovers(root.join(series.to_string())).await?;
+                directory.delete_leftovers(format!("{series}/")).await?;
             }
         }
         let until = self
@@ -118,13 +156,20 @@ impl Remote {
     /// Connects to the underlying object store, for raw access without the backup format.
     ///
     /// # Errors
-    /// A setting is invalid, or the directory or the access credentials are missing.
+    /// A setting is invalid, or the access credentials are missing.
     pub async fn objects(&self) -> Result<Arc<dyn ObjectStore>> {
         let link = self.link.clone();
         Ok(match self.settings.location()? {
-            StoreLocation::Directory(path) => Arc::new(Directory::open(path, link)?),
+            StoreLocation::Directory(path) => Arc::new(Directory::open(path, link)),
             StoreLocation::Bucket(address) => Arc::new(Bucket::connect(address, self.settings.clone(), link).await?),
         })
+    }
+
+    pub(crate) fn keys<'a>(&'a self, keks: &'a Keks) -> HostKeys<'a> {
+        HostKeys {
+            keks,
+            kek: &self.settings.kek,
+        }
     }
 
     /// Adds the store's URL to `error`, because `cairn-backup` does not know the store's location.

@@ -45,6 +45,8 @@ pub(crate) enum AccessCommand {
         /// Credential name
         name: String,
     },
+    /// Allow the nodes of a credential to store locked snapshots; requires the cluster key
+    Admit(AdmitAccess),
     /// Print the cluster's root CA certificate, for example for Prometheus or curl
     #[command(after_help = "Example:\n  cairn access ca > cairn-ca.pem")]
     Ca,
@@ -164,6 +166,21 @@ pub(crate) struct AssignDevice {
     pub(crate) name: String,
 }
 
+#[derive(Args, Debug)]
+#[command(after_help = "\
+A credential that was created or rotated with the cluster key is admitted already. Admit another one only if you know
+that its key is on a real host of yours, and nowhere else.
+
+Example:
+  cairn access admit host-4")]
+pub(crate) struct AdmitAccess {
+    /// Credential name
+    pub(crate) name: String,
+    /// Do not prompt for confirmation; required when not run from a terminal
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+}
+
 pub(crate) fn run(global: &Global, command: &AccessCommand) -> Result<(), Failure> {
     let LoadedCredential {
         path, credential: own, ..
@@ -184,6 +201,7 @@ pub(crate) fn run(global: &Global, command: &AccessCommand) -> Result<(), Failur
             AccessCommand::RotateRoot(args) => session.rotate_root(args).await,
             AccessCommand::Refresh => session.refresh().await,
             AccessCommand::Confirm { name } => session.confirm(name).await,
+            AccessCommand::Admit(args) => session.admit(args).await,
             AccessCommand::Ca => session.ca().await,
             AccessCommand::AssignDevice(args) => session.assign_device(args).await,
         }
@@ -205,6 +223,7 @@ fn row(principal: &Principal) -> [String; 6] {
     let state = match principal.keys.len() {
         _ if principal.expires_unix_ms.is_some_and(|end| since(end) > 0) => "expired",
         _ if principal.unconfirmed => "unconfirmed",
+        1 if principal.admitted == Some(false) => "valid, not admitted",
         1 => "valid",
         _ if principal.new_key_used => "rotating: new key in use",
         _ if has(principal, Role::Guest) => "rotating: waiting for `access rotate --finish`",
@@ -431,6 +450,39 @@ impl AccessSession {
         })
     }
 
+    async fn admit(&self, args: &AdmitAccess) -> Result<(), Failure> {
+        let name = &args.name;
+        let doing = format!("admit credential `{name}`");
+        let all = self
+            .meta
+            .all_principals()
+            .await
+            .map_err(self.map_error(doing.clone()))?;
+        // The metadata servers report a name that does not exist.
+        let known = all
+            .principals
+            .into_iter()
+            .find(|it| it.name == *name)
+            .unwrap_or_default();
+        let key = known.keys.first().cloned().unwrap_or_default();
+        let prompt = format!(
+            "Admit credential `{name}` with the key {key}, issued {}? Its owner can then receive the replicas of \
+             locked snapshots",
+            utc(known.created_unix_ms)
+        );
+        let request = admin::AdmitPrincipalRequest {
+            name: name.clone(),
+            key: key.clone(),
+        };
+        let response = super::run_confirmed(&self.meta, &doing, (&prompt, args.yes), async |meta| {
+            meta.admit_principal(request.clone()).await
+        });
+        let principal = response.await?;
+        output::show(self.json, &Json(&principal), || {
+            format!("admitted credential `{name}` ({key})\n")
+        })
+    }
+
     async fn ca(&self) -> Result<(), Failure> {
         let response = self.meta.refresh_credential(Default::default()).await;
         let pem = pem_of(
@@ -465,7 +517,7 @@ fn millis(span: Span) -> u64 {
 
 fn advice(principal: &Principal) -> String {
     let name = &principal.name;
-    match principal.keys.len() {
+    let advice = match principal.keys.len() {
         1 if has(principal, Role::Meta) => {
             "it contains the cluster key, so install it only on a metadata server host".to_string()
         }
@@ -474,6 +526,12 @@ fn advice(principal: &Principal) -> String {
             format!("once the guest uses the new key, run `cairn access rotate {name} --finish`")
         }
         _ => "replace the old credential file with it; the old key is revoked an hour after the switch".to_string(),
+    };
+    match principal.admitted {
+        Some(false) => {
+            format!("{advice}. For locked snapshots it needs `cairn access admit {name}` with the cluster key")
+        }
+        _ => advice,
     }
 }
 

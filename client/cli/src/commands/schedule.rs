@@ -4,9 +4,13 @@ use std::time::Duration;
 
 use cairn_api::admin::*;
 use cairn_api::{ClientError, Json, MetaClient};
+use cairn_calendar::{DAY_MS, WEEK_MS};
 use cairn_cli::config::Span;
+use cairn_meta::limits::PAGE_MAX;
+use cairn_meta::state::schedules::SCHEDULE_OPTIONS_LEVEL;
 use cairn_ops::{Failure, FailureKind};
-use clap::Subcommand;
+use cairn_proto::units::utc;
+use clap::{ArgGroup, Args, Subcommand};
 
 use super::{call, label, or_dash};
 use crate::args::Global;
@@ -16,39 +20,18 @@ use crate::output::{self, Table};
 pub(crate) enum ScheduleCommand {
     /// Create a schedule, or replace the schedule with the same name
     #[command(after_help = "\
-The first snapshot is taken immediately. A snapshot is skipped if the volume has not been used since the previous
-one.
+Without --at, the first run starts immediately, and each volume then has its own time within the interval. A run is
+skipped if the volume has not been written since the previous one.
+
+A snapshot or backup stays if any --keep option selects it. The newest good one always stays while its volume exists.
 
 Example:
   cairn schedule set hourly --volume demo --every 1h --keep 24
-  cairn schedule set daily --label tier=gold --every 1d --keep 7
-  cairn schedule set nightly --label tier=gold --every 1d --keep 30 --to local")]
-    Set {
-        /// Schedule name
-        name: String,
-        /// Apply the schedule to this volume
-        #[arg(long, required_unless_present = "label")]
-        volume: Option<String>,
-        /// Apply the schedule to all current and future volumes with this label
-        #[arg(long, value_name = "KEY=VALUE", value_parser = label, conflicts_with = "volume")]
-        label: Option<(String, String)>,
-        /// Interval between snapshots or backups, such as 15m, 1h or 7d
-        #[arg(long, value_name = "TIME")]
-        every: Span,
-        /// Number of snapshots or backups to retain; older ones from this schedule are deleted
-        #[arg(long, value_name = "N")]
-        keep: u32,
-        /// Lock each snapshot against deletion for this duration, such as 30d
-        #[arg(long, value_name = "TIME")]
-        lock: Option<Span>,
-        /// Freeze the guest's file systems for each snapshot, using libvirt and the guest agent
-        #[arg(long)]
-        freeze: bool,
-        /// Create backups in this store instead of snapshots. With `--volume _metadata`, back up the cluster metadata
-        #[arg(long, value_name = "STORE", conflicts_with = "lock")]
-        to: Option<String>,
-    },
-    /// List all schedules
+  cairn schedule set daily --label tier=gold --every 1d --keep-within 7d
+  cairn schedule set nightly --all --at 02:00 --time-zone Europe/Berlin --keep-daily 7 --keep-monthly 12 --to local
+  cairn schedule set vms --all --group-by domain --every 1d --keep 30 --to local")]
+    Set(Box<SetArgs>),
+    /// List all schedules, and the backups of deleted volumes that will expire
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn schedule list")]
     List,
     /// Remove a schedule; its existing snapshots are kept
@@ -59,49 +42,131 @@ Example:
     Remove {
         /// Schedule name
         name: String,
-        /// Volume that the schedule applies to; omit for a label-based schedule
+        /// Volume that the schedule applies to; omit for a schedule that was set with --label or --all
         #[arg(long)]
         volume: Option<String>,
     },
+    /// Keep the backups of a deleted volume that a schedule with --expire-deleted would delete
+    #[command(after_help = "\
+`cairn schedule list` shows the backups that will expire.
+
+Example:
+  cairn schedule cancel-expiry old-vm")]
+    CancelExpiry {
+        /// Name that the deleted volume had
+        volume: String,
+    },
+}
+
+#[derive(Args, Debug)]
+#[command(group = ArgGroup::new("volumes").required(true))]
+#[command(group = ArgGroup::new("retention").required(true).multiple(true))]
+pub(crate) struct SetArgs {
+    /// Schedule name
+    name: String,
+    /// Apply the schedule to this volume
+    #[arg(long, group = "volumes")]
+    volume: Option<String>,
+    /// Apply the schedule to all current and future volumes with this label
+    #[arg(long, value_name = "KEY=VALUE", value_parser = label, group = "volumes")]
+    label: Option<(String, String)>,
+    /// Apply the schedule to all current and future volumes
+    #[arg(long, group = "volumes")]
+    all: bool,
+    /// Interval between snapshots or backups, such as 15m, 1h or 7d; with --at, the default is 1d, and with --on 7d
+    #[arg(long, value_name = "TIME", required_unless_present = "at")]
+    every: Option<Span>,
+    /// Start at this time of day, such as 02:00
+    #[arg(long, value_name = "HH:MM")]
+    at: Option<String>,
+    /// Start on this day of the week, from mon to sun; the default for an interval of weeks is sun
+    #[arg(long, value_name = "DAY", requires = "at")]
+    on: Option<String>,
+    /// Start nothing later than this after --at; the default is 4h
+    #[arg(long, value_name = "TIME", requires = "at")]
+    window: Option<Span>,
+    /// Time zone of --at, and of the days, weeks and months to keep, such as Europe/Berlin; the default is UTC
+    #[arg(long, value_name = "ZONE", alias = "timezone")]
+    time_zone: Option<String>,
+    /// Keep this number of the newest snapshots or backups
+    #[arg(long, value_name = "N", group = "retention")]
+    keep: Option<u32>,
+    /// Keep the snapshots or backups that are younger than this, such as 30d
+    #[arg(long, value_name = "TIME", group = "retention")]
+    keep_within: Option<Span>,
+    /// Keep the newest of each of the last N days that have one
+    #[arg(long, value_name = "N", group = "retention")]
+    keep_daily: Option<u32>,
+    /// Keep the newest of each of the last N weeks that have one
+    #[arg(long, value_name = "N", group = "retention")]
+    keep_weekly: Option<u32>,
+    /// Keep the newest of each of the last N months that have one
+    #[arg(long, value_name = "N", group = "retention")]
+    keep_monthly: Option<u32>,
+    /// Lock each snapshot against deletion for this duration, such as 30d
+    #[arg(long, value_name = "TIME")]
+    lock: Option<Span>,
+    /// Freeze the guest's file systems for each snapshot, using libvirt and the guest agent
+    #[arg(long)]
+    freeze: bool,
+    /// Create backups in this store instead of snapshots. With `--volume _metadata`, back up the cluster metadata
+    #[arg(long, value_name = "STORE", conflicts_with = "lock")]
+    to: Option<String>,
+    /// Back up the volumes of each VM at the same instant, as a set: `domain` for those of a libvirt domain, or
+    /// `label:KEY` for those with the same value of that label
+    #[arg(long, value_name = "domain|label:KEY", requires = "to")]
+    group_by: Option<String>,
+    /// Verify all backups of each volume in the store at this interval, such as 30d
+    #[arg(long, value_name = "TIME", requires = "to")]
+    verify_every: Option<Span>,
+    /// Delete the schedule's backups of a volume this long after the volume was permanently deleted; otherwise they
+    /// stay
+    #[arg(long, value_name = "TIME", requires = "to")]
+    expire_deleted: Option<Span>,
+}
+
+impl SetArgs {
+    fn to_schedule(&self) -> Schedule {
+        let default_ms = if self.on.is_some() { WEEK_MS } else { DAY_MS };
+        Schedule {
+            name: self.name.clone(),
+            volume: self.volume.clone(),
+            label: self.label.as_ref().map(|(key, value)| format!("{key}={value}")),
+            all: self.all,
+            every_ms: self.every.map_or(default_ms, Span::as_ms),
+            at: self.at.clone(),
+            weekday: self.on.clone(),
+            window_ms: self.window.map(Span::as_ms),
+            time_zone: self.time_zone.clone(),
+            keep: self.keep.unwrap_or(0),
+            keep_within_ms: self.keep_within.map(Span::as_ms),
+            keep_daily: self.keep_daily.unwrap_or(0),
+            keep_weekly: self.keep_weekly.unwrap_or(0),
+            keep_monthly: self.keep_monthly.unwrap_or(0),
+            lock_ms: self.lock.map(Span::as_ms),
+            freeze: self.freeze,
+            store: self.to.clone(),
+            group_by: self.group_by.clone(),
+            verify_every_ms: self.verify_every.map(Span::as_ms),
+            expire_deleted_ms: self.expire_deleted.map(Span::as_ms),
+        }
+    }
 }
 
 pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Failure> {
     match command {
         ScheduleCommand::List => {
             let all = call(global, "list the schedules", all)?;
-            output::show(global.json, &Json(&all), || table(&all.schedules))
+            output::show(global.json, &Json(&all), || {
+                table(&all.schedules) + &expiry_table(&all.expiries)
+            })
         }
-        ScheduleCommand::Set {
-            name,
-            volume,
-            label,
-            every,
-            keep,
-            lock,
-            freeze,
-            to,
-        } => {
-            if to.is_none() {
-                check_makes_no_backups(global, name, volume.as_deref())?;
-            }
-            let set = [Schedule {
-                name: name.clone(),
-                volume: volume.clone(),
-                label: label.as_ref().map(|(key, value)| format!("{key}={value}")),
-                every_ms: every.as_ms(),
-                keep: *keep,
-                freeze: *freeze,
-                store: to.clone(),
-                lock_ms: lock.as_ref().map(|it| it.as_ms()),
-            }];
-            change(global, volume.as_deref(), set.to_vec(), Vec::new())?;
-            output::show(global.json, &Json(&set[0]), || table(&set))
-        }
+        ScheduleCommand::Set(args) => set(global, args.to_schedule()),
         ScheduleCommand::Remove { name, volume } => {
             let known = &find(global, name, volume.as_deref())?.ok_or_else(|| {
                 let on = volume
                     .as_ref()
-                    .map_or("any label".into(), |volume| format!("volume `{volume}`"));
+                    .map_or("any label or all volumes".into(), |volume| format!("volume `{volume}`"));
                 Failure::new(FailureKind::NotFound, format!("no schedule `{name}` found for {on}"))
                     .hint("See `cairn schedule list`. For a schedule that is set on a volume, add --volume NAME.")
             })?;
@@ -111,7 +176,64 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
                 format!("removed schedule {name}; the {made} that it created are kept\n")
             })
         }
+        ScheduleCommand::CancelExpiry { volume } => cancel_expiry(global, volume),
     }
+}
+
+fn set(global: &Global, schedule: Schedule) -> Result<(), Failure> {
+    let volume = schedule.volume.as_deref();
+    if schedule.store.is_none() {
+        check_makes_no_backups(global, &schedule.name, volume)?;
+    }
+    if schedule.needs_level_2() {
+        check_level(global)?;
+    }
+    // The server has filled in the defaults.
+    let mut stored = change(global, volume, vec![schedule.clone()], Vec::new())?;
+    stored.retain(|it| it.name == schedule.name);
+    output::show(global.json, &Json(stored.first().unwrap_or(&schedule)), || {
+        table(&stored)
+    })
+}
+
+/// Fails during an upgrade from feature level 1. A server of that level would ignore the newer options of a schedule,
+/// and delete the backups that they are meant to keep.
+fn check_level(global: &Global) -> Result<(), Failure> {
+    let level = call(global, "change the schedule", async |meta| {
+        meta.list_schedules(ListSchedulesRequest {}).await?;
+        Ok(meta.cluster_level())
+    })?;
+    if level >= SCHEDULE_OPTIONS_LEVEL {
+        return Ok(());
+    }
+    let message = format!("these options of a schedule require feature level {SCHEDULE_OPTIONS_LEVEL}");
+    Err(Failure::new(FailureKind::Refused, message).hint("Upgrade all hosts, and run `cairn upgrade finish`."))
+}
+
+fn cancel_expiry(global: &Global, volume: &str) -> Result<(), Failure> {
+    let listed = call(global, "list the schedules", async |meta| {
+        meta.list_schedules(ListSchedulesRequest {}).await
+    })?;
+    let is_complete = listed.expiries.len() < PAGE_MAX;
+    let cancelled = Schedules {
+        schedules: Vec::new(),
+        expiries: listed.expiries.into_iter().filter(|it| it.volume == volume).collect(),
+    };
+    if cancelled.expiries.is_empty() && is_complete {
+        let message = format!("no backups of a deleted volume `{volume}` are due to expire");
+        return Err(Failure::new(FailureKind::NotFound, message)
+            .hint("See `cairn schedule list`. The expiry of a volume in the trash starts only when it is purged."));
+    }
+    let request = ChangeSchedulesRequest {
+        cancel_expiry: Some(volume.to_string()),
+        ..Default::default()
+    };
+    call(global, "cancel the expiry", async |meta| {
+        meta.change_schedules(request).await
+    })?;
+    output::show(global.json, &Json(&cancelled), || {
+        format!("the backups of deleted volume {volume} no longer expire\n")
+    })
 }
 
 fn find(global: &Global, name: &str, volume: Option<&str>) -> Result<Option<Schedule>, Failure> {
@@ -144,8 +266,13 @@ fn check_makes_no_backups(global: &Global, name: &str, volume: Option<&str>) -> 
 
 /// Adds or replaces the snapshot or backup schedules in `set`, and removes those named in `remove`, on `volume`. If
 /// `volume` is `None` or the reserved name for the cluster's metadata, changes the cluster-wide schedules instead:
-/// those that select volumes by label or back up the metadata.
-fn change(global: &Global, volume: Option<&str>, set: Vec<Schedule>, remove: Vec<String>) -> Result<(), Failure> {
+/// those that select several volumes or back up the metadata. Returns the resulting schedules of the volume or cluster.
+fn change(
+    global: &Global,
+    volume: Option<&str>,
+    set: Vec<Schedule>,
+    remove: Vec<String>,
+) -> Result<Vec<Schedule>, Failure> {
     let volume = volume.filter(|name| *name != cairn_api::names::METADATA);
     call(global, "change the schedule", async |meta| match volume {
         Some(name) => {
@@ -155,12 +282,16 @@ fn change(global: &Global, volume: Option<&str>, set: Vec<Schedule>, remove: Vec
                 remove_schedules: remove,
                 ..Default::default()
             };
-            meta.update_volume(request).await.map(drop)
+            Ok(meta.update_volume(request).await?.schedules)
         }
-        None => meta
-            .change_schedules(ChangeSchedulesRequest { set, remove })
-            .await
-            .map(drop),
+        None => {
+            let request = ChangeSchedulesRequest {
+                set,
+                remove,
+                cancel_expiry: None,
+            };
+            Ok(meta.change_schedules(request).await?.schedules)
+        }
     })
 }
 
@@ -176,22 +307,46 @@ fn table(schedules: &[Schedule]) -> String {
     if schedules.is_empty() {
         return "no schedules: create one with `cairn schedule set`\n".to_string();
     }
-    let mut table = Table::new(&[
-        "SCHEDULE", "VOLUME", "LABEL", "EVERY", "KEEP", "LOCK", "FREEZE", "STORE",
-    ])
-    .right(&[3, 4, 5]);
+    let mut table = Table::new(&["SCHEDULE", "VOLUME", "LABEL", "RUNS", "KEEPS", "STORE", "OPTIONS"]);
     for it in schedules {
-        let every = Span(Duration::from_millis(it.every_ms)).to_string();
         table.row([
             it.name.as_str(),
-            or_dash(&it.volume),
+            if it.all { "(all)" } else { or_dash(&it.volume) },
             or_dash(&it.label),
-            &every,
-            &it.keep.to_string(),
-            or_dash(&it.lock_ms.map(|ms| Span(Duration::from_millis(ms)).to_string())),
-            if it.freeze { "yes" } else { "-" },
+            &it.describe_timing(),
+            &it.describe_retention(),
             or_dash(&it.store),
+            &options(it),
         ]);
     }
     table.render()
+}
+
+/// Describes the settings of `schedule` that have no column.
+fn options(schedule: &Schedule) -> String {
+    let durations = [
+        ("lock", schedule.lock_ms),
+        ("verify every", schedule.verify_every_ms),
+        ("expire deleted after", schedule.expire_deleted_ms),
+    ];
+    let mut options = Vec::from_iter(schedule.freeze.then(|| "freeze".to_string()));
+    for (option, ms) in durations {
+        options.extend(ms.map(|ms| format!("{option} {}", Span(Duration::from_millis(ms)))));
+    }
+    if options.is_empty() {
+        "-".to_string()
+    } else {
+        options.join(", ")
+    }
+}
+
+fn expiry_table(expiries: &[PendingExpiry]) -> String {
+    if expiries.is_empty() {
+        return String::new();
+    }
+    let mut table = Table::new(&["DELETED VOLUME", "STORE", "SCHEDULE", "BACKUPS EXPIRE"]);
+    for it in expiries {
+        table.row([it.volume.as_str(), &it.store, &it.schedule, &utc(it.expires_unix_ms)]);
+    }
+    format!("\n{}", table.render())
 }

@@ -34,6 +34,8 @@ pub(crate) enum Setting {
     RebuildAfter,
     /// How long a deleted volume is kept in the trash
     TrashKeep,
+    /// The longest lock of a snapshot: up to 3660d; default 30d. A lower value shortens no existing lock
+    MaxLock,
     /// How long a device must be slow before the health problem device-slow is raised: 5s to 7d; default 5m
     SlowAfter,
     /// How long an export must be unreachable before a block device or a repair can take over its volumes: 5s to 7d;
@@ -68,6 +70,7 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
             match (name, value.as_str()) {
                 (Setting::RebuildAfter, _) => change.rebuild_after_ms = Some(span()?),
                 (Setting::TrashKeep, _) => change.trash_keep_ms = Some(span()?),
+                (Setting::MaxLock, _) => change.max_lock_ms = Some(span()?),
                 (Setting::SlowAfter, _) => change.slow_after_ms = Some(span()?),
                 (Setting::DeadAfter, _) => change.dead_after_ms = Some(span()?),
                 (Setting::FinishUpgradeAfter, "never") => change.finish_upgrade_after_ms = Some(0),
@@ -101,6 +104,10 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
         let mut table = output::Table::pairs();
         table.row(["rebuild-after", &rebuild_after.to_string()]);
         table.row(["trash-keep", &trash_keep.to_string()]);
+        table.row([
+            "max-lock",
+            &Span(Duration::from_millis(settings.max_lock_ms())).to_string(),
+        ]);
         table.row(["slow-after", &slow_after.to_string()]);
         table.row(["dead-after", &dead_after.to_string()]);
         let finish_after = match settings.finish_upgrade_after_ms() {

@@ -55,16 +55,18 @@ Example:
     },
     /// Roll a volume back to a snapshot; newer snapshots are kept
     Rollback(RollBack),
-    /// Lock a snapshot against deletion; a lock can be extended, but not shortened or removed
-    #[command(after_help = "Example:\n  cairn snapshot lock demo@monday --until 90d")]
+    /// Lock a snapshot against deletion; only the cluster key can end a lock early
+    #[command(after_help = "Example:\n  cairn snapshot lock demo@monday --until 30d")]
     Lock {
         /// Snapshot to lock
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: SnapshotName,
-        /// Duration of the lock, counted from now, such as 12h or 90d
+        /// Duration of the lock, counted from now, such as 12h or 30d; at most the setting max-lock
         #[arg(long, value_name = "TIME")]
         until: Span,
     },
+    /// End the locks of snapshots before their time; requires the cluster key
+    Unlock(UnlockSnapshots),
     /// Make a snapshot public (readable by all tenants) or private
     #[command(after_help = "Example:\n  cairn snapshot set golden@v1 --public")]
     Set {
@@ -151,6 +153,20 @@ pub(crate) struct DeleteSnapshots {
     pub(crate) force: bool,
 }
 
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn snapshot unlock demo@monday\n  cairn snapshot unlock --all demo")]
+pub(crate) struct UnlockSnapshots {
+    /// Snapshots to unlock
+    #[arg(required_unless_present = "all", value_name = "VOLUME@NAME")]
+    pub(crate) snapshots: Vec<SnapshotName>,
+    /// Unlock all snapshots of this volume
+    #[arg(long, value_name = "VOLUME", conflicts_with = "snapshots")]
+    pub(crate) all: Option<String>,
+    /// Do not prompt for confirmation; required when not run from a terminal
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+}
+
 pub(crate) fn run(global: &Global, command: &SnapshotCommand) -> Result<(), Failure> {
     let ops = &context::ops(global)?;
     let meta = &ops.meta;
@@ -179,6 +195,7 @@ pub(crate) fn run(global: &Global, command: &SnapshotCommand) -> Result<(), Fail
                 }
                 show(global, &[locked], text)
             }
+            SnapshotCommand::Unlock(args) => unlock(global, meta, args).await,
             SnapshotCommand::Set { snapshot, public } => {
                 let request = admin::PublishSnapshotRequest {
                     snapshot: Some(snapshots::by_name(snapshot)),
@@ -327,6 +344,31 @@ async fn roll_back(global: &Global, ops: &Ops, args: &RollBack) -> Result<(), Fa
             names(undone)
         ),
     })
+}
+
+async fn unlock(global: &Global, meta: &MetaClient, args: &UnlockSnapshots) -> Result<(), Failure> {
+    let mut snapshots = match &args.all {
+        Some(volume) => all(meta, Some(volume)).await?,
+        None => Vec::new(),
+    };
+    for name in &args.snapshots {
+        snapshots.push(find(meta, name).await?);
+    }
+    snapshots.retain(|snapshot| snapshot.locked_until_unix_ms.is_some());
+    let subject = match &snapshots[..] {
+        [] => return show(global, &[], "none of these snapshots is locked\n".to_string()),
+        [only] => format!("snapshot {}", name(only)),
+        several => format!("{} snapshots", several.len()),
+    };
+    let request = admin::UnlockSnapshotsRequest {
+        snapshots: snapshots.iter().map(by_id).collect(),
+    };
+    let doing = format!("unlock {subject}");
+    let prompt = format!("Unlock {subject}? A snapshot that has expired or exceeds its schedule is deleted at once.");
+    let response = run_confirmed(meta, &doing, (&prompt, args.yes), async |meta| {
+        meta.unlock_snapshots(request.clone()).await
+    });
+    show(global, &response.await?.snapshots, format!("unlocked {subject}\n"))
 }
 
 async fn delete(global: &Global, meta: &MetaClient, args: &DeleteSnapshots) -> Result<(), Failure> {

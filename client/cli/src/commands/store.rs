@@ -1,9 +1,10 @@
-//! `cairn store`: manages backup stores, the directories or S3 buckets where backups are kept. Initialises and lists
+//! `cairn store`: manages backup stores, the directories or S3 buckets where backups are kept. Adds and lists
 //! stores, removes them from the cluster's records (`forget`), and changes their key-encryption key (`rekey`).
 
 use cairn_api::Json;
 use cairn_api::admin::{ForgetStoreRequest, ListStoresRequest, Stores};
 use cairn_ops::{Failure, FailureKind};
+use cairn_proto::units::ByteSize;
 use cairn_stores::Remote;
 use clap::Subcommand;
 use serde_json::json;
@@ -12,9 +13,11 @@ use super::{block_on, call, or_dash, utc};
 use crate::args::Global;
 use crate::context::command_config;
 use crate::output::{self, Table};
+use crate::setup::store::{AddStore, add_store};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum StoreCommand {
+    Add(Box<AddStore>),
     /// Test an empty S3 prefix or directory and initialize it as a backup store; works without a cluster
     #[command(after_help = "Example:\n  cairn store init s3")]
     Init {
@@ -24,7 +27,7 @@ pub(crate) enum StoreCommand {
         #[arg(long, short)]
         yes: bool,
     },
-    /// List the cluster's backup stores and the movers that serve them
+    /// List the cluster's backup stores, their sizes, and the movers that serve them
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn store list")]
     List,
     /// Unregister a store from the cluster and cancel its jobs; its backups are kept
@@ -44,7 +47,7 @@ pub(crate) enum StoreCommand {
         /// Name of the new key-encryption key; the configuration must contain both the old and the new key
         #[arg(long, value_name = "NAME")]
         kek: String,
-        /// Do not prompt to confirm that a copy of the new key exists outside the cluster
+        /// Do not prompt for confirmation, nor for a copy of the new key outside the cluster
         #[arg(long, short)]
         yes: bool,
     },
@@ -52,6 +55,7 @@ pub(crate) enum StoreCommand {
 
 pub(crate) fn run(global: &Global, command: &StoreCommand) -> Result<(), Failure> {
     match command {
+        StoreCommand::Add(args) => add_store(global, args),
         StoreCommand::List => list(global),
         StoreCommand::Forget { name, yes } => forget(global, name, *yes),
         StoreCommand::Init { name, yes } => init(global, name, *yes),
@@ -76,6 +80,10 @@ fn init(global: &Global, name: &str, yes: bool) -> Result<(), Failure> {
 fn rekey(global: &Global, name: &str, kek: &str, yes: bool) -> Result<(), Failure> {
     let config = command_config(global)?;
     let remote = Remote::new(config.store(name)?);
+    let prompt = format!(
+        "Every mover that uses this store, also of another cluster, will fail until it has `kek = \"{kek}\"`. Continue?"
+    );
+    output::confirm(&prompt, yes)?;
     confirm_copy(kek, yes)?;
     let old = block_on(remote.rekey(&config.keks(), kek))?;
     output::show(
@@ -98,19 +106,24 @@ fn all(global: &Global) -> Result<Stores, Failure> {
 
 fn list(global: &Global) -> Result<(), Failure> {
     let all = all(global)?;
-    let mut table = Table::new(&["STORE", "MOVERS", "LAST SWEEP", "ID"]);
+    let mut table = Table::new(&["STORE", "MOVERS", "USED", "FREE", "LAST SWEEP", "ID"]).right(&[2, 3]);
+    let size = |bytes: Option<u64>| bytes.map(|bytes| ByteSize(bytes).to_string());
     for it in &all.stores {
         let movers = (!it.movers.is_empty()).then(|| it.movers.join(","));
+        // A caller that is restricted to tenants sees only their bytes.
+        let own_bytes = it.tenant_bytes.values().copied().reduce(u64::saturating_add);
         table.row([
             it.name.as_str(),
             or_dash(&movers),
+            or_dash(&size(it.stored_bytes.or(own_bytes))),
+            or_dash(&size(it.free_bytes)),
             or_dash(&it.swept_unix_ms.map(utc)),
             or_dash(&it.id),
         ]);
     }
     output::show(global.json, &Json(&all), || match all.stores.is_empty() {
         true => {
-            "no backup store is configured on a running mover: start a mover with `cairn serve mover`\n".to_string()
+            "no backup store is configured on a running mover: run `cairn store add` on a mover's host\n".to_string()
         }
         false => table.render(),
     })
@@ -139,7 +152,7 @@ fn forget(global: &Global, name: &str, yes: bool) -> Result<(), Failure> {
     })
 }
 
-fn confirm_copy(kek: &str, yes: bool) -> Result<(), Failure> {
+pub(crate) fn confirm_copy(kek: &str, yes: bool) -> Result<(), Failure> {
     let prompt =
         format!("Backups can't be read without the key `{kek}`. Do you have a copy of this key outside the cluster?");
     output::confirm(&prompt, yes)

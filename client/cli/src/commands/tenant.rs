@@ -1,10 +1,12 @@
 //! `cairn tenant`: manages tenants, with their quotas and default QoS limits.
 
 use std::str::FromStr;
+use std::time::Duration;
 
 use cairn_api::Json;
 use cairn_api::admin::*;
-use cairn_ops::Failure;
+use cairn_cli::config::Span;
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::units::ByteSize;
 use clap::{Args, Subcommand};
 
@@ -58,6 +60,12 @@ pub(crate) struct SetTenant {
     /// Maximum total of reserved IOPS (--floor-iops) across the tenant's volumes, or `none`
     #[arg(long, value_name = "IOPS")]
     floors: Option<Quota<u64>>,
+    /// Maximum size of the tenant's backups in each store, or `none`. Above it, new backups fail
+    #[arg(long, value_name = "SIZE")]
+    backups: Option<Quota<ByteSize>>,
+    /// Longest lock of a snapshot, such as 7d, or `none`. The cluster's setting max-lock applies if it is lower
+    #[arg(long, value_name = "TIME")]
+    max_lock: Option<Quota<Span>>,
     #[command(flatten)]
     limits: LimitArgs,
 }
@@ -99,6 +107,7 @@ pub(crate) fn run(global: &Global, command: &TenantCommand) -> Result<(), Failur
         for (heading, cell) in HEADINGS.into_iter().zip(cells(&tenant)) {
             table.row([heading.to_lowercase(), cell]);
         }
+        table.row(["max lock", &Span(Duration::from_millis(tenant.max_lock_ms)).to_string()]);
         table.render()
     })
 }
@@ -116,25 +125,37 @@ fn set(global: &Global, args: &SetTenant, create: bool) -> Result<Tenant, Failur
         provisioned_bytes: figure("provisioned_bytes", args.provisioned.map(bytes)),
         used_bytes: figure("used_bytes", args.used.map(bytes)),
         floor_iops: figure("floor_iops", args.floors),
+        backup_bytes: figure("backup_bytes", args.backups.map(bytes)),
     };
     let request = SetTenantRequest {
         name: args.name.clone(),
         create,
         set_quotas: Some(quotas),
         limits: args.limits.changes(),
+        max_lock_ms: args.max_lock.map(|limit| limit.0.map_or(0, |span| span.as_ms().max(1))),
         remove_quotas,
     };
     let doing = format!("{} tenant `{}`", if create { "create" } else { "change" }, args.name);
-    call(global, &doing, async |meta| meta.set_tenant(request).await)
+    let tenant = call(global, &doing, async |meta| meta.set_tenant(request).await)?;
+    // A server of the previous version ignores this quota.
+    if quotas.backup_bytes.is_some() && tenant.quotas.unwrap_or_default().backup_bytes.is_none() {
+        return Err(Failure::new(
+            FailureKind::Refused,
+            "the backup quota was not set: it requires feature level 2",
+        )
+        .hint("Upgrade all hosts, and run `cairn upgrade finish`."));
+    }
+    Ok(tenant)
 }
 
-const HEADINGS: [&str; 7] = [
+const HEADINGS: [&str; 8] = [
     "NAME",
     "VOLUMES",
     "SNAPSHOTS",
     "PROVISIONED",
     "USED",
     "IOPS FLOORS",
+    "BACKUPS",
     "LIMITS",
 ];
 
@@ -154,6 +175,7 @@ fn cells(tenant: &Tenant) -> [String; HEADINGS.len()] {
         usage_of_quota(size_if_known(tenant.used_bytes), quotas.used_bytes.map(ByteSize))
             + if tenant.full { " (full)" } else { "" },
         usage_of_quota(tenant.floor_iops, quotas.floor_iops),
+        usage_of_quota(ByteSize(tenant.backup_bytes), quotas.backup_bytes.map(ByteSize)),
         limit::text(tenant.limits),
     ]
 }

@@ -49,6 +49,9 @@ pub(crate) struct CopyVolume {
     /// Placement profile of the new volume [default: same as the source]
     #[arg(long, value_name = "NAME", conflicts_with_all = ["failure_domain"])]
     pub(crate) profile: Option<String>,
+    /// Do not copy the labels, description, limits and schedules of the source
+    #[arg(long)]
+    pub(crate) no_settings: bool,
 }
 
 #[derive(Args, Debug)]
@@ -144,6 +147,7 @@ pub(super) async fn copy(global: &Global, ops: &Ops, args: &CopyVolume) -> Resul
         encrypt: (args.encrypt.encrypt || args.decrypt).then_some(args.encrypt.encrypt),
         kek: args.encrypt.kek.clone(),
         no_wait: args.no_wait,
+        with_settings: !args.no_settings,
     };
     let copy::CopyResult {
         volume,

@@ -334,14 +334,18 @@ pub(crate) struct FlattenVolume {
 #[derive(Args, Debug)]
 #[command(
     after_help = "Both the old and the new key are required. No data is rewritten, and guests are not \
-         affected.\n\nExample:\n  cairn volume rekey vm1 --kek 2027"
+         affected.\n\nExample:\n  cairn volume rekey vm1 --kek 2027\n  cairn volume rekey vm1 --undo"
 )]
 pub(crate) struct RekeyVolume {
     /// Volume name
     pub(crate) name: String,
     /// Name of the new key-encryption key
-    #[arg(long, value_name = "NAME")]
-    pub(crate) kek: String,
+    #[arg(long, value_name = "NAME", required_unless_present = "undo")]
+    pub(crate) kek: Option<String>,
+    /// Return to the previous key that this host can open; possible for as long as the trash keeps volumes. Repeat to
+    /// go further back
+    #[arg(long, conflicts_with = "kek")]
+    pub(crate) undo: bool,
 }
 
 impl From<DomainArg> for i32 {
@@ -585,6 +589,9 @@ fn facts(volume: &Volume) -> Table {
         table.row(["used", &format!("{} per replica, including snapshots", ByteSize(bytes))]);
     }
     table.row(["data", &encryption(volume)]);
+    if let Some(until_ms) = volume.former_keys.first().map(|it| it.expires_unix_ms) {
+        table.row(["rekey", &format!("can be undone until {}", super::utc(until_ms))]);
+    }
     let single = if volume.allow_single_replica {
         ", continues with a single replica if necessary"
     } else {
@@ -824,10 +831,18 @@ async fn rekey(global: &Global, Ops { meta, keys, .. }: &Ops, args: &RekeyVolume
         .get_volume(VolumeSelector::name(&args.name).into())
         .await
         .map_err(failed)?;
-    let volume = keys.rekey(meta, VolumeId(before.id), &args.kek).await.map_err(failed)?;
+    let volume = match &args.kek {
+        Some(kek) => keys.rekey(meta, VolumeId(before.id), kek).await,
+        None => keys.undo_rekey(meta, VolumeId(before.id)).await,
+    };
+    let volume = volume.map_err(failed)?;
     output::show(global.json, &Json(&volume), || {
         let mut text = format!("volume {} is now {}\n", volume.name, encryption(&volume));
-        if let Some(old) = before.key.map(|key| key.kek).filter(|old| *old != args.kek) {
+        if let Some(old) = before
+            .key
+            .map(|key| key.kek)
+            .filter(|old| args.kek.as_ref().is_some_and(|new| new != old))
+        {
             text += &format!("Keep the old key `{old}` until you have a metadata backup that includes this change.\n");
         }
         text
@@ -875,7 +890,7 @@ mod tests {
 
     #[test]
     fn volumes_have_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm coverage created_unix_ms description effective_on_full failure_domain first_groups flatten generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium name on_full origin own_limits placement profile purge_unix_ms replicas replicas_missing retained schedules shared size_before_import size_bytes tcp_takeover tenant trashed_unix_ms used_bytes write_quorum");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm coverage created_unix_ms description effective_on_full failure_domain first_groups flatten former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium name on_full origin own_limits placement profile purge_unix_ms replicas replicas_missing retained schedules shared size_before_import size_bytes tcp_takeover tenant trashed_unix_ms used_bytes write_quorum");
     }
 
     #[test]

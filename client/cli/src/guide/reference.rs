@@ -128,7 +128,7 @@ fn configuration() -> String {
                 "SocketAddr" => "IP:PORT",
                 "ByteSize" => "size",
                 "Span" => "duration",
-                "String" | "SocketMode" | "IoEngineSetting" => "text",
+                "String" | "Addressing" | "SocketMode" | "IoEngineSetting" => "text",
                 kind if kind.starts_with("Vec<") => "list",
                 kind if kind.starts_with("BTreeMap<") => "table",
                 kind => panic!("the reference has no word for {kind}"),

@@ -190,7 +190,7 @@ fn unit(plan: &Plan, service: Service, should_run: bool) -> Finding {
 
 /// Returns whether the user of `service` owns `file`, or has the `rwx` permission `bits` on it through `group` or the
 /// service's own group.
-fn has_permission(service: Service, group: &str, bits: u32, file: &Metadata) -> bool {
+pub(super) fn has_permission(service: Service, group: &str, bits: u32, file: &Metadata) -> bool {
     let is_member = [group, &service.unit()]
         .iter()
         .any(|group| group_id(group) == Ok(file.gid()));

@@ -11,6 +11,7 @@ mod host;
 mod paths;
 mod plan;
 mod steps;
+pub(crate) mod store;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -61,7 +62,7 @@ Examples:
     },
 }
 
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 pub(crate) struct Options {
     /// Empty disk to use as a storage device; may be repeated
     #[arg(long = "device", value_name = "PATH")]
@@ -80,7 +81,7 @@ pub(crate) struct Options {
     scope: Scope,
 }
 
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 struct Scope {
     /// Checks to skip, separated by commas
     #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = ["clock", "memory", "path", "route", "space"])]

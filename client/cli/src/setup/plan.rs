@@ -182,6 +182,18 @@ impl Plan {
         Ok(())
     }
 
+    /// Extends the plan by a mover, whose credential this host's metadata server issues.
+    pub(super) fn add_mover(&mut self) -> Result<(), Failure> {
+        if !self.credentials.contains_key(&Service::Meta) && !self.credentials.contains_key(&Service::Mover) {
+            return Err(Failure::usage("this host runs no mover").hint(
+                "On a metadata host, run `cairn access create NAME --role mover --out mover.cairn`. Then run `cairn \
+                 setup join mover.cairn` here.",
+            ));
+        }
+        self.wanted.insert(Service::Mover);
+        self.configure(&Options::default())
+    }
+
     /// Adds the missing service sections and devices to the planned configuration.
     pub(super) fn configure(&mut self, options: &Options) -> Result<(), Failure> {
         self.take_name(options.name.as_deref())?;

@@ -100,8 +100,8 @@ fn tenants_reach_only_their_own_series_also_in_a_new_cluster() {
     );
     beta(10, "backup verify", "tenants");
     beta(10, "backup restore beta/db@latest alpha/planted", "tenants");
-    beta(0, "backup restore beta/db@latest db --take-over", "to beta/db");
-    beta(4, "backup restore beta/db@latest db", "never overwrites");
+    beta(0, "backup restore beta/db@latest db --take-over --yes", "to beta/db");
+    beta(4, "backup restore beta/db@latest db", "--in-place");
     beta(0, "backup create beta/db", "created backup");
     let both = backups(&new, "beta/db");
     assert_eq!(text(&both[0], "series"), text(&both[1], "series"));

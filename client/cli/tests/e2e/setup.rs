@@ -149,6 +149,21 @@ impl Host {
 }
 
 #[test]
+fn store_add_gives_a_metadata_host_a_mover_with_its_store() {
+    let network = Loopback::lease();
+    let mut host = Host::new(&network, 1);
+    host.setup("new --role meta").expect_success();
+    host.start("meta");
+    host.eventually("node list");
+    let add = format!("store add nas file://{} --prefix . --yes", host.path("nas").display());
+    ends(host.cairn(&add), 0, "created backup store nas");
+    host.start("mover");
+    host.eventually("backup create _metadata --to nas");
+    ends(host.cairn("store list"), 0, " KiB");
+    ends(host.cairn(&add), 0, "added the existing backup store nas");
+}
+
+#[test]
 fn a_failed_check_changes_nothing_and_names_the_cure() {
     let network = Loopback::lease();
     let mut host = Host::new(&network, 1);

@@ -23,10 +23,10 @@ const BOUND: Duration = Duration::from_secs(60);
 const WORKERS: u32 = 4;
 
 /// A small file system in memory, which returns the kernel's own `ENOSPC`.
-struct SmallDisk(PathBuf);
+pub(crate) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    fn mount(path: PathBuf) -> Option<SmallDisk> {
+    pub(crate) fn mount(path: PathBuf) -> Option<SmallDisk> {
         fs::create_dir(&path).unwrap();
         let options = [
             "-t",
@@ -46,14 +46,14 @@ impl SmallDisk {
         File::options().create(true).append(true).open(path).unwrap()
     }
 
-    fn leave_mib(&self, mib: u64) {
+    pub(crate) fn leave_mib(&self, mib: u64) {
         let found = rustix::fs::statvfs(&self.0).unwrap();
         let bytes = found.f_bavail * found.f_frsize - (mib << 20);
         self.filler().write_all(&vec![0; bytes as usize]).unwrap();
     }
 
     /// Takes all blocks and all inodes.
-    fn fill(&self) {
+    pub(crate) fn fill(&self) {
         let mut filler = self.filler();
         while filler.write_all(&[0; 1 << 16]).is_ok() {}
         let paths = (0..).map(|number| self.0.join(format!("filler/{number}")));
@@ -64,7 +64,7 @@ impl SmallDisk {
         }
     }
 
-    fn free_space(&self) {
+    pub(crate) fn free_space(&self) {
         fs::remove_dir_all(self.0.join("filler")).unwrap();
     }
 }

@@ -269,6 +269,7 @@ fn a_locked_snapshot_survives_an_operator_full_devices_a_recovery_and_a_wrong_cl
         &dev,
         &[
             "snapshot create alpha/v@a --expire 1d",
+            "setting set max-lock 90d",
             "snapshot lock alpha/v@a --until 90d",
         ],
     );

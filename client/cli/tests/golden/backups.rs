@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use cairn_backup::limits::FORMAT;
 use cairn_backup::testing::{MemoryStore, SeededHost, Volume, finish, kek, new_store};
-use cairn_backup::{ErrorKind, Group, Progress, Store, Uuid};
+use cairn_backup::{ErrorKind, Group, Host, Progress, Store, Uuid};
 use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_testkit::golden::Samples;
 
 use crate::golden;
+
+/// Number of random bytes that level 1 drew to create its store, before those of the first backup.
+const LEVEL_1_INIT_RANDOM_BYTES: usize = 92;
 
 /// The volume as the backup of a level has it.
 fn volume(level: u32) -> Volume {
@@ -41,23 +44,27 @@ fn objects(memory: &MemoryStore) -> Samples {
 }
 
 fn open(objects: Samples) -> (Arc<MemoryStore>, Store) {
+    open_with(objects, SeededHost::new(2))
+}
+
+fn open_with(objects: Samples, host: Arc<SeededHost>) -> (Arc<MemoryStore>, Store) {
     let memory = MemoryStore::of(
         objects
             .into_iter()
             .map(|(name, bytes)| (name, (bytes.into(), 0)))
             .collect(),
     );
-    let store = finish(Store::open(
-        memory.clone(),
-        SeededHost::new(2),
-        &kek(),
-        Default::default(),
-    ));
+    let store = finish(Store::open(memory.clone(), host, &kek(), Default::default()));
     (memory, store.unwrap())
 }
 
+/// Writes the backups of all levels into the store that level 1 has created, which has a random id and one key object.
 fn written() -> Samples {
-    let (memory, store) = new_store(SeededHost::new(1));
+    let mut empty = golden().of_level(Level::FIRST, "backups");
+    empty.retain(|name, _| name == "cairn-store" || name.starts_with("keys/"));
+    let host = SeededHost::new(1);
+    host.fill_random(&mut [0; LEVEL_1_INIT_RANDOM_BYTES]);
+    let (memory, store) = open_with(empty, host);
     for level in 1..=FEATURE_LEVEL.0 {
         back_up(&store.clone().at_level(Level(level)).with_version("1.2.3"), level).unwrap();
     }
@@ -86,6 +93,19 @@ fn the_store_of_each_level_is_restored_and_continued_in_its_own_format() {
             let backup = catalog.find(&format!("b{number}")).unwrap();
             assert_eq!(backup.written_by.is_some(), (2..=level.0).contains(&number));
             volume(number).check(&store, series.id, backup, false).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_new_store_has_a_check_value_and_a_spare_key() {
+    let (memory, _) = new_store(SeededHost::new(1));
+    for (_, kept) in golden().exact("backup-keys", &objects(&memory)) {
+        for lost in ["keys/", "spare-keys/"] {
+            let mut rest = kept.clone();
+            rest.retain(|name, _| !name.starts_with(lost));
+            assert_eq!(rest.len(), kept.len() - 1);
+            back_up(&open(rest).1, 1).unwrap();
         }
     }
 }

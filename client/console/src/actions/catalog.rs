@@ -4,8 +4,8 @@ use cairn_ops::{Failure, FailureKind};
 
 use crate::params::Params;
 
-/// A form field, as `(key, label, example value)`.
-type Field = (&'static str, &'static str, &'static str);
+/// A form field, as `(key, label, example value)`. A field without a label is hidden: the link to the form sets it.
+pub(super) type Field = (&'static str, &'static str, &'static str);
 
 pub(super) struct Action {
     pub(super) id: &'static str,
@@ -15,8 +15,8 @@ pub(super) struct Action {
     /// allowed to make that call.
     pub(super) call: &'static str,
     /// Template of the command's arguments. `{on}` stands for the action's subject (such as a volume or node), and
-    /// `{KEY}` for a form field. An option whose field is empty is omitted.
-    command: &'static str,
+    /// `{KEY}` for a form field. An option whose field is empty is omitted. `[--KEY]` is a flag with a checkbox.
+    pub(super) command: &'static str,
     pub(super) fields: &'static [Field],
     /// Console page to redirect to after the action succeeds. That page shows the object named in the form field `name`
     /// if there is one (such as a new volume), otherwise the object that the action was applied to.
@@ -53,6 +53,26 @@ const ALL: &[Action] = &[
         id: "back-up", label: "Back up", call: "CreateBackups", redirect_to: "backups", is_dangerous: false,
         about: "Uploads the changes since the last backup to the backup store. The guest keeps running.",
         command: "backup create {on} --to={store} --no-wait", fields: &[("store", "Backup store (if several)", "")],
+    },
+    Action {
+        id: "restore-backup", label: "Restore", call: "RestoreBackup", redirect_to: "backups", is_dangerous: false,
+        about: "Restores the backup to a new volume. To replace a deleted volume, take over: the new volume then gets \
+             its settings, and continues its backups.",
+        command: "backup restore {on} {name} --store={store} --series={series} --profile={profile} [--settings] \
+             [--take-over] [--skip-damaged] --no-wait",
+        fields: &[
+            ("name", "Name of the new volume", "vm2"), ("profile", "Profile", ""), ("store", "", "s3"),
+            ("series", "", ""), ("settings", "Restore labels, limits and schedules", ""),
+            ("take-over", "Take over from the original volume", ""),
+            ("skip-damaged", "Write zeroes in place of damaged blocks", ""),
+        ],
+    },
+    Action {
+        id: "restore-in-place", label: "Overwrite", call: "RestoreBackup", redirect_to: "backups", is_dangerous: true,
+        about: "Replaces the contents of the volume with the backup. The volume must not be in use. Its current \
+             contents are kept as a snapshot for one day.",
+        command: "backup restore {on}@{backup} {on} --store={store} --series={series} --in-place --yes --no-wait",
+        fields: &[("backup", "Backup", "latest"), ("store", "", "s3"), ("series", "", "")],
     },
     Action {
         id: "cancel-job", label: "Cancel job", call: "CancelJob", redirect_to: "backups", is_dangerous: false,
@@ -162,21 +182,38 @@ const ALL: &[Action] = &[
     },
 ];
 
+fn all() -> impl Iterator<Item = &'static Action> {
+    ALL.iter().chain(super::schedule::ACTIONS)
+}
+
 impl Action {
     pub(super) fn find(id: &str) -> Result<&'static Action, Failure> {
-        ALL.iter()
+        all()
             .find(|it| it.id == id)
             .ok_or_else(|| Failure::new(FailureKind::NotFound, "unknown action"))
     }
 
     pub(super) fn needs(&self, key: &str) -> bool {
-        !self.command.contains(&format!("={{{key}}}"))
+        !self.is_flag(key) && !self.command.contains(&format!("={{{key}}}"))
+    }
+
+    pub(super) fn is_flag(&self, key: &str) -> bool {
+        self.command.contains(&format!("[--{key}]"))
+    }
+
+    /// Iterates over the fields that the command uses.
+    pub(super) fn used_fields(&self) -> impl Iterator<Item = &'static Field> {
+        let fields = self.fields.iter();
+        fields.filter(|it| self.is_flag(it.0) || self.command.contains(&format!("{{{}}}", it.0)))
     }
 
     /// Expands the command template into arguments for `cairn`, looking up each placeholder with `value`. A value is
     /// never split into several arguments.
     pub(super) fn expand(&self, value: impl Fn(&str) -> String) -> Vec<String> {
         let word = |pattern: &str| {
+            if let Some(key) = pattern.strip_prefix("[--").and_then(|rest| rest.strip_suffix(']')) {
+                return (!value(key).is_empty()).then(|| format!("--{key}"));
+            }
             let parts = pattern.split(['{', '}']).enumerate();
             let word =
                 String::from_iter(parts.map(|(at, part)| if at % 2 == 1 { value(part) } else { part.to_string() }));
@@ -207,11 +244,11 @@ impl Action {
 pub fn examples() -> Vec<(&'static str, Vec<String>)> {
     let example = |action: &Action, key: &str| match (action.fields.iter().find(|it| it.0 == key), action.id) {
         (Some(field), _) => field.2,
-        (None, "clone") => "vm1@monday",
+        (None, "clone" | "restore-backup") => "vm1@monday",
         (None, "mute" | "unmute") => "node-down:host-1",
         (None, _) => "12345678",
     };
-    ALL.iter()
+    all()
         .map(|it| (it.call, it.expand(|key| example(it, key).to_string())))
         .collect()
 }

@@ -4,6 +4,7 @@ use cairn_api::admin::*;
 use cairn_ops::Failure;
 use maud::{Markup, html};
 
+use super::catalog::Field;
 use super::{Action, command_line};
 use crate::cache::PageContext;
 use crate::layout::Page;
@@ -17,9 +18,14 @@ use crate::widgets::*;
 /// Renders nothing if the roles of the console's credential do not allow the action.
 pub(crate) fn button(visit: &PageContext<'_>, id: &str, on: &str) -> Markup {
     let action = Action::find(id).expect("pages name only actions of the catalog");
-    html! { @if visit.is_allowed(action.call) {
-        a.button.action.primary[id == "create"] href=(link("do", &[("what", id), ("on", on)])) { (action.label) }
-    } }
+    button_with(visit, id, action.label, on, &[])
+}
+
+/// Like [`button`], but with its own `label`, and with initial `values` for the fields of the form.
+pub(crate) fn button_with(visit: &PageContext<'_>, id: &str, label: &str, on: &str, values: &[(&str, &str)]) -> Markup {
+    let action = Action::find(id).expect("pages name only actions of the catalog");
+    let address = link("do", &[&[("what", id), ("on", on)][..], values].concat());
+    html! { @if visit.is_allowed(action.call) { a.button.action.primary[id == "create"] href=(address) { (label) } } }
 }
 
 pub(crate) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
@@ -42,7 +48,7 @@ pub(super) async fn render(visit: &PageContext<'_>, action: &Action, refusal: Op
         "" if action.needs(key) => key.to_uppercase(),
         value => value.to_string(),
     });
-    let back = if on.is_empty() {
+    let back = if action.redirect_to == "volume" && on.is_empty() {
         "volumes".to_string()
     } else {
         link(action.redirect_to, &[("name", on.split('@').next().unwrap_or(on))])
@@ -56,11 +62,7 @@ pub(super) async fn render(visit: &PageContext<'_>, action: &Action, refusal: Op
         form.card id="form" method="post" action="do" autocomplete="off" spellcheck="false" {
             input type="hidden" name="what" value=(action.id);
             input type="hidden" name="on" value=(on);
-            @for (index, (key, label, example)) in action.fields.iter().enumerate() { label.field {
-                span { (label) @if !action.needs(key) { small { "optional" } } }
-                input name=(key) value=(sent.get(key)) placeholder=(example)
-                    required[action.needs(key)] autofocus[index == 0];
-            } }
+            @for (index, it) in action.used_fields().enumerate() { (field(action, it, sent.get(it.0), index == 0)) }
             @if action.is_dangerous { label.field {
                 span { "Type " code { (on) } " to confirm" }
                 input name="confirm" required autofocus[action.fields.is_empty()];
@@ -74,6 +76,20 @@ pub(super) async fn render(visit: &PageContext<'_>, action: &Action, refusal: Op
     Page {
         is_live: false,
         ..Page::new("", &title, body)
+    }
+}
+
+fn field(action: &Action, (key, label, example): &Field, value: &str, is_first: bool) -> Markup {
+    html! {
+        @if label.is_empty() { input type="hidden" name=(key) value=(value); }
+        @else if action.is_flag(key) {
+            label.check.wide { input type="checkbox" name=(key) checked[!value.is_empty()]; (label) }
+        } @else {
+            label.field {
+                span { (label) @if !action.needs(key) { small { "optional" } } }
+                input name=(key) value=(value) placeholder=(example) required[action.needs(key)] autofocus[is_first];
+            }
+        }
     }
 }
 

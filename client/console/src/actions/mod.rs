@@ -3,6 +3,7 @@
 
 mod catalog;
 mod form;
+mod schedule;
 
 use std::collections::VecDeque;
 use std::process::Stdio;
@@ -13,8 +14,9 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use cairn_ops::{Failure, FailureKind};
 use catalog::Action;
 pub use catalog::examples;
-pub(crate) use form::{button, page};
+pub(crate) use form::{button, button_with, page};
 use maud::{Markup, html};
+pub(crate) use schedule::schedule_buttons;
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};

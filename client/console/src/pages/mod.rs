@@ -9,6 +9,8 @@ mod overview;
 mod problems;
 mod receivers;
 mod repairs;
+mod schedules;
+mod stored;
 mod tenants;
 mod volume;
 mod volumes;
@@ -30,6 +32,9 @@ pub(crate) async fn get(name: &str, visit: &PageContext<'_>) -> Page {
         "trash" => Box::pin(volumes::trash(visit)),
         "volume" => Box::pin(volume::page(visit)),
         "backups" => Box::pin(backups::page(visit)),
+        "store" => Box::pin(stored::store(visit)),
+        "series" => Box::pin(stored::series(visit)),
+        "schedules" => Box::pin(schedules::page(visit)),
         "devices" => Box::pin(devices::grid(visit)),
         "node" => Box::pin(devices::node(visit)),
         "device" => Box::pin(devices::device(visit)),

@@ -26,6 +26,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         "Provisioned",
         "Volumes",
         "Snapshots",
+        "Backups",
         "Default limits",
     ];
     let none = "No tenants found. Create one with `cairn tenant create NAME`.";
@@ -51,6 +52,7 @@ fn row(tenant: &Tenant) -> Markup {
         (quota(Some(tenant.provisioned_bytes), quotas.provisioned_bytes, bytes))
         (quota(Some(tenant.volumes), quotas.volumes, number))
         (quota(Some(tenant.snapshots), quotas.snapshots, number))
+        (quota(Some(tenant.backup_bytes), quotas.backup_bytes, bytes))
         td.dim { (text::limits(tenant.limits)) }
     } }
 }

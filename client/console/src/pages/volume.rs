@@ -74,6 +74,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
                 (card("Latency breakdown", "", time_spent(&slow)))
                 (card("Snapshots and clones", "", family))
                 (super::backups::of_volume(&series))
+                (super::schedules::of_volume(visit, &volume))
                 (events::recent(&recent, name))
             }
             div.stack {
@@ -117,10 +118,6 @@ fn details(volume: &Volume) -> Markup {
         (fact("On full devices", word(volume.effective_on_full())))
         (fact("Tenant", volume.tenant()))
         (fact("Encryption key", volume.key.as_ref().map_or("", |it| it.kek.as_str())))
-        @for it in &volume.schedules {
-            @let place = it.store.as_ref().map(|store| format!(" in store {store}")).unwrap_or_default();
-            (fact("Schedule", format!("{}: every {}, keeps {}{place}", it.name, text::span(it.every_ms), it.keep)))
-        }
         (fact("Labels", html! { @for (key, value) in &volume.labels { span.tag { (key) "=" (value) } } }))
         (fact("Created", time(volume.created_unix_ms)))
     } }

@@ -10,14 +10,13 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cairn_api::internal::{FreezeAnswer, FreezeOrder};
-use cairn_client::driver::has_guest_ended;
 use cairn_proto::guests::Guest;
 use cairn_proto::ids::GuestName;
 use slab::Slab;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
 
+use super::helper;
 use crate::limits::CONTROL_BYTES_MAX;
 use crate::shared::ExportState;
 
@@ -129,17 +128,7 @@ impl Freeze {
 /// Freezes `guest`, calls `frozen`, and thaws the guest when `thaw` is notified. Succeeds only if the guest stayed
 /// frozen for that entire interval.
 async fn hold_frozen(export: &ExportState, guest: &Guest, thaw: &Notify, frozen: impl FnOnce()) -> io::Result<()> {
-    let libvirt = export.config.libvirt.as_ref();
-    let libvirt =
-        libvirt.ok_or_else(|| io::Error::other("`libvirt = true` is not set under [export] on the guest's host"))?;
-    let process = guest.process.filter(|process| !has_guest_ended(guest.name, *process));
-    let process = process.ok_or_else(|| io::Error::other("the guest's process has exited"))?;
-    let stream = UnixStream::connect(&libvirt.helper_socket).await;
-    let mut stream = stream.map_err(|error| {
-        io::Error::other(format!(
-            "can't connect to the libvirt helper ({error}): start cairn-libvirt.socket on the guest's host"
-        ))
-    })?;
+    let (mut stream, process) = helper::connect(export, guest).await?;
     let (reader, mut writer) = stream.split();
     let mut lines = BufReader::new(reader.take(CONTROL_BYTES_MAX)).lines();
     let failure = |line: Option<String>| {

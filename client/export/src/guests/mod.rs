@@ -6,7 +6,9 @@
 //! the rationale.
 
 mod admission;
+mod domains;
 mod freeze;
+mod helper;
 mod presence;
 mod qemu;
 mod reconnect;
@@ -69,6 +71,7 @@ async fn report(export: &Arc<ExportState>, meta: MetaClient, id: ExportId, clien
     let roster = &export.roster;
     let mut contested = Vec::new();
     let mut freezes = Freezes::default();
+    let mut domains = domains::DomainReads::default();
     let mut last_event = 0;
     let mut listed = Instant::now();
     loop {
@@ -83,12 +86,14 @@ async fn report(export: &Arc<ExportState>, meta: MetaClient, id: ExportId, clien
             plugged: roster.plugged(),
             dead: roster.dead(),
             freezes: freezes.responses(),
+            domains: domains.responses(),
             volumes_after_event: export.config.libvirt.is_some().then_some(last_event),
         };
         match meta.report_guests(request).await {
             Ok(response) => {
                 roster.handle_response(&response.forgotten);
                 freezes.reconcile(export, response.freezes);
+                domains.reconcile(export, response.domains);
                 last_event = response.last_event;
                 contested = response.contested;
                 for name in response.volumes.into_iter().filter(|name| export.serves(name)) {
@@ -99,7 +104,7 @@ async fn report(export: &Arc<ExportState>, meta: MetaClient, id: ExportId, clien
         }
         let (busy, idle) = GUEST_REPORT_PAUSE;
         sleep(busy).await;
-        if freezes.is_empty() {
+        if freezes.is_empty() && domains.is_empty() {
             let _ = timeout(idle, roster.changed.notified()).await;
         }
     }

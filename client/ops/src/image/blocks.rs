@@ -2,9 +2,9 @@
 //! VirtualBox's `VDICore.h`, Microsoft's "Virtual Hard Disk Image Format Specification", and MS-VHDX.
 
 use super::read::{ExtentEncoding, ImageExtent, Reader};
-use super::{Input, Sink, damaged, field, names_other_files, unsupported};
-use crate::Failure;
+use super::{Input, Sink, damaged, empty_disk, field, names_other_files, unsupported};
 use crate::limits::IMAGE_TABLE_BYTES_MAX;
+use crate::{Failure, FailureKind};
 
 /// Magic number of a VDI file, at byte offset 64.
 pub(super) const VDI_MAGIC: &[u8] = b"\x7f\x10\xda\xbe";
@@ -50,8 +50,14 @@ impl BlockImage {
     pub(super) fn of_vdi(input: &mut Input) -> Result<BlockImage, Failure> {
         let header = input.read(0, 456)?;
         let u32_at = |at| u64::from(u32::from_le_bytes(field(&header, at)));
-        if header[64..68] != *VDI_MAGIC || u32_at(68) != 0x1_0001 || u32_at(360) != 512 {
-            return Err(damaged("not a valid VDI 1.1 file"));
+        if header[64..68] != *VDI_MAGIC {
+            return Err(Failure::failed("the file has no VDI header"));
+        }
+        if u32_at(68) != 0x1_0001 {
+            return Err(unsupported("has a VDI version other than 1.1"));
+        }
+        if u32_at(360) != 512 {
+            return Err(unsupported("has a sector size other than 512 bytes"));
         }
         if !matches!(u32_at(76), 1 | 2) || header[424..] != [0; 32] {
             return Err(names_other_files());
@@ -103,9 +109,9 @@ impl BlockImage {
             return Err(damaged("no valid VHDX header"));
         };
         if header[48..64] != [0; 16] {
-            return Err(damaged(
-                "the VHDX file was not closed cleanly, and its log must be replayed",
-            ));
+            let message = "the VHDX file was not closed cleanly, and its log must be replayed";
+            return Err(Failure::new(FailureKind::Refused, message)
+                .hint("Shut down the VM that uses it, or replay the log: qemu-img check -r all IMAGE"));
         }
         let entry = |table: &[u8], count: u64, id: u64| {
             let mut entries = table.chunks_exact(32).take(count as usize);
@@ -149,9 +155,14 @@ impl BlockImage {
     }
 
     fn new(size_bytes: u64, block_bytes: u64) -> Result<BlockImage, Failure> {
-        let is_possible = size_bytes > 0 && block_bytes.is_power_of_two() && (512..=256 << 20).contains(&block_bytes);
-        if !is_possible || size_bytes / block_bytes > IMAGE_TABLE_BYTES_MAX / 8 {
-            return Err(damaged("invalid disk size or block size"));
+        if size_bytes == 0 {
+            return Err(empty_disk());
+        }
+        if !block_bytes.is_power_of_two() || !(512..=256 << 20).contains(&block_bytes) {
+            return Err(damaged("invalid block size"));
+        }
+        if size_bytes / block_bytes > IMAGE_TABLE_BYTES_MAX / 8 {
+            return Err(unsupported("has more blocks than Cairn can keep in memory"));
         }
         let places = Vec::new();
         Ok(BlockImage {

@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::{Buf as _, BufMut as _};
 
-use super::{Backing, Digest, Format, Input, damaged, unsupported};
+use super::{Backing, Digest, Format, Input, damaged, empty_disk, unsupported};
 use crate::Failure;
 use crate::limits::{QCOW2_BACKING_BYTES_MAX, QCOW2_CLUSTER_BITS, QCOW2_L1_BYTES_MAX};
 
@@ -113,13 +113,18 @@ pub(crate) struct Header {
 impl Header {
     /// Reads and validates the qcow2 header. Fails if the file is damaged or encrypted, or uses an external data file.
     pub(super) fn read(input: &mut Input) -> Result<Header, Failure> {
+        // A small file of version 1 may be shorter than a newer header.
+        if input.read_up_to(0, 8)? == [MAGIC, &1u32.to_be_bytes()].concat() {
+            return Err(unsupported("has the format qcow version 1, which Cairn does not read"));
+        }
         let fixed = input.read(0, V3_BYTES as u64)?;
         let u32_at = |at: usize| (&fixed[at..]).get_u32();
         let u64_at = |at: usize| (&fixed[at..]).get_u64();
         let (features, autoclear, length) = match (fixed.starts_with(MAGIC), u32_at(4)) {
             (true, 2) => (0, 0, V2_BYTES),
             (true, 3) => (u64_at(72), u64_at(88), V3_BYTES.max(u32_at(100) as usize)),
-            _ => return Err(damaged("not a valid qcow2 version 2 or 3 file")),
+            (true, version) => return Err(unsupported(&format!("has the unknown qcow version {version}"))),
+            (false, _) => return Err(Failure::failed("the file has no qcow2 header")),
         };
         check_features(features, u32_at(32) != 0)?;
         let has_subclusters = features & SUBCLUSTERS != 0;
@@ -158,6 +163,9 @@ impl Header {
             cluster_bits,
             l1_offset: u64_at(40),
         };
+        if header.size_bytes == 0 {
+            return Err(empty_disk());
+        }
         let entries = header.size_bytes.div_ceil(header.table_span());
         let place = header.l1_offset;
         let is_placed = place != 0 && place <= OFFSET && place.is_multiple_of(1 << cluster_bits);

@@ -73,6 +73,20 @@ impl Layout {
         runs.map(|(run, _)| self.bytes_of(run))
     }
 
+    /// Iterates over the parts of [`data`](Self::data) from the disk offset `from` on.
+    pub(crate) fn data_from(&self, from: u64) -> impl Iterator<Item = Range<u64>> {
+        self.data()
+            .map(move |bytes| bytes.start.max(from)..bytes.end)
+            .filter(|bytes| !bytes.is_empty())
+    }
+
+    /// Returns the number of bytes of [`data`](Self::data) below the disk offset `end`.
+    pub(crate) fn data_bytes_below(&self, end: u64) -> u64 {
+        self.data()
+            .map(|bytes| bytes.end.min(end).saturating_sub(bytes.start))
+            .sum()
+    }
+
     /// Iterates in order over the byte ranges of the disk for which the image has data or explicit zeroes.
     pub(crate) fn covered(&self) -> impl Iterator<Item = Range<u64>> {
         self.runs.iter().map(|(run, _)| self.bytes_of(run))

@@ -133,6 +133,10 @@ fn truncated() -> Failure {
     Failure::failed("the image is truncated: unexpected end of file").hint("Download or copy the file again.")
 }
 
+fn empty_disk() -> Failure {
+    Failure::failed("the image is empty: its disk has a size of 0 bytes")
+}
+
 /// Returns the error for an image that Cairn can't import directly, although `qemu-img` may be able to convert it.
 fn unsupported(what: &str) -> Failure {
     Failure::new(FailureKind::Refused, format!("the image {what}")).hint(

@@ -12,7 +12,7 @@ use super::blocks::{BlockImage, VDI_MAGIC, VHD_MAGIC, VHDX_MAGIC, VhdFooter};
 use super::input::{needs_file, unreadable};
 use super::read::{Reader, read_raw};
 use super::vmdk::Vmdk;
-use super::{Format, Header, Input, Sink, damaged, header, ova, truncated, vmdk};
+use super::{Format, Header, Input, Sink, header, ova, truncated, vmdk};
 use crate::Failure;
 use crate::limits::COPY_PIECE_BYTES;
 
@@ -20,7 +20,7 @@ use crate::limits::COPY_PIECE_BYTES;
 const MAGICS: [(usize, &[u8], Format); 7] = [
     (0, header::MAGIC, Format::Qcow2),
     (0, vmdk::MAGIC, Format::Vmdk),
-    (0, b"# Disk DescriptorFile", Format::Vmdk),
+    (0, vmdk::DESCRIPTOR, Format::Vmdk),
     (0, VHDX_MAGIC, Format::Vhdx),
     (0, VHD_MAGIC, Format::Vhd),
     (64, VDI_MAGIC, Format::Vdi),
@@ -28,7 +28,7 @@ const MAGICS: [(usize, &[u8], Format); 7] = [
 ];
 
 /// Magic numbers and descriptions of unsupported file types, which must not be mistaken for raw disks.
-const NO_DISKS: [(&[u8], &str); 16] = [
+const NO_DISKS: [(&[u8], &str); 17] = [
     (b"PK\x03\x04", "a zip archive"),
     (b"7z\xbc\xaf\x27\x1c", "a 7z archive"),
     (b"Rar!\x1a\x07", "a RAR archive"),
@@ -37,7 +37,8 @@ const NO_DISKS: [(&[u8], &str); 16] = [
     (b"\x89LZO", "compressed with lzop"),
     (b"LZIP", "compressed with lzip"),
     (b"QED\0", "a QED image"),
-    (b"COWD", "an old VMDK image"),
+    (b"COWD", "a VMware snapshot (delta) or an old VMDK image"),
+    (b"\xbe\xba\xfe\xca\0\0\0\0", "a VMware snapshot (SEsparse)"),
     (b"WithoutFreeSpace", "a Parallels image"),
     (b"WithouFreSpacExt", "a Parallels image"),
     (b"VMA\0", "a Proxmox backup"),
@@ -46,6 +47,9 @@ const NO_DISKS: [(&[u8], &str); 16] = [
     (b"<?xml", "an XML document"),
     (b"<!DOCTYPE", "a web page"),
 ];
+
+const FLAT_EXTENT_WARNING: &str = "the image is the flat extent of a VMware disk, so it is treated as a raw disk. It \
+                                   lacks the changes in snapshots of the VM, if there are any";
 
 /// The compression applied to an image file as a whole.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -145,21 +149,33 @@ impl Image {
         let plain = Compression::strip(&hints.name);
         let format = hints.format.or(Format::of_name(&plain));
         let mut first = input.read_up_to(0, 512)?;
-        let packing = Compression::of_content(&first).filter(|_| format != Some(Format::Raw) || plain != hints.name);
+        let is_extent = format == Some(Format::Vmdk) && vmdk::is_flat_extent(&plain);
+        let is_named_raw = is_extent || format == Some(Format::Raw);
+        let packing = Compression::of_content(&first).filter(|_| !is_named_raw || plain != hints.name);
         if first.is_empty() {
             return Err(Failure::failed("the image is empty"));
         } else if packing.is_none() && plain != hints.name {
-            return Err(damaged(
+            return Err(Failure::failed(
                 "the file extension indicates compression, but the contents are not compressed",
-            ));
+            )
+            .hint("If the file was unpacked during its download, remove that extension from its name."));
         }
         let packed = packing.zip(input.duplicate());
         if let Some(packing) = packing {
             input = packing.decompress(input)?;
             first = input.read_up_to(0, 512)?;
         }
-        let is_at = |at: usize, magic: &[u8]| first.get(at..).is_some_and(|rest| rest.starts_with(magic));
-        let seen = MAGICS.iter().find(|(at, magic, _)| is_at(*at, magic)).map(|it| it.2);
+        let seen = format_by_magic(&first);
+        let other = NO_DISKS
+            .iter()
+            .find(|(magic, _)| first.starts_with(magic))
+            .map(|it| it.1);
+        let format = match format {
+            Some(Format::Vmdk) if is_extent && seen != format => Some(Format::Raw),
+            Some(Format::Vmdk) if is_extent && hints.format.is_none() => return Err(ambiguous_extent()),
+            Some(named) => Some(check_header(named, &plain, seen, other)?),
+            None => None,
+        };
         let is_flat = match format.or(seen) {
             Some(Format::Vhd) => seen != Some(Format::Vhd),
             Some(format) => format == Format::Raw,
@@ -174,7 +190,6 @@ impl Image {
         } else if hints.disk.is_some() {
             return Err(not_an_archive());
         }
-        let other = NO_DISKS.iter().find(|(magic, _)| is_at(0, magic)).map(|it| it.1);
         if let Some(what) = other.filter(|_| format.is_none()) {
             return Err(not_a_disk(what));
         }
@@ -189,22 +204,36 @@ impl Image {
         } else {
             RawEnd::Unchecked
         };
-        let mut image = Image::of_flat(input, format, measured, hints.size.map(|size| (size.0, end)))?;
+        let image = Image::of_flat(input, format, measured, hints.size.map(|size| (size.0, end)));
+        let mut image = image.map_err(|failure| match (format, seen) {
+            (Some(Format::Vhd), Some(seen)) => wrong_format(Format::Vhd, seen),
+            _ => failure,
+        })?;
+        if is_extent && !image.size_bytes.is_multiple_of(SECTOR_BYTES as u64) {
+            return Err(truncated());
+        }
+        image
+            .warnings
+            .extend(is_extent.then(|| FLAT_EXTENT_WARNING.to_string()));
         let looks = seen
             .map(|it| format!("a {} file", it.name()))
             .or(other.map(String::from));
         let looks = looks.or(Compression::of_content(&first).map(|_| "compressed".to_string()));
-        if format.is_none() && image.format == Format::Raw {
-            image
-                .warnings
+        image.warn_of_guess(format, looks.filter(|_| hints.format.is_none()));
+        Ok(image)
+    }
+
+    /// Adds a warning if neither the user nor the file name has `named` a format, or if the content `looks` different.
+    fn warn_of_guess(&mut self, named: Option<Format>, looks: Option<String>) {
+        if named.is_none() && self.format == Format::Raw {
+            self.warnings
                 .push("the image has no known header, so it is treated as a raw disk".to_string());
-        } else if let Some(looks) = looks.filter(|_| hints.format.is_none()) {
-            image.warnings.push(format!(
+        } else if let Some(looks) = looks {
+            self.warnings.push(format!(
                 "the image is treated as {} because of its file name, but it appears to be {looks}",
-                image.format.name()
+                self.format.name()
             ));
         }
-        Ok(image)
     }
 
     /// Opens `input` as an image of `format`, without format detection, as QEMU would.
@@ -282,7 +311,12 @@ impl Image {
         });
         let (format, (size_bytes, end)) = match (format, footer, measured) {
             (None | Some(Format::Vhd), Some(footer), _) => (Format::Vhd, (footer.size_bytes, RawEnd::Known)),
-            (Some(Format::Vhd), None, Some(_)) => return Err(truncated()),
+            (Some(Format::Vhd), None, Some(_)) => {
+                return Err(
+                    Failure::failed("the file has no VHD footer: it is truncated, or of another format")
+                        .hint("If it is a raw disk, pass --format raw. Otherwise download or copy the file again."),
+                );
+            }
             (Some(Format::Vhd), None, None) => return Err(needs_file()),
             (None, _, Some((length, _))) if !length.is_multiple_of(SECTOR_BYTES as u64) => {
                 return Err(not_a_disk(
@@ -356,6 +390,47 @@ impl Image {
         }
         reader.finish()
     }
+}
+
+fn format_by_magic(first: &[u8]) -> Option<Format> {
+    let is_at = |at: usize, magic: &[u8]| first.get(at..).is_some_and(|rest| rest.starts_with(magic));
+    MAGICS.iter().find(|(at, magic, _)| is_at(*at, magic)).map(|it| it.2)
+}
+
+/// Returns `named`, the format that the user or the file name gives, unless the file lacks the header of that format.
+/// The error then says what the file appears to be: the image format `seen`, or the `other` file type.
+fn check_header(named: Format, name: &Path, seen: Option<Format>, other: Option<&str>) -> Result<Format, Failure> {
+    // A raw disk and a fixed VHD begin with whatever the guest has written. An old tar archive has no magic number.
+    let is_possible = match named {
+        Format::Raw | Format::Vhd => true,
+        Format::Ova if seen.is_none() => other.is_none(),
+        _ => seen == Some(named),
+    };
+    if is_possible {
+        return Ok(named);
+    }
+    Err(match (seen, other) {
+        (Some(seen), _) => wrong_format(named, seen),
+        (None, Some(what)) => not_a_disk(what),
+        (None, None) => vmdk::incomplete_disk(name).unwrap_or_else(|| {
+            Failure::failed(format!("the file has no {} header", named.name()))
+                .hint("If it is a raw disk, pass --format raw. Otherwise download or copy the file again.")
+        }),
+    })
+}
+
+fn wrong_format(named: Format, seen: Format) -> Failure {
+    let seen = seen.name();
+    Failure::usage(format!(
+        "the file does not have the format {}: it has the header of {seen}",
+        named.name()
+    ))
+    .hint(format!("If you trust the file, pass --format {seen}."))
+}
+
+fn ambiguous_extent() -> Failure {
+    Failure::usage("the file has the name of a flat extent, but begins with a VMDK header, which a guest can write")
+        .hint("If it is a raw disk, pass --format raw. Otherwise pass --format vmdk.")
 }
 
 /// Reads a stream to its end, and returns its length and its last sector.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use ring::digest::{self, Context};
 
 use super::input::{needs_file, unreadable};
-use super::{Compression, Format, Input, damaged, truncated};
+use super::{Compression, Format, Input, damaged, truncated, unsupported};
 use crate::Failure;
 use crate::limits::{IMAGE_TEXT_BYTES_MAX, OVA_FILES_MAX};
 
@@ -24,6 +24,7 @@ pub(super) fn disk(
     let mut disks = Vec::new();
     let mut manifest = String::new();
     let mut described = 0;
+    let mut unknown = 0;
     for (name, mut input) in files(archive)? {
         let plain = Compression::strip(&name);
         let mut text =
@@ -34,13 +35,20 @@ pub(super) fn disk(
             end if end == Some("img") || Format::of_name(&plain).is_some_and(|it| it != Format::Ova) => {
                 disks.push((name, input));
             }
-            _ => {}
+            Some("cert" | "iso" | "nvram") => {}
+            _ => unknown += 1,
         }
     }
-    if disks.len() < described {
+    if disks.len() + unknown < described {
         return Err(damaged(
             "a disk listed in the OVF descriptor is missing from the archive",
         ));
+    }
+    if disks.len() < described {
+        return Err(
+            unsupported("has a disk that is split into parts, or whose file name shows no known format")
+                .hint("Unpack the archive, join the parts of the disk with `cat`, and import that file."),
+        );
     }
     let names = Vec::from_iter(disks.iter().map(|(name, _)| format!("{name:?}"))).join(", ");
     if disks.is_empty() {

@@ -6,6 +6,7 @@ use tokio::runtime::Handle;
 
 use super::export::{DiskSource, Export, ExportResult, format_of, unwritable, write_qcow2, write_sparse, write_stream};
 use super::in_thread;
+use super::journal::{Journal, add_resume_hint};
 use super::target::Target;
 use crate::image::{self, Content, Format, Layout};
 use crate::limits::BACKUP_WINDOW_BYTES;
@@ -16,7 +17,12 @@ use crate::{Failure, Meter, Observer};
 /// # Errors
 /// The backup can't be read, or the file exists or can't be written. In that case no file has changed, but a block
 /// device may be partly overwritten.
-pub async fn export(
+pub async fn export(reader: Reader, args: &Export, observer: &dyn Observer) -> Result<(ExportResult, Ranges), Failure> {
+    let written = write_image(reader, args, observer).await;
+    written.map_err(|failure| add_resume_hint(failure, &args.output))
+}
+
+async fn write_image(
     mut reader: Reader,
     args: &Export,
     observer: &dyn Observer,
@@ -28,7 +34,7 @@ pub async fn export(
     }
     let path = args.output.clone();
     let force = args.force;
-    let target = in_thread(move || Target::open(path, force)).await?;
+    let mut target = in_thread(move || Target::open(path, force)).await?;
     let layout = layout_of(&mut reader).await?;
     let is_raw = format == Format::Raw;
     target.check_room(if is_raw {
@@ -44,6 +50,7 @@ pub async fn export(
         snapshot_id: None,
         since_id: None,
     };
+    let journal = Journal::open(&mut target, reader.content_id(), format, &layout, observer)?;
     let file = target.file.try_clone().map_err(unwritable)?;
     let is_file = target.is_file();
     let meter = observer.progress(&args.source, Some(done.data_bytes));
@@ -54,8 +61,8 @@ pub async fn export(
     };
     let written = in_thread(move || {
         match (is_raw, is_file) {
-            (false, _) => write_qcow2(&mut data, &layout, None, None, None, &file),
-            (true, true) => write_sparse(&mut data, &layout, &file),
+            (false, _) => write_qcow2(&mut data, &layout, None, None, None, &file, journal),
+            (true, true) => write_sparse(&mut data, &layout, &file, journal),
             (true, false) => write_stream(&mut data, &layout, file),
         }?;
         Ok(data.reader.zeroed().clone())
@@ -94,15 +101,16 @@ impl DiskSource for &mut BackupSource {
     fn read_data(
         self,
         layout: &Layout,
+        from: u64,
         mut take: impl FnMut(u64, Bytes) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let window = |offset| offset / BACKUP_WINDOW_BYTES;
-        let pieces = layout.data().flat_map(|run| {
+        let pieces = layout.data_from(from).flat_map(|run| {
             let starts = (window(run.start)..=window(run.end - 1)).map(|index| index * BACKUP_WINDOW_BYTES);
             starts.map(move |start| run.start.max(start)..run.end.min(start + BACKUP_WINDOW_BYTES))
         });
         let mut pieces = pieces.peekable();
-        let mut done = 0;
+        let mut done = layout.data_bytes_below(from);
         while let Some(start) = pieces.peek().map(|piece| piece.start) {
             let near = Vec::from_iter(std::iter::from_fn(|| {
                 pieces.next_if(|it| window(it.start) == window(start))

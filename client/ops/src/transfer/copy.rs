@@ -20,7 +20,7 @@ use super::{Disk, Leftover, Session, Source, Writer, in_thread};
 use crate::copy::CopyJob;
 use crate::image::{Layout, Sink as _};
 use crate::limits::{COPY_STAGE_BYTES_MIN, COPY_STAGES_MAX};
-use crate::volumes::{label_of, look_up, look_up_optional, update};
+use crate::volumes::{label_of, look_up, look_up_optional};
 use crate::{Failure, FailureKind};
 
 const SUFFIX: &str = ".copying";
@@ -41,6 +41,7 @@ pub(crate) async fn run(
     args: &CopyJob,
     snapshot: Option<&admin::Snapshot>,
     mut request: admin::CreateVolumeRequest,
+    mut settings: admin::VolumeSettings,
 ) -> Result<(admin::Volume, u64), Failure> {
     let target = args.target.clone();
     if target.len() > VOLUME_NAME_BYTES_MAX {
@@ -68,13 +69,16 @@ pub(crate) async fn run(
     let rename = admin::UpdateVolumeRequest {
         volume: VolumeSelector::id(held.id),
         name: Some(target),
+        // The source may have so many labels that they fit only in place of those of the progress.
+        set_labels: std::mem::take(&mut settings.labels),
         remove_labels: [SOURCE_LABEL, TURN_LABEL, DONE_LABEL].map(String::from).into(),
         force: true,
         ..Default::default()
     };
     // If the response is lost, the rename may have succeeded, so the volume must not be deleted on failure.
     session.leftover = Leftover::Resumable(held.name.clone());
-    Ok((update(&session.ops.meta, &held.name, rename).await?, written))
+    crate::copy::apply_settings(&session.ops, &held, &settings).await?;
+    Ok((session.update_patiently(&held.name, rename).await?, written))
 }
 
 /// The starting point of a volume copy: the open source, the target volume's metadata from before this process opens it
@@ -178,7 +182,7 @@ async fn set_label(session: &Session, partial: &admin::Volume, key: &str, value:
         set_labels: [(key, value)].into(),
         ..Default::default()
     };
-    update(&session.ops.meta, &partial.name, request).await.map(drop)
+    session.update_patiently(&partial.name, request).await.map(drop)
 }
 
 /// Copies the source's data into the partial target volume, from byte offset `done` on. Works in stages, and after each
@@ -219,7 +223,7 @@ async fn fill(
 /// Fails if another client has taken over the copy's source, or the partial volume `held` into which the data is being
 /// copied. The copy then can't be resumed, because its data may be inconsistent.
 async fn check_undisturbed(session: &mut Session, source: &Source, held: &admin::Volume) -> Result<(), Failure> {
-    let now = look_up(&session.ops.meta, "copy", &held.name).await?;
+    let now = session.look_up_patiently(&held.name).await?;
     if (now.id, now.guest_turn) != (held.id, held.guest_turn) {
         session.leftover = Leftover::Nothing;
         return Err(session.in_use(&held.name, "a client that attached during the copy"));

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use cairn_client::Volume;
@@ -12,6 +13,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use crate::image::{Content, Digest, Layout, Sink, split_zeroes};
+use crate::limits::OUTAGE_BOUND;
 use crate::limits::{COPY_IO_BOUND, COPY_PIECE_BYTES, COPY_PIECES_MAX};
 use crate::{Failure, FailureKind, Meter, Ops};
 
@@ -22,6 +24,8 @@ pub(crate) struct Disk {
     pub(super) volume: Arc<Volume>,
     runtime: Handle,
     pub(super) ops: Ops,
+    /// Whether the user has been notified that I/O is waiting, and none has completed since.
+    is_waiting: Arc<AtomicBool>,
 }
 
 impl Disk {
@@ -30,6 +34,7 @@ impl Disk {
             volume: Arc::new(volume),
             runtime: Handle::current(),
             ops: ops.clone(),
+            is_waiting: Arc::default(),
         }
     }
 
@@ -41,17 +46,28 @@ impl Disk {
             .map(drop)
     }
 
-    /// Awaits `operation` with the timeout `COPY_IO_BOUND`. Volume I/O otherwise waits forever while too few replicas
+    /// Awaits `operation` with the timeout `OUTAGE_BOUND`. Volume I/O otherwise waits forever while too few replicas
     /// respond.
     pub(super) async fn with_timeout<T>(
         &self,
         operation: impl Future<Output = Result<T, VolumeError>>,
     ) -> Result<T, Failure> {
         let name = self.volume.name();
-        let result = tokio::time::timeout(COPY_IO_BOUND, operation).await.map_err(|_| {
+        let mut operation = std::pin::pin!(operation);
+        let mut result = tokio::time::timeout(COPY_IO_BOUND, &mut operation).await;
+        if result.is_err() {
+            if !self.is_waiting.swap(true, Ordering::Relaxed) {
+                self.ops.notify(format_args!(
+                    "waiting for the replicas of volume `{name}`: see `cairn status`"
+                ));
+            }
+            result = tokio::time::timeout(OUTAGE_BOUND - COPY_IO_BOUND, operation).await;
+            self.is_waiting.store(false, Ordering::Relaxed);
+        }
+        let result = result.map_err(|_| {
             Failure::new(
                 FailureKind::Unreachable,
-                format!("I/O on volume `{name}` timed out after {COPY_IO_BOUND:?}"),
+                format!("I/O on volume `{name}` timed out after {OUTAGE_BOUND:?}"),
             )
             .hint("Run `cairn status` to see which nodes or devices are down.")
         })?;
@@ -65,16 +81,17 @@ impl Disk {
         })
     }
 
-    /// Reads the data ranges of `layout` and passes them to `take` in order, with their offsets. Blocks, and reports
-    /// progress.
+    /// Reads the data ranges of `layout` from the offset `from` on, and passes them to `take` in order, with their
+    /// offsets. Blocks, and reports progress.
     pub(crate) fn read(
         &self,
         layout: &Layout,
+        from: u64,
         mut take: impl FnMut(u64, Bytes) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let mut meter = self.ops.meter(self.volume.name(), Some(layout.data_bytes()));
-        let mut done = 0;
-        self.read_ranges(layout.data(), |offset, data| {
+        let mut done = layout.data_bytes_below(from);
+        self.read_ranges(layout.data_from(from), |offset, data| {
             done += data.len() as u64;
             meter.set_position(done);
             take(offset, data)
@@ -132,7 +149,7 @@ pub(crate) struct Writer {
 }
 
 /// Totals of the writes that a [`Writer`] has made.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct WriteTotals {
     pub(crate) data_bytes: u64,
     /// The amount by which the writes have changed the disk's checksum, which is the sum of the hashes of its sectors.
@@ -151,8 +168,18 @@ impl Writer {
         }
     }
 
+    /// Continues the totals of an earlier attempt.
+    pub(super) fn with_totals(self, written: WriteTotals) -> Writer {
+        Writer { written, ..self }
+    }
+
     /// Waits until all writes are durable.
     pub(crate) fn finish(mut self) -> Result<WriteTotals, Failure> {
+        self.settle()
+    }
+
+    /// Waits until all writes so far are durable.
+    pub(super) fn settle(&mut self) -> Result<WriteTotals, Failure> {
         self.send_zeroes()?;
         self.wait_for_all_but(0)?;
         Ok(self.written)

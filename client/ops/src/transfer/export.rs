@@ -1,6 +1,7 @@
 //! Implements `cairn volume export`, which writes a volume or snapshot to a full or incremental image file.
 
 use std::fs::File;
+use std::io::Seek as _;
 use std::io::{self, BufWriter, Read as _, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
@@ -11,6 +12,7 @@ use cairn_proto::ids::ClientId;
 use serde::Serialize;
 
 use super::base::{BaseImage, Digests};
+use super::journal::{Journal, add_resume_hint};
 use super::target::Target;
 pub use super::target::is_stdout;
 use super::{Disk, Session, Source, in_thread};
@@ -86,7 +88,8 @@ pub async fn run(
     let done = Session::run(ops, "export", async |session| {
         export(session, args, format, convert).await
     })
-    .await?;
+    .await
+    .map_err(|failure| add_resume_hint(failure, &args.output))?;
     let volume = args.source.split_once('@').map_or(&*args.source, |(volume, _)| volume);
     if look_up(&ops.meta, "export", volume)
         .await
@@ -145,7 +148,7 @@ async fn export(
     let base = base.transpose()?;
     let path = args.output.clone();
     let force = args.force;
-    let target = in_thread(move || Target::open(path, force)).await?;
+    let mut target = in_thread(move || Target::open(path, force)).await?;
     let source = Source::open(session, &args.source).await?;
     let layout = match &args.since {
         Some(since) => {
@@ -168,6 +171,14 @@ async fn export(
             unchanged: Some(Digest::default()),
         },
     };
+    let snapshot_id = lineage.map(|it| it.snapshot.to_string());
+    let journal = Journal::open(
+        &mut target,
+        snapshot_id.clone(),
+        format,
+        &layout,
+        &*session.ops.observer,
+    )?;
     let disk = source.disk.clone();
     let file = target.file.try_clone().map_err(unwritable)?;
     let data_bytes = layout.data_bytes();
@@ -185,9 +196,9 @@ async fn export(
             });
             let backing = base.map(|base| base.backing);
             let kept = digests.unchanged.filter(|_| is_file);
-            in_thread(move || write_qcow2(&disk, &layout, lineage, backing, kept, &file)).await
+            in_thread(move || write_qcow2(&disk, &layout, lineage, backing, kept, &file, journal)).await
         }
-        (Format::Raw, true) => in_thread(move || write_sparse(&disk, &layout, &file)).await,
+        (Format::Raw, true) => in_thread(move || write_sparse(&disk, &layout, &file, journal)).await,
         (Format::Raw, false) => in_thread(move || write_stream(&disk, &layout, file)).await,
         (_, true) => {
             let file = target.descriptor_path();
@@ -221,7 +232,7 @@ async fn export(
         format: format.name(),
         size_bytes: source.size_bytes(),
         data_bytes,
-        snapshot_id: lineage.map(|lineage| lineage.snapshot.to_string()),
+        snapshot_id,
         since_id: since.map(|id| id.to_string()),
     })
 }
@@ -253,13 +264,24 @@ async fn lineage_of(meta: &MetaClient, args: &Export) -> Result<Option<Lineage>,
 
 /// A source of disk data for writing an image: a volume or a backup.
 pub(super) trait DiskSource {
-    /// Reads the data ranges of `layout` and passes them to `take` in order, with their offsets. Blocks.
-    fn read_data(self, layout: &Layout, take: impl FnMut(u64, Bytes) -> Result<(), Failure>) -> Result<(), Failure>;
+    /// Reads the data ranges of `layout` from the offset `from` on, and passes them to `take` in order, with their
+    /// offsets. Blocks.
+    fn read_data(
+        self,
+        layout: &Layout,
+        from: u64,
+        take: impl FnMut(u64, Bytes) -> Result<(), Failure>,
+    ) -> Result<(), Failure>;
 }
 
 impl DiskSource for &Disk {
-    fn read_data(self, layout: &Layout, take: impl FnMut(u64, Bytes) -> Result<(), Failure>) -> Result<(), Failure> {
-        self.read(layout, take)
+    fn read_data(
+        self,
+        layout: &Layout,
+        from: u64,
+        take: impl FnMut(u64, Bytes) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        self.read(layout, from, take)
     }
 }
 
@@ -272,37 +294,56 @@ pub(super) fn write_qcow2(
     backing: Option<Backing>,
     kept: Option<Digest>,
     file: &File,
+    mut journal: Journal,
 ) -> Result<(), Failure> {
     let mut out = BufWriter::with_capacity(COPY_PIECE_BYTES as usize, file);
-    let mut own = Digest::default();
+
     image::write_tables(&mut out, layout, lineage, backing.as_ref()).map_err(unwritable)?;
-    disk.read_data(layout, |offset, data| {
-        own += Digest::of(offset, &data);
-        out.write_all(&data).map_err(unwritable)
+    if journal.position.data_bytes > 0 {
+        out.seek_relative(journal.position.data_bytes as i64)
+            .map_err(unwritable)?;
+    }
+    disk.read_data(layout, journal.position.offset, |offset, data| {
+        out.write_all(&data).map_err(unwritable)?;
+        journal
+            .advance(offset, data.len() as u64, Digest::of(offset, &data), &mut out)
+            .map_err(unwritable)
     })?;
     write_zeroes(&mut out, layout.padding_bytes())?;
     out.flush().map_err(unwritable)?;
+    journal.end().map_err(unwritable)?;
     let Some((lineage, kept)) = lineage.zip(kept) else {
         return Ok(());
     };
-    image::write_digest(file, lineage, kept + own).map_err(unwritable)
+    image::write_digest(file, lineage, kept + journal.position.digest).map_err(unwritable)
 }
 
-pub(super) fn write_sparse(disk: impl DiskSource, layout: &Layout, file: &File) -> Result<(), Failure> {
-    file.set_len(layout.size_bytes).map_err(unwritable)?;
-    disk.read_data(layout, |offset, data| {
+pub(super) fn write_sparse(
+    disk: impl DiskSource,
+    layout: &Layout,
+    mut file: &File,
+    mut journal: Journal,
+) -> Result<(), Failure> {
+    if journal.position.offset == 0 {
+        file.set_len(layout.size_bytes).map_err(unwritable)?;
+    }
+    disk.read_data(layout, journal.position.offset, |offset, data| {
         let mut runs = image::split_zeroes(offset, &data)
             .into_iter()
             .filter(|(_, _, content)| *content == Content::Data);
         runs.try_for_each(|(offset, run, _)| file.write_all_at(&run, offset))
+            .map_err(unwritable)?;
+        journal
+            .advance(offset, data.len() as u64, Digest::default(), &mut file)
             .map_err(unwritable)
-    })
+    })?;
+    journal.end().map_err(unwritable)
 }
 
 pub(super) fn write_stream(disk: impl DiskSource, layout: &Layout, file: File) -> Result<(), Failure> {
     let mut out = BufWriter::with_capacity(COPY_PIECE_BYTES as usize, file);
     let mut end = 0;
-    disk.read_data(layout, |offset, data| {
+    disk.read_data(layout, 0, |offset, data| {
         write_zeroes(&mut out, offset - end)?;
         end = offset + data.len() as u64;
         out.write_all(&data).map_err(unwritable)

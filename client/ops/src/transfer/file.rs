@@ -94,6 +94,14 @@ impl LockedFile {
         u64::try_from(self.before.mtime()) == Ok(lineage.stamp_s) && lineage.digest.is_some()
     }
 
+    /// Returns a text that changes with the content of a named regular file. `None` for a device or a pipe, whose
+    /// changes leave no trace.
+    pub(super) fn content_id(&self) -> Option<String> {
+        let file = &self.before;
+        let is_named = file.is_file() && self.path != Path::new("-");
+        is_named.then(|| format!("{} {} {}.{}", file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
+    }
+
     /// Fails if a program that takes no locks has written to the file since it was opened.
     pub(super) fn check_unchanged(&self) -> Result<(), Failure> {
         let stamp = |it: &Metadata| (it.len(), it.modified().ok());

@@ -1,19 +1,20 @@
 //! Implements `cairn volume import`, which writes an image file into a new volume, or applies an incremental image.
 //!
-//! An import is atomic: the metadata servers roll it back if its client leaves before finishing. A new volume gets its
-//! final name in the finishing request.
+//! An import is atomic: the metadata servers roll it back if its client leaves before finishing, unless it has a
+//! checkpoint (see `partial.rs`). A new volume gets its final name in the finishing request.
 
 use cairn_api::admin;
 use cairn_api::admin::VolumeSelector;
-use cairn_proto::limits::{SECTOR_BYTES, VOLUME_NAME_BYTES_MAX};
+use cairn_proto::limits::SECTOR_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_wire::file_lock::LockMode;
 
 use super::file::LockedFile;
 use super::increment::{self, ContentIdentity};
-use super::{Leftover, Session, Writer, in_thread};
+use super::partial::PartialVolume;
+use super::{Leftover, Session};
 use crate::image::{Format, Header, Image, ImageHints, Input, names_other_files};
-use crate::volumes::{look_up, look_up_optional, name_taken, update};
+use crate::volumes::{look_up_optional, name_taken};
 use crate::{Failure, FailureKind, Ops};
 
 /// Parameters of an image import.
@@ -53,7 +54,8 @@ pub struct ImportResult {
 /// Imports an image.
 ///
 /// # Errors
-/// The file is damaged or in use, the name is taken, or the cluster refuses. Nothing has changed then.
+/// The file is damaged or in use, the name is taken, or the cluster refuses. Nothing has changed then, except
+/// that an incomplete volume may remain for the next attempt.
 pub async fn run(ops: &Ops, args: &Import) -> Result<ImportResult, Failure> {
     if let Destination::New(new) = &args.into
         && look_up_optional(&ops.meta, "import", &new.name).await?.is_some()
@@ -117,29 +119,21 @@ async fn create(
     image: Image,
 ) -> Result<(admin::Volume, u64), Failure> {
     let name = &new.name;
-    let suffix = format!(".importing-{}", std::process::id());
-    let partial = format!("{name:.*}{suffix}", VOLUME_NAME_BYTES_MAX - suffix.len());
     let request = admin::CreateVolumeRequest {
-        name: partial.clone(),
         size_bytes: volume_size(&image, args.image.size)?.0,
         ..new.clone()
     };
     let is_backup = image.header().is_some_and(|header| header.lineage.is_some());
     let shown = image.header().and_then(Header::source_snapshot);
-    session.create(request).await?;
-    let disk = session.attach(&partial).await?;
-    let held = look_up(&session.ops.meta, "import", &partial).await?;
-    update(
-        &session.ops.meta,
-        &partial,
-        begin(session, &held, None, held.size_bytes)?,
-    )
-    .await?;
-    let mut writer = Writer::new(disk.clone(), true, Some(session.ops.meter(name, image.length())));
-    let written = in_thread(move || image.read(&mut writer).and_then(|()| writer.finish())).await?;
-    file.check_unchanged()?;
+    let input_id = file
+        .content_id()
+        .map(|id| format!("{id} {:?} {:?}", image.format, args.image.disk));
+    let mut volume = PartialVolume::open(session, request, input_id).await?;
+    let written = volume.fill(session, name, image).await?;
+    file.check_unchanged().inspect_err(|_| volume.abandon(session))?;
     let differing = shown.filter(|it| it.digest.is_some_and(|digest| digest != written.change));
     if differing.is_some_and(|it| file.is_as_exported(&it)) {
+        volume.abandon(session);
         return Err(
             Failure::failed("the image is damaged: its data does not match the checksum recorded at export")
                 .hint("Download or copy the file again."),
@@ -154,18 +148,19 @@ async fn create(
         snapshot: shown.filter(|_| differing.is_none()).map(|it| it.snapshot.to_string()),
         digest: Some(written.change),
     };
-    let mut finish = finish(session, &held)?;
+    let mut finish = volume.finish_request(session).await?;
+    let partial = &volume.held.name;
     if is_backup {
-        known.record(&held, &mut finish);
+        known.record(&volume.held, &mut finish);
     }
     let named = admin::UpdateVolumeRequest {
         name: Some(name.to_string()),
         force: true,
         ..finish.clone()
     };
-    match update(&session.ops.meta, &partial, named).await {
+    match session.update_patiently(partial, named).await {
         Err(taken) if taken.kind == FailureKind::Exists => {
-            update(&session.ops.meta, &partial, finish).await?;
+            session.update_patiently(partial, finish).await?;
             session.leftover = Leftover::Nothing;
             Err(taken.hint(format!(
                 "All data was imported. Give the volume another name with `cairn volume rename {partial} NAME`."

@@ -161,7 +161,7 @@ pub(super) async fn apply(
         )
         .hint("Download or copy the file again. If you merged other incremental images into it, pass --force."));
     }
-    let held = look_up(&session.ops.meta, "import", name).await?;
+    let held = session.look_up_patiently(name).await?;
     if size_bytes < held.size_bytes {
         let own = ByteSize(size_bytes);
         let kept = ByteSize(held.size_bytes);
@@ -174,7 +174,7 @@ pub(super) async fn apply(
     let snapshot = is_snapshot.then(|| lineage.snapshot.to_string());
     ContentIdentity { snapshot, digest }.record(&held, &mut finish);
     session.leftover = Leftover::Nothing;
-    let finished = update(&session.ops.meta, name, finish).await;
+    let finished = session.update_patiently(name, finish).await;
     let unknown = |failure: Failure| {
         failure.hint("The incremental image was applied either completely or not at all: import it again.")
     };

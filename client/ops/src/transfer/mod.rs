@@ -11,6 +11,10 @@ pub mod export;
 mod file;
 pub mod import;
 mod increment;
+mod journal;
+mod outage;
+mod pace;
+mod partial;
 mod source;
 mod target;
 
@@ -192,6 +196,14 @@ async fn await_undo(ops: &Ops, held: &admin::Volume, known: increment::ContentId
         let _ = update(&ops.meta, name, request).await;
     }
     format!("Volume `{name}` is unchanged.")
+}
+
+/// Formats the first 16 bytes of `hash` in hexadecimal.
+fn short_hex(hash: &[u8]) -> String {
+    format!(
+        "{:032x}",
+        u128::from_be_bytes(*hash.first_chunk().expect("a hash has at least 16 bytes"))
+    )
 }
 
 /// Runs blocking `work` on a new thread. Unlike a blocking task of the runtime, the thread does not delay process exit.

@@ -89,7 +89,7 @@ impl Source {
     /// Fails if another client has attached the volume since it was opened.
     pub(crate) async fn check_unchanged(&self, session: &Session) -> Result<(), Failure> {
         let Some(before) = &self.held else { return Ok(()) };
-        let after = look_up(&session.ops.meta, session.verb, &before.name).await?;
+        let after = session.look_up_patiently(&before.name).await?;
         if (after.id, after.generation) != (before.id, before.generation) {
             let by = format!("a client that attached during the {}", session.verb);
             return Err(session.in_use(&before.name, &by).hint(IN_USE_HINT));

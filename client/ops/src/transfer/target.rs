@@ -12,7 +12,8 @@ use cairn_wire::file_lock::LockMode;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use tempfile::TempPath;
 
-use super::file::LockedFile;
+use super::file::{LockedFile, is_same};
+use super::journal::partial_path;
 use crate::{Failure, FailureKind};
 
 const PARTIAL_PREFIX: &str = "cairn-partial-";
@@ -32,6 +33,8 @@ enum TargetKind {
     Unnamed,
     /// A named temporary file, for file systems without anonymous files, such as NFS.
     Partial(TempPath),
+    /// The file that an interrupted export has left under this name.
+    Resumed(PathBuf),
 }
 
 /// Whether the path names standard output.
@@ -92,7 +95,10 @@ impl Target {
 
     /// Returns whether the output is a new regular file, rather than a pipe or a device.
     pub(super) fn is_file(&self) -> bool {
-        matches!(self.kind, TargetKind::Unnamed | TargetKind::Partial(_))
+        matches!(
+            self.kind,
+            TargetKind::Unnamed | TargetKind::Partial(_) | TargetKind::Resumed(_)
+        )
     }
 
     /// Returns whether the output is a block device, which a failed export leaves partly overwritten.
@@ -125,24 +131,47 @@ impl Target {
         format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd()).into()
     }
 
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns a path from which a hard link to the output file can be made.
+    pub(super) fn link_source(&self) -> PathBuf {
+        match &self.kind {
+            TargetKind::Partial(path) => path.to_path_buf(),
+            TargetKind::Resumed(path) => path.clone(),
+            _ => self.descriptor_path(),
+        }
+    }
+
+    /// Replaces the new output file with `file`, which an interrupted export has left at `path`.
+    pub(super) fn resume(&mut self, file: File, path: PathBuf) {
+        self.file = file;
+        self.kind = TargetKind::Resumed(path);
+    }
+
     pub(super) fn finish(self) -> io::Result<()> {
         match self.file.sync_all() {
             // A pipe can't be synced.
             Err(error) if matches!(self.kind, TargetKind::Pipe) && error.kind() == io::ErrorKind::InvalidInput => {}
             synced => synced?,
         }
-        let own = self.descriptor_path();
+        let own = self.link_source();
+        let checkpointed = partial_path(&self.path);
         let dir = directory(&self.path);
         let link = |name: &Path| Ok(rustix::fs::linkat(CWD, &own, CWD, name, AtFlags::SYMLINK_FOLLOW)?);
         match (self.kind, &self.old) {
             (TargetKind::Pipe | TargetKind::Device, _) => return Ok(()),
-            (TargetKind::Unnamed, None) => link(&self.path)?,
-            (TargetKind::Unnamed, Some(_)) => {
+            (TargetKind::Unnamed | TargetKind::Resumed(_), None) => link(&self.path)?,
+            (TargetKind::Unnamed | TargetKind::Resumed(_), Some(_)) => {
                 let linked = tempfile::Builder::new().prefix(PARTIAL_PREFIX).make_in(dir, link)?;
                 linked.into_temp_path().persist(&self.path)?;
             }
             (TargetKind::Partial(partial), None) => partial.persist_noclobber(&self.path)?,
             (TargetKind::Partial(partial), Some(_)) => partial.persist(&self.path)?,
+        }
+        if is_same(&self.file.metadata()?, &checkpointed) {
+            fs::remove_file(checkpointed)?;
         }
         File::open(dir)?.sync_all()
     }

@@ -30,6 +30,7 @@ service! {
         RotateRoot: unary(rotate_root),
         FinishRootRotation: unary(finish_root_rotation),
         ConfirmPrincipal: unary(confirm_principal),
+        AdmitPrincipal: unary(admit_principal),
         AssignDevice: unary(assign_device),
     }
 }
@@ -42,7 +43,7 @@ pub(super) fn public_key(bytes: &[u8]) -> Result<PublicKey, Status> {
     })
 }
 
-fn to_principal(name: &str, principal: &Principal) -> admin::Principal {
+fn to_principal(name: &str, principal: &Principal, is_admitted: bool) -> admin::Principal {
     let PrincipalProfile {
         roles,
         tenants,
@@ -60,17 +61,35 @@ fn to_principal(name: &str, principal: &Principal) -> admin::Principal {
         created_unix_ms: principal.created_ms,
         expires_unix_ms: principal.expires_ms,
         unconfirmed: false,
+        admitted: roles.has(Role::Node).then_some(is_admitted),
     }
 }
 
-/// Proposes the command that `make` builds to change a principal. Returns the resulting principal and the addresses of
-/// the metadata servers.
+/// A principal after a change, with what the response needs from the state.
+struct ChangedPrincipal {
+    principal: Principal,
+    is_admitted: bool,
+    /// The addresses of the metadata servers.
+    members: Vec<String>,
+}
+
+impl ChangedPrincipal {
+    fn to_api(&self, name: &str) -> admin::Principal {
+        to_principal(name, &self.principal, self.is_admitted)
+    }
+}
+
+/// Proposes the command that `make` builds to change a principal.
 async fn change(
     call: Call,
     make: impl FnOnce(&ClusterView<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
-) -> Result<(Principal, Vec<String>), Status> {
+) -> Result<ChangedPrincipal, Status> {
     let then = |outcome, cluster: &ClusterView<'_>| match outcome {
-        Outcome::Principal(principal) => (principal, convert::addresses(cluster)),
+        Outcome::Principal(principal) => ChangedPrincipal {
+            is_admitted: cluster.state.is_admitted(&principal),
+            principal,
+            members: convert::addresses(cluster),
+        },
         other => unreachable!("not the outcome of a command on a principal: {other:?}"),
     };
     call.propose(make, then).await
@@ -78,13 +97,8 @@ async fn change(
 
 /// Signs a certificate for `key` and builds the credential. Call this only after the commit, so that every certified
 /// key is in the replicated state and can be revoked.
-fn issue_credential(
-    calls: &ServiceContext,
-    name: &str,
-    key: PublicKey,
-    changed: (Principal, Vec<String>),
-) -> IssuedCredential {
-    let (principal, members) = changed;
+fn issue_credential(calls: &ServiceContext, name: &str, key: PublicKey, changed: ChangedPrincipal) -> IssuedCredential {
+    let principal = &changed.principal;
     let (authority, roots, root_certificates) = calls.succession().signer.roots();
     IssuedCredential {
         certificate: authority
@@ -92,8 +106,8 @@ fn issue_credential(
             .0,
         root_certificates,
         roots: roots.to_bytes(),
-        principal: Some(to_principal(name, &principal)),
-        members,
+        principal: Some(changed.to_api(name)),
+        members: changed.members,
     }
 }
 
@@ -176,7 +190,7 @@ async fn finish_rotation(call: Call, request: FinishRotationRequest) -> Result<a
         }
         Ok(command::FinishRotation { name, key: known.key }.into())
     });
-    Ok(to_principal(&request.name, &changed.await?.0))
+    Ok(changed.await?.to_api(&request.name))
 }
 
 async fn revoke_principal(call: Call, request: RevokePrincipalRequest) -> Result<admin::Principal, Status> {
@@ -190,7 +204,8 @@ async fn revoke_principal(call: Call, request: RevokePrincipalRequest) -> Result
         }
         .into())
     });
-    Ok(to_principal(&request.name, &changed.await?.0))
+    // A revoked credential is not admitted, and the state no longer records whether it was.
+    Ok(to_principal(&request.name, &changed.await?.principal, false))
 }
 
 async fn list_principals(call: Call, request: ListPrincipalsRequest) -> Result<ListPrincipalsResponse, Status> {
@@ -210,7 +225,7 @@ async fn list_principals(call: Call, request: ListPrincipalsRequest) -> Result<L
                     unconfirmed: principal
                         .keys()
                         .any(|key| cluster.state.recovery().unconfirmed.contains_key(&key)),
-                    ..to_principal(name, principal)
+                    ..to_principal(name, principal, cluster.state.is_admitted(principal))
                 })
                 .collect(),
             more: found.next().is_some(),
@@ -255,5 +270,19 @@ async fn confirm_principal(call: Call, request: ConfirmPrincipalRequest) -> Resu
         cluster.state.principal(&name)?;
         Ok(command::ConfirmPrincipal { name }.into())
     });
-    Ok(to_principal(&request.name, &changed.await?.0))
+    Ok(changed.await?.to_api(&request.name))
+}
+
+async fn admit_principal(call: Call, request: AdmitPrincipalRequest) -> Result<admin::Principal, Status> {
+    let AdmitPrincipalRequest { name, key: expected } = request.clone();
+    let changed = change(call, move |cluster, _| {
+        let key = cluster.state.principal(&name)?.key;
+        if key.to_string() != expected {
+            return Err(invalid(format!(
+                "the newest key of credential `{name}` is {key}, not the one to admit: see `cairn events`"
+            )));
+        }
+        Ok(command::AdmitPrincipal { name, key }.into())
+    });
+    Ok(changed.await?.to_api(&request.name))
 }

@@ -37,7 +37,9 @@ pub(crate) fn refusal_status(refusal: Refusal) -> Status {
 }
 
 /// RPCs that support a dry run, which only reports whether the request would succeed.
-const CHECKABLE: [Rpc; 15] = [
+const CHECKABLE: [Rpc; 17] = [
+    Rpc::AdmitPrincipal,
+    Rpc::UnlockSnapshots,
     Rpc::FinishUpgrade,
     Rpc::EvictVolume,
     Rpc::TrashVolume,
@@ -309,8 +311,10 @@ impl Call {
         make: impl FnOnce(&ClusterView<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
         then: impl FnOnce(Outcome, &mut Leader, &Context<'_>) -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Status>> + Send {
+        let caller = self.caller.clone();
         let make: AuthorizedFn<Command> = Box::new(move |leader, cx, access| {
             let mut command = make(&leader.view(cx), access)?;
+            cx.state.check_locks_early(&caller, access, &command)?;
             leader.prepare_command(cx, access, &mut command)?;
             Ok(command)
         });

@@ -12,6 +12,7 @@ use tonic::Status;
 use crate::api::call::Call;
 use crate::api::problems::{acknowledge_guest_errors, list_affected_volumes, mute_problem, unmute_problem};
 use crate::api::recovery::{adopt_volume, discard_found, finish_recovery, get_recovery};
+use crate::api::tenants::validate_lock_limit;
 use crate::driver::unix_ms;
 use crate::streams;
 
@@ -92,6 +93,7 @@ async fn change_settings(call: Call, request: ChangeSettingsRequest) -> Result<S
         overcommit_percent,
         refuse_overcommit,
         balance_paused,
+        max_lock_ms,
     } = request.settings.unwrap_or_default();
     let change = command::ChangeSettings {
         rebuild_after_ms,
@@ -104,11 +106,17 @@ async fn change_settings(call: Call, request: ChangeSettingsRequest) -> Result<S
         refuse_overcommit,
         balance_paused,
     };
-    call.propose(
-        |_, _| Ok(change.into()),
-        |_, cluster| convert::to_settings(cluster.state),
-    )
-    .await
+    let limit = max_lock_ms.map(|limit_ms| command::SetLockLimit {
+        tenant: String::new(),
+        limit_ms: Some(limit_ms),
+    });
+    let limit = validate_lock_limit(&call, limit).await?;
+    let shown = |_, cluster: &ClusterView<'_>| convert::to_settings(cluster.state);
+    let settings = call.propose(|_, _| Ok(change.into()), shown).await?;
+    match limit {
+        Some(limit) => call.propose(|_, _| Ok(limit.into()), shown).await,
+        None => Ok(settings),
+    }
 }
 
 type BackupStream = streams::PieceStream<BackupPiece>;

@@ -102,6 +102,7 @@ pub(super) async fn finish_root_rotation(
         ))));
     }
     let without = request.without.clone();
+    let has_cluster_key = call.caller.has_cluster_key();
     let read = call.read(move |cluster, _| {
         cluster.check_leader()?;
         let nodes = BTreeSet::from_iter(cluster.state.nodes().values().map(|node| &node.name));
@@ -110,6 +111,16 @@ pub(super) async fn finish_root_rotation(
             return Err(invalid(format!(
                 "credential or node `{name}` not found: see `cairn access list`"
             )));
+        }
+        // An excluded node loses access to the cluster, and its replicas with it (rule LK6).
+        if !has_cluster_key {
+            let excluded = cluster
+                .state
+                .nodes()
+                .values()
+                .filter(|node| without.contains(&node.name));
+            let mut principals = excluded.map(|node| &node.principal).chain(&without);
+            principals.try_for_each(|name| cluster.state.check_may_exclude(name))?;
         }
         Ok((
             cluster.root_rotation(&without).unwrap_or_default(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use cairn_api::admin::*;
 use cairn_api::client::code_of;
 use cairn_api::{Code, admin};
-use cairn_meta::convert::{check_count, generation, page_size, request_id, to_volume};
+use cairn_meta::convert::{check_count, generation, invalid, page_size, request_id, to_volume};
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::readers::check_not_read;
 use cairn_meta::leader::snapshot_jobs::JobRequest;
@@ -32,6 +32,7 @@ service! {
         ListSnapshots: unary(list_snapshots),
         RollBack: unary(roll_back),
         LockSnapshot: unary(lock_snapshot),
+        UnlockSnapshots: unary(unlock_snapshots),
         PublishSnapshot: unary(publish_snapshot),
         DeleteSnapshots: unary(delete_snapshots),
     }
@@ -155,6 +156,33 @@ async fn lock_snapshot(call: Call, request: LockSnapshotRequest) -> Result<Snaps
     let length_ms = request.length_ms;
     let lock = move |snapshot| command::LockSnapshot { snapshot, length_ms }.into();
     change(call, Rpc::LockSnapshot, request.snapshot, lock).await
+}
+
+async fn unlock_snapshots(call: Call, request: UnlockSnapshotsRequest) -> Result<UnlockSnapshotsResponse, Status> {
+    let read = call.read(move |cluster, access| {
+        if request.snapshots.is_empty() {
+            return Err(invalid("specify the snapshots to unlock"));
+        }
+        check_count(request.snapshots.len(), DELETIONS_AT_ONCE_MAX)?;
+        let mut snapshots = Vec::new();
+        for snapshot in &request.snapshots {
+            let (id, volume) = cluster.volume_of(access, Rpc::UnlockSnapshots, snapshot)?;
+            snapshots.push((id, layer_of(volume, snapshot)?));
+        }
+        Ok(snapshots)
+    });
+    let snapshots = read.await?;
+    let unlock = command::UnlockSnapshots {
+        snapshots: snapshots.clone(),
+    };
+    let unlocked = move |_, cluster: &ClusterView<'_>| UnlockSnapshotsResponse {
+        snapshots: Vec::from_iter(
+            snapshots
+                .iter()
+                .filter_map(|(id, layer)| to_snapshot(cluster, *id, *layer)),
+        ),
+    };
+    call.propose(|_, _| Ok(unlock.into()), unlocked).await
 }
 
 async fn publish_snapshot(call: Call, request: PublishSnapshotRequest) -> Result<Snapshot, Status> {

@@ -5,10 +5,10 @@ use std::ops::Bound::{Excluded, Included};
 
 use cairn_api::admin;
 use cairn_api::admin::*;
-use cairn_api::names::METADATA;
+
 use cairn_meta::convert::{
-    invalid, on_full, page_size, parse, spread, to_failure_domain, to_on_full, to_placement, to_schedule, to_volume,
-    volume_key,
+    from_cluster_schedule, from_schedule, invalid, on_full, page_size, parse, spread, to_failure_domain, to_on_full,
+    to_placement, to_schedules, to_volume, volume_key,
 };
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::readers::check_not_open;
@@ -18,7 +18,7 @@ use cairn_meta::queries::volumes::with_usage;
 use cairn_meta::state::access::{Access, Rpc};
 use cairn_meta::state::command::{Command, VolumeRef};
 use cairn_meta::state::labels::Edits;
-use cairn_meta::state::{Outcome, Refusal, State, command, history, labels};
+use cairn_meta::state::{Outcome, Refusal, command, history};
 use cairn_meta::{health, queries};
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::layout::Layout;
@@ -235,6 +235,9 @@ async fn get_volume(mut call: Call, request: GetVolumeRequest) -> Result<Volume,
             volume.health = health::volumes::volume(cluster, id);
             volume.placement = Some(to_placement(cluster, id));
         }
+        if request.details {
+            volume.former_keys = cluster.state.former_keys(id).iter().rev().map(to_former_key).collect();
+        }
         if let Some(origin) = volume.origin.as_mut().filter(|_| request.details) {
             let source = cluster.state.volumes().get(&VolumeId(origin.volume_id));
             let source = source.filter(|source| access.permits_volume(Rpc::ListSnapshots, source, false));
@@ -250,6 +253,16 @@ async fn get_volume(mut call: Call, request: GetVolumeRequest) -> Result<Volume,
         Ok(volume)
     });
     read.await
+}
+
+fn to_former_key(former: &cairn_meta::state::protection::FormerKey) -> FormerKey {
+    FormerKey {
+        key: Some(VolumeKey {
+            kek: former.key.kek.clone(),
+            wrapped: former.key.wrapped.clone(),
+        }),
+        expires_unix_ms: former.until_ms,
+    }
 }
 
 async fn resize_volume(mut call: Call, request: ResizeVolumeRequest) -> Result<Volume, Status> {
@@ -393,10 +406,7 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
         profile: request.profile,
         description: request.description,
         labels: edits(request.set_labels.into_iter(), request.remove_labels),
-        schedules: edits(
-            request.set_schedules.into_iter().map(schedule),
-            request.remove_schedules,
-        ),
+        schedules: schedule_edits(&request.set_schedules, request.remove_schedules, from_schedule)?,
     };
     let make = move |cluster: &ClusterView<'_>, _: &Access| {
         if update.name.is_some() && !update.force {
@@ -507,65 +517,35 @@ async fn purge_volume(mut call: Call, request: PurgeVolumeRequest) -> Result<Vol
 
 async fn change_schedules(call: Call, request: ChangeSchedulesRequest) -> Result<Schedules, Status> {
     super::backups::check_stores(&call, &request.set).await?;
-    let mut set = Vec::new();
-    for on in request.set {
-        let label = on.label().split_once('=').filter(|(key, _)| !key.is_empty());
-        let label = label.or((on.volume() == METADATA).then_some(("", "")));
-        let (key, value) =
-            label.ok_or_else(|| refusal_status(invalid("the schedule's label must have the form KEY=VALUE")))?;
-        let key = key.to_string();
-        let value = value.to_string();
-        let (name, schedule) = schedule(on);
-        set.push((name, labels::LabelSchedule { key, value, schedule }));
-    }
-    let change = command::ChangeSchedules {
-        schedules: edits(set.into_iter(), request.remove),
+    let schedules = schedule_edits(&request.set, request.remove, from_cluster_schedule)?;
+    let change: Command = match request.cancel_expiry {
+        None => command::ChangeSchedules { schedules }.into(),
+        Some(volume) if schedules.is_empty() => command::CancelExpiry { volume }.into(),
+        Some(_) => {
+            let message = "`cancel_expiry` can't be combined with changes of schedules: send two requests";
+            return Err(refusal_status(invalid(message)));
+        }
     };
-    call.propose(|_, _| Ok(change.into()), |_, cluster| label_schedules(cluster.state))
+    call.propose(|_, _| Ok(change), |_, cluster| to_schedules(cluster.state, |_| true))
         .await
 }
 
 async fn list_schedules(call: Call, _: ListSchedulesRequest) -> Result<Schedules, Status> {
-    // Label-based schedules belong to no tenant, so a tenant's credential sees none.
-    let read = call.read(|cluster, access| match access.permits(Rpc::ListSchedules, "", false) {
-        true => Ok(label_schedules(cluster.state)),
-        false => Ok(Schedules::default()),
+    let read = call.read(|cluster, access| {
+        let is_visible = |tenant: &str| access.permits(Rpc::ListSchedules, tenant, false);
+        Ok(to_schedules(cluster.state, is_visible))
     });
     read.await
 }
 
-fn label_schedules(state: &State) -> Schedules {
-    let schedules = state.label_schedules().iter().map(|(name, on)| Schedule {
-        label: (!on.is_of_metadata()).then(|| format!("{}={}", on.key, on.value)),
-        volume: on.is_of_metadata().then(|| METADATA.to_string()),
-        ..to_schedule(name, &on.schedule)
-    });
-    Schedules {
-        schedules: schedules.collect(),
-    }
-}
-
-fn schedule(
-    Schedule {
-        name,
-        every_ms,
-        keep,
-        lock_ms,
-        freeze,
-        store,
-        ..
-    }: Schedule,
-) -> (String, labels::Schedule) {
-    (
-        name,
-        labels::Schedule {
-            every_ms,
-            keep,
-            lock_ms,
-            freeze,
-            store,
-        },
-    )
+fn schedule_edits<T>(
+    set: &[Schedule],
+    remove: Vec<String>,
+    convert: fn(&Schedule) -> Result<T, Refusal>,
+) -> Result<Edits<T>, Status> {
+    let set = set.iter().map(|it| Ok((it.name.clone(), convert(it)?)));
+    let set = set.collect::<Result<Vec<_>, Refusal>>().map_err(refusal_status)?;
+    Ok(edits(set.into_iter(), remove))
 }
 
 pub(super) fn edits<T>(set: impl Iterator<Item = (String, T)>, remove: Vec<String>) -> Edits<T> {

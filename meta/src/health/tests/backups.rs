@@ -1,6 +1,7 @@
 //! Problems of the backups of volume `v` in store `s3`.
 
 use cairn_api::Code;
+use cairn_api::ProblemCode;
 use cairn_api::internal::AttendRequest;
 use cairn_proto::level::Level;
 use cairn_trust::Role;
@@ -9,9 +10,16 @@ use super::{Case, Cured, SCHEDULE_EVERY_S, schedule, with_volume};
 use crate::leader::testing::{Rig, VERSION};
 use crate::limits::MOVER_LEASE_MS;
 use crate::state::access::Caller;
-use crate::state::backups::FinishJob;
-use crate::state::backups::tests::{backup, done, failed};
+use crate::state::backups::usage::tests::measured;
+use crate::state::backups::usage::{NoteUsage, StoreSpace, USAGE_LEVEL};
+
+use crate::state::backups::full_backups::{FULL_BACKUPS_LEVEL, full_backup_key};
+use crate::state::backups::tests::{backup, done, failed, order, queue};
+
+use crate::state::backups::{Damage, FinishJob, JobKind};
 use crate::state::history::tests::V;
+use crate::state::labels::UpdateVolume;
+use crate::state::labels::tests::update;
 
 /// Lets `seconds` pass in which `mover` reports that it serves the store.
 fn pass_with_mover(rig: &mut Rig, mover: &Caller, seconds: u64) {
@@ -71,6 +79,36 @@ pub(super) fn backups_are_failing_until_one_succeeds(case: Case) -> Cured {
         .cured_by(|rig| back_up(rig, done))
 }
 
+pub(super) fn a_store_is_full_until_a_backup_fits(case: Case) -> Cured {
+    case.given(with_volume())
+        .caused_by("s3", |rig| back_up(rig, |id| failed(id, Code::StoreFull)))
+        .mentions("`v`")
+        .cured_by(|rig| back_up(rig, done))
+}
+
+pub(super) fn a_store_is_nearly_full_until_a_job_finds_more_space(case: Case) -> Cured {
+    let measure = |rig: &mut Rig, stored_bytes| {
+        rig.apply(backup(rig.state(), &[V]));
+        rig.apply(NoteUsage {
+            job: rig.state().backups.last_job,
+            series: [("series".to_string(), measured("v", stored_bytes))].into(),
+            space: StoreSpace {
+                file_system: None,
+                capacity_bytes: Some(1000),
+            },
+            is_complete: false,
+        });
+        finish_job(rig, done);
+        rig.pass(2);
+    };
+    let mut rig = with_volume();
+    rig.fixture.0.feature_level = USAGE_LEVEL;
+    case.given(rig)
+        .caused_by("s3", |rig| measure(rig, 900))
+        .mentions("free")
+        .cured_by(|rig| measure(rig, 800))
+}
+
 pub(super) fn a_backup_that_lacks_data_is_damaged_until_a_complete_one_follows(case: Case) -> Cured {
     let incomplete = |id| {
         let mut finish = done(id);
@@ -89,4 +127,73 @@ pub(super) fn a_store_with_a_schedule_has_no_mover_while_none_reports(case: Case
     case.given(rig)
         .caused_by("s3", |rig| rig.pass(MOVER_LEASE_MS / 1000 + 2))
         .cured_by(|rig| pass_with_mover(rig, &mover, 1))
+}
+
+pub(super) fn a_volume_that_lost_its_schedule_is_reported_until_it_is_exempted(case: Case) -> Cured {
+    let (mut rig, _) = with_schedule();
+    finish_job(&mut rig, done);
+    let change = |rig: &mut Rig, edit: fn(&mut UpdateVolume)| {
+        rig.apply(update("v", edit));
+        rig.pass(2);
+    };
+    case.given(rig)
+        .caused_by("s3", |rig| {
+            change(rig, |it| it.schedules = [("often".into(), None)].into())
+        })
+        .mentions("`v`")
+        .cured_by(|rig| {
+            change(rig, |it| {
+                it.labels = [("cairn/backup".into(), Some("none".into()))].into()
+            })
+        })
+}
+
+#[test]
+fn a_verification_that_cannot_open_the_store_is_a_problem_until_one_succeeds() {
+    let mut rig = with_volume();
+    for (number, code, expected) in [
+        (1, Some(Code::KeyUnavailable), 1),
+        (2, Some(Code::Cancelled), 1),
+        (3, None, 0),
+    ] {
+        rig.apply(queue(number, order(JobKind::Verify, "")));
+        finish_job(&mut rig, |id| code.map_or(done(id), |code| failed(id, code)));
+        assert_eq!(
+            super::problems(&mut rig, ProblemCode::BackupFailing).len(),
+            expected,
+            "job {number}"
+        );
+    }
+}
+
+#[test]
+fn damage_that_the_catalog_does_not_name_forces_one_full_backup() {
+    let mut rig = with_volume();
+    rig.fixture.0.feature_level = FULL_BACKUPS_LEVEL;
+    back_up(&mut rig, done);
+    let damage = Damage {
+        volume: "v".into(),
+        message: "differs".into(),
+    };
+    let damage = [
+        ("series".to_string(), damage.clone()),
+        (full_backup_key("series"), damage),
+    ]
+    .into();
+    rig.apply(queue(1, order(JobKind::Verify, "")));
+    finish_job(&mut rig, |id| FinishJob {
+        damage,
+        ..failed(id, Code::BackupDamaged)
+    });
+    assert_eq!(super::problems(&mut rig, ProblemCode::BackupDamaged)[0].extent, 1);
+    for (succeeds, is_full) in [(false, true), (true, true), (true, false)] {
+        back_up(&mut rig, |id| {
+            if succeeds {
+                done(id)
+            } else {
+                failed(id, Code::StoreUnreachable)
+            }
+        });
+        assert_eq!(rig.state().backups.ended.values().last().unwrap().spec.full, is_full);
+    }
 }

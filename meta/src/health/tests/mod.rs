@@ -1,6 +1,7 @@
 //! One test for each problem code: the problem is absent at first, present after its cause, and absent after its cure.
 //! The table below assigns a scenario to each code. The scenarios are in the files of their subjects.
 
+mod admission;
 mod backups;
 mod devices;
 mod disk_space;
@@ -24,8 +25,8 @@ use crate::health::operator;
 use crate::leader::testing::Rig;
 use crate::limits::NODE_SILENCE_MS;
 use crate::state::command::UpdateVolume;
-use crate::state::labels::Schedule;
 use crate::state::labels::tests::update;
+use crate::state::schedules::Schedule;
 use crate::state::tests::{GIB, attach, create};
 
 /// Generates a test for each row, and an exhaustive `match`, so that a problem code without a row does not compile.
@@ -58,8 +59,11 @@ scenarios! {
     ReceiverFailing => receivers::a_receiver_is_failing_from_its_third_failure_until_a_delivery_succeeds,
 
     BackupLate => backups::a_backup_is_late_after_two_intervals_until_its_job_finishes,
+    BackupUnscheduled => backups::a_volume_that_lost_its_schedule_is_reported_until_it_is_exempted,
     BackupFailing => backups::backups_are_failing_until_one_succeeds,
     BackupDamaged => backups::a_backup_that_lacks_data_is_damaged_until_a_complete_one_follows,
+    StoreNearlyFull => backups::a_store_is_nearly_full_until_a_job_finds_more_space,
+    StoreFull => backups::a_store_is_full_until_a_backup_fits,
     NoMover => backups::a_store_with_a_schedule_has_no_mover_while_none_reports,
 
     ServiceImpaired => services::a_node_is_impaired_until_it_reports_that_its_part_works,
@@ -91,6 +95,7 @@ scenarios! {
     OneReplicaLeft => volumes::one_replica_is_left_until_a_second_returns,
     VolumesDegraded => volumes::a_volume_is_degraded_while_a_replica_is_down,
     NoSpare => volumes::a_lost_replica_has_no_spare_until_a_node_is_added,
+    AdmissionNeeded => admission::a_rebuild_of_a_locked_snapshot_waits_until_its_spare_is_admitted,
     VolumesDamaged => volumes::a_volume_is_damaged_while_a_node_reports_corrupt_blocks,
     RepairWorkerAtWork => volumes::a_repair_worker_is_reported_until_its_volume_is_repaired,
     VolumeSlow => slow_volumes::a_volume_behind_a_slow_link_is_slow_until_its_latency_is_usual_again,
@@ -214,9 +219,8 @@ fn schedule(store: Option<&str>) -> UpdateVolume {
     let schedule = Schedule {
         every_ms: SCHEDULE_EVERY_S * 1000,
         keep: 2,
-        lock_ms: None,
-        freeze: false,
         store: store.map(String::from),
+        ..Schedule::default()
     };
     update("v", |it| it.schedules = [("often".into(), Some(schedule))].into())
 }

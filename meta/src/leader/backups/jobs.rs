@@ -7,7 +7,10 @@ use cairn_api::internal::*;
 use cairn_api::limits::{DAMAGED_SERIES_MAX, JOB_TEXT_BYTES_MAX, STORES_MAX};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::level::Level;
+use cairn_proto::planted::Planted;
 
+use super::upkeep::retention_of;
+use crate::convert::uuid_text;
 use crate::convert::{invalid, single_line};
 use crate::leader::backups::movers::{Mover, MoverId};
 use crate::leader::{ClusterView, Context, Leader};
@@ -15,6 +18,7 @@ use crate::limits::{PAGE_MAX, TEXT_BYTES_MAX};
 use crate::queries::backups::to_jobs;
 use crate::queries::snapshots::is_unconfirmed;
 use crate::state::access::{Access, Caller};
+use crate::state::backups::full_backups::{FULL_BACKUPS_LEVEL, full_backup_key};
 use crate::state::backups::{
     Damage, FinishJob, JobFailureReason, JobKind, JobResult, check_store_name, no_job, tenant_of,
 };
@@ -41,10 +45,13 @@ impl Leader {
             )));
         }
         request.stores.iter().try_for_each(|name| check_store_name(name))?;
-        request
-            .jobs
-            .values_mut()
-            .for_each(|it| it.phase = single_line(&it.phase, TEXT_BYTES_MAX));
+        request.jobs.values_mut().for_each(|it| {
+            it.phase = single_line(&it.phase, TEXT_BYTES_MAX);
+            it.retry_reason = it
+                .retry_reason
+                .as_ref()
+                .map(|reason| single_line(reason, JOB_TEXT_BYTES_MAX));
+        });
         let id = (access.name.clone(), request.mover);
         let report = Mover {
             host: single_line(&request.host, TEXT_BYTES_MAX),
@@ -52,6 +59,7 @@ impl Leader {
             level,
             stores: request.stores.into_iter().collect(),
             jobs: request.jobs,
+            has_slots_per_store: request.slots_per_store,
             last_seen: cx.now,
         };
         if request.leaving {
@@ -78,10 +86,17 @@ impl Leader {
         // Assign nothing if the state may be an old copy: it could contain a deletion that has since been cancelled.
         let is_sure = self.view(cx).check_ids_are_new().is_ok();
         let mut movers = std::mem::take(&mut self.backups.movers);
-        let jobs = movers.assign(cx.state, cx.now, id, |job| is_sure && is_ready(&self.view(cx), job));
+        let may_start = |job: &backups::Job| {
+            is_sure && is_ready(&self.view(cx), job) && cx.state.check_job_quota(&job.spec).is_ok()
+        };
+        let jobs = movers.assign(cx.state, cx.now, id, may_start);
         self.backups.movers = movers;
+        let now_ms = match self.config.planted.is(Planted::RetentionByOwnClock) {
+            true => Some(cx.unix_ms),
+            false => self.view(cx).clocks().agreed_ms(),
+        };
         Ok(AttendResponse {
-            jobs: jobs.into_iter().map(|id| to_job(cx.state, id)).collect(),
+            jobs: jobs.into_iter().map(|id| to_job(cx.state, id, now_ms)).collect(),
             queries: self.backups.queries.assign(id, &stores, cx.now),
         })
     }
@@ -147,6 +162,9 @@ impl Leader {
             .damage
             .iter_mut()
             .for_each(|it| it.message = single_line(&it.message, JOB_TEXT_BYTES_MAX));
+        if let Some(query) = self.backups.queries.request(response.id) {
+            self.backups.suspects.note(query, &response);
+        }
         self.backups.queries.record_response(response);
         Ok(())
     }
@@ -167,10 +185,14 @@ impl ClusterView<'_> {
         let mover = (access.name.clone(), request.mover);
         let name = |text: &str| single_line(text, TEXT_BYTES_MAX);
         let result = request.result.unwrap_or_default();
-        let damage = request.damage.iter().take(DAMAGED_SERIES_MAX).map(|it| {
+        let damage = request.damage.iter().take(DAMAGED_SERIES_MAX).flat_map(|it| {
             let volume = name(&it.volume);
             let message = single_line(&it.message, JOB_TEXT_BYTES_MAX);
-            (name(&it.series), Damage { volume, message })
+            let damage = Damage { volume, message };
+            let series = name(&it.series);
+            let forces_full = it.needs_full_backup && self.state.feature_level() >= FULL_BACKUPS_LEVEL;
+            let full = forces_full.then(|| (full_backup_key(&series), damage.clone()));
+            [(series, damage)].into_iter().chain(full)
         });
         let finish = FinishJob {
             id,
@@ -191,12 +213,41 @@ impl ClusterView<'_> {
             damage: damage.collect(),
             restored: VolumeId(request.restored_volume_id),
         };
-        // Only the job's current mover may finish it. 1. A mover stalls, and another takes over its job. 2. The
-        // first resumes and finds its run superseded. 3. Its failure would end the job and delete the snapshot that
-        // the second is reading.
+        self.check_lease(&mover, id).map(|()| finish.into())
+    }
+
+    /// Builds the command that stores a job's checkpoint.
+    ///
+    /// # Errors
+    /// As for [`job_end_command`](Self::job_end_command), or the checkpoint is too large.
+    pub fn checkpoint_command(&self, access: &Access, request: SaveCheckpointRequest) -> Result<Command, Refusal> {
+        let id = request.id;
+        self.check_lease(&(access.name.clone(), request.mover), id)?;
+        let checkpoint = request.checkpoint.unwrap_or_default().to_bytes();
+        backups::check_checkpoint(&checkpoint)?;
+        Ok(backups::SaveCheckpoint { id, checkpoint }.into())
+    }
+
+    /// Builds the command that hands the target volume of a restore over to a mover's new client.
+    ///
+    /// # Errors
+    /// As for [`job_end_command`](Self::job_end_command), or the client id is malformed.
+    pub fn claim_target_command(&self, access: &Access, request: &ClaimTargetRequest) -> Result<Command, Refusal> {
+        let id = request.id;
+        self.check_lease(&(access.name.clone(), request.mover), id)?;
+        let client = crate::convert::parse(&request.client_id, "the client id")?;
+        Ok(backups::ClaimTarget { id, client }.into())
+    }
+
+    /// Checks that no other mover has the job `id`. Otherwise:
+    ///
+    /// 1. A mover stalls, and another takes over its job.
+    /// 2. The first resumes and finds its run superseded.
+    /// 3. Its failure ends the job, and deletes the snapshot that the second is reading.
+    fn check_lease(&self, mover: &MoverId, id: u64) -> Result<(), Refusal> {
         match self.leader.backups.movers.holder_of(id) {
-            Some((holder, _)) if *holder != mover => Err(no_job(id)),
-            _ => self.check_ids_are_new().map(|()| finish.into()),
+            Some((holder, _)) if holder != mover => Err(no_job(id)),
+            _ => self.check_ids_are_new(),
         }
     }
 }
@@ -221,15 +272,49 @@ fn truncate_failure(failure: JobFailure) -> JobFailure {
     JobFailure::new(failure.known_code(), single_line(&message, JOB_TEXT_BYTES_MAX))
 }
 
-fn to_job(state: &State, id: u64) -> MoverJob {
+/// Returns the names of the cluster's schedules that apply to volume `id`, or to the metadata.
+fn cluster_schedules(state: &State, id: VolumeId) -> Vec<String> {
+    let Some(volume) = state.volumes().get(&id) else {
+        return Vec::from_iter(
+            state
+                .backup_schedules(id)
+                .into_iter()
+                .map(|(name, ..)| name.to_string()),
+        );
+    };
+    let names = state.schedules_of(volume).into_keys();
+    names
+        .filter(|name| !volume.attributes.schedules.contains_key(*name))
+        .map(String::from)
+        .collect()
+}
+
+/// Builds the message for the open job `id`. `now_ms` is the agreed Unix time, if there is one.
+pub(super) fn to_set(state: &State, job: &backups::Job) -> Option<cairn_api::internal::BackupSet> {
+    let set = state.sets.open.get(&job.request).filter(|_| job.creator.is_empty())?;
+    let domain = set.domain.clone().unwrap_or_default();
+    Some(cairn_api::internal::BackupSet {
+        id: uuid_text(job.request.0),
+        name: set.name.clone(),
+        domain_xml: domain.xml,
+        domain_failure: Some(domain.failure).filter(|it| !it.is_empty()),
+    })
+}
+
+pub(super) fn to_job(state: &State, id: u64, now_ms: Option<u64>) -> MoverJob {
     let job = &state.backups.open[&id];
+    let (keep, retention) = retention_of(state, job, now_ms);
     let order = job.spec.clone();
     let known = order.owner.and_then(|id| state.backups.series_in(&order.store, id));
     let is_past = order.restore.as_ref().is_some_and(|it| it.as_of_ms.is_some());
     let known = known.filter(|it| !is_past && (order.series.is_empty() || order.series == it.id));
     let volume = order.target().unwrap_or(&order.volume).to_string();
+    let backed_up = order.owner.filter(|_| order.kind == JobKind::Backup);
+    let history = order.owner.and_then(|id| state.set_history(id, &order.schedule));
     MoverJob {
         id,
+        take_back: backed_up.is_some() && !order.series.is_empty(),
+        cluster_schedules: backed_up.map_or(Vec::new(), |id| cluster_schedules(state, id)),
         kind: order.kind.to_proto().into(),
         store_id: state.backups.stores[&order.store].id.clone(),
         store: order.store,
@@ -241,18 +326,29 @@ fn to_job(state: &State, id: u64) -> MoverJob {
         volume,
         layer: job.snapshot.unwrap_or_default().0,
         schedule: order.schedule,
-        keep: order.keep,
+        keep,
+        retention,
         full: order.full,
         group_volumes: job.group_volumes,
+        set: to_set(state, job),
+        complete_set_id: history.and_then(|it| it.complete).map(|id| uuid_text(id.0)),
+        superseded_set_id: state.superseded_set(job).map(|id| uuid_text(id.0)),
         restore: order.restore.map(|it| RestoreOptions {
             take_over: it.take_over,
+            settings: order.full,
             as_of_unix_ms: it.as_of_ms,
             decrypt: it.decrypt,
             skip_damaged: it.skip_damaged,
+            in_place: state.overwritten_by(id).is_some(),
             kek: it.kek,
             profile: it.profile,
         }),
         against_volume: order.kind == JobKind::Verify && job.snapshot.is_some(),
         created_unix_ms: job.created_ms,
+        grace_ms: state.store_usage.grace_of(id),
+        checkpoint: state
+            .job_checkpoints
+            .get(&id)
+            .and_then(|it| JobCheckpoint::from_bytes(it)),
     }
 }

@@ -2,16 +2,21 @@
 //! the replicated state.
 //!
 //! - `movers` leases jobs to movers, the processes that copy the data.
+//! - `shares` divides the job slots of a mover among stores and tenants.
 //! - `jobs` handles the movers' messages, and `monitor` runs the periodic work.
 //! - `queries` forwards requests to list a store's backups to the movers.
 //! - `due` determines which backups and sweeps are due.
 //! - `survey` finds the backup series that are late or failing.
+//! - `suspects` queues a verification of each series that a list could not read.
 
 pub(crate) mod due;
 pub(crate) mod jobs;
 pub(crate) mod monitor;
 pub(crate) mod movers;
 pub(crate) mod queries;
+mod shares;
 pub(crate) mod survey;
+pub(crate) mod suspects;
 #[cfg(test)]
 mod tests;
+mod upkeep;

@@ -7,12 +7,15 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
-use crate::leader::backups::due::{Queues, stalled};
+use super::upkeep::UpkeepPlanner;
+use crate::leader::backups::due::{Queues, over_quota, stalled};
 use crate::leader::backups::movers::Movers;
 use crate::leader::backups::queries::Queries;
 use crate::leader::backups::survey::Survey;
+use crate::leader::backups::suspects::Suspects;
 use crate::leader::{ClusterView, Context, Leader};
 use crate::limits::{BACKUP_GAUGES_MAX, MOVERS_KNOWN_MS};
+use crate::state::State;
 use crate::state::command::Command;
 
 /// The leader's in-memory backup state: the running movers (the processes that copy data to and from backup stores),
@@ -22,8 +25,12 @@ pub(crate) struct BackupMonitor {
     pub(crate) movers: Movers,
     pub(crate) queries: Queries,
     pub(crate) survey: Survey,
+    pub(crate) suspects: Suspects,
+    upkeep: UpkeepPlanner,
     /// Handles of each volume's `cairn_backup_age_seconds` gauges. A gauge is removed when its last handle is dropped.
     ages: BTreeMap<VolumeId, Vec<metrics::Gauge>>,
+    /// Handles of the gauges of the stores' sizes.
+    sizes: Vec<metrics::Gauge>,
 }
 
 impl BackupMonitor {
@@ -33,6 +40,24 @@ impl BackupMonitor {
             ..BackupMonitor::default()
         }
     }
+}
+
+fn size_gauges(state: &State) -> Vec<metrics::Gauge> {
+    let mut gauges = Vec::new();
+    for store in state.backups.stores.keys() {
+        let usage = state.store_usage.totals(store);
+        let values = [
+            ("cairn_meta_store_bytes", usage.map(|it| it.stored_bytes())),
+            ("cairn_meta_store_free_bytes", usage.and_then(|it| it.free_bytes())),
+        ];
+        for (name, bytes) in values {
+            let Some(bytes) = bytes else { continue };
+            let gauge = metrics::gauge!(name, "store" => store.clone());
+            gauge.set(bytes as f64);
+            gauges.push(gauge);
+        }
+    }
+    gauges
 }
 
 impl ClusterView<'_> {
@@ -50,12 +75,17 @@ impl Leader {
         let state = cx.state;
         let clocks = self.view(cx).clocks();
         let is_sure = self.view(cx).check_ids_are_new().is_ok() && !state.is_recovering();
+        let knows_movers = self.view(cx).knows_movers();
         let BackupMonitor {
             movers,
             queries,
             survey,
+            suspects,
+            upkeep,
             ages,
+            sizes,
         } = &mut self.backups;
+        *sizes = size_gauges(state);
         movers.expire(state, cx.now);
         queries.expire(cx.now);
         let (visited, orphans) = survey.step(state, movers, clocks.expiry_ms());
@@ -74,9 +104,18 @@ impl Leader {
         let Some(now_ms) = clocks.agreed_ms().filter(|_| is_sure) else {
             return Vec::new();
         };
-        let due = queues.due_jobs(state, now_ms).into_iter().map(Command::from);
+        // A new leader can't yet distinguish a queued job from a running one.
+        let over_quota = if knows_movers {
+            over_quota(state, movers)
+        } else {
+            Vec::new()
+        };
+        let due = queues.due_jobs(state, now_ms).into_iter();
+        let due = due.chain(upkeep.step(state, movers, now_ms)).map(Command::from);
         due.chain(stalled(state, now_ms).into_iter().map(Command::from))
+            .chain(over_quota.into_iter().map(Command::from))
             .chain(orphans.map(Command::from))
+            .chain(suspects.take_jobs(state, now_ms).into_iter().map(Command::from))
             .collect()
     }
 }

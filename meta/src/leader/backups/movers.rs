@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_api::admin::JobProgress;
-use cairn_api::limits::JOBS_PER_MOVER_MAX;
+use cairn_api::limits::JOBS_PER_STORE_MAX;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
+use super::shares::{JobClass, Share, Slots};
 use crate::limits::{FIRST_REPORTS_MS, MOVER_ATTENTIVE_MS, MOVER_LEASE_MS, MOVERS_MAX};
 use crate::state::backups::{Job, JobKind, JobSpec};
 use crate::state::upgrade::{ProcessRef, ProcessVersion};
@@ -28,7 +29,19 @@ pub(crate) struct Mover {
     pub(crate) level: Level,
     pub(crate) stores: BTreeSet<String>,
     pub(crate) jobs: BTreeMap<u64, JobProgress>,
+    /// Whether the mover has separate job slots for each store, which older movers lack.
+    pub(crate) has_slots_per_store: bool,
     pub(crate) last_seen: Time,
+}
+
+impl Mover {
+    fn slots<'a>(&self, state: &'a State) -> Slots<'a> {
+        let jobs = self.jobs.keys().filter_map(|id| state.backups.open.get(id));
+        Slots {
+            used: jobs.map(Share::of).collect(),
+            are_per_store: self.has_slots_per_store,
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -82,6 +95,10 @@ impl Movers {
 
     pub(crate) fn with_planted(self, planted: Planted) -> Movers {
         Movers { planted, ..self }
+    }
+
+    pub(crate) fn planted(&self) -> Planted {
+        self.planted
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Mover> {
@@ -151,7 +168,8 @@ impl Movers {
         };
         jobs.retain(|job, _| is_able(job));
         for (job, progress) in &report.jobs {
-            let is_free = jobs.len() < JOBS_PER_MOVER_MAX && is_able(job) && self.holder_of(*job).is_none();
+            let has_room = jobs.len() < JOBS_PER_STORE_MAX * report.stores.len();
+            let is_free = has_room && is_able(job) && self.holder_of(*job).is_none();
             if is_free || jobs.contains_key(job) {
                 jobs.insert(*job, progress.clone());
             }
@@ -161,9 +179,7 @@ impl Movers {
         Ok(())
     }
 
-    /// Assigns queued backup jobs to the backup worker `id`, up to `JOBS_PER_MOVER_MAX`, and returns the ids of all its
-    /// jobs. Restores come first, then manually requested jobs, then scheduled backups of the volumes whose last backup
-    /// is oldest.
+    /// Assigns queued jobs to the mover `id` while it has slots for them, and returns the ids of all its jobs.
     pub(crate) fn assign(
         &mut self,
         state: &State,
@@ -175,43 +191,60 @@ impl Movers {
         let Some(mut mover) = self.all.remove(id) else {
             return Vec::new();
         };
-        if now >= self.assign_from && mover.jobs.len() < JOBS_PER_MOVER_MAX {
-            let leased = BTreeSet::from_iter(self.all().chain([&mover]).flat_map(|it| it.jobs.keys().copied()));
-            let free =
-                first_in_lane(state).filter(|(id, job)| !leased.contains(id) && mover.stores.contains(&job.spec.store));
-            let mut free = Vec::from_iter(free);
-            free.sort_by_cached_key(
-                |(
-                    _,
-                    Job {
-                        spec: order, creator, ..
-                    },
-                )| {
-                    let series = order
-                        .owner
-                        .filter(|_| creator.is_empty())
-                        .and_then(|id| state.backups.series_in(&order.store, id));
-                    let saved_ms = series.and_then(|it| it.last.as_ref()).map(|it| it.time_ms);
-                    (order.restore.is_none(), creator.is_empty(), saved_ms)
-                },
-            );
-            for (id, job) in free {
-                let is_better = |other: &Mover| {
-                    other.jobs.len() < mover.jobs.len()
-                        && other.stores.contains(&job.spec.store)
-                        && now.saturating_since(other.last_seen) < Duration::from_millis(MOVER_ATTENTIVE_MS)
-                };
-                if mover.jobs.len() < JOBS_PER_MOVER_MAX && !self.all().any(is_better) && is_ready(job) {
-                    mover.jobs.insert(*id, JobProgress::default());
-                }
-            }
+        if now >= self.assign_from {
+            self.fill_slots(state, now, &mut mover, is_ready);
         }
-        self.all
-            .entry(id.clone())
-            .or_insert(mover)
-            .jobs
-            .keys()
-            .copied()
-            .collect()
+        let jobs = mover.jobs.keys().copied().collect();
+        self.all.insert(id.clone(), mover);
+        jobs
     }
+
+    /// Leases jobs to `mover`, which is not in `all`. The tenant with the fewest running jobs in the store comes first.
+    /// Then come restores, then other requested jobs, then the scheduled backups of the volumes whose last backup is
+    /// oldest. A job is left to another responsive mover that has fewer jobs in its store.
+    fn fill_slots(&self, state: &State, now: Time, mover: &mut Mover, is_ready: impl Fn(&Job) -> bool) {
+        let mut slots = mover.slots(state);
+        let leased = BTreeSet::from_iter(self.all().chain([&*mover]).flat_map(|it| it.jobs.keys().copied()));
+        let mut running = BTreeMap::<(&str, &str), usize>::new();
+        for share in leased.iter().filter_map(|id| state.backups.open.get(id)).map(Share::of) {
+            *running.entry((share.store, share.tenant)).or_default() += 1;
+        }
+        let mut queued = Vec::from_iter(first_in_lane(state).filter(|(id, job)| {
+            !leased.contains(id) && mover.stores.contains(&job.spec.store) && slots.admits(Share::of(job))
+        }));
+        queued.sort_by_cached_key(|(_, job)| priority(state, job));
+        let attentive = self
+            .all()
+            .filter(|it| now.saturating_since(it.last_seen) < Duration::from_millis(MOVER_ATTENTIVE_MS));
+        let others = Vec::from_iter(attentive.map(|it| (&it.stores, it.slots(state))));
+        queued.retain(|(_, job)| is_ready(job));
+        loop {
+            queued.retain(|(_, job)| slots.admits(Share::of(job)));
+            let is_left_to_other = |share: Share<'_>| {
+                others.iter().any(|(stores, other)| {
+                    stores.contains(share.store)
+                        && other.used_in(share.store) < slots.used_in(share.store)
+                        && other.admits(share)
+                })
+            };
+            let shares = queued.iter().map(|(_, job)| Share::of(job)).enumerate();
+            let next = shares
+                .filter(|(_, share)| !is_left_to_other(*share))
+                .min_by_key(|(_, share)| running.get(&(share.store, share.tenant)).copied());
+            let Some((index, _)) = next else { return };
+            let (id, job) = queued.remove(index);
+            let share = Share::of(job);
+            mover.jobs.insert(*id, JobProgress::default());
+            slots.used.push(share);
+            *running.entry((share.store, share.tenant)).or_default() += 1;
+        }
+    }
+}
+
+/// Returns the sort key of a queued job among those of its tenant.
+fn priority(state: &State, job: &Job) -> (JobClass, Option<u64>) {
+    let class = Share::of(job).class;
+    let owner = job.spec.owner.filter(|_| class == JobClass::Scheduled);
+    let series = owner.and_then(|id| state.backups.series_in(&job.spec.store, id));
+    (class, series.and_then(|it| it.last.as_ref()).map(|it| it.time_ms))
 }

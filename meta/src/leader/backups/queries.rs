@@ -51,8 +51,9 @@ impl Queries {
             }
             return Ok(response);
         }
-        if self.0.len() >= QUERIES_MAX.0 || self.0.values().filter(|it| it.by.name == by.name).count() >= QUERIES_MAX.1
-        {
+        // The limits apply to each store, because the queries of a hanging store stay here for long.
+        let pending = || self.0.values().filter(|it| it.request.store == request.store);
+        if pending().count() >= QUERIES_MAX.0 || pending().filter(|it| it.by.name == by.name).count() >= QUERIES_MAX.1 {
             return Err(Refusal::new(
                 Code::Busy,
                 "too many backup list requests are in progress: try again",
@@ -91,6 +92,10 @@ impl Queries {
             }
         }
         own
+    }
+
+    pub(crate) fn request(&self, id: u64) -> Option<&CatalogQuery> {
+        self.0.get(&id).map(|query| &query.request)
     }
 
     pub(crate) fn record_response(&mut self, response: AnswerQueryRequest) {

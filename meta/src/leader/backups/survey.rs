@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_api::ProblemCode;
 use cairn_api::names::METADATA;
+use cairn_api::{Code, ProblemCode};
 use cairn_proto::ids::VolumeId;
 
 use super::movers::Movers;
@@ -79,10 +79,10 @@ impl Survey {
         let used = state.backups.series_of(id).map(|(store, _)| store);
         let stores = BTreeSet::from_iter(used.chain(schedules.iter().map(|(_, store, _)| *store)));
         let findings = Vec::from_iter(stores.into_iter().map(|store| {
-            let every_ms = schedules
+            let late_after_ms = schedules
                 .iter()
                 .filter(|it| it.1 == store)
-                .map(|it| it.2.every_ms)
+                .map(|it| it.2.late_after_ms())
                 .min();
             let series = state.backups.series_in(store, id);
             let last = series.and_then(|it| it.last.as_ref());
@@ -95,16 +95,25 @@ impl Survey {
                 .min(now_ms);
             let failure = series.and_then(|it| it.failing()).filter(|(time_ms, _)| {
                 // Without a schedule no later success clears the problem, so it expires instead.
-                every_ms.is_some() || now_ms.saturating_sub(*time_ms) < FAILURE_SHOWN_MS
+                late_after_ms.is_some() || now_ms.saturating_sub(*time_ms) < FAILURE_SHOWN_MS
             });
+            let is_full = failure.is_some_and(|(_, it)| it.is(Code::StoreFull));
             let problems = [
                 (
                     ProblemCode::BackupLate,
-                    every_ms.is_some_and(|it| now_ms - safe_ms > 2 * it),
+                    late_after_ms.is_some_and(|it| now_ms - safe_ms > it),
                 ),
-                (ProblemCode::BackupFailing, failure.is_some()),
+                (ProblemCode::BackupFailing, failure.is_some() && !is_full),
+                (ProblemCode::StoreFull, is_full),
+                (
+                    ProblemCode::BackupUnscheduled,
+                    series.is_some_and(|it| state.is_unscheduled(id, it)),
+                ),
                 (ProblemCode::BackupDamaged, series.is_some_and(|it| it.lost_bytes > 0)),
-                (ProblemCode::NoMover, every_ms.is_some() && !movers.serves_store(store)),
+                (
+                    ProblemCode::NoMover,
+                    late_after_ms.is_some() && !movers.serves_store(store),
+                ),
             ];
             Finding {
                 volume: volume.map_or(METADATA, |it| &it.name).to_string(),

@@ -1,5 +1,9 @@
 //! A leader and its movers, with a clock that the test moves.
 
+mod sets;
+
+mod calendar;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -23,7 +27,7 @@ use crate::state::backups::{Damage, FinishJob, JobKind, JobSpec};
 use crate::state::command::{ChangeSchedules, Command, CreateVolume, ForgetStore, Logged};
 use crate::state::history::tests::V;
 use crate::state::labels::tests::update;
-use crate::state::labels::{LabelSchedule, Schedule};
+use crate::state::schedules::{ClusterSchedule, Schedule, Selector};
 use crate::state::tests::{Fixture, attach, create};
 use crate::state::{Outcome, Refusal};
 
@@ -79,15 +83,17 @@ impl Leader {
         let schedule = Schedule {
             every_ms: HOUR,
             keep: 2,
-            lock_ms: None,
-            freeze: false,
             store: Some("s3".into()),
+            ..Schedule::default()
         };
-        let on = LabelSchedule {
-            key: key.into(),
-            value: String::new(),
-            schedule,
+        let selector = match key {
+            "" => Selector::Metadata,
+            _ => Selector::Label {
+                key: key.into(),
+                value: String::new(),
+            },
         };
+        let on = ClusterSchedule { selector, schedule };
         self.apply(ChangeSchedules {
             schedules: [("hourly".into(), Some(on))].into(),
         })
@@ -217,6 +223,57 @@ fn a_mover_gets_four_jobs_restores_first_and_one_for_each_series() {
         "the other mover has less to do"
     );
     assert_eq!(leader.attend(2, &[5]), [2, 5]);
+}
+
+#[test]
+fn a_free_slot_goes_to_the_tenant_with_the_fewest_jobs_and_each_store_has_its_own() {
+    let mut leader = Leader::with_volumes(0);
+    let jobs = [("s3", "a/v"); 16]
+        .into_iter()
+        .chain([("s3", "b/v"); 3])
+        .chain([("nas", "a/v"); 5]);
+    for (number, (store, volume)) in (1..).zip(jobs) {
+        let spec = JobSpec {
+            store: store.into(),
+            series: number.to_string(),
+            ..order(JobKind::Verify, volume)
+        };
+        leader.apply(queue(number, spec)).unwrap();
+    }
+    let id = (String::new(), 1);
+    let report = Mover {
+        stores: ["s3".into(), "nas".into()].into(),
+        has_slots_per_store: true,
+        ..Mover::default()
+    };
+    let state = &leader.fixture.0;
+    leader.movers.record_report(state, &id, report).unwrap();
+    assert_eq!(
+        leader.movers.assign(state, at(0), &id, |_| true),
+        [1, 2, 17, 18, 20, 21, 22, 23]
+    );
+}
+
+#[test]
+fn a_full_queue_of_schedules_has_room_for_another_tenant() {
+    let mut leader = Leader::with_volumes(1).hourly("gold");
+    for number in 0..SCHEDULED_JOBS_MAX as u64 {
+        let spec = JobSpec {
+            schedule: "hourly".into(),
+            ..order(JobKind::Verify, "busy/v")
+        };
+        leader.apply(queue(number, spec)).unwrap();
+    }
+    leader.pass(0);
+    assert!(
+        leader
+            .fixture
+            .0
+            .backups
+            .open
+            .values()
+            .any(|job| job.spec.volume == "v0")
+    );
 }
 
 /// velero#3653.

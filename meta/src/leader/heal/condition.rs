@@ -11,7 +11,7 @@ use super::decide::{Availability, AvailabilityMap, HealSettings, reachable_repli
 use super::observations::{GroupReport, Observations};
 use crate::limits::{SPARE_SEARCHES_MAX, TROUBLED_MAX};
 use crate::state::model::{Group, State, Volume};
-use crate::state::placement::SpareSelector;
+use crate::state::placement::{Obstacle, SpareSelector};
 
 /// Health of one replica group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -364,6 +364,15 @@ impl<'a> HealthEvaluator<'a> {
             true => RebuildOutlook::Possible,
             false => RebuildOutlook::NoSpare,
         }
+    }
+
+    /// Returns a device that could replace the device `lost` in group `id` if its node were admitted.
+    pub(crate) fn unadmitted_spare(&mut self, id: GroupId, lost: DeviceId) -> Option<DeviceId> {
+        let spares = self
+            .spares
+            .get_or_insert_with(|| super::moves::usable(self.state, self.observations, self.now));
+        let (_, examples) = spares.obstacles(&spares.vacancy(id, lost), |_| true);
+        examples.get(&Obstacle::NotAdmitted).copied()
     }
 
     /// Whether a spare device is available to replace the device `lost` in group `id`. To bound CPU time, returns true

@@ -213,6 +213,7 @@ fn needed_change(
                 && !standings.may_repair.contains(&(id, *device)))
             || (state.may_be_newer(id, device) && !state.awaits_replica_report(device))
             || (group.is_placeholder(device) && standings.of(device) == Availability::Down)
+            || is_unadmitted_target(state, id, group, device)
     };
     let lost: Vec<DeviceId> = others.clone().filter(|device| is_lost(device)).copied().collect();
     let rest = others.clone().count() - lost.len();
@@ -235,6 +236,11 @@ fn needed_change(
         true => Some(MembershipChange::Remove(lost)),
         false => Some(MembershipChange::Replace(lost)),
     }
+}
+
+/// Whether `device` was chosen for a replica before a lock came to need the volume, and is not admitted (rule LK5).
+fn is_unadmitted_target(state: &State, id: GroupId, group: &Group, device: &DeviceId) -> bool {
+    group.rebuilding.contains(device) && state.lacks_admission(id.volume, device)
 }
 
 fn is_full(state: &State, standings: &AvailabilityMap, device: &DeviceId) -> bool {
@@ -423,6 +429,9 @@ pub(super) fn loss_reason(
     if !standings.is_lost(device) {
         return match state.is_draining(device) {
             true => "the device is being drained".to_string(),
+            false if is_unadmitted_target(state, id, group, device) => {
+                "a locked snapshot needs the volume, and the device's node is not admitted".to_string()
+            }
             false if is_full(state, standings, device) => "the device is full".to_string(),
             false => "the group already has all its replicas on other devices".to_string(),
         };

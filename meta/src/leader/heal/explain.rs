@@ -317,6 +317,10 @@ impl Explainer<'_> {
             let name = &node.name;
             let uuid = id.uuid;
             Some(match obstacle {
+                Obstacle::NotAdmitted => format!(
+                    "run `cairn access admit {}` on a metadata host, if that is a real host of yours",
+                    state.devices()[id].principal
+                ),
                 Obstacle::NoWeight => format!("run `cairn device set {uuid} --weight 100`"),
                 Obstacle::Draining if node.draining.is_some() => format!("run `cairn node undrain {name}`"),
                 Obstacle::Draining => format!("run `cairn device undrain {uuid}`"),

@@ -11,6 +11,7 @@
 //! 4. Nothing expires, and no schedule runs, unless a majority of the metadata servers' clocks agree.
 //! 5. Nothing is deleted early, unless the operator has allowed that and two nodes are full.
 
+mod domains;
 mod policy;
 mod purge;
 mod schedule;
@@ -18,16 +19,16 @@ mod schedule;
 mod tests;
 mod usage;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cairn_proto::ids::{DeviceId, Layer, VolumeId};
 use cairn_proto::time::Time;
-pub(crate) use schedule::slot;
 pub use usage::{Usage, ViewBytes};
 
 pub use crate::leader::backups::due::Queues;
 use crate::leader::snapshot_jobs::SnapshotJobs;
-use crate::limits::{FIRST_REPORTS_MS, LOCK_CLOCK_STEP_MS, RETENTION_COMMANDS_MAX, ROOM_INTERVAL_MS};
+use crate::limits::{FIRST_REPORTS_MS, LOCK_CLOCK_STEP_MS, RETENTION_COMMANDS_MAX, ROOM_INTERVAL_MS, UNHEALTHY_MAX};
 use crate::state::State;
 use crate::state::command::{AdvanceLockClock, Command};
 use crate::state::watchlist::SweepCursor;
@@ -65,9 +66,13 @@ pub struct Plan {
 #[derive(Debug, Default)]
 pub struct Retention {
     scheduler: schedule::Scheduler,
+    pub(crate) domains: domains::DomainReads,
     unfinished: SweepCursor<VolumeId>,
     ageing: SweepCursor<VolumeId>,
     locked: SweepCursor<VolumeId>,
+    rekeyed: SweepCursor<VolumeId>,
+    /// Up to `UNHEALTHY_MAX` volumes whose locked snapshots depend on a node that is not admitted.
+    exposed: BTreeSet<VolumeId>,
     /// Monotonic time up to which elapsed time has been added to the lock clock, the replicated counter by which
     /// snapshot locks (protection against deletion) expire.
     counted: Time,
@@ -100,6 +105,21 @@ impl Retention {
         self.scheduler.failing.iter().map(|(id, (_, why))| (*id, why))
     }
 
+    /// Iterates over volumes whose locked snapshots recently depended on a node that is not admitted.
+    pub(crate) fn exposed(&self) -> impl Iterator<Item = VolumeId> {
+        self.exposed.iter().copied()
+    }
+
+    fn track_exposed(&mut self, state: &State, locked: &[VolumeId]) {
+        let is_exposed = |id: &VolumeId| !state.exposing_principals(*id).is_empty();
+        self.exposed.retain(is_exposed);
+        for id in locked {
+            if self.exposed.len() < UNHEALTHY_MAX && is_exposed(id) {
+                self.exposed.insert(*id);
+            }
+        }
+    }
+
     /// Submits the due scheduled snapshots to `snapshot_jobs`, and returns the deletions and other commands to propose.
     /// Call it about once a second.
     pub fn plan(&mut self, moment: &PlanInputs<'_>, snapshot_jobs: &mut SnapshotJobs) -> Plan {
@@ -111,15 +131,20 @@ impl Retention {
         let due = imports.chain(moment.outdated(self.ageing.next_of(&watchlist.ageing)));
         let mut commands = Vec::from_iter(due.take(RETENTION_COMMANDS_MAX));
         commands.extend(self.count_time(moment));
-        commands.extend(moment.ended_locks(self.locked.next_of(&watchlist.locked)));
+        let locked = self.locked.next_of(&watchlist.locked);
+        self.track_exposed(moment.state, &locked);
+        commands.extend(moment.ended_locks(locked));
+        let former_keys = &moment.state.protection.former_keys;
+        let rekeyed = self.rekeyed.next(|from| former_keys.range(from..).map(|(id, _)| *id));
+        commands.extend(moment.outdated_keys(rekeyed));
         if moment.now >= self.next_purge_at && moment.state.settings().purge_when_full {
             self.next_purge_at = moment.now + Duration::from_millis(ROOM_INTERVAL_MS);
             commands.extend(moment.free_space(&mut self.full_from));
         }
-        Plan {
-            commands,
-            failures: self.scheduler.step(moment, snapshot_jobs),
-        }
+        let failures = self.scheduler.step(moment, &mut self.domains, snapshot_jobs);
+        // Reads end after the scheduler's step, so that a domain is recorded before its set is snapshotted.
+        commands.extend(self.domains.finish(moment.state, moment.now));
+        Plan { commands, failures }
     }
 
     /// Returns a command, if one is due, that adds the elapsed time to the lock clock: the replicated counter by which

@@ -4,13 +4,15 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairn_calendar::RestorePoint;
 use cairn_proto::ids::{DeviceId, Layer, VolumeId};
 
 use super::PlanInputs;
 use crate::limits::{RETENTION_COMMANDS_MAX, ROOM_FREE_PERCENT, ROOM_REPLICAS_MAX};
-use crate::state::command::{Command, DeleteSnapshots, EndLocks, PurgeVolume, UndoImport, VolumeRef};
+use crate::state::command::{Command, DeleteSnapshots, DropFormerKeys, EndLocks, PurgeVolume, UndoImport, VolumeRef};
 use crate::state::history::{Snapshot, SnapshotKind};
 use crate::state::model::{Device, DeviceState};
+use crate::state::schedules::Schedule;
 
 /// A candidate for automatic deletion: a volume id and the number of one of its snapshots. Without a snapshot number,
 /// the candidate is the whole volume, which is in the trash.
@@ -21,7 +23,8 @@ impl PlanInputs<'_> {
     pub(super) fn abandoned_imports(&self, ids: Vec<VolumeId>) -> impl Iterator<Item = Command> {
         ids.into_iter().filter_map(|id| {
             let (id, volume) = self.state.volumes().get_key_value(&id)?;
-            let import = volume.abandoned_import().filter(|_| !(self.is_in_doubt)(*id))?;
+            let is_due = |_: &_| !(self.is_in_doubt)(*id) && !self.state.is_restore_target(*id);
+            let import = volume.abandoned_import().filter(is_due)?;
             Some(UndoImport { volume: *id, import }.into())
         })
     }
@@ -41,8 +44,18 @@ impl PlanInputs<'_> {
         ended.take(RETENTION_COMMANDS_MAX)
     }
 
+    /// Returns commands that drop the former keys of the volumes `ids` whose time is over.
+    pub(super) fn outdated_keys(&self, ids: Vec<VolumeId>) -> impl Iterator<Item = Command> {
+        let outdated = ids.into_iter().filter_map(|volume| {
+            let agreed_ms = self.unix_ms?;
+            let is_due = self.state.former_keys(volume).iter().any(|it| it.until_ms <= agreed_ms);
+            is_due.then(|| DropFormerKeys { volume, agreed_ms }.into())
+        });
+        outdated.take(RETENTION_COMMANDS_MAX)
+    }
+
     /// Returns commands that delete, among the volumes `ids`, those whose time in the trash is over, and snapshots that
-    /// have expired or exceed their schedule's count. A trashed volume keeps its snapshots, so that a restore brings
+    /// have expired or that their schedule no longer keeps. A trashed volume keeps its snapshots, so a restore brings
     /// them back. The exception is a retained volume (deleted, but kept because its snapshots are still usable), whose
     /// snapshots do expire.
     pub(super) fn outdated(&self, ids: Vec<VolumeId>) -> impl Iterator<Item = Command> {
@@ -51,20 +64,19 @@ impl PlanInputs<'_> {
         volumes.flat_map(move |(id, volume)| {
             let is_over = |end: Option<u64>| end.zip(self.unix_ms).is_some_and(|(end, now)| end <= now);
             if let Some(stay) = volume.trash.filter(|_| !volume.is_retained()) {
-                let is_due = is_over(stay.until_ms) && volume.history.locked_until_ms().is_none();
+                let is_due = is_over(stay.until_ms) && !self.state.is_protected(*id);
                 return Vec::from_iter(is_due.then(|| self.delete((*id, None), "the trash retention period expired")));
             }
             let expired = self.deletable(*id).filter(|(_, snapshot)| is_over(snapshot.expires_ms));
             let mut outdated =
                 BTreeMap::from_iter(expired.map(|(layer, _)| (layer, "the snapshot expired".to_string())));
             for (name, schedule) in self.state.snapshot_schedules(volume) {
-                let surplus = self.by_priority(*id, name).skip(schedule.keep as usize);
-                let cause = || format!("schedule `{name}` keeps only the newest {}", schedule.keep);
-                outdated.extend(
-                    surplus
-                        .filter(|(_, it)| !it.is_cloned())
-                        .map(|(layer, _)| (layer, cause())),
-                );
+                let surplus = self.surplus(*id, name, schedule);
+                let cause = || match schedule.time_rules(None).is_empty() {
+                    true => format!("schedule `{name}` keeps only the newest {}", schedule.keep),
+                    false => format!("no retention rule of schedule `{name}` keeps it"),
+                };
+                outdated.extend(surplus.into_iter().map(|layer| (layer, cause())));
             }
             outdated.retain(|layer, _| volume.history.snapshots[layer].lock.is_none());
             let unread = outdated.into_iter().filter(|(layer, _)| !(self.is_read)(*id, *layer));
@@ -72,6 +84,19 @@ impl PlanInputs<'_> {
                 .map(|(layer, cause)| self.delete((*id, Some(layer)), &cause))
                 .collect()
         })
+    }
+
+    /// Returns the snapshots of volume `id` that the schedule `name` has taken, and no longer keeps.
+    fn surplus(&self, id: VolumeId, name: &str, schedule: &Schedule) -> Vec<Layer> {
+        let own = Vec::from_iter(self.by_priority(id, name));
+        let points = Vec::from_iter(own.iter().map(|(_, it)| RestorePoint {
+            taken_ms: it.taken_ms,
+            is_good: true,
+        }));
+        let kept = schedule.time_rules(self.unix_ms).kept(&points);
+        let older = own.into_iter().enumerate().skip(schedule.keep_newest() as usize);
+        let surplus = older.filter(|(index, (_, it))| !kept.contains(index) && !it.is_cloned());
+        surplus.map(|(_, (layer, _))| layer).collect()
     }
 
     /// Returns commands that delete just enough trashed volumes and scheduled snapshots for each full device to regain
@@ -139,7 +164,7 @@ impl PlanInputs<'_> {
             let spare = spare.filter(|(_, snapshot)| snapshot.lock.is_none());
             let mut spare = spare.map(|(layer, it)| (it.taken_ms, Some(layer), usage(Some(layer)).exclusive));
             let victim = match volume.trash {
-                Some(_) if volume.is_retained() || volume.history.locked_until_ms().is_some() => None,
+                Some(_) if volume.is_retained() || self.state.is_protected(id) => None,
                 Some(stay) => stay.until_ms.map(|_| (stay.since_ms, None, usage(None).new)),
                 // The devices have not carried out the last deletion yet, which may be enough.
                 None if volume.history.is_table_pending() && !volume.is_held_for_guest() => None,

@@ -1,28 +1,27 @@
-//! Decides when scheduled snapshots are taken.
-//!
-//! A schedule divides time into slots, with a different offset for each volume. A snapshot is due if the last one is
-//! from a different slot. Missed slots therefore cause only one catch-up snapshot, and a snapshot stamped by a wrong
-//! clock blocks nothing.
+//! Starts the scheduled snapshots that are due by their schedule's [`Timing`], including those for backups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cairn_api::Code;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::time::Time;
 
 use super::PlanInputs;
+use super::domains::DomainReads;
 use crate::leader::snapshot_jobs::{JobRequest, Progress, SnapshotJobs};
-use crate::limits::{SCHEDULE_PAUSE_MS, SCHEDULE_TIMEOUT_MS, SCHEDULED_AT_ONCE_MAX, SWEEP_MAX};
+use crate::limits::{SCHEDULE_PAUSE_MS, SCHEDULE_TIMEOUT_MS, SCHEDULED_AT_ONCE_MAX, SWEEP_MAX, VOLUMES_AT_ONCE_MAX};
 use crate::state::Refusal;
 use crate::state::backups::snapshot_name;
 use crate::state::history::{RequestId, SnapshotKind, SnapshotOptions, utc_stamp};
 use crate::state::model::Volume;
+use crate::state::schedules::Timing;
 use crate::state::watchlist::SweepCursor;
 
 #[derive(Debug, Default)]
 pub(super) struct Scheduler {
-    /// Scheduled snapshots in progress, each with its deadline.
-    in_progress: BTreeMap<VolumeId, (JobRequest, Time)>,
+    /// Scheduled snapshots in progress, each with its deadline, by the volume that was found to be due.
+    in_progress: BTreeMap<VolumeId, (DueSnapshots, Time)>,
     /// Volumes whose scheduled snapshot has failed and is still due, with the time of the next retry and the error.
     pub(super) failing: BTreeMap<VolumeId, (Time, Refusal)>,
     /// Volume at which the scan for due snapshots resumes, so that failing volumes cannot starve the others.
@@ -30,13 +29,26 @@ pub(super) struct Scheduler {
     rechecked: SweepCursor<VolumeId>,
 }
 
+/// The snapshots that a schedule must take at one instant.
+#[derive(Debug)]
+struct DueSnapshots {
+    request: JobRequest,
+    volumes: Vec<VolumeId>,
+    /// Whether the request must wait until the XML of the volumes' domain has been read.
+    awaits_domain: bool,
+}
+
 impl Scheduler {
     /// Starts the scheduled snapshots that are due and polls those in progress. Returns a log message for each one that
     /// has failed.
-    pub(super) fn step(&mut self, moment: &PlanInputs<'_>, snapshot_jobs: &mut SnapshotJobs) -> Vec<String> {
+    pub(super) fn step(
+        &mut self,
+        moment: &PlanInputs<'_>,
+        domains: &mut DomainReads,
+        snapshot_jobs: &mut SnapshotJobs,
+    ) -> Vec<String> {
         let now = moment.now;
         let volumes = moment.state.volumes();
-        let mut failures = Vec::new();
         for id in self
             .rechecked
             .next(|from| self.failing.range(from..).map(|(id, _)| *id))
@@ -45,67 +57,102 @@ impl Scheduler {
                 self.failing.remove(&id);
             }
         }
-        let ids = moment.state.maybe_scheduled();
+        let mut failed = self.start_due(moment, domains);
+        self.in_progress.retain(|_, (due, until)| {
+            due.awaits_domain &= due.volumes.iter().any(|id| domains.is_pending(moment.state, *id));
+            if due.awaits_domain {
+                return true;
+            }
+            let why = match snapshot_jobs.submit(moment.state, now, None, due.request.clone()) {
+                Progress::Done => return false,
+                Progress::Waiting(_) if now < *until => return true,
+                Progress::Waiting(what) => Refusal::new(Code::Timeout, format!("timed out waiting for {what}")),
+                Progress::Refused(refusal) => refusal,
+            };
+            failed.extend(due.volumes.iter().map(|id| (*id, why.clone())));
+            false
+        });
+        let mut messages = Vec::new();
+        for (id, why) in failed {
+            let name = volumes.get(&id).map(|volume| &volume.name);
+            messages.extend(name.map(|name| format!("scheduled snapshot of volume `{name}` failed: {}", why.message)));
+            self.failing
+                .insert(id, (now + Duration::from_millis(SCHEDULE_PAUSE_MS), why));
+        }
+        messages
+    }
+
+    /// Scans the next volumes for due snapshots. Returns the volumes whose snapshots can't be requested.
+    fn start_due(&mut self, moment: &PlanInputs<'_>, domains: &mut DomainReads) -> Vec<(VolumeId, Refusal)> {
+        let now = moment.now;
+        let state = moment.state;
+        let mut failed = Vec::new();
+        let mut busy = BTreeSet::from_iter(self.in_progress.values().flat_map(|(due, _)| &due.volumes).copied());
+        let ids = state.maybe_scheduled();
         for (visited, id) in ids.range(self.cursor..).chain(ids.range(..self.cursor)).enumerate() {
-            if self.in_progress.len() >= SCHEDULED_AT_ONCE_MAX || visited >= SWEEP_MAX {
+            if busy.len() >= SCHEDULED_AT_ONCE_MAX || visited >= SWEEP_MAX {
                 self.cursor = *id;
                 break;
             }
-            if !self.in_progress.contains_key(id)
-                && self.failing.get(id).is_none_or(|(again, _)| *again <= now)
-                && let Some(request) = due(moment, *id, &volumes[id])
-            {
-                self.in_progress
-                    .insert(*id, (request, now + Duration::from_millis(SCHEDULE_TIMEOUT_MS)));
+            domains.refresh(state, *id, now);
+            if busy.contains(id) || self.failing.get(id).is_some_and(|(again, _)| *again > now) {
+                continue;
+            }
+            match due(moment, *id, &state.volumes()[id]) {
+                Some(Ok(due)) if due.volumes.iter().all(|id| !busy.contains(id)) => {
+                    if due.awaits_domain {
+                        due.volumes.iter().for_each(|id| domains.start(state, *id, now));
+                    }
+                    busy.extend(&due.volumes);
+                    self.in_progress
+                        .insert(*id, (due, now + Duration::from_millis(SCHEDULE_TIMEOUT_MS)));
+                }
+                Some(Err(why)) => failed.push((*id, why)),
+                Some(Ok(_)) | None => {}
             }
         }
-        self.in_progress.retain(|id, (request, until)| {
-            let why = match snapshot_jobs.submit(moment.state, now, None, request.clone()) {
-                Progress::Done => return false,
-                Progress::Waiting(_) if now < *until => return true,
-                Progress::Waiting(what) => {
-                    Refusal::new(cairn_api::Code::Timeout, format!("timed out waiting for {what}"))
-                }
-                Progress::Refused(refusal) => refusal,
-            };
-            failures.extend(
-                volumes
-                    .get(id)
-                    .map(|volume| format!("scheduled snapshot of volume `{}` failed: {}", volume.name, why.message)),
-            );
-            self.failing
-                .insert(*id, (now + Duration::from_millis(SCHEDULE_PAUSE_MS), why));
-            false
-        });
-        failures
+        failed
     }
 }
 
-fn due(moment: &PlanInputs<'_>, id: VolumeId, volume: &Volume) -> Option<JobRequest> {
+fn due(moment: &PlanInputs<'_>, id: VolumeId, volume: &Volume) -> Option<Result<DueSnapshots, Refusal>> {
     let now_ms = moment
         .unix_ms
         .filter(|_| volume.trash.is_none() && volume.history.import.is_none())?;
-    let request = RequestId(((u128::from(now_ms) << 64) | u128::from(hash_id(id))).to_be_bytes());
-    let backup = moment
-        .queues
-        .due_backup(moment.state, id, now_ms)
-        .map(|(order, freeze)| {
-            let name = snapshot_name(&order.store, request);
-            (
-                name,
-                SnapshotOptions {
-                    freeze,
-                    job: Some(Box::new(order)),
-                    ..SnapshotOptions::default()
-                },
-            )
-        });
+    let request = RequestId(((u128::from(now_ms) << 64) | u128::from(Timing::hash(id))).to_be_bytes());
     // Check backups first: in a large cluster a frequent snapshot is due on every scan and would starve them.
-    let (name, details) = backup.or_else(|| due_snapshot(moment, id, volume, now_ms))?;
-    (!(moment.is_in_doubt)(id)).then(|| JobRequest::Snapshots {
-        names: vec![(id, name)],
+    let ((name, details), set) = match moment.queues.due_backup(moment.state, id, now_ms) {
+        Some(backup) => {
+            let name = snapshot_name(&backup.order.store, request);
+            let details = SnapshotOptions {
+                freeze: backup.freeze,
+                job: Some(Box::new(backup.order)),
+                ..SnapshotOptions::default()
+            };
+            ((name, details), backup.set)
+        }
+        None => (due_snapshot(moment, id, volume, now_ms)?, None),
+    };
+    if let Some(set) = set.as_ref().filter(|it| it.is_too_large) {
+        let message = format!(
+            "set `{}` has more than {VOLUMES_AT_ONCE_MAX} volumes: give --group-by a label that has a different value \
+             for each VM",
+            set.name
+        );
+        return Some(Err(Refusal::new(Code::TooMany, message)));
+    }
+    let awaits_domain = set.is_some();
+    let volumes = set.map_or(vec![id], |it| it.volumes);
+    let request = JobRequest::Snapshots {
+        names: volumes.iter().map(|id| (*id, name.clone())).collect(),
         details: SnapshotOptions { id: request, ..details },
-    })
+    };
+    let is_sure = !volumes.iter().any(|id| (moment.is_in_doubt)(*id));
+    is_sure.then_some(Ok(DueSnapshots {
+        request,
+        volumes,
+        awaits_domain,
+    }))
 }
 
 fn due_snapshot(
@@ -120,8 +167,10 @@ fn due_snapshot(
             .snapshots
             .values()
             .rfind(|it| it.kind == SnapshotKind::Live && it.schedule == *name);
-        let slot = |unix_ms| slot(id, schedule.every_ms, unix_ms);
-        last.is_none_or(|last| slot(last.taken_ms) != slot(now_ms) && volume.may_differ_from(last))
+        let timing = moment.queues.timing(schedule);
+        let slot = |unix_ms| timing.period(id, unix_ms);
+        timing.is_open(now_ms)
+            && last.is_none_or(|last| slot(last.taken_ms) != slot(now_ms) && volume.may_differ_from(last))
     })?;
     // Truncate the timestamp to whole minutes.
     let name = volume.history.free_name(&format!("auto-{:.13}Z", utc_stamp(now_ms)));
@@ -132,14 +181,4 @@ fn due_snapshot(
         ..SnapshotOptions::default()
     };
     Some((name, details))
-}
-
-/// Hashes a volume id by multiplying it by the golden ratio, which spreads consecutive ids evenly.
-fn hash_id(id: VolumeId) -> u64 {
-    id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15)
-}
-
-pub(crate) fn slot(id: VolumeId, every_ms: u64, unix_ms: u64) -> u64 {
-    let shift_ms = ((u128::from(hash_id(id)) * u128::from(every_ms)) >> 64) as u64;
-    unix_ms.saturating_add(shift_ms) / every_ms
 }

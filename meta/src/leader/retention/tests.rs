@@ -9,8 +9,8 @@ use crate::leader::snapshot_jobs::Action;
 use crate::state::command::{ChangeSettings, Detach, GrowVolume, Logged, VolumeRef};
 use crate::state::history::tests::{V, clone};
 use crate::state::history::{Import, ImportStep};
-use crate::state::labels::Schedule;
 use crate::state::labels::tests::update;
+use crate::state::schedules::{Schedule, Timing};
 use crate::state::tests::{Fixture, GIB, attach, create, device};
 use crate::state::trash::tests::{retain, trash};
 
@@ -40,9 +40,7 @@ impl Leader {
                     Some(Schedule {
                         every_ms: HOUR,
                         keep,
-                        lock_ms: None,
-                        freeze: false,
-                        store: None,
+                        ..Schedule::default()
                     }),
                 )]
                 .into()
@@ -276,8 +274,7 @@ fn a_lock_outlasts_the_schedule_short_space_and_the_trash_and_then_ends() {
             every_ms: HOUR,
             keep: 1,
             lock_ms: Some(hours * HOUR),
-            freeze: false,
-            store: None,
+            ..Schedule::default()
         };
         update("v", |it| it.schedules = [("hourly".into(), Some(schedule))].into())
     };
@@ -393,7 +390,7 @@ fn the_trash_and_undone_states_stay_for_a_day() {
 #[test]
 fn volumes_take_their_turns_all_over_the_interval() {
     for minute in 0..60 {
-        let slot = |id, minute| schedule::slot(VolumeId(id), HOUR, minute * MINUTE);
+        let slot = |id, minute| Timing::Spread { every_ms: HOUR }.period(VolumeId(id), minute * MINUTE);
         let due = (1..=600)
             .filter(|id| slot(*id, minute) != slot(*id, minute + 1))
             .count();

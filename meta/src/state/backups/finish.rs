@@ -92,6 +92,9 @@ impl State {
                 .err()
                 .map(JobFailureReason::from);
         }
+        if end.failure.is_none() {
+            self.note_full_backup(&job.spec);
+        }
         let is_read = end.failure.as_ref().is_none_or(|it| it.is(Code::BackupDamaged));
         self.note_damage(&job.spec, is_read, &command.damage);
         self.end_job(command.id, end);
@@ -116,6 +119,14 @@ impl State {
         }
         store.is_written |= !command.run.is_empty();
         let number = store.number;
+        let deletes_series =
+            order.kind == JobKind::Delete && order.backup.is_empty() && self.feature_level >= super::SETTINGS_LEVEL;
+        if deletes_series {
+            store.damaged.remove(&order.series);
+        }
+        if let Some(id) = self.overwritten_by(command.id) {
+            return self.finish_in_place(time_ms, id);
+        }
         if let Some(restore) = &order.restore {
             self.name_restored(time_ms, &restore.target, command.restored)?;
             if restore.take_over {
@@ -124,11 +135,13 @@ impl State {
                 let old = order.owner.and_then(|old| self.backups.series.get_mut(&(old, number)));
                 let named_ms = old.as_ref().map_or(0, |old| old.named_ms).max(job.created_ms);
                 old.into_iter().for_each(Series::mark_incomplete);
+                let expected = self.backups.series.get(&(command.restored, number));
                 let series = Series {
                     id,
                     run,
                     since_ms: time_ms,
                     named_ms,
+                    scheduled: expected.map(|it| it.scheduled.clone()).unwrap_or_default(),
                     ..Series::default()
                 };
                 self.backups.series.insert((command.restored, number), series);
@@ -146,6 +159,7 @@ impl State {
         }
         match order.kind {
             JobKind::Backup => self.record_backup(owner, job, command.end.lost_bytes),
+            JobKind::Delete if deletes_series => self.forget_backups(&order.store, owner),
             JobKind::Delete => {
                 let is_gone = |saved: &&mut BackupRecord| saved.backup == order.backup;
                 series
@@ -157,7 +171,7 @@ impl State {
                     series.lost_bytes = 0;
                 }
             }
-            JobKind::Restore | JobKind::Verify | JobKind::Sweep => {}
+            JobKind::Restore | JobKind::Verify | JobKind::Sweep | JobKind::Expire => {}
         }
         Ok(())
     }
@@ -194,7 +208,7 @@ impl State {
         self.update_volume(time_ms, &update).map(drop)
     }
 
-    fn partial_volume(&self, target: &str) -> Option<VolumeId> {
+    pub(super) fn partial_volume(&self, target: &str) -> Option<VolumeId> {
         let id = *self.names.get(&format!("{target}{RESTORING}"))?;
         self.is_being_restored(id, &self.volumes[&id]).then_some(id)
     }
@@ -213,18 +227,22 @@ impl State {
                 .into_iter()
                 .map(|(name, ..)| name.to_string()),
         );
+        // A manual backup must not erase the evidence that the scheduled ones have stopped (rule ID5).
+        let keeps_former = schedules.is_empty() && self.feature_level >= super::SETTINGS_LEVEL;
         let series = self
             .backups
             .series_mut(&job.spec.store, owner)
             .expect("it was just found");
         series.scheduled.insert(job.spec.schedule.clone(), saved.clone());
-        series.scheduled.retain(|name, _| schedules.contains(name));
+        series
+            .scheduled
+            .retain(|name, _| schedules.contains(name) || (keeps_former && !name.is_empty()));
         (series.last, series.lost_bytes, series.failure) = (Some(saved), lost_bytes, None);
         let old = std::mem::replace(&mut series.bookmark, job.snapshot);
         self.drop_bookmark(owner, old);
     }
 
-    fn drop_bookmark(&mut self, id: VolumeId, mark: Option<Layer>) {
+    pub(super) fn drop_bookmark(&mut self, id: VolumeId, mark: Option<Layer>) {
         if let Some(volume) = mark.and_then(|_| self.volumes.get_mut(&id)) {
             volume
                 .history
@@ -271,6 +289,8 @@ impl State {
             }
         }
         let job = self.backups.open.remove(&id).expect("the job is open");
+        self.end_set_job(&job, &end);
+        self.release_job(id);
         let order = &job.spec;
         let is_backup = job.spec.kind == JobKind::Backup;
         if let Some((owner, layer)) = order.owner.zip(job.snapshot) {
@@ -312,12 +332,13 @@ impl State {
                 failure.message = FreeText(&failure.message).truncate(SERIES_FAILURE_BYTES_MAX).to_line();
                 series.failure = Some((time_ms, failure));
             }
-        } else if !job.creator.is_empty() {
+        } else if !job.creator.is_empty() || order.drops_all() {
             let details = EventDetails::JobDone {
                 job: order.job_name(id),
             };
             self.log_event(order.event(time_ms, details).with_cause(EventCause::text(&end.note)));
         }
+        self.note_upkeep(&job, &end);
         self.retain_ended_job(id, job, end);
     }
 
@@ -377,6 +398,8 @@ impl State {
                 cancelled(time_ms, "the job's backup store was removed from the cluster"),
             );
         }
+        self.upkeep.forget_store(&command.name);
+        self.store_usage.forget(&command.name);
         if self.backups.stores.remove(&command.name).is_some() {
             let store = command.name.clone();
             self.log_event(Event::new(time_ms, EventDetails::StoreForgotten { store }));
@@ -400,6 +423,7 @@ impl State {
     /// change the volumes' snapshot lists, of which the devices may have newer revisions.
     pub(in crate::state) fn abandon_jobs(&mut self, time_ms: u64, first_id: u64) {
         for (id, job) in &std::mem::take(&mut self.backups.open) {
+            self.release_job(*id);
             if let Some((owner, layer)) = job.spec.owner.zip(job.snapshot) {
                 self.expire_snapshot(owner, layer);
             }
@@ -409,6 +433,9 @@ impl State {
                 cancelled(time_ms, "the job was interrupted by a metadata recovery"),
             );
         }
+        // An operator may have cancelled an expiry since the copy of the metadata was made.
+        self.upkeep.deleted.clear();
+        self.sets.open = Default::default();
         self.backups.last_job = self.backups.last_job.max(first_id);
     }
 }

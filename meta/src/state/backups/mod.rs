@@ -9,9 +9,17 @@
 //! 4. Job ids are never reused, even after a metadata recovery. Every open job's store exists.
 
 mod finish;
+pub(crate) mod full_backups;
+mod in_place;
 mod queue;
+pub mod quota;
+mod resume;
+#[cfg(test)]
+mod resume_tests;
+mod settings;
 #[cfg(test)]
 pub(crate) mod tests;
+pub mod usage;
 
 use std::collections::BTreeMap;
 
@@ -20,9 +28,13 @@ use cairn_api::{Code, admin};
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_trust::Role;
 pub use finish::{CancelJob, DropSeries, FinishJob, ForgetStore};
+pub use in_place::{Overwrite, QueueRestoreInPlace};
 pub use queue::QueueJob;
-pub(crate) use queue::check_store_name;
+pub use queue::check_store_name;
 pub use queue::snapshot_name;
+pub(crate) use resume::check_checkpoint;
+pub use resume::{CHECKPOINTS_LEVEL, ClaimTarget, SaveCheckpoint};
+pub use settings::{ExpectBackups, SETTINGS_LEVEL};
 
 use super::Refusal;
 use super::access::{Access, Caller, Rpc};
@@ -140,6 +152,8 @@ numbered! {
         Verify = 4,
         /// Garbage-collects the store: deletes data that no backup needs.
         Sweep = 5,
+        /// Deletes the backups of a schedule that are too old, or whose volume is deleted. Needs feature level 2.
+        Expire = 55,
     }
 }
 
@@ -151,19 +165,23 @@ record! {
         /// Name of the backup store.
         pub store: String,
         /// Id of the backup series (one volume's backups in the store) that the job works on. A job that creates a
-        /// backup ignores this, and uses whichever series its volume has when the job executes.
+        /// backup uses whichever series its volume has when the job executes; if this is set, it first takes that
+        /// series back from another owner.
         pub series: String,
         /// Full name of the volume whose backups the job works on. The name also determines the tenant.
         pub volume: String,
         /// Id of the volume whose backups the job works on, if that volume belongs to this cluster.
         pub owner: Option<VolumeId>,
-        /// Name of the backup to create, restore, delete or verify.
+        /// Name of the backup to create, restore, delete or verify. Empty to delete or verify all backups.
         pub backup: String,
         /// Name of the schedule that requested the job; empty for none.
         pub schedule: String,
-        /// Number of backups that the requesting schedule retains.
+        /// Number of backups that the requesting schedule retained when the job was queued. Only a leader of feature
+        /// level 1 uses it; later ones look the schedule up.
         pub keep: u32,
-        /// Whether to make a full backup, which shares no data with earlier ones.
+        /// For a backup: whether it shares no data with earlier ones. For a restore: whether the new volume also gets
+        /// the labels, limits and schedules of the original.
+        /// For an expiry: whether it deletes all backups of the schedule, because the volume is deleted.
         pub full: bool,
         /// Options of a restore job; `None` for other kinds.
         pub restore: Option<RestoreOptions>,
@@ -306,6 +324,7 @@ impl JobKind {
             JobKind::Delete => admin::JobKind::Delete,
             JobKind::Verify => admin::JobKind::Verify,
             JobKind::Sweep => admin::JobKind::Sweep,
+            JobKind::Expire => admin::JobKind::Expire,
         }
     }
 
@@ -314,7 +333,7 @@ impl JobKind {
         match self {
             JobKind::Backup => Rpc::CreateBackups,
             JobKind::Restore => Rpc::RestoreBackup,
-            JobKind::Delete => Rpc::DeleteBackup,
+            JobKind::Delete | JobKind::Expire => Rpc::DeleteBackup,
             JobKind::Verify => Rpc::VerifyBackups,
             JobKind::Sweep => Rpc::SweepStore,
         }

@@ -5,6 +5,7 @@ use cairn_api::limits::{STORE_NAME_BYTES_MAX, STORES_MAX};
 use cairn_api::names::{METADATA, RESTORING};
 use cairn_proto::ids::{Layer, VolumeId};
 
+use super::quota::BACKUP_SHARES_LEVEL;
 use super::{Job, JobKind, JobSpec, METADATA_ID, RestoreOptions, Series, Store, tenant_of};
 use crate::limits::{JOBS_PER_SHARE_MAX, MANUAL_JOBS_MAX, TEXT_BYTES_MAX};
 use crate::state::codec::record;
@@ -26,7 +27,8 @@ record! {
     }
 }
 
-pub(crate) fn check_store_name(name: &str) -> Result<(), Refusal> {
+/// Checks that `name` is valid as the name of a backup store.
+pub fn check_store_name(name: &str) -> Result<(), Refusal> {
     check_name(name, "store", STORE_NAME_BYTES_MAX)
 }
 
@@ -70,34 +72,38 @@ impl State {
             check_text(text, "a backup name", TEXT_BYTES_MAX)?;
         }
         let stores = &self.backups.stores;
-        let open = &self.backups.open;
         if !stores.contains_key(&order.store) && stores.len() >= STORES_MAX {
             let message = format!(
                 "the cluster has reached the limit of {STORES_MAX} backup stores: remove one with `cairn store forget`"
             );
             return Err(Refusal::new(Code::TooMany, message));
         }
-        // Scheduled jobs have a limit per store, and requested jobs a limit per tenant, so that none can crowd out the
-        // others.
-        let alike = open
-            .values()
-            .map(|job| &job.spec)
-            .filter(|it| it.schedule.is_empty() == order.schedule.is_empty());
-        let tenants = std::collections::BTreeSet::from_iter(volumes.iter().map(|name| tenant_of(name)));
-        let is_full = match order.schedule.is_empty() {
-            true if alike.clone().count() + volumes.len() > MANUAL_JOBS_MAX => true,
-            true => {
-                alike.filter(|it| tenants.contains(tenant_of(&it.volume))).count() + volumes.len() > JOBS_PER_SHARE_MAX
-            }
-            false => alike.filter(|it| it.store == order.store).count() + volumes.len() > JOBS_PER_SHARE_MAX,
-        };
-        if is_full {
+        if self.is_queue_full(order, volumes) {
             return Err(Refusal::new(
                 Code::TooMany,
                 "too many jobs are queued: see `cairn backup jobs`, and try again later",
             ));
         }
         order.restore.as_ref().map_or(Ok(()), |it| self.check_restore(it))
+    }
+
+    /// Returns whether the queue lacks room for one job like `spec` for each of `volumes`. Scheduled jobs have a limit
+    /// for each store, and requested jobs for each tenant and store, so that none can crowd out the others.
+    fn is_queue_full(&self, spec: &JobSpec, volumes: &[&str]) -> bool {
+        let specs = self.backups.open.values().map(|job| &job.spec);
+        let alike = specs.filter(|it| it.schedule.is_empty() == spec.schedule.is_empty());
+        if !spec.schedule.is_empty() {
+            return alike.filter(|it| it.store == spec.store).count() + volumes.len() > JOBS_PER_SHARE_MAX;
+        }
+        let has_shares = self.feature_level >= BACKUP_SHARES_LEVEL;
+        let tenants = std::collections::BTreeSet::from_iter(volumes.iter().map(|name| tenant_of(name)));
+        let is_own = |it: &&JobSpec| tenants.contains(tenant_of(&it.volume)) && (it.store == spec.store || !has_shares);
+        let own = alike.clone().filter(is_own).count();
+        let total_max = match has_shares && own == 0 {
+            true => 2 * MANUAL_JOBS_MAX,
+            false => MANUAL_JOBS_MAX,
+        };
+        alike.count() + volumes.len() > total_max || own + volumes.len() > JOBS_PER_SHARE_MAX
     }
 
     /// Checks that a restore with these options could create its target volume.
@@ -123,7 +129,7 @@ impl State {
         if let Some(taken) = taken {
             return Err(Refusal::new(
                 Code::NameTaken,
-                format!("{taken}, and a restore never overwrites a volume: choose another name"),
+                format!("{taken}: choose another name, or overwrite an unused volume with --in-place"),
             ));
         }
         self.check_name_is_free(target)?;
@@ -135,7 +141,7 @@ impl State {
         restore.profile.iter().try_for_each(|name| self.profile(name).map(drop))
     }
 
-    /// Queues one backup job for each of the snapshots that a command has just taken, skipping unchanged volumes.
+    /// Queues one backup job for each of the snapshots that a command has just taken, unless no volume has changed.
     pub(in crate::state) fn queue_for_snapshots(
         &mut self,
         time_ms: u64,
@@ -144,9 +150,21 @@ impl State {
         order: &JobSpec,
         snapshots: Vec<(VolumeId, Layer)>,
     ) {
+        let set = snapshots.first().and_then(|(id, _)| self.set_of(*id, &order.schedule));
+        // Rule VS1: all members of a set get a backup, or none.
+        let is_skipped = snapshots
+            .iter()
+            .all(|(id, layer)| self.is_unchanged(order, *id, *layer))
+            && set
+                .as_ref()
+                .is_none_or(|set| self.is_set_complete(set, &order.schedule));
+        if let Some(set) = set.filter(|_| !is_skipped) {
+            self.open_set(request, set.name, snapshots.iter().map(|(id, _)| *id).collect());
+        }
         let mut jobs = Vec::new();
         for (id, layer) in snapshots {
-            if self.note_unchanged(time_ms, order, id, layer) {
+            if is_skipped {
+                self.note_unchanged(time_ms, order, id);
                 self.expire_snapshot(id, layer);
                 continue;
             }
@@ -165,31 +183,29 @@ impl State {
     }
 
     /// Returns whether the snapshot `layer` of volume `id` has the same contents as the last backup of the requesting
-    /// schedule, and if so updates that backup's timestamp. The new backup is then skipped, so that identical copies of
-    /// an unchanged volume do not push older backups out of retention.
-    fn note_unchanged(&mut self, time_ms: u64, order: &JobSpec, id: VolumeId, layer: Layer) -> bool {
+    /// schedule. The new backup is then skipped, so that identical copies of an unchanged volume do not push older
+    /// backups out of retention.
+    fn is_unchanged(&self, order: &JobSpec, id: VolumeId, layer: Layer) -> bool {
         let content = content_of(&self.volumes[&id].history.snapshots[&layer]);
-        let Some(series) = self
+        let series = self
             .backups
-            .series_mut(&order.store, id)
-            .filter(|it| it.failing().is_none())
-        else {
-            return false;
-        };
-        let is_equal = |saved: &&mut super::BackupRecord| content.is_some() && saved.content == content;
-        let Some(saved) = series.scheduled.get_mut(&order.schedule).filter(is_equal) else {
-            return false;
-        };
-        saved.time_ms = time_ms;
-        series
-            .last
-            .iter_mut()
-            .filter(is_equal)
-            .for_each(|last| last.time_ms = time_ms);
-        true
+            .series_in(&order.store, id)
+            .filter(|it| it.failing().is_none());
+        let saved = series.and_then(|it| it.scheduled.get(&order.schedule));
+        content.is_some() && saved.is_some_and(|it| it.content == content)
     }
 
-    fn queue(&mut self, time_ms: u64, by: &str, request: RequestId, jobs: Vec<(JobSpec, Option<Layer>)>) {
+    /// Records that volume `id` still matches the last backup of the requesting schedule at `time_ms`.
+    fn note_unchanged(&mut self, time_ms: u64, order: &JobSpec, id: VolumeId) {
+        let series = self.backups.series_mut(&order.store, id).expect("it has a backup");
+        let saved = series.scheduled.get_mut(&order.schedule).expect("it has a backup");
+        saved.time_ms = time_ms;
+        if let Some(last) = series.last.as_mut().filter(|last| last.content == saved.content) {
+            last.time_ms = time_ms;
+        }
+    }
+
+    pub(super) fn queue(&mut self, time_ms: u64, by: &str, request: RequestId, jobs: Vec<(JobSpec, Option<Layer>)>) {
         // Backup names are timestamps in whole seconds, and must be unique within a series. Backups of the same instant
         // share one name.
         let known = jobs
@@ -200,6 +216,7 @@ impl State {
             .fold(time_ms, u64::max);
         let group_volumes = jobs.len() as u32;
         for (mut order, snapshot) in jobs {
+            order.full |= self.needs_full_backup(&order);
             self.backups.last_job += 1;
             let id = self.backups.last_job;
             let new = || Store {

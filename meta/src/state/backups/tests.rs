@@ -178,6 +178,37 @@ fn only_a_success_moves_the_bookmark_and_no_name_repeats() {
 }
 
 #[test]
+fn a_change_of_settings_makes_a_schedule_back_up_an_unchanged_volume() {
+    let mut fixture = Fixture::with_volume();
+    fixture.0.feature_level = super::SETTINGS_LEVEL;
+    let job = fixture.back_up(&[V]);
+    fixture.apply(done(job)).unwrap();
+    let series = fixture.0.backups.series_mut("s3", V).unwrap();
+    series.scheduled.insert("nightly".into(), series.last.clone().unwrap());
+    let mut is_current_after = |description: &str| {
+        fixture
+            .apply(update("v", |it| it.description = Some(description.into())))
+            .unwrap();
+        fixture.0.backups.series_in("s3", V).unwrap().scheduled["nightly"].is_current(fixture.0.volumes.get(&V))
+    };
+    assert!(is_current_after(""));
+    assert!(!is_current_after("new"));
+}
+
+#[test]
+fn a_mover_sets_limits_only_on_its_restore_and_only_from_level_2() {
+    let (Fixture(mut state), _) = restoring();
+    let limit = |name: &str| crate::state::command::SetVolumeLimits {
+        volume: by_name(name),
+        own: Default::default(),
+    };
+    assert_eq!(apply(&mut state, MOVER, limit("new.restoring")), Err(Code::Denied));
+    state.feature_level = super::SETTINGS_LEVEL;
+    assert_eq!(apply(&mut state, MOVER, limit("v")), Err(Code::VolumeNotFound));
+    apply(&mut state, MOVER, limit("new.restoring")).unwrap();
+}
+
+#[test]
 fn a_snapshot_that_somebody_has_locked_expires_later() {
     let mut fixture = Fixture::with_volume();
     let job = fixture.back_up(&[V]);
@@ -251,7 +282,7 @@ fn a_mover_changes_only_the_volume_of_an_open_restore() {
 }
 
 #[test]
-fn a_restore_never_overwrites_and_leaves_nothing_if_it_fails() {
+fn a_restore_to_a_new_volume_never_overwrites_and_leaves_nothing_if_it_fails() {
     let (mut fixture, finish) = restoring();
     for name in ["v", "new"] {
         assert_eq!(fixture.refused(queue(2, restore("v", name))), Code::NameTaken);
@@ -315,6 +346,32 @@ fn nobody_crowds_out_the_jobs_or_the_results_of_others() {
         state.finish_job(1, &done(state.backups.last_job)).unwrap();
     }
     assert!(state.backups.ended.len() == ENDED_JOBS_KEPT && state.backups.job(1).is_ok());
+}
+
+#[test]
+fn full_queues_leave_room_for_another_store_and_another_tenant() {
+    let mut state = Fixture::with_volume().0;
+    state.feature_level = quota::BACKUP_SHARES_LEVEL;
+    state
+        .queue_job(0, "a", &queue(0, order(JobKind::Verify, "0/v")))
+        .unwrap();
+    let first = state.backups.open[&1].clone();
+    for number in 1..crate::limits::MANUAL_JOBS_MAX {
+        let spec = order(JobKind::Verify, &format!("{}/v", number / JOBS_PER_SHARE_MAX));
+        state
+            .backups
+            .open
+            .insert(1 + number as u64, Job { spec, ..first.clone() });
+    }
+    let has_room = |store: &str, volume| {
+        let spec = JobSpec {
+            store: store.into(),
+            ..order(JobKind::Verify, volume)
+        };
+        state.check_job_spec(&spec, &[volume]).is_ok()
+    };
+    assert!(!has_room("s3", "0/v"));
+    assert!(has_room("nas", "0/v") && has_room("s3", "other/v") && has_room("s3", "v"));
 }
 
 #[test]

@@ -146,6 +146,9 @@ variants! {
         LabelScheduleSet { schedule: String, key: String, value: String } = 74,
         MetadataScheduleSet { schedule: String } = 75,
         ScheduleRemoved { schedule: String } = 76,
+        AllVolumesScheduleSet { schedule: String } = 155,
+        /// `deleted` is the name that the deleted volume had.
+        ExpiryCancelled { deleted: String } = 156,
         ProblemMuted { problem: String, until_ms: u64, reason: String } = 77,
         MuteEnded { problem: String, reason: String } = 78,
         ProblemStarted { problem: ProblemKey, message: String } = 230,
@@ -156,6 +159,7 @@ variants! {
         ProfileDeleted { profile: String } = 80,
         TenantSet { is_new: bool, quotas: Quotas, limits: Qos } = 81,
         TenantDeleted = 82,
+        BackupQuotaSet { quota_bytes: Option<u64> } = 165,
         TenantFull { used_bytes: u64, quota_bytes: u64 } = 83,
         TenantHasRoom { used_bytes: u64, quota_bytes: u64 } = 84,
         PrincipalCreated { credential: String, key: Fingerprint, roles: Roles } = 85,
@@ -169,6 +173,12 @@ variants! {
         RootRetired { old_root: Fingerprint } = 93,
         SnapshotTaken { snapshot: String, is_frozen: bool, freeze_failure: Option<String> } = 94,
         SnapshotLocked { snapshot: String, until_ms: u64 } = 95,
+        SnapshotUnlocked { snapshot: String, until_ms: u64 } = 150,
+        /// A schedule has requested a longer lock than the limit, which is `length_ms`.
+        LockLimited { snapshot: String, length_ms: u64 } = 151,
+        TenantLockLimitSet { limit_ms: Option<u64> } = 152,
+        PrincipalAdmitted { credential: String, key: Fingerprint } = 153,
+        RekeyUndone { old_kek: String, new_kek: String } = 154,
         SnapshotSet { snapshot: String, public: bool } = 96,
         SnapshotDeleted { snapshot: String, keeps_bookmark: bool } = 97,
         SnapshotHidden { snapshot: String } = 98,
@@ -220,6 +230,7 @@ variants! {
         ImportEnded = 22,
         JobEnded { job: u64 } = 23,
         TakenForClone = 24,
+        AdmissionEnded = 50,
     }
 }
 
@@ -343,6 +354,8 @@ impl EventDetails {
             | Self::SwitchSet { .. }
             | Self::LabelScheduleSet { .. }
             | Self::MetadataScheduleSet { .. }
+            | Self::AllVolumesScheduleSet { .. }
+            | Self::ExpiryCancelled { .. }
             | Self::ScheduleRemoved { .. } => EventKind::SettingChanged,
             Self::ProblemMuted { .. } => EventKind::ProblemMuted,
             Self::MuteEnded { .. } => EventKind::MuteEnded,
@@ -352,6 +365,7 @@ impl EventDetails {
             Self::ReceiverRemoved { .. } => EventKind::ReceiverRemoved,
             Self::ProfileSet { .. } | Self::ProfileDeleted { .. } => EventKind::ProfileChanged,
             Self::TenantSet { .. } | Self::TenantDeleted => EventKind::TenantChanged,
+            Self::BackupQuotaSet { .. } => EventKind::TenantChanged,
             Self::TenantFull { .. } => EventKind::TenantFull,
             Self::TenantHasRoom { .. } => EventKind::TenantHasRoom,
             Self::PrincipalCreated { .. } | Self::PrincipalReadmitted { .. } => EventKind::PrincipalCreated,
@@ -361,7 +375,11 @@ impl EventDetails {
             Self::PrincipalRevoked { .. } => EventKind::PrincipalRevoked,
             Self::RootAnnounced { .. } | Self::RootSwitched | Self::RootRetired { .. } => EventKind::RootRotated,
             Self::SnapshotTaken { .. } => EventKind::SnapshotTaken,
-            Self::SnapshotLocked { .. } => EventKind::SnapshotLocked,
+            Self::SnapshotLocked { .. } | Self::LockLimited { .. } => EventKind::SnapshotLocked,
+            Self::SnapshotUnlocked { .. } => EventKind::SnapshotUnlocked,
+            Self::TenantLockLimitSet { .. } => EventKind::TenantChanged,
+            Self::PrincipalAdmitted { .. } => EventKind::PrincipalAdmitted,
+            Self::RekeyUndone { .. } => EventKind::VolumeRekeyed,
             Self::SnapshotSet { .. } => EventKind::SnapshotSet,
             Self::SnapshotDeleted { .. }
             | Self::SnapshotHidden { .. }

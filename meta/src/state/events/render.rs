@@ -243,6 +243,8 @@ impl fmt::Display for Message<'_> {
             MetadataScheduleSet { schedule } => {
                 write!(f, "schedule `{schedule}` set for backups of the cluster metadata")
             }
+            AllVolumesScheduleSet { schedule } => write!(f, "schedule `{schedule}` set for all volumes"),
+            ExpiryCancelled { deleted } => write!(f, "the backups of deleted volume `{deleted}` no longer expire"),
             ScheduleRemoved { schedule } => write!(f, "schedule `{schedule}` removed"),
             ProblemMuted {
                 problem,
@@ -261,6 +263,10 @@ impl fmt::Display for Message<'_> {
                 "tenant `{tenant}` {} (quotas: {quotas}; limits: {limits})",
                 created_or_changed(*is_new)
             ),
+            BackupQuotaSet { quota_bytes } => match quota_bytes {
+                Some(bytes) => write!(f, "backup quota of tenant `{tenant}` set to {}", ByteSize(*bytes)),
+                None => write!(f, "backup quota of tenant `{tenant}` removed"),
+            },
             TenantDeleted => write!(f, "tenant `{tenant}` deleted"),
             TenantFull {
                 used_bytes,
@@ -327,6 +333,28 @@ impl fmt::Display for Message<'_> {
             SnapshotLocked { snapshot, until_ms } => {
                 write!(f, "snapshot `{volume}@{snapshot}` locked until {}", utc(*until_ms))
             }
+            SnapshotUnlocked { snapshot, until_ms } => write!(
+                f,
+                "snapshot `{volume}@{snapshot}` unlocked; it was locked until {}",
+                utc(*until_ms)
+            ),
+            LockLimited { snapshot, length_ms } => write!(
+                f,
+                "snapshot `{volume}@{snapshot}` locked for only {}: its schedule exceeds `max-lock`",
+                duration(Some(*length_ms))
+            ),
+            TenantLockLimitSet { limit_ms: None } => write!(f, "tenant `{tenant}` now has the cluster's `max-lock`"),
+            TenantLockLimitSet { limit_ms } => {
+                write!(f, "`max-lock` of tenant `{tenant}` set to {}", duration(*limit_ms))
+            }
+            PrincipalAdmitted { credential, key } => write!(
+                f,
+                "credential `{credential}` ({key}) admitted: its nodes may store locked snapshots"
+            ),
+            RekeyUndone { old_kek, new_kek } => write!(
+                f,
+                "rekey of volume `{volume}` undone: it needs key-encryption key `{new_kek}` instead of `{old_kek}`"
+            ),
             SnapshotSet { snapshot, public } => write!(
                 f,
                 "snapshot `{volume}@{snapshot}` is now {}",
@@ -439,6 +467,10 @@ impl fmt::Display for EventCause {
             ImportIncomplete => write!(f, "the import into this volume did not complete"),
             ImportEnded => write!(f, "the import that used the snapshot has ended"),
             JobEnded { job } => write!(f, "job {job}, which used the snapshot, has ended"),
+            AdmissionEnded => write!(
+                f,
+                "done without the cluster key, so the credential is no longer admitted"
+            ),
             TakenForClone => write!(f, "the snapshot was taken only to create a clone"),
         }
     }

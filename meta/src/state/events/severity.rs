@@ -30,6 +30,7 @@ impl Event {
                 Severity::Warning
             }
             DeviceDown | DeviceFailed | DeviceReformatted | Replaced | RecoveryBegan => Severity::Warning,
+            SnapshotUnlocked => Severity::Warning,
             DeviceLostWrites | GuestErrors => Severity::Critical,
             _ => Severity::Notice,
         }

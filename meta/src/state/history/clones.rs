@@ -180,6 +180,7 @@ impl State {
         {
             return Ok(self.outcome_of(*id));
         }
+        self.check_ordinary_place(volume, layer, "cloned")?;
         if create.size_bytes < origin.size_bytes {
             let message = format!(
                 "`{name}` is {}: its clone must be at least that large",

@@ -4,7 +4,8 @@
 //! 1. From the start of an import to its end, no other client attaches or grows the volume, and no snapshot captures
 //!    it.
 //! 2. The snapshot of the contents before the import is kept until the import ends.
-//! 3. An import is either finished by its client or rolled back by the leader.
+//! 3. An import is either finished by its client or rolled back by the leader. The import of an open restore job
+//!    passes from one client to the next instead (rule JC2).
 //!
 //! The leader must do the rollback, because otherwise:
 //!
@@ -21,6 +22,9 @@ use crate::state::command::{DeleteVolume, VolumeRef};
 use crate::state::events::EventCause;
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
+
+/// Name reported to a guest as the party that took its volume for a restore.
+const RESTORE_TAKER: &str = "`cairn backup restore`";
 
 record! {
     /// An import into a volume that is in progress.
@@ -101,16 +105,59 @@ impl Volume {
             self.end_import();
             return Ok(());
         }
-        if let Some(undo) = step.import.undo {
+        self.begin_import(step.import)
+    }
+
+    fn begin_import(&mut self, import: Import) -> Result<(), Refusal> {
+        if let Some(undo) = import.undo {
             self.snapshot(undo)?;
             // Try the rollback first, so that no import starts that could not be undone.
-            let number = history.next_number()?;
+            let number = self.history.next_number()?;
             let cut = Version::end_of(self.generation);
-            history.table.roll_back(undo, number, cut)?;
+            self.history.table.roll_back(undo, number, cut)?;
             self.set_expiry(undo, None);
         }
-        self.history.import = Some(step.import);
+        self.history.import = Some(import);
         Ok(())
+    }
+
+    /// Begins an import into a volume that no client has attached. `undo` is the snapshot of its current contents.
+    pub(in crate::state) fn reserve_for_import(
+        &mut self,
+        client: ClientId,
+        undo: Layer,
+        time_ms: u64,
+    ) -> Result<(), Refusal> {
+        self.begin_import(Import {
+            client,
+            undo: Some(undo),
+        })?;
+        // A guest that has only read the volume must not continue with what it has cached.
+        self.guests.take_disk(RESTORE_TAKER, time_ms);
+        self.revise();
+        Ok(())
+    }
+
+    /// Makes `client` the one that performs the import. Its attachment will fence the previous client.
+    pub(in crate::state) fn hand_over_import(&mut self, client: ClientId, time_ms: u64) {
+        let Some(import) = self.history.import.as_mut().filter(|it| it.client != client) else {
+            return;
+        };
+        import.client = client;
+        self.guests.take_disk(RESTORE_TAKER, time_ms);
+        self.holder_revoked |= self.holder.take_if(|holder| !holder.repair_worker).is_some();
+        self.revise();
+    }
+
+    /// Finishes the import, and keeps the snapshot of the previous contents until the Unix time `expires_ms`.
+    pub(in crate::state) fn finish_import_keeping_undo(&mut self, expires_ms: u64) {
+        if let Some(import) = self.history.import.take() {
+            self.history.imported_by = Some(import.client);
+            import
+                .undo
+                .into_iter()
+                .for_each(|undo| self.set_expiry(undo, Some(expires_ms)));
+        }
     }
 
     fn end_import(&mut self) {
@@ -128,7 +175,7 @@ impl Volume {
 impl State {
     pub(in crate::state) fn undo_import(&mut self, time_ms: u64, command: &UndoImport) -> Result<Outcome, Refusal> {
         let (id, volume) = self.find(&VolumeRef::Id(command.volume))?;
-        if volume.abandoned_import() != Some(command.import) {
+        if volume.abandoned_import() != Some(command.import) || self.is_restore_target(id) {
             return Err(volume.not_at_rest());
         }
         let Some(undo) = command.import.undo else {

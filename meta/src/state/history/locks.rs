@@ -1,10 +1,13 @@
 //! Snapshot locks, which protect a snapshot from deletion for a fixed time. Invariants:
 //!
 //! 1. No command deletes or hides a locked snapshot, deletes its volume, or rewraps the volume's key.
-//! 2. A lock can only be extended. Only the leader's [`EndLocks`] removes it.
+//!    `state/protection/` guards everything else that the snapshot depends on.
+//! 2. A lock can only be extended. Only the leader's [`EndLocks`] removes it, or [`UnlockSnapshots`] with the
+//!    cluster key.
 //! 3. A lock expires when its end date has passed according to a majority of the servers' clocks, and its duration has
 //!    also elapsed on the *lock clock*. The lock clock counts the monotonic time during which the cluster had a leader.
 //! 4. The volume descriptor covers every lock, so even a metadata recovery without a backup restores the locks.
+//! 5. A recovery restores no lock that has ended (rule LK7).
 //!
 //! Two clocks are needed because otherwise:
 //!
@@ -17,11 +20,12 @@ use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::units::utc;
 
 use super::{History, Snapshot, SnapshotKind};
-use crate::limits::{LOCK_MS_MAX, LOCK_SPANS_MAX};
+use crate::limits::{DELETIONS_AT_ONCE_MAX, LOCK_MS_MAX};
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
 use crate::state::events::EventDetails;
 use crate::state::model::{State, Volume};
+use crate::state::protection::PROTECTION_LEVEL;
 use crate::state::{Outcome, Refusal};
 
 record! {
@@ -80,6 +84,29 @@ record! {
     }
 }
 
+record! {
+    /// Command that atomically ends snapshot locks before their time. Needs the cluster key. Snapshots without a lock
+    /// are ignored.
+    pub struct UnlockSnapshots {
+        /// The snapshots to unlock, as (volume id, snapshot number).
+        pub snapshots: Vec<(VolumeId, Layer)>,
+    }
+}
+
+impl LockSpan {
+    /// Size of an encoded span.
+    pub(in crate::state) const BYTES: usize = 16;
+
+    /// Returns the span that covers all of `spans`, which must be in order and not empty.
+    fn covering(spans: &[LockSpan]) -> LockSpan {
+        LockSpan {
+            first: spans[0].first,
+            last: spans[spans.len() - 1].last,
+            until_ms: spans.iter().fold(0, |latest, span| latest.max(span.until_ms)),
+        }
+    }
+}
+
 impl Lock {
     pub(crate) fn is_over(&self, agreed_ms: u64, clock_ms: u64) -> bool {
         self.until_ms <= agreed_ms && self.until_clock_ms <= clock_ms
@@ -113,23 +140,30 @@ impl History {
         self.snapshots.values().filter_map(|it| Some(it.lock?.until_ms)).max()
     }
 
-    /// Summarises the snapshots' deletion locks as at most `LOCK_SPANS_MAX` ranges of snapshots, for the volume
-    /// descriptor stored on the devices. If there are more locks, adjacent ones share a range with their latest
-    /// deadline, which errs on the side of locking more.
-    pub(in crate::state) fn lock_spans(&self) -> Vec<LockSpan> {
-        let locks = Vec::from_iter(
-            self.snapshots
-                .iter()
-                .filter_map(|(layer, it)| Some((*layer, it.lock?.until_ms))),
-        );
-        let spans = locks
-            .chunks(locks.len().div_ceil(LOCK_SPANS_MAX).max(1))
-            .map(|part| LockSpan {
-                first: part[0].0,
-                last: part[part.len() - 1].0,
-                until_ms: part.iter().fold(0, |latest, (_, until_ms)| latest.max(*until_ms)),
-            });
-        spans.collect()
+    /// Summarises the snapshots' locks as at most `spans_max` ranges, for the volume descriptor stored on the devices.
+    ///
+    /// If there are more locks, each run of locked snapshots shares a range with its latest deadline. Only if there are
+    /// more runs too does a range include snapshots without a lock.
+    pub(in crate::state) fn lock_spans(&self, spans_max: usize) -> Vec<LockSpan> {
+        let with_data = self
+            .snapshots
+            .iter()
+            .filter(|(_, it)| it.kind != SnapshotKind::Bookmark);
+        let locks = Vec::from_iter(with_data.map(|(layer, it)| {
+            it.lock.map(|lock| LockSpan {
+                first: *layer,
+                last: *layer,
+                until_ms: lock.until_ms,
+            })
+        }));
+        let exact = Vec::from_iter(locks.iter().flatten().copied());
+        if exact.len() <= spans_max {
+            return exact;
+        }
+        let runs = locks.split(Option::is_none).filter(|run| !run.is_empty());
+        let runs = Vec::from_iter(runs.map(|run| LockSpan::covering(&Vec::from_iter(run.iter().flatten().copied()))));
+        let parts = runs.chunks(runs.len().div_ceil(spans_max.max(1)));
+        parts.map(LockSpan::covering).collect()
     }
 }
 
@@ -157,8 +191,13 @@ impl State {
         check_lock_length(command.length_ms)?;
         let (id, layer) = command.snapshot;
         let lock = self.new_lock(time_ms, command.length_ms);
-        let (_, volume) = self.find_mut(&VolumeRef::Id(id))?;
+        let (_, volume) = self.find(&VolumeRef::Id(id))?;
         let mut snapshot = volume.snapshot(layer)?.clone();
+        if self.feature_level >= PROTECTION_LEVEL {
+            self.check_lock_limit(&volume.tenant, command.length_ms)?;
+        }
+        self.check_ordinary_place(id, layer, "locked")?;
+        let (_, volume) = self.find_mut(&VolumeRef::Id(id))?;
         if snapshot.lock.is_some_and(|old| old.until_ms > lock.until_ms) {
             snapshot.check_unlocked(&volume.name, "a lock can only be extended, so specify a later time")?;
         }
@@ -181,11 +220,95 @@ impl State {
     pub(in crate::state) fn end_locks(&mut self, command: &EndLocks) -> Result<Outcome, Refusal> {
         let clock_ms = self.lock_clock_ms;
         let (_, volume) = self.find_mut(&VolumeRef::Id(command.volume))?;
+        let mut has_ended = false;
         for snapshot in volume.history.snapshots.values_mut() {
-            snapshot.lock.take_if(|lock| lock.is_over(command.agreed_ms, clock_ms));
+            has_ended |= snapshot
+                .lock
+                .take_if(|lock| lock.is_over(command.agreed_ms, clock_ms))
+                .is_some();
         }
         volume.revise();
+        if has_ended && self.feature_level >= PROTECTION_LEVEL {
+            self.note_lock_end(command.volume);
+        }
         Ok(Outcome::Done)
+    }
+
+    pub(in crate::state) fn unlock_snapshots(
+        &mut self,
+        time_ms: u64,
+        command: &UnlockSnapshots,
+    ) -> Result<Outcome, Refusal> {
+        if !(1..=DELETIONS_AT_ONCE_MAX).contains(&command.snapshots.len()) {
+            let message = format!("specify 1 to {DELETIONS_AT_ONCE_MAX} snapshots");
+            return Err(Refusal::new(Code::InvalidArgument, message));
+        }
+        for (id, layer) in &command.snapshots {
+            self.find(&VolumeRef::Id(*id))?.1.snapshot(*layer)?;
+        }
+        for (id, layer) in &command.snapshots {
+            let volume = self.volumes.get_mut(id).expect("it was just found");
+            let snapshot = volume.history.snapshots.get_mut(layer).expect("it was just found");
+            if let Some(lock) = snapshot.lock.take() {
+                let details = EventDetails::SnapshotUnlocked {
+                    snapshot: snapshot.name.clone(),
+                    until_ms: lock.until_ms,
+                };
+                self.note_lock_end(*id);
+                self.log_volume_event(*id, time_ms, details);
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Has the devices of volume `id` learn promptly that a lock has ended, and marks older descriptors as outdated.
+    fn note_lock_end(&mut self, id: VolumeId) {
+        let volume = self.volumes.get_mut(&id).expect("the volume had a lock");
+        volume.revise_urgently();
+        self.protection.lock_ends.insert(id, volume.revision);
+    }
+
+    /// Restores the locks in `reported`, the record of volume `id` from a holder that reports after a recovery has
+    /// finished. Ignores a record that is older than the end of a lock.
+    pub(in crate::state) fn restore_late_locks(&mut self, time_ms: u64, id: VolumeId, reported: &Volume) {
+        if self
+            .protection
+            .lock_ends
+            .get(&id)
+            .is_none_or(|end| reported.revision >= *end)
+        {
+            self.restore_locks(time_ms, id, &reported.history.described_locks);
+        }
+    }
+
+    /// Takes note that a recovery has found a newer descriptor of volume `id` than the record `old`. Drops the locks
+    /// from the metadata backup that have ended since, and keeps the old wrapping of a key that was changed since.
+    pub(in crate::state) fn note_newer_record(&mut self, time_ms: u64, id: VolumeId, old: &Volume) {
+        if self.feature_level < PROTECTION_LEVEL {
+            return;
+        }
+        let found = self
+            .recovery
+            .discovered
+            .get_mut(&id)
+            .expect("the record was just replaced");
+        let Some(record) = &found.record else { return };
+        for (layer, snapshot) in &mut found.history.snapshots {
+            let mut spans = record.history.described_locks.iter();
+            let span = spans.find(|span| (span.first..=span.last).contains(layer));
+            snapshot
+                .lock
+                .take_if(|lock| span.is_none_or(|span| span.until_ms < lock.until_ms));
+        }
+        if let Some((old, new)) = old
+            .key
+            .as_ref()
+            .zip(record.key.clone())
+            .filter(|(old, new)| *old != new)
+        {
+            // A full list must not stop the recovery.
+            let _ = self.keep_former_key(time_ms, id, old, &new);
+        }
     }
 
     /// Restores the snapshot deletion locks of a volume that a metadata recovery has put back into service. `spans` are

@@ -34,7 +34,7 @@ pub use clones::{CloneHead, CloneVolume, EndOrigin, FlattenVolume};
 pub use delete::{CloseSpans, DeleteSnapshots};
 pub use import::{Import, ImportStep, UndoImport};
 pub(super) use locks::check_lock_length;
-pub use locks::{AdvanceLockClock, EndLocks, Lock, LockSnapshot, LockSpan};
+pub use locks::{AdvanceLockClock, EndLocks, Lock, LockSnapshot, LockSpan, UnlockSnapshots};
 pub use public::PublishSnapshot;
 pub use rollback::{EvictGuests, LastRollback, RollBack, RollbackTarget};
 pub use take::{ClosedHead, ConfirmSnapshots, CreateSnapshots, EndAttempt, NewSnapshot, NumberLayers, SnapshotOptions};

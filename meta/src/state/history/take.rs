@@ -17,6 +17,7 @@ use crate::state::events::EventDetails;
 use crate::state::labels::check_labels;
 use crate::state::model::{State, Volume};
 use crate::state::principals::check_name;
+use crate::state::protection::PROTECTION_LEVEL;
 use crate::state::tenants::QuotaUsage;
 use crate::state::volumes::check_size;
 use crate::state::{Outcome, Refusal};
@@ -211,6 +212,9 @@ impl State {
                 return Err(Refusal::new(Code::NameTaken, message));
             }
             volume.check_snapshot_count()?;
+            if details.lock_ms.is_some() && self.feature_level >= PROTECTION_LEVEL {
+                self.check_not_flattening(*id)?;
+            }
             volume
                 .history
                 .table
@@ -222,14 +226,22 @@ impl State {
             let volumes = Vec::from_iter(names.iter().map(|(id, _)| self.volumes[id].name.as_str()));
             self.check_job_spec(order, &volumes)?;
         }
-        self.check_snapshot_count(names.iter().map(|(id, _)| *id))
+        let mut ids = names.iter().map(|(id, _)| *id);
+        match details.job.as_deref().filter(|job| self.has_reserved_places(job)) {
+            Some(job) => ids.try_for_each(|id| self.check_free_place(id, Some(job))),
+            None => self.check_snapshot_count(ids),
+        }
     }
 
-    /// Checks that one more snapshot of each volume in `ids` stays within the tenant quotas and the cluster limit.
+    /// Checks that one more snapshot of each volume in `ids` leaves the places of backups free, and stays within the
+    /// tenant quotas and the cluster limit.
     pub(super) fn check_snapshot_count(&self, ids: impl ExactSizeIterator<Item = VolumeId>) -> Result<(), Refusal> {
         let more = ids.len();
         let mut requested = BTreeMap::<&str, QuotaUsage>::new();
-        ids.for_each(|id| requested.entry(&self.volumes[&id].tenant).or_default().snapshots += 1);
+        for id in ids {
+            self.check_free_place(id, None)?;
+            requested.entry(&self.volumes[&id].tenant).or_default().snapshots += 1;
+        }
         requested
             .into_iter()
             .try_for_each(|(tenant, more)| self.check_quotas(tenant, more))?;
@@ -290,7 +302,9 @@ impl State {
                 request: details.id,
                 is_multi_volume: snapshots.len() > 1,
                 expires_ms: details.lifetime_ms.map(|ms| time_ms.saturating_add(ms)),
-                lock: details.lock_ms.map(|ms| self.new_lock(time_ms, ms)),
+                lock: self
+                    .granted_lock_ms(new.volume, details)
+                    .map(|ms| self.new_lock(time_ms, ms)),
                 schedule: details.schedule.clone(),
                 labels: details.labels.clone(),
                 creator: by.to_string(),
@@ -315,6 +329,13 @@ impl State {
                 freeze_failure,
             };
             self.log_volume_event(id, time_ms, event);
+            if let Some(length_ms) = self
+                .granted_lock_ms(id, details)
+                .filter(|ms| Some(*ms) != details.lock_ms)
+            {
+                let snapshot = name.to_string();
+                self.log_volume_event(id, time_ms, EventDetails::LockLimited { snapshot, length_ms });
+            }
         }
         if let Some(order) = &details.job {
             self.queue_for_snapshots(time_ms, by, details.id, order, taken);

@@ -31,6 +31,8 @@ pub(crate) enum Obstacle {
     Unreachable,
     Draining,
     NoWeight,
+    /// A locked snapshot needs the volume, and the credential of the device's node is not admitted.
+    NotAdmitted,
     NoGain,
     Busy,
 }
@@ -52,6 +54,7 @@ impl Obstacle {
             Obstacle::Unreachable => ("unreachable", "behind a failing network path"),
             Obstacle::Draining => ("draining", "draining"),
             Obstacle::NoWeight => ("weight", "at weight 0"),
+            Obstacle::NotAdmitted => ("not-admitted", "not admitted for locked snapshots"),
             Obstacle::NoGain => ("no-gain", "too full for the move to improve the balance"),
             Obstacle::Busy => ("busy", "busy copying other replicas"),
         }
@@ -107,13 +110,18 @@ pub(crate) struct PlacementRule<'a> {
     /// still unknown is accepted too.
     is_strict: bool,
     labels: &'a BTreeMap<String, String>,
+    /// Whether only admitted nodes may receive replicas (rule LK5).
+    pub(super) needs_admission: bool,
 }
 
 impl<'a> PlacementRule<'a> {
     /// Returns the requirements that the existing volume `id` places on its devices: failure domain separation, storage
     /// medium and node labels.
     pub(crate) fn of(state: &'a State, id: VolumeId) -> PlacementRule<'a> {
-        PlacementRule::on(state, &state.volumes[&id], state.medium_of(id))
+        PlacementRule {
+            needs_admission: state.needs_admission(id),
+            ..PlacementRule::on(state, &state.volumes[&id], state.medium_of(id))
+        }
     }
 
     /// Returns the placement requirements of `volume`, taken from its placement profile (a named set of such settings).
@@ -127,6 +135,7 @@ impl<'a> PlacementRule<'a> {
                 medium,
                 is_strict: false,
                 labels: &NO_LABELS,
+                needs_admission: false,
             },
         }
     }
@@ -137,6 +146,7 @@ impl<'a> PlacementRule<'a> {
             medium: profile.medium.or(medium),
             is_strict: profile.medium.is_some(),
             labels: &profile.labels,
+            needs_admission: false,
         }
     }
 
@@ -162,6 +172,11 @@ impl<'a> PlacementRule<'a> {
         Obstacle::Draining.when(device.attributes.draining.is_some() || node.draining.is_some())?;
         Obstacle::NoWeight.when(device.weight() == 0)?;
         Ok(Site::of_device(id, device, node))
+    }
+
+    /// Checks that the node of device `id` is admitted, if the volume needs that.
+    pub(crate) fn check_admission(&self, state: &State, id: &DeviceId) -> Result<(), Obstacle> {
+        Obstacle::NotAdmitted.when(self.needs_admission && !state.is_device_admitted(id))
     }
 }
 

@@ -164,7 +164,9 @@ impl<'a> SpareSelector<'a> {
             .used_bytes
             .saturating_add(incoming.filling_bytes)
             .saturating_add(more);
-        Obstacle::NoRoom.when(percent(after, device.capacity_bytes) >= vacancy.level)
+        Obstacle::NoRoom.when(percent(after, device.capacity_bytes) >= vacancy.level)?;
+        // This check is the last, so that it rejects only devices which an admission would make eligible.
+        vacancy.rule.check_admission(state, id)
     }
 
     /// Explains why a group member cannot be replaced: counts the devices that are ineligible for `vacancy` by reason,

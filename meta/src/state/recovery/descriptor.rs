@@ -2,14 +2,14 @@
 //! record that devices store for metadata recovery.
 
 use cairn_proto::codec::Reader;
-use cairn_proto::descriptor::Descriptor;
+use cairn_proto::descriptor::{BODY_BYTES_MAX, Descriptor};
 use cairn_proto::ids::{ClusterId, ClusterIncarnation, ExportId, Family, Generation, GuestName, Revision, VolumeId};
 use cairn_proto::keys::SecretKey;
 
 use crate::limits::PROFILE_NAME_BYTES_MAX;
 use crate::state::codec::{Codec as _, record};
 use crate::state::guests::Guests;
-use crate::state::history::History;
+use crate::state::history::LockSpan;
 use crate::state::is_name;
 use crate::state::model::{State, Volume};
 use crate::state::tenants::check_volume_name;
@@ -93,13 +93,17 @@ impl Volume {
             holder_revoked: false,
             unclaimed: false,
             guests: Guests::default(),
-            history: History {
-                described_locks: self.history.lock_spans(),
-                ..self.history.for_descriptor()
-            },
+            history: self.history.for_descriptor(),
             ..self.clone()
         };
-        (lasting, self.guests.for_descriptor()).encode(&mut body);
+        let mut content = (lasting, self.guests.for_descriptor());
+        content.encode(&mut body);
+        if self.history.locked_until_ms().is_some() {
+            let spans_max = BODY_BYTES_MAX.saturating_sub(body.len()) / LockSpan::BYTES;
+            content.0.history.described_locks = self.history.lock_spans(spans_max);
+            body.clear();
+            content.encode(&mut body);
+        }
         Descriptor::sign(root, cluster, id, (incarnation, self.revision), &body)
     }
 

@@ -121,8 +121,10 @@ impl DiscoveredVolume {
     }
 
     /// Adds `report` to the information that the metadata recovery has about the volume. The report comes from `device`
-    /// or, if that is `None`, from a client that has the volume attached.
-    pub(super) fn merge_report(&mut self, report: &VolumeReport, device: Option<DeviceId>) {
+    /// or, if that is `None`, from a client that has the volume attached. Returns the record that a newer descriptor in
+    /// the report has replaced, if any.
+    pub(super) fn merge_report(&mut self, report: &VolumeReport, device: Option<DeviceId>) -> Option<Volume> {
+        let mut replaced = None;
         if report.sealed > self.generation {
             (self.generation, self.holder) = (report.sealed, None);
         }
@@ -140,7 +142,8 @@ impl DiscoveredVolume {
                 .is_none_or(|known| (self.described_by, known.revision) < descriptor.order_key())
             {
                 // A descriptor contains no notes, so keep those from the backup.
-                let notes = self.record.take().map(|old| old.attributes).unwrap_or_default();
+                replaced = self.record.take();
+                let notes = replaced.as_ref().map(|old| old.attributes.clone()).unwrap_or_default();
                 (self.record, self.described_by) = (
                     Some(Volume {
                         attributes: notes,
@@ -158,6 +161,7 @@ impl DiscoveredVolume {
                 copies.retain(|id, _| Some(*id) != oldest);
             }
         }
+        replaced
     }
 
     pub(super) fn merge_config(&mut self, index: GroupIndex, config: &GroupConfig) -> &mut DiscoveredGroup {

@@ -153,6 +153,9 @@ impl State {
             ),
             (None, None) => return Err(not_listed(id)),
         };
+        if !self.volumes.contains_key(&id) {
+            self.protection.forget_volume(id);
+        }
         self.deletions += 1;
         let event = Event::new(time_ms, details);
         self.log_event(event.of_volume(id, &name.unwrap_or_default()));

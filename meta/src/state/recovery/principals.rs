@@ -43,6 +43,7 @@ impl State {
     /// longer valid. Only for a state that no Raft log has yet.
     pub fn forget_principals(&mut self) {
         self.principals.clear();
+        self.protection.unadmitted.clear();
         self.revoked.clear();
         self.root.change = None;
         self.recovery.has_new_root = true;

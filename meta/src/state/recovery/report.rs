@@ -133,8 +133,10 @@ impl State {
         for report in command.volumes.iter().filter(|report| is_valid_report(report)) {
             if self.volumes.contains_key(&report.volume) {
                 self.note_late_copy(time_ms, device, report);
-            } else if let Some(found) = self.discovered_mut(report.volume) {
-                found.merge_report(report, Some(device));
+            } else if let Some(found) = self.discovered_mut(report.volume)
+                && let Some(old) = found.merge_report(report, Some(device))
+            {
+                self.note_newer_record(time_ms, report.volume, &old);
             }
         }
         if command.last {
@@ -215,7 +217,7 @@ impl State {
                     self.note_late_table(time_ms, id, &shown.table);
                 }
                 if let Some(reported) = report.descriptor.as_ref().and_then(Volume::from_descriptor) {
-                    self.restore_locks(time_ms, id, &reported.history.described_locks);
+                    self.restore_late_locks(time_ms, id, &reported);
                 }
             }
             self.volumes[&id].holder.as_ref().is_some_and(is_same)
@@ -223,8 +225,11 @@ impl State {
             let is_first = generation == found.generation && found.holder.as_ref().is_none_or(is_same);
             let holds = is_first || generation > found.generation;
             if holds {
-                found.merge_report(&report, None);
+                let replaced = found.merge_report(&report, None);
                 found.holder.get_or_insert(holder);
+                if let Some(old) = replaced {
+                    self.note_newer_record(time_ms, id, &old);
+                }
             }
             holds
         } else {

@@ -7,9 +7,16 @@ use cairn_proto::volume_report::VolumeReport;
 use cairn_trust::{Claims, Role};
 
 use super::*;
-use crate::state::command::{Attach, DeleteSnapshots, DeleteVolume, Detach, GrowVolume, RestoreVolume};
+use crate::state::access::Caller;
+use crate::state::access_tests::{caller, principal};
+use crate::state::command::{
+    AdvanceLockClock, Attach, DeleteSnapshots, DeleteVolume, Detach, EndLocks, GrowVolume, RaiseFeatureLevel,
+    RegisterNode, RekeyVolume, RemoveDevice, RestoreVolume, UnlockSnapshots,
+};
 use crate::state::history::tests::{clone, delete};
 use crate::state::model::VolumeKey;
+use crate::state::protection::PROTECTION_LEVEL;
+use crate::state::protection::tests::lock;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
 use crate::state::trash::tests::{retain, trash};
 
@@ -467,10 +474,143 @@ fn no_lock_gets_shorter_and_a_locked_volume_is_not_discarded() {
     }
 }
 
+/// Returns a cluster at the level of unlocks, whose volume has `count` locked snapshots.
+fn with_locks(count: u64) -> Fixture {
+    let mut old = cluster();
+    old.0.feature_level = PROTECTION_LEVEL;
+    lock_many(&mut old, count);
+    old
+}
+
+/// Reports `volume` from the devices 1 to 4, for a state at any feature level.
+fn report_all(new: &mut Fixture, volume: &VolumeReport) {
+    let level = new.0.feature_level;
+    for number in 1..=4 {
+        let register = RegisterNode {
+            feature_level: level.0,
+            ..node(&format!("n{number}"), [""; 3], vec![registration(device(number))])
+        };
+        new.apply(register).unwrap();
+        let found = NoteFound {
+            device: device(number),
+            incarnation: new.0.incarnation,
+            volumes: Vec::from_iter((number <= 3).then(|| volume.clone())),
+            last: true,
+        };
+        new.apply(found).unwrap();
+    }
+}
+
+fn locked_layers(fixture: &Fixture) -> Vec<Layer> {
+    let snapshots = fixture.history().snapshots.iter();
+    Vec::from_iter(snapshots.filter(|(_, it)| it.lock.is_some()).map(|(layer, _)| *layer))
+}
+
+#[test]
+fn no_ended_lock_returns() {
+    let mut old = with_locks(200);
+    let backup = old.0.clone();
+    let outdated = told(&old, V);
+    let snapshots = Vec::from_iter(locked_layers(&old).into_iter().step_by(3).map(|layer| (V, layer)));
+    old.apply(UnlockSnapshots { snapshots }).unwrap();
+    // The two shortest locks expire.
+    old.apply(AdvanceLockClock { clock_ms: 130_000 }).unwrap();
+    let agreed_ms = 130_000;
+    old.apply(EndLocks { volume: V, agreed_ms }).unwrap();
+    let expected = locked_layers(&old);
+    assert_eq!(expected.len(), 132);
+
+    let current = told(&old, V);
+    for (from, report) in [(&State::default(), &current), (&backup, &current), (&old.0, &outdated)] {
+        let mut new = recovered(from, 10);
+        report_all(&mut new, report);
+        new.apply(finish(&[], &[])).unwrap();
+        assert_eq!(locked_layers(&new), expected);
+        new.apply(holding(1, report)).unwrap();
+        assert_eq!(locked_layers(&new), expected, "after the report of the holder");
+    }
+}
+
+#[test]
+fn a_recovery_keeps_the_wrapping_that_a_rekey_after_the_backup_has_replaced() {
+    let key = |byte| VolumeKey {
+        kek: "k".into(),
+        wrapped: vec![byte],
+    };
+    let mut old = with_locks(0);
+    old.0.volumes.get_mut(&V).unwrap().key = Some(key(1));
+    let backup = old.0.clone();
+    let rekey = RekeyVolume {
+        volume: by_name("v"),
+        old: key(1),
+        new: key(2),
+    };
+    old.apply(rekey).unwrap();
+    let mut new = recovered(&backup, 10);
+    report_all(&mut new, &told(&old, V));
+    new.apply(finish(&[], &[])).unwrap();
+    assert!(new.0.volumes[&V].key == Some(key(2)) && new.0.is_former_key(V, &key(1)));
+}
+
+#[test]
+fn an_operator_accepts_no_loss_of_a_locked_snapshot_and_deletes_no_origin_of_one() {
+    let mut old = with_locks(0);
+    old.apply(principal("eve", 100, &[Role::Operator])).unwrap();
+    let base = old.take(V, "base");
+    old.apply(clone(V, base, "w")).unwrap();
+    old.apply(attach("w", 2, false)).unwrap();
+    let clone_id = old.0.names["w"];
+    let layer = old.take(clone_id, "safe");
+    old.apply(lock(clone_id, layer, 1)).unwrap();
+
+    // No device reports the clone, so the recovery leaves it out.
+    let mut new = recovered(&old.0, 10);
+    report_all(&mut new, &told(&old, V));
+    let eve = caller("eve", 100);
+    for id in [V, clone_id] {
+        assert_eq!(new.send(&eve, finish(&[], &[id])), Err(Code::SnapshotLocked));
+    }
+    assert_eq!(
+        new.send(&eve, RemoveDevice { device: device(1) }),
+        Err(Code::SnapshotLocked)
+    );
+    new.send(&eve, finish(&[], &[])).unwrap();
+    assert!(new.0.volumes.contains_key(&V) && new.0.discovered().contains_key(&clone_id));
+    let force = true;
+    let volume = by_name("v");
+    assert_eq!(
+        new.send(&eve, DeleteVolume { volume, force }),
+        Err(Code::SnapshotLocked)
+    );
+    assert_eq!(
+        new.send(&eve, DeleteSnapshots { force, ..delete(base) }),
+        Err(Code::SnapshotLocked)
+    );
+}
+
+#[test]
+fn a_node_that_a_recovery_knows_only_from_its_certificate_is_not_admitted() {
+    let readmit = || ReadmitPrincipal::of(Fingerprint([7; 32]), Claims::new("n7", &[Role::Node]));
+    let server = Caller {
+        own_roles: Some(cairn_trust::Roles::of(&[Role::Meta])),
+        ..caller("n7", 7)
+    };
+    for from in [State::default(), with_locks(0).0] {
+        let mut new = recovered(&from, 10);
+        new.send(&server, readmit()).unwrap();
+        new.0.recovery.is_active = false;
+        new.apply(RaiseFeatureLevel {
+            level: PROTECTION_LEVEL,
+        })
+        .unwrap();
+        assert!(!new.0.is_admitted(&new.0.principals["n7"]));
+    }
+}
+
 #[test]
 fn the_largest_record_comes_back_from_its_descriptor() {
     let mut old = cluster();
-    lock_many(&mut old, 2 * crate::limits::LOCK_SPANS_MAX as u64);
+    lock_many(&mut old, 64);
     let volume = old.0.volumes.get_mut(&V).unwrap();
     volume.tenant = "t".repeat(crate::limits::TENANT_BYTES_MAX);
     volume.name = format!("{:n<VOLUME_NAME_BYTES_MAX$}", volume.tenant.clone() + "/");

@@ -20,7 +20,7 @@ use crate::sim::actors::hostile::INTRUDER;
 use crate::sim::actors::{Ctx, Output, instance_id_of};
 use crate::sim::msg::{Answer, Msg, Placed, Request};
 use crate::sim::process::Process;
-use crate::sim::twins::judge_admission;
+use crate::sim::twins::{check_registers, judge_admission};
 
 /// The next step for a request that the leader has accepted.
 #[expect(clippy::large_enum_variant, reason = "a step is carried out at once")]
@@ -147,8 +147,15 @@ impl MetaActor {
                         .map(|device| device.node);
                     let heartbeat = node.and_then(|node| self.heartbeats.get(&node));
                     let silence = heartbeat.map(|at| cx.now.saturating_since(*at));
-                    ctx.out
-                        .push(Output::TwinAdmitted(judge_admission(cx.state, register, silence)));
+                    let broken = judge_admission(cx.state, register, silence);
+                    if broken.is_some()
+                        && let Some(admitted) = screening.admitted
+                    {
+                        let state = cx.state.clone();
+                        let logged = self.prepare(ctx, Some(caller), &access, admitted.into())?;
+                        check_registers(state, &logged)?;
+                    }
+                    ctx.out.push(Output::TwinAdmitted(broken));
                     return Ok(Step::Respond(Answer::Recorded));
                 }
                 screening.admitted.expect("no device is withheld").into()

@@ -1,6 +1,7 @@
 //! An object store backed by an S3 bucket.
 
 mod lock;
+mod refusal;
 mod secret;
 mod transport;
 mod versions;
@@ -10,19 +11,19 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use cairn_backup::{Error, ErrorKind, Listing, ObjectStore, Result, async_trait};
+use cairn_backup::{Error, ErrorKind, Listing, Object, ObjectStore, Result, async_trait};
 use http::Method;
 use md5::{Digest as _, Md5};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsAuthorizer, Checksum};
 use object_store::client::HttpService as _;
 use object_store::list::{PaginatedListOptions, PaginatedListResult, PaginatedListStore as _};
 use object_store::path::Path;
-use object_store::{ClientOptions, GetOptions, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
+use object_store::{ClientOptions, GetOptions, ObjectMeta, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
 
 pub(crate) use self::lock::locked_until_unix_ms;
 use self::transport::{AttemptError, Transport};
 use self::versions::OldestVersions;
-use crate::directory::object;
+
 use crate::limits::{FOLDERS_MAX, PAGES_MAX};
 use crate::link::{Link, Transfer};
 use crate::settings::{Address, Settings};
@@ -44,7 +45,9 @@ impl Bucket {
     pub(crate) async fn connect(address: Address, settings: Arc<Settings>, link: Arc<Link>) -> Result<Bucket> {
         let transport = Transport::new(&address, settings.ca_file.as_deref())?;
         let builder = AmazonS3Builder::new()
-            .with_endpoint(&address.endpoint)
+            // With this style, `object_store` takes the endpoint as the bucket's URL and appends nothing to it.
+            .with_virtual_hosted_style_request(true)
+            .with_endpoint(&address.bucket_url)
             .with_region(&address.region)
             .with_bucket_name(&address.bucket)
             .with_credentials(secret::find(settings.secret_file.as_deref(), &address, &transport).await?)
@@ -91,14 +94,10 @@ impl Bucket {
 
     /// Makes one attempt of a signed S3 request that the `object_store` crate does not support.
     async fn send_signed(&self, method: Method, key: &str, query: &[(&str, &str)], body: &str) -> AttemptResult<Bytes> {
-        let Address {
-            endpoint,
-            bucket,
-            region,
-            ..
-        } = &*self.address;
-        let mut url = url::Url::parse(endpoint)?;
-        url.set_path(format!("{bucket}/{key}").trim_end_matches('/'));
+        let Address { bucket_url, region, .. } = &*self.address;
+        let mut url = url::Url::parse(bucket_url)?;
+        let path = format!("{}/{key}", url.path().trim_end_matches('/'));
+        url.set_path(path.trim_end_matches('/'));
         url.query_pairs_mut().extend_pairs(query);
         let mut request = http::Request::builder().method(method).uri(url.as_str());
         if !body.is_empty() {
@@ -161,6 +160,14 @@ impl Bucket {
             format!("{}: the server's object listing {why}", self.settings.url),
         )
         .hint("Use a different bucket type, or a different S3 server.")
+    }
+}
+
+fn object(name: &str, meta: &ObjectMeta) -> Object {
+    Object {
+        name: name.to_string(),
+        length: meta.size,
+        modified_unix_ms: meta.last_modified.timestamp_millis().try_into().unwrap_or(0),
     }
 }
 

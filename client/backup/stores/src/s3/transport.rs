@@ -1,19 +1,20 @@
 //! The HTTP layer beneath the `object_store` crate. It limits the size of each response and preserves the server's
 //! error code. `object_store` discards that code, which makes a missing bucket look like a missing object.
 
+use std::iter;
 use std::path::Path;
-use std::{fmt, iter};
 
 use cairn_backup::{Error, ErrorKind, Result, async_trait};
 use http::StatusCode;
+use object_store::ClientOptions;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
-use object_store::{Certificate, ClientOptions};
-use serde::Deserialize;
+use reqwest::Certificate;
 use tokio_stream::StreamExt as _;
 
-use crate::limits::{MESSAGE_CHARS_MAX, RESPONSE_BYTES_MAX};
+use super::refusal::ErrorResponse;
+use crate::limits::{CONNECT_TIMEOUT, MESSAGE_CHARS_MAX, RESPONSE_BYTES_MAX};
 use crate::settings::Address;
 
 /// HTTP client for S3 requests. Copies made with `clone` share one connection pool.
@@ -26,12 +27,20 @@ impl Transport {
         #[expect(deprecated, reason = "the other provider needs the C library aws-lc")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let is_plain = address.endpoint.starts_with("http:");
-        let options = ClientOptions::new()
-            .with_timeout_disabled()
-            .with_allow_http(is_plain)
-            .with_no_system_certificates(is_plain || ca_file.is_some());
-        let roots = ca_file.map(certificates).transpose()?.into_iter().flatten();
-        let client = ReqwestConnector::default().connect(&roots.fold(options, ClientOptions::with_root_certificate));
+        let builder = reqwest::Client::builder()
+            // A redirect would let the server send requests, with their bodies and session token, to any address that
+            // this host can reach.
+            .redirect(reqwest::redirect::Policy::none())
+            .user_agent("cairn")
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http1_only()
+            .https_only(!is_plain);
+        let client = match ca_file {
+            Some(path) => builder.tls_certs_only(certificates(path)?),
+            None if is_plain => builder.tls_certs_only([]),
+            None => builder,
+        };
+        let client = client.build().map(HttpClient::new);
         client.map(Transport).map_err(|error| {
             Error::new(
                 ErrorKind::Usage,
@@ -103,46 +112,6 @@ fn length_of(range: &str) -> Option<u64> {
         .checked_add(1)
 }
 
-/// An S3 error response, reduced to its status, code and message. The rest is dropped because it may echo the request,
-/// including its session token.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ErrorResponse {
-    #[serde(skip)]
-    status: StatusCode,
-    code: String,
-    message: String,
-}
-
-impl fmt::Display for ErrorResponse {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &*self.code {
-            "" => write!(f, "the server returned HTTP status {}", self.status),
-            code => write!(f, "the server returned {code}: {}", self.message),
-        }
-    }
-}
-
-impl std::error::Error for ErrorResponse {}
-
-impl ErrorResponse {
-    fn classify(&self) -> (ErrorKind, &'static str) {
-        match (&*self.code, self.status.as_u16()) {
-            ("NoSuchBucket", _) => (ErrorKind::StoreMissing, "Check the URL. Cairn does not create buckets."),
-            ("RequestTimeTooSkewed", _) => (ErrorKind::Denied, "Synchronize this host's clock."),
-            ("AuthorizationHeaderMalformed", _) | (_, 301) => (ErrorKind::Usage, "Check the region and the endpoint."),
-            ("ExpiredToken" | "InvalidToken", _) | (_, 401 | 403) => (
-                ErrorKind::Denied,
-                "Check the S3 credentials, their permissions, and this host's clock.",
-            ),
-            ("RequestTimeout" | "IncompleteBody" | "OperationAborted", _) | (_, 408 | 429 | 500 | 502..=504) => {
-                (ErrorKind::Unreachable, "")
-            }
-            _ => (ErrorKind::Failed, "Check the endpoint, and the server's log."),
-        }
-    }
-}
-
 /// Error from a single attempt of an S3 request.
 pub(super) struct AttemptError(Box<dyn std::error::Error + Send + Sync>);
 
@@ -173,7 +142,9 @@ impl AttemptError {
     /// Returns the message of the innermost error. The outer errors only repeat it.
     pub(super) fn cause(&self) -> String {
         let text = self.chain().last().map(ToString::to_string).unwrap_or_default();
-        text.chars().take(MESSAGE_CHARS_MAX).collect()
+        // The text may come from the server, which must not be able to forge log lines or control a terminal.
+        let printable = text.chars().map(|c| if c.is_control() { ' ' } else { c });
+        printable.take(MESSAGE_CHARS_MAX).collect()
     }
 
     fn find<E: std::error::Error + 'static>(&self) -> Option<&E> {

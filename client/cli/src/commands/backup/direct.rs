@@ -7,12 +7,13 @@ use cairn_api::Json;
 use cairn_api::admin::{Job, JobKind, JobState, ListBackupsResponse, ListJobsResponse, StoredBackup};
 use cairn_api::internal::{FinishJobRequest, MoverJob};
 use cairn_backup::{OpenOptions, Progress, SeriesId, Store};
-use cairn_cli::config::{Span, StoreSection};
+use cairn_cli::config::StoreSection;
 use cairn_client::keys::{KekSource, Keks};
+use cairn_mover::Checkpoints;
 use cairn_ops::image::Format;
 use cairn_ops::transfer::{backup, export};
 use cairn_ops::{Failure, FailureKind, Observer as _};
-use cairn_stores::Remote;
+use cairn_stores::{Addressing, CheckedStore, Remote};
 use clap::Args;
 use serde_json::json;
 
@@ -23,6 +24,7 @@ use crate::commands::progress::TerminalProgress;
 use crate::commands::transfer::{format, print_exported};
 use crate::context::command_config;
 use crate::limits::JOB_POLL_INTERVAL;
+use crate::limits::STORE_OUTAGE_BOUND;
 use crate::output;
 
 /// A store that the command line describes.
@@ -32,23 +34,27 @@ pub(crate) struct DirectStoreArgs {
     /// Backup store URL: `s3://BUCKET/PREFIX` or `file:///PATH`
     #[arg(long, conflicts_with = "store")]
     pub(super) url: Option<String>,
-    /// File with the store's key-encryption key [default: the keys in the configuration file]
-    #[arg(long, value_name = "FILE", requires = "url")]
+    /// File with the store's key-encryption key
+    #[arg(long, value_name = "FILE", requires = "url", conflicts_with = "store")]
     key: Option<PathBuf>,
+    /// Name of the store's key-encryption key in the configuration file, instead of --key [default: backup]
+    #[arg(long, value_name = "NAME", requires = "url", conflicts_with = "key")]
+    kek: Option<String>,
     /// S3 endpoint URL [default: AWS]
-    #[arg(long, value_name = "URL", requires = "url")]
+    #[arg(long, value_name = "URL", requires = "url", conflicts_with = "store")]
     endpoint: Option<String>,
     /// S3 region of the bucket [default: us-east-1]
-    #[arg(long, requires = "url")]
+    #[arg(long, requires = "url", conflicts_with = "store")]
     region: Option<String>,
     /// CA certificates for verifying the S3 server [default: the system's CA certificates]
-    #[arg(long, value_name = "FILE", requires = "url")]
+    #[arg(long, value_name = "FILE", requires = "url", conflicts_with = "store")]
     ca_file: Option<PathBuf>,
     /// File with the S3 access key [default: the AWS_… environment variables, or the instance role]
-    #[arg(long, value_name = "FILE", requires = "url")]
+    #[arg(long, value_name = "FILE", requires = "url", conflicts_with = "store")]
     secret_file: Option<PathBuf>,
-    #[arg(skip)]
-    grace: Option<Span>,
+    /// Place of the bucket's name in a request: path, or virtual for the host name [default: depends on the provider]
+    #[arg(long, value_name = "STYLE", requires = "url", conflicts_with = "store")]
+    addressing: Option<Addressing>,
 }
 
 /// Export a backup to an image file; works without a cluster
@@ -93,23 +99,51 @@ impl DirectStoreArgs {
         name: Option<&str>,
         as_of_unix_ms: Option<u64>,
     ) -> Result<OpenStore, Failure> {
+        let (remote, keks) = self.locate(global, name)?;
+        let store = remote
+            .open(
+                &keks,
+                OpenOptions {
+                    id: None,
+                    as_of_unix_ms,
+                },
+            )
+            .await?;
+        remote.set_patience(STORE_OUTAGE_BOUND);
+        Ok(OpenStore { remote, store })
+    }
+
+    /// Opens the backup store at `--url`, and writes back a lost copy of its key or its marker.
+    async fn open_and_repair(&self, global: &Global) -> Result<OpenStore, Failure> {
+        let (remote, keks) = self.locate(global, None)?;
+        let CheckedStore { store, key_damage } = remote.open_and_repair(&keks, None).await?;
+        if let Some(what) = key_damage {
+            output::print_stderr(format!("warning: {what}"));
+        }
+        remote.set_patience(STORE_OUTAGE_BOUND);
+        Ok(OpenStore { remote, store })
+    }
+
+    fn locate(&self, global: &Global, name: Option<&str>) -> Result<(Remote, Keks), Failure> {
         let DirectStoreArgs {
             url,
             key,
+            kek,
             endpoint,
             region,
             ca_file,
             secret_file,
-            grace,
+            addressing,
         } = self.clone();
         let settings = match url {
             Some(url) => StoreSection {
                 url,
+                kek,
                 endpoint,
                 region,
                 ca_file,
                 secret_file,
-                grace,
+                addressing,
                 ..Default::default()
             }
             .settings()?,
@@ -127,17 +161,7 @@ impl DirectStoreArgs {
             Some(path) => Keks::new(move |_| Ok(Some(KekSource::File(path.clone())))),
             None => command_config(global)?.keks(),
         };
-        let remote = Remote::new(settings);
-        let store = remote
-            .open(
-                &keks,
-                OpenOptions {
-                    id: None,
-                    as_of_unix_ms,
-                },
-            )
-            .await?;
-        Ok(OpenStore { remote, store })
+        Ok((Remote::new(settings), keks))
     }
 }
 
@@ -155,7 +179,7 @@ impl OpenStore {
             ),
             None => self.store.catalogs().await?,
         };
-        catalogs.retain(|it| volume.is_none_or(|name| it.owner.name == name));
+        catalogs.retain(|it| volume.is_none_or(|name| it.has_name(name)));
         let url = &self.remote.settings().url;
         Ok(ListBackupsResponse {
             backups: catalogs
@@ -217,6 +241,16 @@ pub(super) async fn export(global: &Global, args: &Export) -> Result<(), Failure
         .direct
         .open(global, args.place.store.as_deref(), args.as_of)
         .await?;
+    let exported = write_image(global, args, &opened).await;
+    let mut report = FinishJobRequest::default();
+    cairn_mover::record_findings(&opened.store, &mut report).await;
+    if let Some(note) = report.result.and_then(|it| it.note) {
+        output::print_stderr(format!("warning: {note}"));
+    }
+    exported
+}
+
+async fn write_image(global: &Global, args: &Export, opened: &OpenStore) -> Result<(), Failure> {
     let found = opened.find(&args.place, &args.backup).await?;
     let source = format!("{}@{}", found.volume, found.name);
     let catalog = opened.store.catalog(series(&found.series)?.into()).await?;
@@ -258,7 +292,7 @@ pub(super) async fn export(global: &Global, args: &Export) -> Result<(), Failure
 }
 
 pub(super) async fn verify(global: &Global, args: &Verify) -> Result<(), Failure> {
-    let opened = args.direct.open(global, None, None).await?;
+    let opened = args.direct.open_and_repair(global).await?;
     let mut job = Job {
         kind: JobKind::Verify.into(),
         ..Default::default()
@@ -278,6 +312,7 @@ pub(super) async fn verify(global: &Global, args: &Verify) -> Result<(), Failure
         ..Default::default()
     };
     let progress = Progress::default();
+    let checkpoints = Checkpoints::default();
     let mut report = FinishJobRequest::default();
     let shown = async {
         let mut meter = TerminalProgress.progress("verifying", None);
@@ -287,20 +322,29 @@ pub(super) async fn verify(global: &Global, args: &Verify) -> Result<(), Failure
         }
     };
     let verdict = tokio::select! {
-        verdict = cairn_mover::verify(&opened.store, &order, &[], &progress, &mut report) => verdict,
+        verdict = cairn_mover::verify(&opened.store, &order, &[], &progress, &checkpoints, &mut report) => verdict,
         never = shown => never,
     };
     opened.report(global.json, job, report, verdict)
 }
 
 pub(super) async fn sweep(global: &Global, args: &Sweep) -> Result<(), Failure> {
-    let direct = DirectStoreArgs {
-        grace: args.grace,
-        ..args.direct.clone()
+    let opened = args.direct.open_and_repair(global).await?;
+    let order = MoverJob {
+        grace_ms: args.grace.map(|grace| grace.as_ms()),
+        ..Default::default()
     };
-    let opened = direct.open(global, None, None).await?;
     let mut report = FinishJobRequest::default();
-    let verdict = cairn_mover::sweep(&opened.store, &opened.remote, &MoverJob::default(), &[], &mut report).await;
+    let verdict = cairn_mover::sweep(
+        &opened.store,
+        &opened.remote,
+        None,
+        &order,
+        &[],
+        &Checkpoints::default(),
+        &mut report,
+    )
+    .await;
     opened.report(
         global.json,
         Job {

@@ -74,6 +74,9 @@ fn details(job: &Job) -> String {
     match (&job.failure, &job.result, &job.progress) {
         (Some(failure), ..) => format!("{}: {}", failure.code, failure.message),
         (_, Some(result), _) => format!("{}  {}", ByteSize(result.store_bytes), result.note()),
+        (.., Some(it)) if it.retry_reason.is_some() => {
+            format!("on mover {}: retrying: {}", job.mover(), it.retry_reason())
+        }
         (.., Some(it)) if it.total_bytes > 0 => {
             let left = it
                 .seconds_left
@@ -118,8 +121,8 @@ async fn look_up(meta: &MetaClient, ids: Vec<u64>) -> Result<Vec<Job>, Failure> 
 /// Waits for all `jobs` to finish (unless `--no-wait` is given) and prints their results. If any job failed, returns
 /// the error of the first such job.
 pub(super) async fn follow(meta: &MetaClient, json: bool, mut jobs: Vec<Job>, wait: &WaitArgs) -> Result<(), Failure> {
+    wait_for(meta, &mut jobs, wait).await?;
     if !wait.no_wait {
-        watch(&meta.clone().with_deadline(JOB_WATCH_DEADLINE), &mut jobs).await?;
         for job in jobs
             .iter()
             .filter(|job| job.state() == JobState::Done && job.target.is_some())
@@ -135,6 +138,14 @@ pub(super) async fn follow(meta: &MetaClient, json: bool, mut jobs: Vec<Job>, wa
     let first = failures.next();
     failures.filter(|_| !json).for_each(output::print_stderr);
     first.map_or(Ok(()), Err)
+}
+
+/// Waits for all `jobs` to finish, unless `--no-wait` is given, and updates them.
+pub(super) async fn wait_for(meta: &MetaClient, jobs: &mut [Job], wait: &WaitArgs) -> Result<(), Failure> {
+    match wait.no_wait {
+        true => Ok(()),
+        false => watch(&meta.clone().with_deadline(JOB_WATCH_DEADLINE), jobs).await,
+    }
 }
 
 fn failure(job: &Job) -> Option<Failure> {
@@ -155,6 +166,7 @@ fn failure(job: &Job) -> Option<Failure> {
 
 async fn watch(meta: &MetaClient, jobs: &mut [Job]) -> Result<(), Failure> {
     let mut shown = None;
+    let mut retry_reason = None;
     let mut meter: Meter = Box::new(());
     let mut since = Some(Instant::now());
     loop {
@@ -177,6 +189,12 @@ async fn watch(meta: &MetaClient, jobs: &mut [Job]) -> Result<(), Failure> {
             }
         }
         meter.set_position(progress.done_bytes);
+        if retry_reason != progress.retry_reason {
+            retry_reason = progress.retry_reason;
+            if let Some(reason) = &retry_reason {
+                output::print_stderr(format!("job {} will continue after this error: {reason}", job.id));
+            }
+        }
         if job.waits_for.is_some() && since.take_if(|it| it.elapsed() >= JOB_QUIET_BOUND).is_some() {
             output::print_stderr(format!(
                 "job {} is waiting for {}. Ctrl-C stops watching, but does not cancel the job",

@@ -2,14 +2,16 @@
 
 mod direct;
 mod jobs;
+mod restore_all;
+mod sets;
 mod text;
 
 use std::time::Instant;
 
 use cairn_api::admin::*;
-use cairn_api::{ClientError, Json, MetaClient};
+use cairn_api::{ClientError, Code, Json, MetaClient};
 use cairn_ops::snapshots::request_id;
-use cairn_ops::volumes::failed;
+use cairn_ops::volumes::{failed, retry_while_in_use};
 use cairn_ops::{Failure, FailureKind};
 use clap::{Args, Subcommand};
 use jobs::WaitArgs;
@@ -33,7 +35,7 @@ pub(crate) enum BackupCommand {
     Delete(Delete),
     Sweep(Sweep),
     Jobs(jobs::Jobs),
-    /// Cancel a job; a cancelled restore leaves no volume behind
+    /// Cancel a job; a cancelled restore leaves no volume behind, and no change in an existing one
     #[command(after_help = "Example:\n  cairn backup cancel 7")]
     Cancel {
         /// Job ID, as shown by `cairn backup jobs`
@@ -62,6 +64,9 @@ pub(crate) struct Create {
     /// Freeze the guests' file systems while the snapshot is taken, using libvirt and the guest agent
     #[arg(long)]
     freeze: bool,
+    /// First take the volume's backup series back from a restored volume that has taken it over, as in a drill
+    #[arg(long)]
+    take_back: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -92,29 +97,57 @@ pub(crate) struct List {
     direct: direct::DirectStoreArgs,
 }
 
-/// Restore a backup to a new volume
+/// Restore a backup to a new volume, or into an existing one
 #[derive(Args, Debug)]
 #[command(after_help = "\
-A restore never overwrites an existing volume. The new volume is named NAME.restoring until the restore is complete.
+A new volume is named NAME.restoring until the restore is complete. Only --in-place overwrites an existing volume.
 
 Example:
   cairn backup restore demo@latest demo2
-  cairn backup restore db@20261224T180000Z db --store s3 --take-over")]
+  cairn backup restore demo@latest demo --in-place
+  cairn backup restore db@20261224T180000Z db --store s3 --take-over
+  cairn backup restore web@latest --set --suffix -test
+  cairn backup restore --all --store s3 --take-over")]
 pub(crate) struct Restore {
     /// Backup to restore: VOLUME@NAME or VOLUME@latest
-    #[arg(value_parser = BackupName::parse_full)]
-    backup: BackupName,
+    #[arg(value_parser = BackupName::parse_full, required_unless_present = "all")]
+    backup: Option<BackupName>,
     /// Name of the new volume. Without a `TENANT/` prefix, it belongs to the original volume's tenant
-    name: String,
+    #[arg(required_unless_present_any = ["all", "set"])]
+    name: Option<String>,
+    #[command(flatten)]
+    sets: sets::SetArgs,
+    /// Restore the newest backup of every volume that this cluster lacks, under its old name and with its settings
+    #[arg(long, conflicts_with_all = ["backup", "name", "series"])]
+    all: bool,
+    /// With --all: restore the volumes of this cluster; required if the store has backups of several
+    #[arg(long, value_name = "ID", conflicts_with = "backup")]
+    cluster: Option<String>,
+    /// With --all: leave out this volume; can be repeated
+    #[arg(long, value_name = "VOLUME", conflicts_with = "backup")]
+    exclude: Vec<String>,
+    /// With --all: restore no labels, limits and schedules, as in a drill
+    #[arg(long, conflicts_with_all = ["backup", "take_over", "settings"])]
+    no_settings: bool,
+    /// Give the new volume the labels, description, limits and schedules of the original
+    #[arg(long)]
+    settings: bool,
+    /// Do not prompt for confirmation
+    #[arg(long, short)]
+    yes: bool,
     #[command(flatten)]
     place: LocationArgs,
-    /// Continue the original volume's backup series with the new volume. Further backups of the original volume to this
-    /// store will fail
+    /// Replace the original volume: get its settings, and continue its backup series. Further backups of the original
+    /// to this store fail, until it takes the series back
     #[arg(long, conflicts_with = "as_of")]
     take_over: bool,
     /// Read the store as it was at this time: a timestamp such as 2026-12-24T18:00:00Z, or 2d for two days ago
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     as_of: Option<u64>,
+    /// Overwrite the existing volume NAME, which must not be in use. It keeps its settings, and its current contents
+    /// are kept as a snapshot for one day
+    #[arg(long, conflicts_with_all = ["take_over", "profile", "settings", "all"])]
+    in_place: bool,
     /// Do not encrypt the new volume, even if the original volume was encrypted
     #[arg(long, conflicts_with = "kek")]
     decrypt: bool,
@@ -148,13 +181,15 @@ pub(crate) struct Verify {
     direct: direct::DirectStoreArgs,
 }
 
-/// Delete a backup; other backups are not affected
+/// Delete a backup, or all backups of a volume; other backups are not affected
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  cairn backup delete demo@20261224T180000Z")]
+#[command(after_help = "Example:\n  cairn backup delete demo@20261224T180000Z\n  cairn backup delete demo --all")]
 pub(crate) struct Delete {
-    /// Backup to delete, as VOLUME@NAME
-    #[arg(value_parser = BackupName::parse_full)]
+    /// Backup to delete, as VOLUME@NAME; with --all, just VOLUME
     backup: BackupName,
+    /// Delete all backups of the volume in the store
+    #[arg(long)]
+    all: bool,
     #[command(flatten)]
     place: LocationArgs,
     /// Do not prompt for confirmation
@@ -166,15 +201,16 @@ pub(crate) struct Delete {
 
 /// Delete store objects that no backup references (also runs automatically once a day)
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  cairn backup sweep --store local")]
+#[command(after_help = "Example:\n  cairn backup sweep --store local\n  cairn backup sweep --store local --grace 0s")]
 pub(crate) struct Sweep {
     /// Backup store name; required if there is more than one
     #[arg(long)]
     store: Option<String>,
     #[command(flatten)]
     wait: WaitArgs,
-    /// With --url: grace period before the objects of a deleted backup are removed [default: 3d]
-    #[arg(long, value_name = "TIME", requires = "url")]
+    /// Keep the objects of deleted and unfinished backups only for this time; 0s frees all their space now [default:
+    /// the store's `grace`, or 3d]
+    #[arg(long, value_name = "TIME")]
     grace: Option<cairn_cli::config::Span>,
     #[command(flatten)]
     direct: direct::DirectStoreArgs,
@@ -196,13 +232,16 @@ fn run_via_cluster(global: &Global, command: &BackupCommand) -> Result<(), Failu
     block_on(async {
         let (queued, wait) = match command {
             BackupCommand::Create(args) => (create(meta, args).await?, &args.wait),
+            BackupCommand::Restore(args) if args.all => return restore_all::run(meta, json, args).await,
+            BackupCommand::Restore(args) if args.sets.set => return sets::run(meta, json, args).await,
             BackupCommand::Restore(args) => (vec![restore(meta, args).await?], &args.wait),
             BackupCommand::Verify(args) => (vec![verify(meta, args).await?], &args.wait),
             BackupCommand::Delete(args) => (vec![delete(meta, args).await?], &args.wait),
             BackupCommand::Sweep(args) => {
                 let store = args.store.clone().unwrap_or_default();
                 let id = request_id();
-                let job = meta.sweep_store(SweepStoreRequest { store, id }).await;
+                let grace_ms = args.grace.map(|grace| grace.as_ms());
+                let job = meta.sweep_store(SweepStoreRequest { store, id, grace_ms }).await;
                 (
                     vec![job.map_err(map_error(meta, "delete unreferenced objects from the backup store"))?],
                     &args.wait,
@@ -244,6 +283,7 @@ async fn create(meta: &MetaClient, args: &Create) -> Result<Vec<Job>, Failure> {
         id: request_id(),
         full: args.full,
         freeze: args.freeze,
+        take_back: args.take_back,
     };
     let began = Instant::now();
     let mut said = String::new();
@@ -271,18 +311,25 @@ async fn list(
     volume: &str,
     as_of_unix_ms: Option<u64>,
 ) -> Result<ListBackupsResponse, Failure> {
+    let request = ListBackupsRequest {
+        store: place.store.clone().unwrap_or_default(),
+        volume: volume.to_string(),
+        series: place.series.clone().unwrap_or_default(),
+        as_of_unix_ms,
+        ..Default::default()
+    };
+    list_pages(meta, request).await
+}
+
+async fn list_pages(meta: &MetaClient, request: ListBackupsRequest) -> Result<ListBackupsResponse, Failure> {
     let mut all = ListBackupsResponse::default();
     let mut next = Some(String::new());
     while let Some(after) = next {
-        let request = ListBackupsRequest {
-            store: place.store.clone().unwrap_or_default(),
-            volume: volume.to_string(),
-            series: place.series.clone().unwrap_or_default(),
-            after,
-            as_of_unix_ms,
-        };
         let page = with_store_deadline(meta)
-            .list_backups(request)
+            .list_backups(ListBackupsRequest {
+                after,
+                ..request.clone()
+            })
             .await
             .map_err(map_error(meta, "list the backups"))?;
         all.backups.extend(page.backups);
@@ -298,30 +345,64 @@ async fn find(
     wanted: &BackupName,
     as_of: Option<u64>,
 ) -> Result<BackupSelector, Failure> {
-    let StoredBackup {
-        store, series, name, ..
-    } = pick(&list(meta, place, &wanted.volume, as_of).await?, wanted)?.clone();
-    Ok(BackupSelector { store, series, name })
+    pick(&list(meta, place, &wanted.volume, as_of).await?, wanted).map(selector_of)
+}
+
+fn selector_of(backup: &StoredBackup) -> BackupSelector {
+    BackupSelector {
+        store: backup.store.clone(),
+        series: backup.series.clone(),
+        name: backup.name.clone(),
+    }
 }
 
 async fn restore(meta: &MetaClient, args: &Restore) -> Result<Job, Failure> {
-    let request = RestoreBackupRequest {
-        backup: Some(find(meta, &args.place, &args.backup, args.as_of).await?),
-        name: args.name.clone(),
+    let (wanted, name) = args
+        .backup
+        .as_ref()
+        .zip(args.name.as_ref())
+        .expect("both are required without --all and --set");
+    queue_restore(meta, args, find(meta, &args.place, wanted, args.as_of).await?, name).await
+}
+
+/// Queues the restore of `backup` to the volume `name`. Prompts for confirmation if a take-over may stop the backups of
+/// another volume.
+async fn queue_restore(meta: &MetaClient, args: &Restore, backup: BackupSelector, name: &str) -> Result<Job, Failure> {
+    let client = with_store_deadline(meta);
+    let mut request = restore_request(args, backup, name);
+    // The restore of a set prompts once for all of its volumes.
+    if args.in_place && !args.sets.set {
+        let prompt = format!("Overwrite volume {name}? The current contents will be kept as a snapshot for one day.");
+        output::confirm(&prompt, args.yes)?;
+    }
+    let mut response = retry_while_in_use(async || client.restore_backup(request.clone()).await).await;
+    if let Err(error) = &response
+        && error.code == Code::SeriesInUse
+    {
+        output::confirm(&format!("{}. Take the backups over?", error.message), args.yes)?;
+        request.force = true;
+        response = client.restore_backup(request).await;
+    }
+    response.map_err(map_error(meta, "restore the backup"))
+}
+
+fn restore_request(args: &Restore, backup: BackupSelector, name: &str) -> RestoreBackupRequest {
+    RestoreBackupRequest {
+        backup: Some(backup),
+        name: name.to_string(),
         options: Some(RestoreOptions {
             take_over: args.take_over,
             as_of_unix_ms: args.as_of,
             decrypt: args.decrypt,
             skip_damaged: args.skip_damaged,
+            in_place: args.in_place,
             kek: args.kek.clone(),
             profile: args.profile.clone(),
+            settings: args.settings || (args.all && !args.no_settings),
         }),
         id: request_id(),
-    };
-    with_store_deadline(meta)
-        .restore_backup(request)
-        .await
-        .map_err(map_error(meta, "restore the backup"))
+        force: args.yes,
+    }
 }
 
 async fn verify(meta: &MetaClient, args: &Verify) -> Result<Job, Failure> {
@@ -348,15 +429,36 @@ async fn verify(meta: &MetaClient, args: &Verify) -> Result<Job, Failure> {
 }
 
 async fn delete(meta: &MetaClient, args: &Delete) -> Result<Job, Failure> {
-    let backup = find(meta, &args.place, &args.backup, None).await?;
-    let prompt = format!(
-        "Delete backup {}@{} in store {}?",
-        args.backup.volume, backup.name, backup.store
-    );
-    output::confirm(&prompt, args.yes)?;
+    let volume = &args.backup.volume;
+    if args.all == args.backup.name.is_some() {
+        return Err(Failure::usage(format!(
+            "specify one backup as {volume}@NAME, or all backups as `{volume} --all`"
+        )));
+    }
+    let listed = list(meta, &args.place, volume, None).await?;
+    let found = pick(&listed, &args.backup)?;
+    let mut backup = selector_of(found);
+    let mut subject = format!("backup {volume}@{}", found.name);
+    if args.all {
+        if found.volume != *volume {
+            let message = format!("volume `{}` has taken over the backups of `{volume}`", found.volume);
+            return Err(Failure::new(FailureKind::Refused, message).hint(format!(
+                "To delete the backups of both, run `cairn backup delete {} --all --series {}`.",
+                found.volume, found.series
+            )));
+        }
+        let count = listed.backups.iter().filter(|it| it.series == found.series).count();
+        subject = format!("ALL backups of `{volume}` ({count})");
+        backup.name.clear();
+    }
+    if found.cluster_id != meta.identity().cluster().to_string() {
+        subject += &format!(" of ANOTHER cluster ({})", found.cluster_id);
+    }
+    output::confirm(&format!("Delete {subject} in store {}?", found.store), args.yes)?;
     let request = DeleteBackupRequest {
         backup: Some(backup),
         id: request_id(),
+        all: args.all,
     };
     with_store_deadline(meta)
         .delete_backup(request)

@@ -70,11 +70,9 @@ pub(super) fn pick<'a>(all: &'a ListBackupsResponse, wanted: &BackupName) -> Res
     let volume = &wanted.volume;
     let name = wanted.name.as_deref().unwrap_or(LATEST);
     let mut series = BTreeMap::new();
-    for backup in all
-        .backups
-        .iter()
-        .filter(|it| it.volume == *volume && [LATEST, &it.name].contains(&name))
-    {
+    let has_volume = |it: &&StoredBackup| it.volume == *volume || it.made_as() == volume;
+    let matches = all.backups.iter().filter(has_volume);
+    for backup in matches.clone().filter(|it| [LATEST, &it.name].contains(&name)) {
         series.entry(&backup.series).or_insert((backup, backup)).1 = backup;
     }
     match Vec::from_iter(series.into_values())[..] {
@@ -92,6 +90,18 @@ pub(super) fn pick<'a>(all: &'a ListBackupsResponse, wanted: &BackupName) -> Res
             Err(Failure::new(FailureKind::Damaged, message).hint(hint))
         }
         [(_, last)] => {
+            let mut own = matches.filter(|it| !it.foreign && it.series == last.series);
+            if let Some(own) = own
+                .next_back()
+                .filter(|_| last.foreign && wanted.name.as_deref() == Some(LATEST))
+            {
+                let message =
+                    format!("the latest backup of `{volume}` is from another cluster, which has taken over its series");
+                return Err(Failure::usage(message).hint(format!(
+                    "Specify {volume}@{} for the latest backup of this cluster, or {volume}@{} for the other.",
+                    own.name, last.name
+                )));
+            }
             all.unreadable.iter().for_each(|why| {
                 output::print_stderr(format!("warning: the backup series of one volume can't be read: {why}"))
             });
@@ -118,7 +128,7 @@ pub(super) fn pick<'a>(all: &'a ListBackupsResponse, wanted: &BackupName) -> Res
     }
 }
 
-fn unreadable_error(all: &ListBackupsResponse) -> Option<Failure> {
+pub(super) fn unreadable_error(all: &ListBackupsResponse) -> Option<Failure> {
     let message = format!(
         "{} backup series can't be read: {}",
         all.unreadable.len(),
@@ -143,7 +153,7 @@ pub(super) fn print_list(json: bool, all: &ListBackupsResponse) -> Result<(), Fa
 fn table(backups: &[StoredBackup]) -> String {
     let mut series = BTreeMap::<&str, BTreeSet<&str>>::new();
     for backup in backups {
-        series.entry(&backup.volume).or_default().insert(&backup.series);
+        series.entry(backup.made_as()).or_default().insert(&backup.series);
     }
     let mut sorted = Vec::from_iter(backups);
     sorted.sort_by_key(|&it| &it.volume);
@@ -152,13 +162,18 @@ fn table(backups: &[StoredBackup]) -> String {
         let notes = [
             it.damaged.then(|| "damaged".to_string()),
             (it.lost_bytes > 0).then(|| format!("{} lost", ByteSize(it.lost_bytes))),
+            it.set.as_ref().map(|name| format!("set {name}")),
             it.consistency_group_id
                 .as_ref()
+                .filter(|_| it.set.is_none())
                 .map(|id| format!("consistency group {id:.8}")),
-            (series[it.volume.as_str()].len() > 1).then(|| format!("series {}", it.series)),
+            (it.made_as() != it.volume).then(|| format!("taken over by {}", it.volume)),
+            it.foreign
+                .then(|| format!("cluster {:.8}", it.former_cluster_id.as_ref().unwrap_or(&it.cluster_id))),
+            (series[it.made_as()].len() > 1).then(|| format!("series {}", it.series)),
         ];
         table.row([
-            format!("{}@{}", it.volume, it.name),
+            format!("{}@{}", it.made_as(), it.name),
             utc(it.taken_unix_ms),
             ByteSize(it.size_bytes).to_string(),
             ByteSize(it.data_bytes).to_string(),
@@ -197,10 +212,12 @@ pub(super) fn outcome(job: &Job) -> String {
         }
         JobKind::Restore => format!("restored {what}: downloaded {remote}, wrote {local}"),
         JobKind::Delete => {
-            format!("deleted backup {what} in store {store}; its space is freed by a later `cairn backup sweep`")
+            let count = job.backup.as_ref().map_or("all backups of", |_| "backup");
+            format!("deleted {count} {what} in store {store}; the space is freed by a later `cairn backup sweep`")
         }
         JobKind::Verify => format!("verified {what} in store {store}: read {remote}"),
         JobKind::Sweep => format!("swept store {store}: deleted {remote} of unreferenced objects"),
+        JobKind::Expire => format!("deleted the expired backups of {what} in store {store}"),
         JobKind::Unspecified => format!("job {id} finished"),
     };
     [&line]

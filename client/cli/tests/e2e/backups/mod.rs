@@ -1,7 +1,9 @@
 //! What the guide says of snapshots and backups, typed into a shell. `qemu-img` judges all content.
 
+mod foreign_images;
 mod hazards;
 mod images;
+mod schedules;
 mod stories;
 
 use std::path::{Path, PathBuf};

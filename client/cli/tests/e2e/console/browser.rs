@@ -137,6 +137,28 @@ impl Browser {
         self.on("//main//button", "click", json!({}));
     }
 
+    /// Empties a field of the form.
+    #[track_caller]
+    pub(super) fn clear(&self, name: &str) {
+        self.on(&format!("//input[@name='{name}']"), "clear", json!({}));
+    }
+
+    /// Clicks a checkbox of the form.
+    #[track_caller]
+    pub(super) fn toggle(&self, name: &str) {
+        self.on(&format!("//input[@name='{name}']"), "click", json!({}));
+    }
+
+    /// Clicks the link with this text in the first table row that contains `row`.
+    #[track_caller]
+    pub(super) fn click_in_row(&self, row: &str, label: &str) {
+        self.on(
+            &format!("//tr[contains(., '{row}')]//a[text()='{label}']"),
+            "click",
+            json!({}),
+        );
+    }
+
     /// Presses keys, wherever the focus is.
     pub(super) fn press(&self, keys: &str) {
         let strokes = keys

@@ -1,5 +1,6 @@
 //! The console, in Chromium and with curl.
 
+mod backups;
 mod browser;
 mod refusals;
 mod size;

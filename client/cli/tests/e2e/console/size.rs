@@ -62,7 +62,7 @@ fn no_page_is_above_500_kib_with_10_000_volumes() {
     let pages = format!(
         " problems problem?code=volumes-degraded volumes volumes?sort=use volumes?sort=iops volumes?sort=latency \
          volumes?q=99 volume?name={} trash devices node?name=node-1 device?name={} exports tenants events guide \
-         do?what=drain-node&on=node-1",
+         backups schedules do?what=drain-node&on=node-1",
         name(1),
         devices["devices"][0]["uuid"].as_str().unwrap()
     );

@@ -34,7 +34,7 @@ fn an_operator_works_and_follows_faults_in_a_browser() {
 }
 
 #[track_caller]
-fn act(browser: &Browser, button: &str, fields: &[(&str, &str)], command: &str) {
+pub(super) fn act(browser: &Browser, button: &str, fields: &[(&str, &str)], command: &str) {
     browser.click(button);
     browser.submit(fields);
     browser.sees(".banners", &format!("Done: cairn {command}"));

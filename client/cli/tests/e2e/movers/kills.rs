@@ -18,7 +18,7 @@ use crate::support::{cairn, cluster_dir};
 
 const BOUND: Duration = Duration::from_secs(180);
 const DATA: usize = 2 * MIB;
-/// At this rate one pack passes, and the next request waits for two minutes.
+/// At this rate one pack passes, and the next one waits for two minutes. Small requests overtake it.
 const CRAWL: &str = "16KiB";
 /// It has only the store `new`, which gets the backups.
 const SAVER: Part = Part::Mover(1);
@@ -101,6 +101,13 @@ fn await_idle(cluster: &Cluster, mover: Part) {
     );
 }
 
+/// Returns whether a backup has committed anything to the store `new`.
+fn has_catalog(cluster: &Cluster) -> bool {
+    let folders = cluster.dir().join("new").read_dir().unwrap().flatten();
+    let mut logged = folders.flat_map(|series| series.path().join("log").read_dir().into_iter().flatten().flatten());
+    logged.any(|entry| entry.file_name().to_string_lossy().ends_with(".catalog"))
+}
+
 fn start_jobs(cluster: &mut Cluster, rate: &str) {
     start_mover(cluster, SAVER, rate);
     start_mover(cluster, RESTORER, rate);
@@ -114,6 +121,7 @@ fn start_jobs(cluster: &mut Cluster, rate: &str) {
         let moved = || scrape::sum(&cluster.metrics(mover), &format!("cairn_mover_{way}_bytes_total"), "");
         assert!(wait_until(BOUND, || moved() > DATA as f64), "{mover}");
     }
+    assert!(wait_until(BOUND, || has_catalog(cluster)), "the first half is saved");
     await_jobs(cluster, "half done", |job| {
         job["progress"]["total_bytes"].as_u64() > Some(0)
     });
@@ -160,7 +168,7 @@ fn jobs_outlive_movers_leaders_and_nodes() {
     cluster.stop(SPARE, BOUND).unwrap();
 
     for number in 0..std::env::var("CAIRN_MOVER_ROUNDS").map_or(1, |it| it.parse().unwrap()) {
-        vm.write(number * 4096, 4096);
+        vm.write(0, DATA);
         vm.write(DATA, DATA);
         strike(cluster, number);
         run_job(cluster, "backup sweep --store new");
@@ -179,6 +187,7 @@ fn jobs_outlive_movers_leaders_and_nodes() {
         cluster.stop(SPARE, BOUND).unwrap();
     }
     vm.write(0, DATA);
+    vm.write(DATA, DATA);
     cancel(cluster);
     assert_eq!(ask(cluster, "volume list")["volumes"].as_array().unwrap().len(), 2);
 }

@@ -1,6 +1,10 @@
 //! Backups and restores by real movers. A copy in memory says what each restore must give, byte for byte.
 
+mod in_place;
 mod kills;
+mod replacements;
+mod resume;
+mod shares;
 mod stories;
 
 use std::path::{Path, PathBuf};

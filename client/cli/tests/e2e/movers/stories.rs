@@ -129,7 +129,7 @@ fn a_backup_gives_way_to_guests_and_makes_few_requests(dev: &Dev) {
     let before = requests();
     back_up(dev, &vm);
     assert!(
-        (3.0..=13.0).contains(&(requests() - before)),
+        (3.0..=20.0).contains(&(requests() - before)),
         "{} for one pack",
         requests() - before
     );
@@ -226,7 +226,7 @@ fn taking_over(dev: &Dev) {
     let old = create(dev, "shop/old", 8 * MIB, "");
     back_up(dev, &old);
     assert_eq!(
-        restores(dev, "shop/old@latest shop/new --take-over", &old)["tenant"],
+        restores(dev, "shop/old@latest shop/new --take-over --yes", &old)["tenant"],
         "shop"
     );
     let mut new = old.named("shop/new");

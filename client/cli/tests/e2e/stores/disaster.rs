@@ -80,7 +80,7 @@ fn a_database_survives_its_cluster() {
         sh.json("backup list --store s3")["backups"].as_array().unwrap().len(),
         3
     );
-    sh.ok("cairn backup restore db@latest db --store s3 --take-over");
+    sh.ok("cairn backup restore db@latest db --store s3 --take-over --yes");
     let rows = rows.to_string();
     let checked = Guest::new()
         .unwrap()

@@ -1,9 +1,15 @@
 //! Stores of backups: directories, and real S3 servers.
 
+mod adding;
+mod attacker;
 mod direct;
 mod disaster;
+mod each_object;
+mod full;
+mod integrity;
 mod objects;
 mod refusals;
+mod untrusted;
 
 use cairn_testkit::dev::{Dev, DevOptions};
 

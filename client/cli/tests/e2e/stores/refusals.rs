@@ -58,6 +58,10 @@ fn after_a_rekey_only_the_new_key_opens_the_store() {
         "{LIST}; cairn key create next.kek; cairn store rekey nas --kek vault --yes"
     ));
     sh.fails(LIST, 6, "vault");
+    // The host has the key `vault`, but the store may not choose it.
+    sh.fails("cairn store rekey nas --kek next --yes", 6, "Set the store's `kek`");
+    sh.ok(&LIST.replace("--key backup.kek", "--kek vault"));
+    sh.ok("echo \"kek = 'vault'\" >>cairn.toml");
     assert_eq!(sh.json("store rekey nas --kek next --yes")["old_keks"][0], "vault");
     sh.fails(LIST, 6, "next");
     sh.ok(&LIST.replace("backup.kek", "next.kek"));

@@ -71,10 +71,15 @@ pub(super) async fn list_backups(call: Call, request: ListBackupsRequest) -> Res
     // Rule BK14.
     let reaches = |volume: &str| access.permits(Rpc::ListBackups, tenant_of(volume), false);
     response.backups.retain(|it| reaches(&it.volume));
-    response
-        .backups
-        .iter_mut()
-        .for_each(|it| it.store.clone_from(&query.store));
+    let here = call.calls.identity().cluster().to_string();
+    for backup in &mut response.backups {
+        backup.store.clone_from(&query.store);
+        backup.foreign = *backup.former_cluster_id.as_ref().unwrap_or(&backup.cluster_id) != here;
+        backup.former_volume.take_if(|name| !reaches(name));
+        if let Some(settings) = &mut backup.settings {
+            settings.cluster_schedules.retain(|_| reaches(""));
+        }
+    }
     response.damage.retain(|_| reaches(""));
     Ok(ListBackupsResponse {
         backups: response.backups,
@@ -113,12 +118,12 @@ pub(super) async fn find(
 }
 
 pub(super) async fn list_stores(call: Call, _: ListStoresRequest) -> Result<Stores, Status> {
-    call.read(|cluster, _| cluster.check_leader().map(|()| stores(cluster)))
+    call.read(|cluster, access| cluster.check_leader().map(|()| stores(cluster, access)))
         .await
 }
 
 pub(super) async fn forget_store(call: Call, request: ForgetStoreRequest) -> Result<Stores, Status> {
     let forget = command::ForgetStore { name: request.name };
-    call.propose(|_, _| Ok(forget.into()), |_, cluster| stores(cluster))
-        .await
+    call.propose(|_, _| Ok(forget.into()), |_, _| ()).await?;
+    list_stores(call, ListStoresRequest {}).await
 }

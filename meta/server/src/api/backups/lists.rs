@@ -10,6 +10,7 @@ use cairn_meta::limits::{JOB_PAGE_MAX, PAGE_MAX, VOLUMES_AT_ONCE_MAX};
 use cairn_meta::queries::backups::{to_failure, to_jobs};
 use cairn_meta::state::access::Rpc;
 use cairn_meta::state::backups::{self, METADATA_ID, tenant_of};
+use cairn_meta::state::schedules::upkeep::UpkeepTask;
 use cairn_proto::ids::VolumeId;
 use tonic::Status;
 
@@ -80,6 +81,8 @@ pub(super) async fn list_series(mut call: Call, mut request: ListSeriesRequest) 
                     volume: name.clone(),
                     store: store.to_string(),
                     id: non_empty(&series.id),
+                    verified_unix_ms: state.upkeep().done.get(&UpkeepTask::verification(id, store)).copied(),
+                    stored_bytes: state.store_usage().of_series(store, &series.id),
                     backup: series.last.as_ref().map(|it| it.backup.clone()),
                     taken_unix_ms: series.last.as_ref().map(|it| it.time_ms),
                     current: series.last.as_ref().is_some_and(|it| it.is_current(volume)),

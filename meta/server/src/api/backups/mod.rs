@@ -1,7 +1,9 @@
 //! The gRPC service `Backups`. This file has the handlers that create and cancel backup jobs.
 
 mod catalog;
+mod in_place;
 pub(super) mod lists;
+mod owners;
 
 use cairn_api::Code;
 use cairn_api::admin::*;
@@ -12,7 +14,7 @@ use cairn_meta::leader::snapshot_jobs::JobRequest;
 use cairn_meta::limits::VOLUMES_AT_ONCE_MAX;
 use cairn_meta::queries;
 use cairn_meta::queries::backups::to_jobs;
-use cairn_meta::state::backups::{JobKind, JobSpec, RestoreOptions, snapshot_name, tenant_of};
+use cairn_meta::state::backups::{JobKind, JobSpec, RestoreOptions, SETTINGS_LEVEL, snapshot_name, tenant_of};
 use cairn_meta::state::command::VolumeRef;
 use cairn_meta::state::history::{RequestId, SnapshotOptions};
 use cairn_meta::state::tenants::QuotaUsage;
@@ -51,6 +53,8 @@ struct BackupRequestSpec {
     /// Volumes to snapshot for the jobs. Empty if no snapshot is needed.
     volumes: Vec<VolumeRef>,
     freeze: bool,
+    /// For a restore in place: the volume to overwrite, and the size in bytes of the volume in the backup.
+    overwrite: Option<(VolumeId, u64)>,
 }
 
 impl From<JobSpec> for BackupRequestSpec {
@@ -83,6 +87,7 @@ async fn enqueue(
         mut order,
         volumes,
         freeze,
+        overwrite,
     } = wanted.await?;
     let read = call.read(move |cluster, access| {
         let mut ids = Vec::new();
@@ -95,7 +100,19 @@ async fn enqueue(
         Ok((ids, Box::new(order)))
     });
     let (ids, order) = read.await?;
-    if ids.is_empty() {
+    if let Some((volume, size_bytes)) = overwrite {
+        let command = command::QueueRestoreInPlace {
+            request,
+            spec: order,
+            volume,
+            size_bytes,
+        };
+        call.propose(
+            move |cluster, _| cluster.check_grant_is_new(volume).map(|()| command.into()),
+            |_, _| (),
+        )
+        .await?;
+    } else if ids.is_empty() {
         call.propose(
             move |_, _| Ok(command::QueueJob { request, spec: order }.into()),
             |_, _| (),
@@ -141,6 +158,7 @@ async fn create_backups(call: Call, request: CreateBackupsRequest) -> Result<Cre
         id,
         full,
         freeze,
+        take_back,
     } = request;
     let is_mixed = volumes.len() > 1 && volumes.iter().any(|name| name == METADATA);
     let is_distinct = std::collections::BTreeSet::from_iter(&volumes).len() == volumes.len();
@@ -149,7 +167,7 @@ async fn create_backups(call: Call, request: CreateBackupsRequest) -> Result<Cre
             "specify 1 to {VOLUMES_AT_ONCE_MAX} distinct volumes, or only `{METADATA}`"
         ))));
     }
-    let wanted = BackupRequestSpec {
+    let mut wanted = BackupRequestSpec {
         order: JobSpec {
             store,
             full,
@@ -161,8 +179,15 @@ async fn create_backups(call: Call, request: CreateBackupsRequest) -> Result<Cre
             .map(VolumeRef::Name)
             .collect(),
         freeze,
+        overwrite: None,
     };
-    enqueue(&call, &id, async { Ok(wanted) }).await
+    let wanted = async {
+        if take_back {
+            wanted.order.series = owners::series_to_take_back(&call, &wanted.volumes, &wanted.order.store).await?;
+        }
+        Ok(wanted)
+    };
+    enqueue(&call, &id, wanted).await
 }
 
 fn order_for(call: &Call, kind: JobKind, backup: &StoredBackup) -> JobSpec {
@@ -192,6 +217,7 @@ async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job
         name,
         options,
         id,
+        force,
     } = request;
     let options = options.unwrap_or_default();
     if (options.take_over && options.as_of_unix_ms.is_some()) || (options.decrypt && options.kek.is_some()) {
@@ -199,6 +225,8 @@ async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job
             "--take-over can't be combined with --as-of, and --decrypt can't be combined with --kek",
         )));
     }
+    in_place::check_options(&options).map_err(refusal_status)?;
+    let is_in_place = options.in_place;
     let wanted = async {
         let backup = find(&call, &require_name(backup)?, options.as_of_unix_ms).await?;
         if backup.volume == METADATA {
@@ -217,11 +245,18 @@ async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job
         };
         let order = JobSpec {
             restore: Some(restore.clone()),
+            full: options.settings,
             ..order_for(&call, JobKind::Restore, &backup)
         };
         let checked = call.read(move |cluster, access| {
             access.check_job_request(&order)?;
+            if is_in_place {
+                return in_place::plan(cluster, access, order, &restore.target, backup.size_bytes);
+            }
             cluster.state.check_restore(&restore)?;
+            if restore.take_over && !force {
+                owners::check_take_over(cluster.state, &order, &backup)?;
+            }
             check_capacity(cluster, &restore, &backup).map(|()| BackupRequestSpec::from(order))
         });
         checked.await
@@ -265,12 +300,34 @@ fn check_capacity(cluster: &ClusterView<'_>, restore: &RestoreOptions, backup: &
     Err(Refusal::new(Code::NoSpace, message))
 }
 
-async fn delete_backup(call: Call, DeleteBackupRequest { backup, id }: DeleteBackupRequest) -> Result<Job, Status> {
+async fn delete_backup(
+    call: Call,
+    DeleteBackupRequest { backup, id, all }: DeleteBackupRequest,
+) -> Result<Job, Status> {
     let wanted = async {
+        if all {
+            return series_deletion(&call, backup.unwrap_or_default()).await.map(Into::into);
+        }
         let backup = find(&call, &require_name(backup)?, None).await?;
         Ok(order_for(&call, JobKind::Delete, &backup).into())
     };
     only_job(enqueue(&call, &id, wanted).await?)
+}
+
+/// Returns the job that deletes all backups of the series that `selector` names.
+async fn series_deletion(call: &Call, selector: BackupSelector) -> Result<JobSpec, Status> {
+    if !selector.name.is_empty() {
+        return Err(refusal_status(invalid("specify either a backup name or `all`")));
+    }
+    let level = call.read(|cluster, _| Ok(cluster.state.feature_level())).await?;
+    if level < SETTINGS_LEVEL {
+        let message = "deleting a series requires feature level 2: upgrade all hosts, and run `cairn upgrade finish`";
+        return Err(refusal_status(Refusal::new(Code::FeatureLevel, message)));
+    }
+    Ok(JobSpec {
+        backup: String::new(),
+        ..order_for(call, JobKind::Delete, &find(call, &selector, None).await?)
+    })
 }
 
 async fn verify_backups(call: Call, request: VerifyBackupsRequest) -> Result<Job, Status> {
@@ -304,7 +361,23 @@ async fn verify_backups(call: Call, request: VerifyBackupsRequest) -> Result<Job
     only_job(enqueue(&call, &request.id, wanted).await?)
 }
 
-async fn sweep_store(call: Call, SweepStoreRequest { store, id }: SweepStoreRequest) -> Result<Job, Status> {
+async fn sweep_store(call: Call, request: SweepStoreRequest) -> Result<Job, Status> {
+    let SweepStoreRequest { store, id, grace_ms } = request;
+    if let Some(grace_ms) = grace_ms {
+        let request = RequestId(request_id(&id).map_err(refusal_status)?);
+        let wanted = store.clone();
+        let queue = move |cluster: &ClusterView<'_>, _: &_| {
+            let store = queries::backups::store(cluster, &wanted)?;
+            Ok(command::QueueSweep {
+                request,
+                store,
+                grace_ms,
+            }
+            .into())
+        };
+        // `enqueue` then finds the job by its request id.
+        call.propose(queue, |_, _| ()).await?;
+    }
     let order = JobSpec {
         kind: JobKind::Sweep,
         store,

@@ -13,4 +13,5 @@ pub(crate) mod processes;
 mod readers;
 pub(crate) mod relay;
 mod revoked;
+mod store_usage;
 pub(crate) mod tasks;

@@ -4,19 +4,25 @@
 use std::time::Duration;
 
 use cairn_api::internal::*;
-use cairn_meta::limits::{MOVER_POLL_MS, MOVER_WAIT_MS, PAGE_MAX};
-use cairn_meta::state::backups::METADATA_ID;
+use cairn_meta::limits::{MOVER_POLL_MS, MOVER_WAIT_MS, PAGE_MAX, SCHEDULE_NAME_BYTES_MAX};
+use cairn_meta::state::Outcome;
+use cairn_meta::state::backups::{ExpectBackups, METADATA_ID, SETTINGS_LEVEL};
 use cairn_proto::ids::VolumeId;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::store_usage::{get_series_state, report_store_usage};
 use crate::api::call::Call;
 
 service! {
     "cairn.internal.v1.Movers" {
         Attend: unary(handle_poll_jobs),
         FinishJob: unary(finish_job),
+        SaveCheckpoint: unary(save_checkpoint),
+        ClaimTarget: unary(claim_target),
         AnswerQuery: unary(handle_query_response),
+        ReportStoreUsage: unary(report_store_usage),
+        GetSeriesState: unary(get_series_state),
         ListLastRuns: unary(list_last_runs),
     }
 }
@@ -44,6 +50,9 @@ async fn handle_poll_jobs(call: Call, request: AttendRequest) -> Result<AttendRe
             .update_leader(move |leader, cx, _| leader.assign_jobs(cx, &id))
             .await?;
         response.queries.retain(|it| !request.queries.contains(&it.id));
+        for job in response.jobs.iter_mut().filter(|job| running.contains(&job.id)) {
+            job.checkpoint = None;
+        }
         let has_news =
             !response.queries.is_empty() || response.jobs.iter().map(|it| &it.id).ne(running.iter().copied());
         if has_news || Instant::now() >= end {
@@ -80,11 +89,61 @@ async fn list_last_runs(call: Call, request: ListLastRunsRequest) -> Result<List
 
 async fn finish_job(call: Call, request: FinishJobRequest) -> Result<FinishJobResponse, Status> {
     let id = request.id;
+    if request.failure.is_none() && !request.former_schedule.is_empty() {
+        expect_backups(&call, request.clone()).await?;
+    }
     let finished = call.propose_and_update(
         move |cluster, access| cluster.job_end_command(access, request),
         move |_, leader, cx| leader.handle_job_finished(cx, id),
     );
     finished.await.map(|()| FinishJobResponse {})
+}
+
+/// Records that the volume of the restore in `request` replaces one that had scheduled backups (rule ID5).
+async fn expect_backups(call: &Call, request: FinishJobRequest) -> Result<(), Status> {
+    let job = request.id;
+    let is_needed = call.read(move |cluster, _| {
+        let state = cluster.state;
+        Ok(state.feature_level() >= SETTINGS_LEVEL && state.backups().open.contains_key(&job))
+    });
+    if !is_needed.await? {
+        return Ok(());
+    }
+    let schedule = request.former_schedule.chars().take(SCHEDULE_NAME_BYTES_MAX).collect();
+    let recorded = call.propose(
+        move |cluster, access| {
+            // Only the mover that may finish the job may send this.
+            cluster.job_end_command(access, request)?;
+            Ok(ExpectBackups { job, schedule }.into())
+        },
+        |_, _| (),
+    );
+    recorded.await
+}
+
+async fn save_checkpoint(call: Call, request: SaveCheckpointRequest) -> Result<SaveCheckpointResponse, Status> {
+    let saved = call.propose(
+        move |cluster, access| cluster.checkpoint_command(access, request),
+        |_, _| SaveCheckpointResponse {},
+    );
+    saved.await
+}
+
+async fn claim_target(call: Call, request: ClaimTargetRequest) -> Result<ClaimTargetResponse, Status> {
+    let claimed = call.propose(
+        move |cluster, access| cluster.claim_target_command(access, &request),
+        |outcome, _| {
+            let Outcome::Volume(id, volume) = outcome else {
+                return ClaimTargetResponse::default();
+            };
+            let undo = volume.history.import.and_then(|import| import.undo);
+            ClaimTargetResponse {
+                volume_id: id.0,
+                undo_snapshot: undo.and_then(|layer| Some(volume.snapshot(layer).ok()?.name.clone())),
+            }
+        },
+    );
+    claimed.await
 }
 
 async fn handle_query_response(call: Call, response: AnswerQueryRequest) -> Result<AnswerQueryResponse, Status> {

@@ -1,0 +1,242 @@
+//! Seeds about a schedule that backs up the guests' volumes as one set.
+//!
+//! The faults are those of `schedules.rs`, and jobs fail one by one. The movers' results go into real catalogs, and so
+//! through production's retention. The promises:
+//!
+//! 1. Each run backs up all volumes of the set.
+//! 2. Once the jobs of one set have all succeeded, the store always has a complete set.
+//! 3. Once everything has healed, a complete set has the last write of each volume.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_api::admin::JobKind;
+use cairn_api::internal::MoverJob;
+use cairn_backup::{Backup, Catalog, Group, Label, Retention, Uuid};
+use cairn_meta::limits::SCHEDULE_EVERY_MS;
+use cairn_meta::state::command::{ChangeSchedules, Command, UpdateVolume, VolumeRef};
+use cairn_meta::state::model::State;
+use cairn_meta::state::schedules::{ClusterSchedule, Schedule, ScheduleOptions, Selector};
+use cairn_meta::state::sets::GroupBy;
+use cairn_proto::ids::VolumeId;
+use cairn_proto::time::Time;
+use cairn_testkit::rng::Rng;
+
+use super::actors::Actor;
+use super::actors::meta::Order;
+use super::actors::mover::STORE;
+use super::options::Options;
+use super::process::Process;
+use super::schedules::MOVERS;
+use super::world::World;
+use crate::checker::history::{Broken, End, OpKind};
+
+/// Name of the schedule.
+pub(super) const SCHEDULE: &str = "sets";
+/// Key of the label that joins the volumes.
+const LABEL: &str = "vm";
+/// Virtual time in which a set must succeed after healing: a lease, a snapshot's timeout, two pauses and the jobs.
+const WORK_BOUND: Duration = Duration::from_secs(420);
+
+/// The users and checkers of a seed about sets.
+pub(super) struct Sets {
+    rng: Rng,
+    /// The newest state that was checked, with its log index.
+    checked: (u64, State),
+    /// The contents of the store.
+    catalogs: BTreeMap<VolumeId, Catalog>,
+    /// The time at which the jobs of each set first appeared, by the name of its backups.
+    queued_at: BTreeMap<String, Time>,
+    /// Whether the cluster has recorded the success of all jobs of one set.
+    has_succeeded: bool,
+}
+
+impl Sets {
+    pub(super) fn new(seed: u64) -> Sets {
+        Sets {
+            rng: Rng::stream(seed, "sets"),
+            checked: Default::default(),
+            catalogs: BTreeMap::new(),
+            queued_at: BTreeMap::new(),
+            has_succeeded: false,
+        }
+    }
+
+    /// Returns the names of the sets of which the store has `count` backups.
+    fn complete(&self, count: usize) -> Vec<&str> {
+        let mut sets = BTreeMap::<Uuid, Vec<&str>>::new();
+        for backup in self.catalogs.values().flat_map(|it| &it.backups) {
+            if let Some(group) = backup.label.group {
+                sets.entry(group.id).or_default().push(&backup.label.name);
+            }
+        }
+        sets.into_values()
+            .filter(|it| it.len() == count)
+            .map(|it| it[0])
+            .collect()
+    }
+}
+
+impl Options {
+    /// Returns the options of a seed about sets. All of its faults heal.
+    pub fn with_sets(seed: u64) -> Options {
+        let mut options = Options::with_schedules(seed);
+        options.sets = true;
+        if let [only] = &options.volumes[..] {
+            options.volumes.push(only.clone());
+        }
+        options
+    }
+}
+
+impl World {
+    /// Returns the next command that gives a volume its label, or the cluster its schedule.
+    fn missing_set_configuration(&self) -> Option<Command> {
+        let state = &self.sets.checked.1;
+        let mut ids = self.volumes.iter().map(|volume| volume.created.id);
+        if let Some(id) = ids.find(|id| state.volumes().get(id).is_none_or(|it| it.attributes.labels.is_empty())) {
+            let update = UpdateVolume {
+                volume: VolumeRef::Id(id),
+                name: None,
+                force: false,
+                on_full: None,
+                profile: None,
+                description: None,
+                labels: [(LABEL.to_string(), Some("web".to_string()))].into(),
+                schedules: BTreeMap::new(),
+                import: None,
+            };
+            return Some(update.into());
+        }
+        let schedule = Schedule {
+            every_ms: *SCHEDULE_EVERY_MS.start(),
+            keep: 1,
+            store: Some(STORE.to_string()),
+            options: ScheduleOptions {
+                group_by: Some(GroupBy::Label(LABEL.to_string())),
+                ..ScheduleOptions::default()
+            },
+            ..Schedule::default()
+        };
+        let selector = Selector::All;
+        let schedules = [(SCHEDULE.to_string(), Some(ClusterSchedule { selector, schedule }))].into();
+        state
+            .cluster_schedules()
+            .is_empty()
+            .then(|| ChangeSchedules { schedules }.into())
+    }
+
+    /// Configures the cluster, and perhaps injects a fault.
+    pub(super) fn sets_turn(&mut self) -> Result<(), Broken> {
+        if let Some(command) = self.missing_set_configuration() {
+            return self.tell_leader(Order::Command(command));
+        }
+        match self.sets.rng.below(100) {
+            0..2 => self.set_wrong_clock(),
+            2..4 => self.crash(self.leader_process()),
+            4..5 => {
+                let mover = self.sets.rng.below(MOVERS.into()) as u8;
+                self.crash(Some(Process::Mover(mover)));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Checks the jobs of each run, if the metadata server `process` has applied entries that no other has.
+    pub(super) fn watch_sets(&mut self, process: Process) -> Result<(), Broken> {
+        let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
+            return Ok(());
+        };
+        if meta.applied() <= self.sets.checked.0 {
+            return Ok(());
+        }
+        let state = meta.state().clone();
+        self.sets.checked = (meta.applied(), state.clone());
+        let mut runs = BTreeMap::<_, Vec<_>>::new();
+        let jobs = state.backups().open.values().chain(state.backups().ended.values());
+        for job in jobs.filter(|job| job.spec.schedule == SCHEDULE && job.snapshot.is_some()) {
+            runs.entry(job.request).or_default().push(job);
+        }
+        let members = BTreeSet::from_iter(self.volumes.iter().map(|volume| volume.created.id));
+        for jobs in runs.into_values() {
+            let volumes = BTreeSet::from_iter(jobs.iter().filter_map(|job| job.spec.owner));
+            if volumes != members {
+                let message = format!("a run backs up {volumes:?} of the set {members:?}");
+                return Err(self.broken("a set is backed up entirely", message));
+            }
+            let now = self.now();
+            self.sets.queued_at.entry(jobs[0].spec.backup.clone()).or_insert(now);
+            self.sets.has_succeeded |= jobs
+                .iter()
+                .all(|job| job.end.as_ref().is_some_and(|it| it.failure.is_none()));
+        }
+        Ok(())
+    }
+
+    /// Adds to the store the backup that a mover has completed, and checks that a complete set is left.
+    pub(super) fn store_set_job(&mut self, job: &MoverJob) -> Result<(), Broken> {
+        if job.kind() != JobKind::Backup {
+            return Ok(());
+        }
+        let parse = |id: &String| id.parse::<Uuid>().expect("the leader sends a UUID");
+        let mut retention = Retention {
+            keep: job.keep,
+            protect_group: job.complete_set_id.as_ref().map(parse),
+            superseded_group: job.superseded_set_id.as_ref().map(parse),
+            ..Retention::default()
+        };
+        retention.rules.planted = self.options.planted;
+        let label = Label {
+            name: job.backup.clone(),
+            taken_unix_ms: job.created_unix_ms,
+            schedule: Some(job.schedule.clone()),
+            group: job.set.as_ref().map(|set| Group {
+                id: parse(&set.id),
+                volumes: job.group_volumes,
+            }),
+            ..Label::default()
+        };
+        let catalog = self.sets.catalogs.entry(VolumeId(job.volume_id)).or_default();
+        // The name is taken if another mover has done this job before.
+        let dropped = catalog
+            .add(
+                Backup {
+                    label,
+                    ..Backup::default()
+                },
+                Some(&retention),
+            )
+            .unwrap_or_default();
+        self.count_for_schedules(if dropped.is_empty() {
+            "set-backups"
+        } else {
+            "set-backups-dropped"
+        });
+        if self.sets.has_succeeded && self.sets.complete(self.volumes.len()).is_empty() {
+            let message = format!("backup {}@{} has dropped {dropped:?}", job.volume, job.backup);
+            return Err(self.broken("the last complete set stays", message));
+        }
+        Ok(())
+    }
+
+    /// Checks that the last writes get into a complete set. The clocks must be correct.
+    pub(super) fn finish_sets(&mut self) -> Result<(), Broken> {
+        self.await_promise(
+            "a due job runs in the end",
+            WORK_BOUND,
+            Duration::from_secs(5),
+            World::missing_set,
+        )
+    }
+
+    /// Describes the lack of a complete set that has the last write.
+    fn missing_set(&self) -> Option<String> {
+        let ops = self.history.ops().iter();
+        let writes = ops.filter(|op| op.kind == OpKind::Write && matches!(op.ended, Some((.., End::Done { .. }))));
+        let written_at = writes.map(|op| op.called.1).max().unwrap_or(Time::ZERO);
+        let complete = self.sets.complete(self.volumes.len());
+        let is_recent = |name: &&str| self.sets.queued_at.get(*name).is_some_and(|at| *at >= written_at);
+        (!complete.iter().any(is_recent)).then(|| format!("none of the complete sets {complete:?} has the last write"))
+    }
+}

@@ -1,0 +1,118 @@
+//! Stores a volume's settings in its backups, and gives them to the volume that replaces it (ID4).
+
+use std::collections::BTreeMap;
+
+use cairn_api::Code;
+use cairn_api::admin::{self, ListSchedulesRequest, Schedule, VolumeSettings};
+use cairn_api::internal::FinishJobRequest;
+use cairn_backup::{Backup, Catalog, ErrorKind, Store};
+
+use crate::job::Job;
+use crate::job_error::JobError;
+use crate::maintenance::append_note;
+
+/// Returns the manifest entries with the settings of `volume`, or with those of the metadata for `None`.
+pub(crate) async fn to_entries(
+    job: &Job,
+    volume: Option<&admin::Volume>,
+) -> Result<BTreeMap<String, String>, JobError> {
+    let names = &job.order.cluster_schedules;
+    let mut cluster_schedules = match names.is_empty() {
+        true => Vec::new(),
+        false => cluster_schedules(job).await?,
+    };
+    cluster_schedules.retain(|it| names.contains(&it.name));
+    let settings = VolumeSettings {
+        cluster_schedules,
+        cluster_id: job.mover.meta.identity().cluster().to_string(),
+        store: job.order.store.clone(),
+        ..volume.map(VolumeSettings::of).unwrap_or_default()
+    };
+    let mut entries = settings.to_entries();
+    entries.extend(volume.into_iter().flat_map(crate::restore::settings_of));
+    Ok(entries)
+}
+
+async fn cluster_schedules(job: &Job) -> Result<Vec<Schedule>, JobError> {
+    match job.mover.meta.list_schedules(ListSchedulesRequest {}).await {
+        // A leader of feature level 1 does not show schedules to movers.
+        Err(error) if error.code == Code::Denied => Ok(Vec::new()),
+        listed => Ok(listed?.schedules),
+    }
+}
+
+/// Returns the settings of the newest readable backup that the cluster of `backup` has made, from `backup` on. An
+/// older backup would lack the schedules that were added since. `name` is this cluster's name for the store.
+pub(crate) async fn read(
+    store: &Store,
+    name: &str,
+    catalog: &Catalog,
+    backup: &Backup,
+) -> cairn_backup::Result<Option<VolumeSettings>> {
+    let is_candidate = |it: &&Backup| it.run >= backup.run && catalog.cluster_of(it) == catalog.cluster_of(backup);
+    for candidate in catalog.backups.iter().rev().filter(is_candidate) {
+        match store.reader(catalog.series, candidate, false).await {
+            Ok(reader) => return Ok(VolumeSettings::from_entries(&reader.volume().settings, name)),
+            Err(error) if error.kind == ErrorKind::Damaged => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+/// Gives the restored volume `volume_id` the settings of the original, if the job requests that or if the volume
+/// replaces the original. A refused setting does not fail the job, because the data matters more; the job's note
+/// names it.
+pub(crate) async fn restore(
+    job: &Job,
+    store: &Store,
+    catalog: &Catalog,
+    backup: &cairn_backup::Backup,
+    volume_id: u64,
+    report: &mut FinishJobRequest,
+) -> Result<(), JobError> {
+    let order = &job.order;
+    let cluster = job.mover.meta.identity().cluster();
+    let found = read(store, &order.store, catalog, backup).await?;
+    let mut settings = found.unwrap_or_default();
+    let has_its_place = catalog.owner.cluster == cluster && catalog.owner.name == order.volume;
+    if !has_its_place && !order.restore.as_ref().is_some_and(|it| it.take_over || it.settings) {
+        if !settings.is_default() {
+            let text = "the new volume has no labels, limits or schedules; --settings or --take-over restores them";
+            append_note(report, text);
+        }
+        return Ok(());
+    }
+    let schedules = settings.schedules.iter().chain(&settings.cluster_schedules);
+    let configured = schedules.filter(|it| it.store.is_some()).map(|it| &it.name);
+    let used = catalog.backups.iter().filter_map(|it| it.label.schedule.as_ref());
+    report.former_schedule = configured.chain(used).next().cloned().unwrap_or_default();
+
+    // The original's own cluster lacks a schedule only if an operator has removed it.
+    if settings.cluster_id != cluster.to_string() && !settings.cluster_schedules.is_empty() {
+        let existing = cluster_schedules(job).await?;
+        for schedule in std::mem::take(&mut settings.cluster_schedules) {
+            if existing.iter().all(|it| it.name != schedule.name) {
+                let name = &schedule.name;
+                append_note(
+                    report,
+                    format_args!("this cluster lacks schedule `{name}`, so it is set on the volume"),
+                );
+                settings.schedules.push(for_one_volume(schedule));
+            }
+        }
+    }
+    for message in job.mover.meta.apply_settings(volume_id, &settings).await? {
+        append_note(report, format_args!("warning: {message}"));
+    }
+    Ok(())
+}
+
+/// Removes the selector from a schedule of a cluster.
+fn for_one_volume(schedule: Schedule) -> Schedule {
+    Schedule {
+        label: None,
+        all: false,
+        ..schedule
+    }
+}

@@ -1,0 +1,192 @@
+//! Schedules with a window, regular verification, and the expiry of backups.
+
+use cairn_api::admin;
+
+use super::*;
+use crate::leader::backups::jobs::to_job;
+use crate::leader::backups::upkeep::UpkeepPlanner;
+use crate::state::State;
+use crate::state::command::{CancelExpiry, DeleteVolume, VolumeRef};
+use crate::state::schedules::SCHEDULE_OPTIONS_LEVEL;
+use crate::state::schedules::tests::{nightly, set};
+use crate::state::trash::tests::trash;
+
+const DAY: u64 = 24 * HOUR;
+/// The time at which the window of `nightly` opens on 2 January 1970.
+const START: u64 = DAY + 90 * 60_000;
+
+impl Leader {
+    fn with_schedule(volumes: usize, schedule: &admin::Schedule) -> Leader {
+        let mut leader = Leader::with_volumes(volumes);
+        leader.fixture.0.feature_level = SCHEDULE_OPTIONS_LEVEL;
+        leader.apply(set(schedule)).unwrap();
+        leader
+    }
+
+    /// Job 1 has made the first backup of `schedule`, at `START`.
+    fn after_first_night(schedule: &admin::Schedule) -> Leader {
+        let mut leader = Leader::with_schedule(1, schedule);
+        assert_eq!(leader.pass(START), [1]);
+        leader.apply(done(1)).unwrap();
+        leader
+    }
+
+    /// Queues the upkeep that is due at `unix_ms`, and returns the job's id.
+    fn upkeep_at(&mut self, unix_ms: u64) -> Option<u64> {
+        self.unix_ms = unix_ms;
+        self.attend(1, &[]);
+        let job = UpkeepPlanner::default()
+            .step(&self.fixture.0, &self.movers, unix_ms)
+            .pop()?;
+        self.apply(job).unwrap();
+        assert_eq!(State::decode(&self.fixture.0.encode()).as_ref(), Ok(&self.fixture.0));
+        Some(self.fixture.0.backups.last_job)
+    }
+
+    fn delete(&mut self) {
+        let volume = VolumeRef::Id(V);
+        self.apply(DeleteVolume { volume, force: false }).unwrap();
+    }
+
+    fn drops_all(&self, job: u64) -> bool {
+        let retention = to_job(&self.fixture.0, job, None).retention;
+        retention.is_some_and(|it| it.drop_all)
+    }
+
+    fn open_backups(&self) -> usize {
+        let open = self.fixture.0.backups.open.values();
+        open.filter(|job| job.spec.kind == JobKind::Backup).count()
+    }
+}
+
+fn expiring(days: u64) -> admin::Schedule {
+    admin::Schedule {
+        keep_within_ms: Some(4 * DAY),
+        expire_deleted_ms: Some(days * DAY),
+        ..nightly()
+    }
+}
+
+#[test]
+fn a_backup_starts_only_in_its_window_and_once() {
+    let mut leader = Leader::with_schedule(1, &nightly());
+    assert_eq!(leader.pass(START - 1), NONE);
+    assert_eq!(leader.pass(1), [1]);
+    leader.apply(done(1)).unwrap();
+    leader.write();
+    for (step_ms, backups) in [(HOUR, 0), (DAY + 3 * HOUR, 0), (20 * HOUR, 1)] {
+        leader.pass(step_ms);
+        assert_eq!(leader.open_backups(), backups, "after {step_ms} ms");
+    }
+}
+
+#[test]
+fn a_window_keeps_the_queue_short() {
+    let mut leader = Leader::with_schedule(100, &nightly());
+    leader.pass(START);
+    (0..5).for_each(|_| drop(leader.pass(1000)));
+    let most = WINDOW_JOBS_PER_MOVER + SCHEDULED_AT_ONCE_MAX;
+    assert!((WINDOW_JOBS_PER_MOVER..=most).contains(&leader.open_backups()));
+}
+
+#[test]
+fn a_queued_backup_follows_a_corrected_or_removed_schedule() {
+    let mut leader = Leader::with_schedule(1, &nightly());
+    assert_eq!(leader.pass(START), [1]);
+    leader.apply(set(&admin::Schedule { keep: 30, ..nightly() })).unwrap();
+    assert_eq!(to_job(&leader.fixture.0, 1, None).keep, 30);
+    let schedules = [("nightly".into(), None)].into();
+    leader.apply(ChangeSchedules { schedules }).unwrap();
+    let job = to_job(&leader.fixture.0, 1, None);
+    assert_eq!((job.keep, job.retention), (0, None));
+}
+
+/// longhorn#3055
+#[test]
+fn retention_waits_for_a_restore_from_its_series() {
+    let mut leader = Leader::after_first_night(&expiring(30));
+    let spec = JobSpec {
+        series: "series".into(),
+        ..restore("v0", "new")
+    };
+    leader.apply(queue(77, spec)).unwrap();
+    let restoring = leader.fixture.0.backups.last_job;
+    assert_eq!(leader.upkeep_at(START + 9 * DAY), None);
+    leader.write();
+    leader.pass(DAY);
+    assert_eq!(leader.open_backups(), 1);
+    let mut open = leader.fixture.0.backups.open.iter();
+    let backup = *open.find(|(_, job)| job.spec.kind == JobKind::Backup).unwrap().0;
+    assert_eq!(to_job(&leader.fixture.0, backup, None).keep, 0);
+
+    leader.apply(failed(restoring, Code::StoreUnreachable)).unwrap();
+    assert!(to_job(&leader.fixture.0, backup, None).keep > 0);
+    leader.apply(done(backup)).unwrap();
+    assert!(leader.upkeep_at(leader.unix_ms).is_some());
+}
+
+#[test]
+fn a_verification_runs_once_in_its_interval_and_a_failed_one_is_reported_and_retried() {
+    let mut leader = Leader::after_first_night(&admin::Schedule {
+        verify_every_ms: Some(7 * DAY),
+        ..nightly()
+    });
+    let next_week = START + 7 * DAY;
+    assert_eq!(leader.upkeep_at(START), None);
+    assert_eq!(leader.upkeep_at(next_week + 5 * HOUR), None, "the window is closed");
+    let job = leader.upkeep_at(next_week + DAY).unwrap();
+    assert_eq!(leader.fixture.0.backups.open[&job].spec.kind, JobKind::Verify);
+    leader.apply(failed(job, Code::StoreUnreachable)).unwrap();
+    assert_eq!(crate::health::upkeep::failing(&leader.fixture.0).count(), 1);
+    assert_eq!(leader.upkeep_at(leader.unix_ms + UPKEEP_RETRY_MS - 1), None);
+    let job = leader.upkeep_at(leader.unix_ms + 1).unwrap();
+    leader.apply(done(job)).unwrap();
+    assert_eq!(crate::health::upkeep::failing(&leader.fixture.0).count(), 0);
+    assert_eq!(leader.upkeep_at(leader.unix_ms + 1), None);
+}
+
+#[test]
+fn the_backups_of_a_volume_expire_only_after_it_has_left_the_trash() {
+    let mut leader = Leader::after_first_night(&expiring(30));
+    leader.apply(trash("v0", false)).unwrap();
+    assert_eq!(leader.upkeep_at(100 * DAY), None);
+    leader.delete();
+    assert_eq!(leader.upkeep_at(130 * DAY - 1), None);
+    let job = leader.upkeep_at(130 * DAY).unwrap();
+    assert!(leader.drops_all(job));
+    leader.apply(done(job)).unwrap();
+    assert_eq!(leader.fixture.0.upkeep, Default::default());
+}
+
+#[test]
+fn a_job_that_was_queued_before_the_deletion_neither_drops_all_nor_ends_the_expiry() {
+    let mut leader = Leader::after_first_night(&expiring(30));
+    let job = leader.upkeep_at(10 * DAY).unwrap();
+    leader.delete();
+    assert!(!leader.drops_all(job));
+    leader.apply(done(job)).unwrap();
+    assert!(leader.upkeep_at(40 * DAY).is_some());
+}
+
+#[test]
+fn a_queued_expiry_can_be_postponed_and_cancelled() {
+    let remove = ChangeSchedules {
+        schedules: [("nightly".into(), None)].into(),
+    };
+    let cancel = CancelExpiry { volume: "v0".into() };
+    let changes: [(Command, bool); 4] = [
+        (set(&expiring(60)).into(), true),
+        (set(&nightly()).into(), false),
+        (remove.into(), false),
+        (cancel.into(), false),
+    ];
+    for (change, expires_later) in changes {
+        let mut leader = Leader::after_first_night(&expiring(30));
+        leader.delete();
+        let job = leader.upkeep_at(40 * DAY).unwrap();
+        leader.apply(change).unwrap();
+        assert!(!leader.drops_all(job));
+        leader.apply(done(job)).unwrap();
+        assert_eq!(leader.upkeep_at(70 * DAY).is_some(), expires_later);
+    }
+}

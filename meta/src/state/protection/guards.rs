@@ -1,0 +1,279 @@
+//! Refuses the commands with which a caller could harm a locked snapshot without deleting it. The role table decides
+//! who may send a command; these checks decide whether a lock forbids it now. `meta/DESIGN.md` lists, for each call,
+//! why it is guarded or needs no guard.
+
+use std::collections::BTreeSet;
+
+use cairn_api::Code;
+use cairn_proto::ids::{DeviceId, DeviceUuid, Layer, VolumeId};
+
+use super::PROTECTION_LEVEL;
+use crate::limits::ORIGINS_MAX;
+use crate::state::Refusal;
+use crate::state::access::{Access, Caller, Rpc};
+use crate::state::command::{
+    AssignDevice, ChangeSchedules, Command, CreatePrincipal, LockSnapshot, UpdateVolume, VolumeRef,
+};
+use crate::state::model::{DeviceState, State};
+
+/// The end of each message about an operation that the cluster key could carry out.
+const NEEDS_KEY: &str = "this needs the cluster key, so run it on a metadata host";
+
+impl Caller {
+    /// Returns whether the caller has proved that it owns the cluster key.
+    pub fn has_cluster_key(&self) -> bool {
+        self.own_roles.is_some()
+    }
+}
+
+impl State {
+    /// Runs the checks of locks before `command` is proposed, at the feature levels at which `apply` does not run them.
+    /// A recovery without a backup begins at such a level.
+    ///
+    /// # Errors
+    /// `snapshot-locked`, `snapshot-in-use`, `denied`, or `invalid-argument` for a lock that is too long.
+    pub fn check_locks_early(&self, caller: &Caller, access: &Access, command: &Command) -> Result<(), Refusal> {
+        match self.feature_level < PROTECTION_LEVEL {
+            true => self.check_locks(caller, access, command),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks that no lock forbids `command`, which `caller` is authorized to send.
+    pub(in crate::state) fn check_locks(
+        &self,
+        caller: &Caller,
+        access: &Access,
+        command: &Command,
+    ) -> Result<(), Refusal> {
+        match command {
+            Command::RekeyVolume(rekey) => self.check_may_rekey(rekey, caller.has_cluster_key()),
+            // Below this level the longest lock can't be raised, so the cluster key is exempt from it.
+            _ if caller.has_cluster_key() && self.feature_level < PROTECTION_LEVEL => Ok(()),
+            Command::UpdateVolume(update) => self.check_volume_schedules(access, update),
+            Command::ChangeSchedules(change) => self.check_cluster_schedules(change),
+            _ if caller.has_cluster_key() => Ok(()),
+            Command::LockSnapshot(lock) => self.check_may_lock(access, lock),
+            Command::FlattenVolume(flatten) => self.check_may_flatten(&flatten.volume),
+
+            Command::CreatePrincipal(create) => self.check_may_create(create),
+            Command::RotatePrincipal(rotate) => self.check_may_exclude(&rotate.name),
+            Command::RevokePrincipal(revoke) => self.check_may_exclude(&revoke.name),
+            Command::AssignDevice(assign) => self.check_may_assign(assign),
+            Command::RemoveNode(remove) => self.check_may_remove(self.devices_of(remove.node).map(|(id, _)| *id)),
+            Command::RemoveDevice(remove) => self.check_may_remove([remove.device].into_iter()),
+
+            Command::DeleteSnapshots(delete) => delete.snapshots.iter().try_for_each(|(id, layer)| {
+                self.check_creator(access, (*id, *layer), "delete")?;
+                self.check_unserved_clones(*id, Some(*layer))
+            }),
+            Command::DeleteVolume(delete) => self.check_unserved_clones(self.find(&delete.volume)?.0, None),
+            Command::PurgeVolume(purge) => self.check_unserved_clones(self.find(&purge.volume)?.0, None),
+            Command::DiscardFound(discard) => match self.find_locked_clone(discard.volume, ORIGINS_MAX) {
+                Some(clone) => Err(self.locked_refusal(discard.volume, clone, NEEDS_KEY)),
+                None => Ok(()),
+            },
+            Command::FinishRecovery(finish) => self.check_may_lose(&finish.accept_loss, &finish.lost),
+            Command::AdoptVolume(adopt) => {
+                self.check_may_lose(adopt.accept_loss.then_some(adopt.volume).as_slice(), &adopt.lost)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_may_lock(&self, access: &Access, lock: &LockSnapshot) -> Result<(), Refusal> {
+        let (id, volume) = self.find(&VolumeRef::Id(lock.snapshot.0))?;
+        self.check_creator(access, lock.snapshot, "lock")?;
+        self.check_lock_limit(&volume.tenant, lock.length_ms)?;
+        self.check_not_flattening(id)
+    }
+
+    /// Restricts a caller that may not delete the volume to its own snapshots. The right of a mover to delete the
+    /// target of a restore does not count.
+    fn check_creator(&self, access: &Access, (id, layer): (VolumeId, Layer), verb: &str) -> Result<(), Refusal> {
+        let (_, volume) = self.find(&VolumeRef::Id(id))?;
+        let is_foreign = volume
+            .history
+            .snapshots
+            .get(&layer)
+            .is_some_and(|it| it.creator != access.name);
+        if is_foreign && !access.permits(Rpc::DeleteVolume, &volume.tenant, false) {
+            return Err(access.denied(&format!(
+                "{verb} snapshots that other credentials created: use a credential with role provisioner"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Checks the lock durations that `update` changes. A mover is exempt, so that a restore brings back every
+    /// schedule; its snapshots get the longest lock.
+    fn check_volume_schedules(&self, access: &Access, update: &UpdateVolume) -> Result<(), Refusal> {
+        let (_, volume) = self.find(&update.volume)?;
+        if !access.permits(Rpc::UpdateVolume, &volume.tenant, false) {
+            return Ok(());
+        }
+        for (name, edit) in &update.schedules {
+            let old_ms = volume.attributes.schedules.get(name).and_then(|it| it.lock_ms);
+            if let Some(new_ms) = edit.as_ref().and_then(|it| it.lock_ms).filter(|ms| Some(*ms) != old_ms) {
+                self.check_lock_limit(&volume.tenant, new_ms)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_cluster_schedules(&self, change: &ChangeSchedules) -> Result<(), Refusal> {
+        for (name, edit) in &change.schedules {
+            let old_ms = self.settings.schedules.get(name).and_then(|it| it.schedule.lock_ms);
+            let new_ms = edit.as_ref().and_then(|it| it.schedule.lock_ms);
+            if let Some(new_ms) = new_ms.filter(|ms| Some(*ms) != old_ms) {
+                self.check_lock_limit("", new_ms)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses to flatten a protected volume: only its holder knows whether the origin was copied (rule LK1).
+    fn check_may_flatten(&self, volume: &VolumeRef) -> Result<(), Refusal> {
+        let (id, volume) = self.find(volume)?;
+        if volume.history.origin.is_none() || volume.history.flatten {
+            return Ok(());
+        }
+        self.check_unprotected(
+            id,
+            &format!("flattening rewrites what the snapshot inherits; {NEEDS_KEY}"),
+        )
+    }
+
+    /// Refuses the first lock that would depend on a volume which is being flattened. A protected volume is flattened
+    /// only with the consent of the cluster key, so it accepts further locks.
+    pub(in crate::state) fn check_not_flattening(&self, id: VolumeId) -> Result<(), Refusal> {
+        let is_exposed = |id: &VolumeId| self.volumes[id].history.flatten && !self.is_protected(*id);
+        let subject = match self.with_origins(id).find(is_exposed) {
+            None => return Ok(()),
+            Some(flattened) if flattened == id => "volume",
+            Some(_) => "an origin of volume",
+        };
+        let message = format!(
+            "{subject} {} is being flattened, and a lock could not protect the inherited data: lock the snapshot \
+             when flattening has finished",
+            self.quoted_name(id)
+        );
+        Err(Refusal::new(Code::SnapshotInUse, message))
+    }
+
+    fn check_may_create(&self, create: &CreatePrincipal) -> Result<(), Refusal> {
+        match self.principals.get(&create.name) {
+            Some(known) if create.replace && known.key != create.key => self.check_may_exclude(&create.name),
+            Some(_) => Ok(()),
+            // The name of a revoked credential still owns its devices, and the new key could serve or reformat them.
+            None => {
+                let devices = self.lookup().devices_by_principal.of(&create.name);
+                self.check_unlisted(&devices.copied().collect())
+            }
+        }
+    }
+
+    /// Checks that no locked snapshot needs the admitted devices of the credential `name`, which an operator
+    /// without the cluster key is about to take out of service.
+    ///
+    /// # Errors
+    /// `snapshot-locked`.
+    pub fn check_may_exclude(&self, name: &str) -> Result<(), Refusal> {
+        let devices = self.lookup().devices_by_principal.of(name);
+        self.check_dispensable_devices(devices.copied())
+    }
+
+    fn check_may_assign(&self, assign: &AssignDevice) -> Result<(), Refusal> {
+        let moved = self
+            .devices_with(assign.device)
+            .filter(|(_, it)| it.principal != assign.name);
+        let moved = moved.map(|(id, _)| *id);
+        if !self.is_admitted(self.principal(&assign.name)?) {
+            return self.check_dispensable_devices(moved);
+        }
+        // A forged replica must not come to count as one on an admitted node.
+        self.check_unlisted(&moved.filter(|id| !self.is_device_admitted(id)).collect())
+    }
+
+    fn check_may_remove(&self, devices: impl Iterator<Item = DeviceId>) -> Result<(), Refusal> {
+        let is_active = |id: &DeviceId| self.devices.get(id).is_some_and(|it| it.state == DeviceState::Active);
+        self.check_dispensable_devices(devices.filter(is_active))
+    }
+
+    /// Checks that no protected volume needs any of the admitted ones among `devices` (rule LK6).
+    fn check_dispensable_devices(&self, devices: impl Iterator<Item = DeviceId>) -> Result<(), Refusal> {
+        let devices =
+            BTreeSet::from_iter(devices.filter(|id| self.devices[id].is_in_use() && self.is_device_admitted(id)));
+        if devices.is_empty() {
+            return Ok(());
+        }
+        self.check_unlisted(&devices)?;
+        // A device that a group no longer lists keeps its replica until the group is complete again. The state does
+        // not record which devices those are.
+        let mut protected = self.watchlist().locked.iter().flat_map(|id| self.with_origins(*id));
+        let is_incomplete = |id: &VolumeId| self.groups_of(*id).any(|(_, it)| self.lacks_admitted_replicas(*id, it));
+        let Some(id) = protected.find(is_incomplete) else {
+            return Ok(());
+        };
+        let message = format!(
+            "a locked snapshot needs volume {}, which lacks a replica on an admitted node, so any admitted device \
+             may have the missing one: resolve what `cairn status` reports. Until then {NEEDS_KEY}",
+            self.quoted_name(id)
+        );
+        Err(Refusal::new(Code::SnapshotLocked, message))
+    }
+
+    /// Checks that no protected volume lists one of `devices`, in a group or in what a recovery has found.
+    fn check_unlisted(&self, devices: &BTreeSet<DeviceId>) -> Result<(), Refusal> {
+        if devices.is_empty() {
+            return Ok(());
+        }
+        let served = devices.iter().flat_map(|device| {
+            let groups = self.groups_on(device).iter();
+            groups.map(move |group| (group.volume, *device))
+        });
+        let discovered = self.discovered().iter().flat_map(|(id, found)| {
+            let listed = found.listed_devices();
+            listed.map(move |device| (*id, device))
+        });
+        let newer = self.recovery.newer.iter().flat_map(|(id, kept)| {
+            let kept = kept.iter();
+            kept.map(move |device| (*id, *device))
+        });
+        let mut replicas = served.chain(discovered).chain(newer);
+        let Some((id, device)) = replicas.find(|(id, device)| devices.contains(device) && self.is_protected(*id))
+        else {
+            return Ok(());
+        };
+        let message = format!(
+            "{} has a replica of volume {}, which a locked snapshot needs. Until the replica has moved, {NEEDS_KEY}",
+            self.describe_device(&device),
+            self.quoted_name(id)
+        );
+        Err(Refusal::new(Code::SnapshotLocked, message))
+    }
+
+    /// Refuses to delete volume `id`, or its snapshot `layer`, while it is the origin of a protected clone that a
+    /// recovery does not serve yet. `--force` overrides the usual check, which can't know whether such a clone exists.
+    fn check_unserved_clones(&self, id: VolumeId, layer: Option<Layer>) -> Result<(), Refusal> {
+        for clone in self.lookup().discovered_by_origin.of(id) {
+            let origin = self.discovered()[clone]
+                .record
+                .as_ref()
+                .and_then(|it| it.history.origin);
+            if origin.is_some_and(|it| layer.is_none_or(|layer| layer == it.layer)) && self.is_protected(*clone) {
+                return Err(self.locked_refusal(id, *clone, NEEDS_KEY));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a recovery may accept a loss of data in `volumes`, and give up the devices `lost`.
+    fn check_may_lose(&self, volumes: &[VolumeId], lost: &[DeviceUuid]) -> Result<(), Refusal> {
+        for id in volumes {
+            self.check_unprotected(*id, &format!("accepting a loss may destroy the snapshot; {NEEDS_KEY}"))?;
+        }
+        let missing = self.missing_devices().into_iter();
+        self.check_unlisted(&missing.filter(|device| lost.contains(&device.uuid)).collect())
+    }
+}

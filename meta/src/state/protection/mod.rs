@@ -1,0 +1,138 @@
+//! Protects everything that a locked snapshot depends on: its origins, their keys, and the nodes with their replicas.
+//! Also bounds what a lock can block. `meta/DESIGN.md` has the rules LK1 to LK7, each with the attack that it prevents.
+//!
+//! A volume is *protected* while it has a locked snapshot, or is a direct or indirect origin of a volume that has one.
+
+mod admission;
+mod former_keys;
+mod guards;
+mod lock_limit;
+mod places;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::io;
+
+use cairn_api::Code;
+use cairn_proto::ids::{Revision, VolumeId};
+use cairn_proto::keys::Fingerprint;
+use cairn_proto::level::Level;
+
+pub use self::admission::AdmitPrincipal;
+pub use self::former_keys::{DropFormerKeys, FormerKey};
+pub use self::lock_limit::SetLockLimit;
+use crate::limits::ORIGINS_MAX;
+use crate::state::Refusal;
+use crate::state::map::Map;
+use crate::state::model::State;
+use crate::state::parts::{PartReader, PartWriter};
+use crate::state::snapshot::StateError;
+
+/// Lowest feature level at which the state includes the records of this module, and `apply` enforces its rules.
+pub const PROTECTION_LEVEL: Level = Level(2);
+
+/// The replicated records that protect locked snapshots and volume keys.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Protection {
+    /// The longest lock in milliseconds, by tenant. The cluster's limit has the empty name.
+    pub(crate) lock_limits: Map<String, u64>,
+    /// The valid keys of node credentials that are not admitted, each with the name of its principal.
+    pub(crate) unadmitted: Map<Fingerprint, String>,
+    /// The wrapped keys that rekeys have replaced. An undo returns to the last entry of a list. No list is empty.
+    pub(crate) former_keys: Map<VolumeId, Vec<FormerKey>>,
+    /// For each volume that has had a lock, the first revision of its descriptor after the latest end of a lock.
+    pub(crate) lock_ends: Map<VolumeId, Revision>,
+}
+
+crate::state::samples::sample_fields! { Protection { lock_limits unadmitted former_keys lock_ends } }
+
+impl Protection {
+    pub(super) fn write(&self, out: &mut PartWriter<'_>) -> io::Result<()> {
+        out.map(&self.lock_limits)?;
+        out.map(&self.unadmitted)?;
+        out.map(&self.former_keys)?;
+        out.map(&self.lock_ends)
+    }
+
+    pub(super) fn read(reader: &mut PartReader<'_>) -> Result<Protection, StateError> {
+        Ok(Protection {
+            lock_limits: reader.map()?,
+            unadmitted: reader.map()?,
+            former_keys: reader.map()?,
+            lock_ends: reader.map()?,
+        })
+    }
+
+    /// Removes the records of a volume that no longer exists.
+    pub(super) fn forget_volume(&mut self, id: VolumeId) {
+        self.former_keys.remove(&id);
+        self.lock_ends.remove(&id);
+    }
+}
+
+impl State {
+    /// Returns whether a locked snapshot needs volume `id`: one of its own, or one of a direct or indirect clone.
+    /// Volumes that a metadata recovery has found but does not serve count too.
+    pub fn is_protected(&self, id: VolumeId) -> bool {
+        let may_have_locks = !self.watchlist().locked.is_empty() || !self.discovered().is_empty();
+        may_have_locks && self.find_locked(id, ORIGINS_MAX).is_some()
+    }
+
+    /// Returns `id` if that volume has a locked snapshot, or else such a clone of it, at most `depth` clones away.
+    fn find_locked(&self, id: VolumeId, depth: usize) -> Option<VolumeId> {
+        let is_discovered_locked = self.discovered().get(&id).is_some_and(|found| {
+            let is_described = found.record.iter().any(|it| !it.history.described_locks.is_empty());
+            is_described || found.history.snapshots.values().any(|it| it.lock.is_some())
+        });
+        match is_discovered_locked || self.watchlist().locked.contains(&id) {
+            true => Some(id),
+            false => self.find_locked_clone(id, depth),
+        }
+    }
+
+    fn find_locked_clone(&self, id: VolumeId, depth: usize) -> Option<VolumeId> {
+        let depth = depth.checked_sub(1)?;
+        let served = self.lookup().locked_or_cloned_by_origin.of(id);
+        let mut clones = served.chain(self.lookup().discovered_by_origin.of(id));
+        clones.find_map(|clone| self.find_locked(*clone, depth))
+    }
+
+    /// Iterates over volume `id` and all volumes that it reads from.
+    fn with_origins(&self, id: VolumeId) -> impl Iterator<Item = VolumeId> + use<> {
+        let origins = self.origins_of(id).into_iter().map(|origin| origin.volume);
+        std::iter::once(id).chain(origins)
+    }
+
+    /// Fails with `snapshot-locked` if volume `id` is protected. `effect` says what the lock forbids.
+    fn check_unprotected(&self, id: VolumeId, effect: &str) -> Result<(), Refusal> {
+        if let Some(volume) = self.volumes.get(&id) {
+            volume.check_unlocked(effect)?;
+        }
+        match self.find_locked(id, ORIGINS_MAX) {
+            Some(locked) => Err(self.locked_refusal(id, locked, effect)),
+            None => Ok(()),
+        }
+    }
+
+    /// Builds the error for a change of volume `id` that a lock of volume `locked` forbids. The message never names
+    /// a volume of another tenant.
+    fn locked_refusal(&self, id: VolumeId, locked: VolumeId, effect: &str) -> Refusal {
+        let reason = match (self.volumes.get(&id), self.volumes.get(&locked)) {
+            _ if id == locked => "has a locked snapshot".to_string(),
+            (Some(origin), Some(clone)) if origin.tenant == clone.tenant => {
+                format!("is the origin of `{}`, which has a locked snapshot", clone.name)
+            }
+            _ => "is the origin of a clone that has a locked snapshot".to_string(),
+        };
+        let message = format!("volume {} {reason}: {effect}", self.quoted_name(id));
+        Refusal::new(Code::SnapshotLocked, message)
+    }
+
+    /// Returns the name of volume `id` for a message, or its id if the volume is not served.
+    fn quoted_name(&self, id: VolumeId) -> String {
+        match self.volumes.get(&id) {
+            Some(volume) => format!("`{}`", volume.name),
+            None => id.to_string(),
+        }
+    }
+}

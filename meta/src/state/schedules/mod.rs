@@ -1,0 +1,217 @@
+//! Schedules of snapshots and backups: their records, and the volumes that each applies to. Rules SC1 to SC7 are in
+//! `meta/DESIGN.md`.
+//!
+//! A schedule belongs either to one volume ([`VolumeAttributes`](super::labels::VolumeAttributes)), or to the cluster,
+//! and then has a [`Selector`].
+
+mod check;
+mod encoding;
+#[cfg(test)]
+pub(crate) mod tests;
+mod timing;
+pub mod upkeep;
+
+use std::collections::BTreeMap;
+
+use cairn_proto::ids::VolumeId;
+use cairn_proto::level::Level;
+pub use timing::Timing;
+
+use super::backups::METADATA_ID;
+use super::codec::record;
+use super::events::{Event, EventDetails};
+use super::labels::{Edits, check_count, edited};
+use super::map::Set;
+use super::model::{State, Volume};
+use super::{Outcome, Refusal};
+use crate::limits::CLUSTER_SCHEDULES_MAX;
+
+/// Feature level from which a schedule can have [`ScheduleOptions`], or select all volumes.
+pub const SCHEDULE_OPTIONS_LEVEL: Level = Level(2);
+
+/// A schedule that regularly takes snapshots or makes backups, and deletes old ones.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Schedule {
+    /// Interval between two runs, in milliseconds. With a start time, it is measured in local time.
+    pub every_ms: u64,
+    /// Number of newest snapshots or backups to retain. May be 0 if `options` has another rule; the newest one is
+    /// retained even then.
+    pub keep: u32,
+    /// Time in milliseconds for which each snapshot is locked against deletion; `None` for no lock.
+    pub lock_ms: Option<u64>,
+    /// Whether the guest's file systems are frozen for each snapshot.
+    pub freeze: bool,
+    /// If set, the schedule makes backups in the backup store of this name instead of keeping snapshots.
+    pub store: Option<String>,
+    /// The settings that need [`SCHEDULE_OPTIONS_LEVEL`].
+    pub options: ScheduleOptions,
+}
+
+record! {
+    /// The settings of a schedule that feature level 1 lacks. The default behaves as that level does.
+    #[derive(Default)]
+    pub struct ScheduleOptions {
+        /// The local times at which runs may start. With `None`, each volume has its own time within the interval.
+        pub window: Option<StartWindow>,
+        /// IANA name of the time zone of `window`, and of the days, weeks and months to keep; empty for UTC.
+        pub time_zone: String,
+        /// Retains the snapshots or backups that are younger than this many milliseconds.
+        pub keep_within_ms: Option<u64>,
+        /// Number of days for each of which one snapshot or backup is retained.
+        pub keep_daily: u32,
+        /// Number of weeks for each of which one snapshot or backup is retained.
+        pub keep_weekly: u32,
+        /// Number of months for each of which one snapshot or backup is retained.
+        pub keep_monthly: u32,
+        /// Interval in milliseconds at which all backups of each volume in the store are verified.
+        pub verify_every_ms: Option<u64>,
+        /// Time in milliseconds after the permanent deletion of a volume at which the schedule's backups of it are
+        /// deleted. With `None` they stay.
+        pub expire_deleted_ms: Option<u64>,
+        /// The property by which the volumes of one VM are backed up at the same instant. With `None`, each volume is
+        /// backed up alone.
+        pub group_by: Option<super::sets::GroupBy>,
+    }
+}
+
+record! {
+    /// The recurring period in which a schedule may start a run.
+    #[derive(Copy)]
+    pub struct StartWindow {
+        /// Local time at which the window opens, in minutes after midnight.
+        pub minute: u16,
+        /// Day on which the window opens, from 0 for Monday, if the interval is a number of weeks.
+        pub weekday: Option<u8>,
+        /// Time in milliseconds for which the window stays open.
+        pub length_ms: u64,
+    }
+}
+
+/// The objects to which a schedule of the cluster applies.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Selector {
+    /// The cluster's metadata.
+    Metadata,
+    /// The present and future volumes that have a label.
+    Label {
+        /// Key of the label.
+        key: String,
+        /// Value that the label must have.
+        value: String,
+    },
+    /// All present and future volumes, of all tenants.
+    All,
+}
+
+/// A schedule that belongs to the cluster instead of one volume.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ClusterSchedule {
+    /// The objects to which the schedule applies.
+    pub selector: Selector,
+    /// The schedule of each of these objects.
+    pub schedule: Schedule,
+}
+
+record! {
+    /// Command that changes the schedules of the cluster.
+    pub struct ChangeSchedules {
+        /// Schedules to set or remove, by schedule name.
+        pub schedules: Edits<ClusterSchedule>,
+    }
+}
+
+impl Selector {
+    /// Returns whether the selector includes `volume`.
+    pub fn selects(&self, volume: &Volume) -> bool {
+        match self {
+            Selector::Metadata => false,
+            Selector::Label { key, value } => volume.attributes.labels.get(key) == Some(value),
+            // A volume that a copy or a restore is still filling has nothing worth keeping.
+            Selector::All => !volume.is_partial(),
+        }
+    }
+}
+
+impl State {
+    /// Returns the schedules that belong to no single volume, by schedule name.
+    pub fn cluster_schedules(&self) -> &BTreeMap<String, ClusterSchedule> {
+        &self.settings.schedules
+    }
+
+    /// Returns the schedules that apply to `volume`, by name. The volume's own schedule overrides a schedule of the
+    /// cluster with the same name.
+    pub fn schedules_of<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a str, &'a Schedule> {
+        let shared = self.cluster_schedules().iter();
+        let selecting = shared.filter(|(_, it)| it.selector.selects(volume));
+        let all = selecting
+            .map(|(name, it)| (name, &it.schedule))
+            .chain(&volume.attributes.schedules);
+        all.map(|(name, schedule)| (name.as_str(), schedule)).collect()
+    }
+
+    /// Iterates over the schedules of `volume` that keep snapshots, as opposed to making backups.
+    pub(crate) fn snapshot_schedules<'a>(
+        &'a self,
+        volume: &'a Volume,
+    ) -> impl Iterator<Item = (&'a str, &'a Schedule)> {
+        self.schedules_of(volume)
+            .into_iter()
+            .filter(|(_, it)| it.store.is_none())
+    }
+
+    /// Returns the backup schedules of volume `id`, or of the metadata for `METADATA_ID`, as (schedule name, store
+    /// name, schedule).
+    pub(crate) fn backup_schedules(&self, id: VolumeId) -> Vec<(&str, &str, &Schedule)> {
+        let all = match self.volumes.get(&id) {
+            Some(volume) => self.schedules_of(volume),
+            None => {
+                let shared = self.cluster_schedules().iter();
+                let own = shared.filter(|(_, it)| id == METADATA_ID && it.selector == Selector::Metadata);
+                own.map(|(name, it)| (name.as_str(), &it.schedule)).collect()
+            }
+        };
+        all.into_iter()
+            .filter_map(|(name, it)| Some((name, it.store.as_deref()?, it)))
+            .collect()
+    }
+
+    /// Returns the schedule `name` of volume `id`, if it makes backups in `store`.
+    pub(crate) fn backup_schedule(&self, id: VolumeId, store: &str, name: &str) -> Option<&Schedule> {
+        let mut all = self.backup_schedules(id).into_iter();
+        all.find(|it| it.0 == name && it.1 == store).map(|it| it.2)
+    }
+
+    /// Returns a superset of the volumes outside the trash to which a schedule applies.
+    pub(crate) fn maybe_scheduled(&self) -> &Set<VolumeId> {
+        let mut selectors = self.cluster_schedules().values().map(|it| &it.selector);
+        if selectors.clone().any(|it| *it == Selector::All) {
+            &self.watchlist().live
+        } else if selectors.all(|it| *it == Selector::Metadata) {
+            &self.watchlist().scheduled
+        } else {
+            &self.watchlist().schedulable
+        }
+    }
+
+    pub(super) fn change_schedules(&mut self, time_ms: u64, command: &ChangeSchedules) -> Result<Outcome, Refusal> {
+        let new = edited(self.cluster_schedules(), &command.schedules);
+        check_count(new.len(), CLUSTER_SCHEDULES_MAX, "cluster-wide schedules")?;
+        new.iter().try_for_each(|(name, it)| it.check(name))?;
+        let old = std::mem::replace(&mut self.settings.schedules, new);
+        for (name, edit) in &command.schedules {
+            if old.get(name) == edit.as_ref() {
+                continue;
+            }
+            self.upkeep.follow_schedule(name, edit.as_ref().map(|it| &it.schedule));
+            let schedule = name.clone();
+            let details = match edit.as_ref().map(|it| it.selector.clone()) {
+                Some(Selector::Metadata) => EventDetails::MetadataScheduleSet { schedule },
+                Some(Selector::Label { key, value }) => EventDetails::LabelScheduleSet { schedule, key, value },
+                Some(Selector::All) => EventDetails::AllVolumesScheduleSet { schedule },
+                None => EventDetails::ScheduleRemoved { schedule },
+            };
+            self.log_event(Event::new(time_ms, details));
+        }
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,188 @@
+//! The settings that a replacement of a volume inherits: their encoding in a backup, and their application to a
+//! restored or copied volume.
+
+use std::collections::BTreeMap;
+
+use prost::Message as _;
+
+use crate::admin::{
+    Limits, Schedule, SetVolumeLimitsRequest, UpdateVolumeRequest, Volume, VolumeSelector, VolumeSettings,
+};
+use crate::{ClientError, Code, MetaClient};
+
+/// Prefix of the keys under which a backup stores the encoded settings.
+const KEY_PREFIX: &str = "settings.";
+/// Encoded bytes in one value. Their hexadecimal form fills the longest text of the backup format.
+const PIECE_BYTES: usize = 2048;
+/// Prefixes of the labels that record the progress of a copy or an import. Such a label is true only of the volume on
+/// which it was set.
+const PROGRESS_LABELS: [&str; 2] = ["cairn/copy-", "cairn/imported"];
+
+impl VolumeSettings {
+    /// Returns the settings of `volume`, as `GetVolume` reports it, without the schedules of its cluster.
+    pub fn of(volume: &Volume) -> VolumeSettings {
+        let mut labels = volume.labels.clone();
+        labels.retain(|key, _| !PROGRESS_LABELS.iter().any(|prefix| key.starts_with(prefix)));
+        VolumeSettings {
+            labels,
+            description: volume.description.clone(),
+            schedules: volume.schedules.clone(),
+            limits: volume.own_limits.filter(|it| *it != Limits::default()),
+            tcp_takeover: volume.tcp_takeover(),
+            ..VolumeSettings::default()
+        }
+    }
+
+    /// Returns whether a new volume already has these settings.
+    pub fn is_default(&self) -> bool {
+        let default = VolumeSettings {
+            cluster_id: self.cluster_id.clone(),
+            store: self.store.clone(),
+            ..VolumeSettings::default()
+        };
+        *self == default
+    }
+
+    /// Encodes the settings as entries of a backup's manifest. The encoding is protobuf, so that it includes every
+    /// field that the API has.
+    pub fn to_entries(&self) -> BTreeMap<String, String> {
+        let bytes = self.encode_to_vec();
+        let entry = |(index, piece): (usize, &[u8])| {
+            let digits = piece.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+            let text = digits.filter_map(|digit| char::from_digit(digit.into(), 16));
+            (format!("{KEY_PREFIX}{index:03}"), text.collect::<String>())
+        };
+        bytes.chunks(PIECE_BYTES).enumerate().map(entry).collect()
+    }
+
+    /// Decodes the settings in the entries of a backup's manifest. Returns `None` if there are none, or if they are
+    /// malformed.
+    ///
+    /// `store` is the reader's name for the store of the backup. Schedules that wrote to this store get that name,
+    /// because each cluster names its stores itself.
+    pub fn from_entries(entries: &BTreeMap<String, String>, store: &str) -> Option<VolumeSettings> {
+        let pieces = entries.iter().filter(|(key, _)| key.starts_with(KEY_PREFIX));
+        let text: String = pieces.map(|(_, piece)| piece.as_str()).collect();
+        let byte = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
+        let bytes: Vec<u8> = (0..text.len()).step_by(2).map(byte).collect::<Option<_>>()?;
+        let mut settings = VolumeSettings::decode(&bytes[..]).ok().filter(|_| !bytes.is_empty())?;
+        let former = std::mem::replace(&mut settings.store, store.to_string());
+        for schedule in settings.schedules.iter_mut().chain(&mut settings.cluster_schedules) {
+            if schedule.store.as_ref() == Some(&former) {
+                schedule.store = Some(store.to_string());
+            }
+        }
+        Some(settings)
+    }
+}
+
+impl MetaClient {
+    /// Gives the volume with the id `volume` the labels, description, limits, own schedules and flags of `settings`.
+    /// Idempotent.
+    ///
+    /// A setting that the cluster refuses, such as a schedule for an unknown store, does not prevent the others.
+    /// Returns one message for each refused setting.
+    ///
+    /// # Errors
+    /// The metadata servers are unreachable or busy, or the volume no longer exists.
+    pub async fn apply_settings(&self, volume: u64, settings: &VolumeSettings) -> Result<Vec<String>, ClientError> {
+        let mut refused = Vec::new();
+        if let Some(limits) = settings.limits {
+            let set = |limits| {
+                self.set_volume_limits(SetVolumeLimitsRequest {
+                    volume: VolumeSelector::id(volume),
+                    limits: Some(limits),
+                    clear: true,
+                })
+            };
+            let mut result = set(limits).await;
+            if result.is_err() && limits.floor_iops() > 0 {
+                refused.extend(refusal("the IOPS floor", result)?);
+                let floor_iops = None;
+                result = set(Limits { floor_iops, ..limits }).await;
+            }
+            refused.extend(refusal("the limits", result)?);
+        }
+        for (subject, update) in updates(settings) {
+            let volume = VolumeSelector::id(volume);
+            let result = self.update_volume(UpdateVolumeRequest { volume, ..update }).await;
+            refused.extend(refusal(&subject, result)?);
+        }
+        Ok(refused)
+    }
+}
+
+/// Returns one request for each setting that the cluster may refuse on its own, with the setting's name for messages.
+fn updates(settings: &VolumeSettings) -> Vec<(String, UpdateVolumeRequest)> {
+    let attributes = UpdateVolumeRequest {
+        set_labels: settings.labels.clone(),
+        description: Some(settings.description.clone()).filter(|it| !it.is_empty()),
+        ..Default::default()
+    };
+    let takeover = UpdateVolumeRequest {
+        tcp_takeover: settings.tcp_takeover.then_some(true),
+        ..Default::default()
+    };
+    let schedule = |schedule: &Schedule| {
+        let update = UpdateVolumeRequest {
+            set_schedules: vec![schedule.clone()],
+            ..Default::default()
+        };
+        (format!("schedule `{}`", schedule.name), update)
+    };
+    let mut all = vec![
+        ("the labels and the description".to_string(), attributes),
+        ("`tcp_takeover`".to_string(), takeover),
+    ];
+    all.retain(|(_, update)| *update != UpdateVolumeRequest::default());
+    all.extend(settings.schedules.iter().map(schedule));
+    all
+}
+
+/// Returns a message if the cluster has refused the setting `subject`, and the error if a retry may succeed.
+fn refusal(subject: &str, result: Result<Volume, ClientError>) -> Result<Option<String>, ClientError> {
+    let Err(error) = result else { return Ok(None) };
+    match error.code {
+        Code::Unreachable | Code::Timeout | Code::NotLeader | Code::NotReady | Code::Busy | Code::VolumeNotFound => {
+            Err(error)
+        }
+        _ => Ok(Some(format!("could not set {subject}: {}", error.message))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_settings_survive_a_backup_and_follow_the_name_of_its_store() {
+        let schedule = |store: &str| Schedule {
+            store: Some(store.into()),
+            ..Schedule::default()
+        };
+        let mut volume = Volume {
+            labels: (0..31)
+                .map(|number| (format!("key{number}"), "é".repeat(128)))
+                .collect(),
+            schedules: vec![schedule("old"), schedule("other")],
+            ..Volume::default()
+        };
+        let labels = volume.labels.clone();
+        volume.labels.insert("cairn/imported-turn".into(), "1".into());
+        let settings = VolumeSettings {
+            store: "old".into(),
+            ..VolumeSettings::of(&volume)
+        };
+        let mut entries = settings.to_entries();
+        assert!(entries.len() > 1 && entries.values().all(|it| it.len() <= 4096));
+        entries.insert("replicas".into(), "3".into());
+
+        let decoded = VolumeSettings::from_entries(&entries, "new").unwrap();
+        assert_eq!(decoded.labels, labels);
+        assert_eq!(decoded.schedules, [schedule("new"), schedule("other")]);
+
+        entries.insert("settings.999".into(), "é0".into());
+        assert_eq!(VolumeSettings::from_entries(&entries, "new"), None);
+        assert_eq!(VolumeSettings::from_entries(&BTreeMap::new(), "new"), None);
+    }
+}

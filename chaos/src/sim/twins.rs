@@ -164,7 +164,6 @@ impl World {
             self.start_twin()?;
             let pause = Duration::from_secs(1);
             self.await_promise("a problem names a twin", REPORT_BOUND, pause, World::unreported_twin)?;
-            self.pass(pause)?;
         }
         self.kill(original, false);
         self.start_twin()?;

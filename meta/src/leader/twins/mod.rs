@@ -115,6 +115,19 @@ fn identity_of(claimant: &Claimant) -> Identity {
     (claimant.kind, claimant.subject.clone(), claimant.principal.clone())
 }
 
+/// Whether `twins` has a record of `claimant`. `is_elsewhere` says whether its location differs from the incumbent's.
+fn lists(twins: &[Claimant], claimant: &Claimant, is_elsewhere: bool) -> bool {
+    twins.iter().any(|twin| {
+        twin.claims(claimant.kind, &claimant.subject)
+            && twin.principal == claimant.principal
+            && twin.location == claimant.location
+            && match twin.instance_id {
+                0 => is_elsewhere,
+                id => id == claimant.instance_id,
+            }
+    })
+}
+
 /// A metadata server's soft state about contested identities.
 #[derive(Debug, Default)]
 pub(super) struct TwinTracker {
@@ -129,15 +142,14 @@ pub(super) struct TwinTracker {
 impl TwinTracker {
     /// Whether `claimant` is a proven twin. `is_elsewhere` says whether its location differs from the incumbent's.
     fn is_known(&self, state: &State, claimant: &Claimant, is_elsewhere: bool) -> bool {
-        state.twins().iter().chain(&self.unrecorded).any(|twin| {
-            twin.claims(claimant.kind, &claimant.subject)
-                && twin.principal == claimant.principal
-                && twin.location == claimant.location
-                && match twin.instance_id {
-                    0 => is_elsewhere,
-                    id => id == claimant.instance_id,
-                }
-        })
+        lists(state.twins(), claimant, is_elsewhere) || lists(&self.unrecorded, claimant, is_elsewhere)
+    }
+
+    /// Whether the proof that `claimant` is a twin still waits for its commit, so that a new leader would not know it.
+    fn is_uncommitted(&self, state: &State, claimant: &Claimant, is_elsewhere: bool) -> bool {
+        state.feature_level() >= TWINS_LEVEL
+            && lists(&self.unrecorded, claimant, is_elsewhere)
+            && !lists(state.twins(), claimant, is_elsewhere)
     }
 
     /// Returns the history of `claimant`, including the claim that it makes `now`.
@@ -259,7 +271,8 @@ impl Leader {
             return Verdict::Admit;
         }
 
-        let is_twin = is_known || is_proven;
+        // Rule W2: neither the twin nor the operator learns of a verdict that a new leader could reverse.
+        let is_twin = (is_known || is_proven) && !self.twins.is_uncommitted(cx.state, claimant, is_elsewhere);
         let verdict = if is_twin || is_stale {
             let message = rejection_message(claim, incumbent, is_twin);
             rival.rejection = (is_twin || rival.has_persisted()).then(|| message.clone());

@@ -153,6 +153,18 @@ fn a_twin_stays_rejected_while_its_original_is_down_under_a_new_leader() {
 }
 
 #[test]
+fn a_twin_is_rejected_and_reported_only_when_a_new_leader_would_reject_it_too() {
+    let mut rig = cluster();
+    let mut last = None;
+    rig.pass_with(8, |rig| {
+        last = CLONE.claim(rig);
+        let is_announced = last == Some(Code::Duplicate) || !messages(rig).is_empty();
+        assert!(!is_announced || !rig.fixture.0.twins().is_empty());
+    });
+    assert_eq!(last, Some(Code::Duplicate));
+}
+
+#[test]
 fn a_process_that_overlapped_only_briefly_outwaits_a_restart() {
     let mut rig = cluster();
     CLONE.fails_for(&mut rig, 2);

@@ -264,6 +264,8 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     SetTakenApart = ("set-taken-apart", "meta"),
     /// Planted bug: retention drops a backup of the last complete set before the next set is complete (rule VS2).
     CompleteSetExpires = ("complete-set-expires", "retention"),
+    /// Planted bug: retention counts the backups of incomplete sets, so that they push out complete ones (rule VS6).
+    IncompleteSetsCount = ("incomplete-sets-count", "retention"),
     /// Planted bug: the metadata leader never takes a backup job away from a worker process that has died.
     MoverLeaseKept = ("mover-lease-kept", "meta"),
     /// Planted bug: a metadata server keeps its first reading of another server's wall clock, so it still reports that

@@ -232,7 +232,7 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         | Planted::RepeatedHourRunsTwice
         | Planted::RetentionDaysInUtc
         | Planted::NewestGoodExpires => Options::with_calendar(seed),
-        Planted::SetTakenApart | Planted::CompleteSetExpires => Options::with_sets(seed),
+        Planted::SetTakenApart | Planted::CompleteSetExpires | Planted::IncompleteSetsCount => Options::with_sets(seed),
         _ => Options::of_seed(seed),
     };
     options.planted = planted;

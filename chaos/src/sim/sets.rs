@@ -5,7 +5,8 @@
 //!
 //! 1. Each run backs up all volumes of the set.
 //! 2. Once the jobs of one set have all succeeded, the store always has a complete set.
-//! 3. Once everything has healed, a complete set has the last write of each volume.
+//! 3. Incomplete sets do not push complete ones out of the number that the schedule keeps.
+//! 4. Once everything has healed, a complete set has the last write of each volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,8 +48,10 @@ pub(super) struct Sets {
     catalogs: BTreeMap<VolumeId, Catalog>,
     /// The time at which the jobs of each set first appeared, by the name of its backups.
     queued_at: BTreeMap<String, Time>,
-    /// Whether the cluster has recorded the success of all jobs of one set.
-    has_succeeded: bool,
+    /// The names of the sets for which the cluster has recorded the success of all jobs.
+    succeeded: BTreeSet<String>,
+    /// The number of backups that the schedule keeps.
+    keep: u32,
 }
 
 impl Sets {
@@ -58,7 +61,8 @@ impl Sets {
             checked: Default::default(),
             catalogs: BTreeMap::new(),
             queued_at: BTreeMap::new(),
-            has_succeeded: false,
+            succeeded: BTreeSet::new(),
+            keep: if seed % 4 == 3 { 3 } else { 1 },
         }
     }
 
@@ -110,7 +114,7 @@ impl World {
         }
         let schedule = Schedule {
             every_ms: *SCHEDULE_EVERY_MS.start(),
-            keep: 1,
+            keep: self.sets.keep,
             store: Some(STORE.to_string()),
             options: ScheduleOptions {
                 group_by: Some(GroupBy::Label(LABEL.to_string())),
@@ -167,9 +171,12 @@ impl World {
             }
             let now = self.now();
             self.sets.queued_at.entry(jobs[0].spec.backup.clone()).or_insert(now);
-            self.sets.has_succeeded |= jobs
+            if jobs
                 .iter()
-                .all(|job| job.end.as_ref().is_some_and(|it| it.failure.is_none()));
+                .all(|job| job.end.as_ref().is_some_and(|it| it.failure.is_none()))
+            {
+                self.sets.succeeded.insert(jobs[0].spec.backup.clone());
+            }
         }
         Ok(())
     }
@@ -195,6 +202,7 @@ impl World {
                 id: parse(&set.id),
                 volumes: job.group_volumes,
             }),
+            set: job.set.as_ref().map(|set| set.name.clone()),
             ..Label::default()
         };
         let catalog = self.sets.catalogs.entry(VolumeId(job.volume_id)).or_default();
@@ -213,9 +221,15 @@ impl World {
         } else {
             "set-backups-dropped"
         });
-        if self.sets.has_succeeded && self.sets.complete(self.volumes.len()).is_empty() {
-            let message = format!("backup {}@{} has dropped {dropped:?}", job.volume, job.backup);
+        let complete = self.sets.complete(self.volumes.len()).len();
+        let succeeded = self.sets.succeeded.len();
+        let message = format!("backup {}@{} has dropped {dropped:?}", job.volume, job.backup);
+        if succeeded > 0 && complete == 0 {
             return Err(self.broken("the last complete set stays", message));
+        }
+        // The set that is running takes one of the places.
+        if complete < succeeded.min(self.sets.keep as usize - 1) {
+            return Err(self.broken("incomplete sets push out no complete one", message));
         }
         Ok(())
     }

@@ -40,6 +40,9 @@ pub const KEY_OBJECTS_MAX: usize = 1000;
 pub const RUN_NUMBER_MAX: u64 = 9_999_999_999;
 /// Maximum number of backups of one volume in a store.
 pub const BACKUPS_MAX: usize = 1000;
+/// Number of backups of one schedule beyond which retention drops those of incomplete sets, oldest first (VS6). It
+/// leaves room below [`BACKUPS_MAX`], so that a disk whose jobs always fail does not stop the backups of the others.
+pub const RETAINED_BACKUPS_MAX: usize = 900;
 /// Time in milliseconds for which retention spares the backups of another cluster, from the first backup after a
 /// take-over (ID3): 30 days.
 pub const FOREIGN_BACKUPS_SPARED_MS: u64 = 30 * 86_400_000;

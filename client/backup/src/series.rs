@@ -1,13 +1,15 @@
 //! Operations on a series, the backups of one volume in a store: lookup, retention (BK11), deletion, and change of
 //! owner (BK14).
 
+use std::collections::BTreeSet;
+
 use cairn_calendar::{RestorePoint, TimeRules};
 use cairn_proto::planted::Planted;
 use cairn_proto::units::utc;
 
 use crate::error::join_truncated;
 use crate::format::catalog::Adoption;
-use crate::limits::{BACKUPS_MAX, STORE_REQUESTS_MAX};
+use crate::limits::{BACKUPS_MAX, RETAINED_BACKUPS_MAX, STORE_REQUESTS_MAX};
 use crate::store::check_texts;
 use crate::window::Window;
 use crate::{Backup, Catalog, Error, ErrorKind, Owner, Result, RunId, SeriesId, Store, Uuid};
@@ -171,22 +173,46 @@ impl Retention {
             newest.extend(own.iter().copied().rfind(|backup| backup.is_intact()));
             newest.extend(by_time.iter().copied().rfind(|backup| backup.is_intact()));
         }
+        let mut kept = self.select(&by_time);
+        if !self.rules.planted.is(Planted::IncompleteSetsCount) {
+            // Rule VS6: the rules apply a second time, to the backups that can be restored with the rest of their VM.
+            // The last backup's set may still be running.
+            let (restorable, incomplete): (Vec<&Backup>, Vec<&Backup>) = by_time.iter().copied().partition(|backup| {
+                backup.label.set.is_none()
+                    || backup.is_set_complete
+                    || own.last() == Some(backup)
+                    || self.protects(backup)
+            });
+            kept.extend(self.select(&restorable));
+            for backup in incomplete {
+                if kept.len() > RETAINED_BACKUPS_MAX {
+                    kept.remove(backup.label.name.as_str());
+                }
+            }
+        }
+        by_time.retain(|backup| {
+            !kept.contains(backup.label.name.as_str())
+                && !newest.contains(backup)
+                && (!self.protects(backup) || self.rules.planted.is(Planted::CompleteSetExpires))
+        });
+        Vec::from_iter(by_time.into_iter().map(|backup| backup.label.name.clone()))
+    }
+
+    /// Returns the names of the backups in `by_time`, which is sorted by time, that `keep` and the time rules select.
+    fn select<'a>(&self, by_time: &[&'a Backup]) -> BTreeSet<&'a str> {
         let points = Vec::from_iter(by_time.iter().map(|backup| RestorePoint {
             taken_ms: backup.label.taken_unix_ms,
             is_good: backup.is_intact(),
         }));
-        let kept = self.rules.kept(&points);
-        by_time.truncate(by_time.len().saturating_sub(self.keep as usize));
-        let outdated = by_time.into_iter().enumerate().filter(|(index, backup)| {
-            let is_protected = backup
-                .label
-                .group
-                .is_some_and(|group| Some(group.id) == self.protect_group);
-            !kept.contains(index)
-                && !newest.contains(backup)
-                && (!is_protected || self.rules.planted.is(Planted::CompleteSetExpires))
-        });
-        outdated.map(|(_, backup)| backup.label.name.clone()).collect()
+        let newest = by_time.len().saturating_sub(self.keep as usize)..by_time.len();
+        let indexes = self.rules.kept(&points).into_iter().chain(newest);
+        indexes.map(|index| by_time[index].label.name.as_str()).collect()
+    }
+
+    /// Returns whether `backup` belongs to the last complete set.
+    fn protects(&self, backup: &Backup) -> bool {
+        let group = backup.label.group;
+        group.is_some_and(|group| Some(group.id) == self.protect_group)
     }
 }
 
@@ -244,6 +270,10 @@ impl Catalog {
             .hint("Delete some with `cairn backup delete`."));
         }
         self.backups.retain(|older| !dropped.contains(&older.label.name));
+        // Only the cluster knows that a set is complete, and only after its last job. The next backup records it.
+        for older in self.backups.iter_mut().filter(|older| older.label.set.is_some()) {
+            older.is_set_complete |= retention.is_some_and(|retention| retention.protects(older));
+        }
         self.backups.push(backup);
         (self.unfinished, self.adopted) = (None, None);
         Ok(dropped)

@@ -295,6 +295,7 @@ impl Job<'_> {
                 uploaded_bytes: draft.state.uploaded_bytes,
                 damaged: false,
                 written_by: store.version.filter(|_| catalog.records_writers()).map(str::to_string),
+                is_set_complete: false,
             };
             dropped = catalog.add(backup, self.request.retention.as_ref())?;
         } else {

@@ -98,6 +98,9 @@ pub struct Backup {
     /// Version of the Cairn program that completed the backup. `None` if unknown; only catalogs of format 2 or higher
     /// record it.
     pub written_by: Option<String>,
+    /// Whether all backups of this backup's set are known to have succeeded. The volume's next scheduled backup sets
+    /// it; only catalogs of format 2 or higher record it.
+    pub is_set_complete: bool,
 }
 
 /// Saved progress of an incomplete backup, from which it can resume.
@@ -155,7 +158,10 @@ impl Record for Catalog {
             out.put_u32(self.former_owners.len() as u32);
             self.former_owners.iter().for_each(|owner| owner.put(out));
             out.put_u32(self.backups.len() as u32);
-            self.backups.iter().for_each(|backup| backup.label.set.put(out));
+            for backup in &self.backups {
+                backup.label.set.put(out);
+                out.put_u8(backup.is_set_complete.into());
+            }
         }
     }
 
@@ -188,6 +194,7 @@ impl Record for Catalog {
             ensure(input.u32()? as usize == catalog.backups.len(), "sets")?;
             for backup in &mut catalog.backups {
                 backup.label.set = Record::take(input)?;
+                backup.is_set_complete = input.bool("set complete")?;
             }
         }
         Ok(catalog)
@@ -242,6 +249,7 @@ impl Record for Backup {
             uploaded_bytes: input.u64()?,
             damaged: input.bool("damaged")?,
             written_by: None,
+            is_set_complete: false,
         })
     }
 }

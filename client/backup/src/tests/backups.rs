@@ -141,6 +141,70 @@ fn retries_of_an_incomplete_set_push_no_older_backup_out() {
     );
 }
 
+/// Adds the backup of set `day`, taken at noon of that day after a Monday, to `catalog`.
+fn add_to_set(catalog: &mut Catalog, day: u16, last_complete: Option<u16>, retention: &Retention) {
+    let id = |day: u16| Uuid(u128::from(day).to_le_bytes());
+    let taken_unix_ms = (4 + u64::from(day)) * DAY_MS + DAY_MS / 2;
+    let label = Label {
+        name: day.to_string(),
+        taken_unix_ms,
+        schedule: Some("nightly".into()),
+        group: Some(Group {
+            id: id(day),
+            volumes: 2,
+        }),
+        set: Some("web".into()),
+        ..Label::default()
+    };
+    let mut retention = retention.clone();
+    retention.protect_group = last_complete.map(id);
+    retention.rules.now_ms = Some(taken_unix_ms);
+    let backup = Backup {
+        label,
+        ..Backup::default()
+    };
+    catalog.add(backup, Some(&retention)).unwrap();
+}
+
+fn days_in(catalog: &Catalog) -> Vec<u16> {
+    Vec::from_iter(catalog.backups.iter().map(|it| it.label.name.parse::<u16>().unwrap()))
+}
+
+#[test]
+fn each_week_keeps_a_complete_set_although_one_disk_fails_on_a_sunday() {
+    let mut retention = Retention {
+        keep: 2,
+        ..Retention::default()
+    };
+    retention.rules.weekly = 3;
+    let [mut healthy, mut failing] = [Catalog::default(), Catalog::default()];
+    let mut last_complete = None;
+    for day in 0..18 {
+        add_to_set(&mut healthy, day, last_complete, &retention);
+        if day != 6 {
+            add_to_set(&mut failing, day, last_complete, &retention);
+            last_complete = Some(day);
+        }
+    }
+    assert_eq!(days_in(&failing), [5, 13, 16, 17]);
+    assert_eq!(days_in(&healthy), [5, 6, 13, 16, 17]);
+}
+
+#[test]
+fn a_disk_that_always_fails_does_not_fill_the_catalog_of_the_others() {
+    let retention = Retention {
+        keep: 600,
+        ..Retention::default()
+    };
+    let mut catalog = Catalog::default();
+    for day in 0..1100_u16 {
+        add_to_set(&mut catalog, day, day.min(600).checked_sub(1), &retention);
+    }
+    let days = days_in(&catalog);
+    assert_eq!(days.len(), RETAINED_BACKUPS_MAX);
+    assert_eq!(days.iter().filter(|day| **day < 600).count(), 599);
+}
+
 #[test]
 fn the_last_complete_set_of_a_group_stays() {
     let mut site = Site::new(1);

@@ -1,4 +1,4 @@
-//! Backup sets: the backups that a schedule takes of all volumes of one VM at the same instant. See rules VS1 to VS5 in
+//! Backup sets: the backups that a schedule takes of all volumes of one VM at the same instant. See rules VS1 to VS6 in
 //! `meta/DESIGN.md`.
 //!
 //! This file decides which volumes form a set. `domains` has the libvirt domains, and `progress` follows a set through

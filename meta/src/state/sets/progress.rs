@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use cairn_proto::ids::VolumeId;
+use cairn_proto::planted::Planted;
 
 use super::{Domain, VolumeSet};
 use crate::state::backups::{Job, JobKind, JobResult};
@@ -59,13 +60,14 @@ impl State {
     }
 
     /// Returns the incomplete set whose backup the backup of `job` replaces: an earlier attempt within the same
-    /// interval of the schedule (rule VS3).
+    /// period of the schedule (rule VS3). Only the leader calls it, because it looks up a time zone (rule SC1).
     pub(crate) fn superseded_set(&self, job: &Job) -> Option<RequestId> {
-        let id = job.spec.owner.filter(|_| self.sets.open.contains_key(&job.request))?;
+        let id = job.spec.owner?;
+        let first = *self.sets.open.get(&job.request)?.volumes.iter().min()?;
         let history = self.set_history(id, &job.spec.schedule)?;
         let schedules = self.schedules_of(self.volumes.get(&id)?);
-        let every_ms = schedules.get(job.spec.schedule.as_str())?.every_ms.max(1);
-        let is_retry = history.latest_ms / every_ms == job.created_ms / every_ms;
+        let timing = schedules.get(job.spec.schedule.as_str())?.timing(Planted::Nothing);
+        let is_retry = timing.period(first, history.latest_ms) == timing.period(first, job.created_ms);
         (is_retry && history.complete != Some(history.latest)).then_some(history.latest)
     }
 

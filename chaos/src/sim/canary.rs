@@ -210,6 +210,7 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::GenerationsNotRaised => Some(86),
         Planted::SetTakenApart => Some(1),
         Planted::CompleteSetExpires => Some(2),
+        Planted::IncompleteSetsCount => Some(19),
         _ => None,
     }
 }

@@ -102,6 +102,9 @@ enum Command {
         /// Volumes grow often, and get new groups
         #[arg(long, conflicts_with = "size")]
         grow: bool,
+        /// The operator changes the number of replicas of volumes, as in half of the seeds from 90000001 on
+        #[arg(long, conflicts_with = "size")]
+        change_replicas: bool,
         /// Each seed is about split holders, whose requests arrive late on connections that have ended
         #[arg(long, conflicts_with = "vhost")]
         strays: bool,
@@ -160,6 +163,9 @@ enum Command {
         /// Threads; as many as there are CPUs if not given
         #[arg(long)]
         threads: Option<usize>,
+        /// With a planted bug, in a build with the feature `canary`
+        #[arg(long, value_name = "BUG", value_parser = Planted::named)]
+        planted: Option<Planted>,
         /// Only the cut at this moment, as a failure names it
         #[arg(long)]
         moment: Option<u64>,
@@ -244,6 +250,7 @@ fn main() -> ExitCode {
             snapshots,
             scans,
             grow,
+            change_replicas,
             strays,
             hostile,
             space,
@@ -268,6 +275,7 @@ fn main() -> ExitCode {
                 snapshots,
                 scans,
                 grow,
+                change_replicas,
                 strays,
                 hostile,
                 space,
@@ -286,9 +294,24 @@ fn main() -> ExitCode {
             seeds,
             minutes,
             threads,
+            planted,
             moment,
             json,
-        } => prove_store(which(seed, seeds, minutes, threads), moment, json),
+        } => {
+            let prove = || {
+                prove_store(
+                    which(seed, seeds, minutes, threads),
+                    moment,
+                    planted.unwrap_or_default(),
+                    json,
+                )
+            };
+            if planted.is_some() {
+                with_bugs(prove)
+            } else {
+                exit_code(prove())
+            }
+        }
         Command::Twice { seed, seeds } => twice(seed, seeds),
         Command::Model(args) => model_command::run(&args),
         Command::Live(args) => live_command::run(&args),
@@ -393,6 +416,11 @@ fn replay(seed: u64, given: Given) -> String {
         .map_or(String::new(), |are_used| format!(" --devices {are_used}"));
     let scans = if given.scans { " --scans" } else { "" };
     let grow = if given.grow { " --grow" } else { "" };
+    let changes = if given.change_replicas {
+        " --change-replicas"
+    } else {
+        ""
+    };
     let hostile = if given.hostile { " --hostile" } else { "" };
     let strays = if given.strays { " --strays" } else { "" };
     let space = if given.space { " --space" } else { "" };
@@ -410,7 +438,7 @@ fn replay(seed: u64, given: Given) -> String {
         .unwrap_or_default();
     format!(
         "chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{space}{qos}{size}\
-         {schedules}{hostile}{devices}{upgrade} --trace"
+         {schedules}{hostile}{changes}{devices}{upgrade} --trace"
     )
 }
 
@@ -512,8 +540,8 @@ fn as_json(totals: &Totals, given: Given) -> serde_json::Value {
     })
 }
 
-fn prove_store(seeds: Seeds, moment: Option<u64>, json: bool) -> ExitCode {
-    let totals = store::run(seeds, moment, |totals| {
+fn prove_store(seeds: Seeds, moment: Option<u64>, planted: Planted, json: bool) -> bool {
+    let totals = store::run(seeds, moment, planted, |totals| {
         if !json {
             eprintln!("{totals}");
         }
@@ -524,7 +552,7 @@ fn prove_store(seeds: Seeds, moment: Option<u64>, json: bool) -> ExitCode {
         totals.failed.iter().for_each(|failure| println!("{failure}\n"));
         println!("{totals}");
     }
-    exit_code(totals.failed.is_empty())
+    totals.failed.is_empty()
 }
 
 fn twice(first: u64, seeds: u64) -> ExitCode {

@@ -1,6 +1,7 @@
 //! Crash testing of the store in isolation: simulates a power failure at every operation of many workloads, and at
 //! every operation of the recoveries that follow.
 
+use cairn_proto::planted::Planted;
 use cairn_storage_node::testing::store::crash::{CrashFailure, CrashRun, CrashTotals};
 
 use crate::batch::{Seeds, Tally, run_seeds};
@@ -58,6 +59,7 @@ impl StoreTotals {
             "blocks_moved_for_room": self.done.moved_for_room,
             "writes_buffered": self.done.buffered,
             "merges": self.done.merges,
+            "growths": self.done.growths,
             "cuts_while_formatting": self.done.formatted,
             "blocks_written": self.done.blocks_written,
             "moments": self.done.crash_points,
@@ -72,8 +74,9 @@ impl std::fmt::Display for StoreTotals {
         let done = &self.done;
         write!(
             f,
-            "{} seeds, {} failed; {} operations, {} commits, {} checkpoints, {} blocks moved, {} of them to make room, {} requests refused \
-             for space; power cut at {} moments, {} recoveries, {} more from cuts during recovery, {} while formatting",
+            "{} seeds, {} failed; {} operations, {} commits, {} checkpoints, {} blocks moved, {} of them to make room, \
+             {} requests refused for space; power cut at {} moments, {} recoveries, {} more from cuts during \
+             recovery, {} while formatting; {} growths",
             self.seeds,
             self.failed.len(),
             done.operations,
@@ -85,19 +88,19 @@ impl std::fmt::Display for StoreTotals {
             done.crash_points,
             done.recoveries,
             done.nested,
-            done.formatted
+            done.formatted,
+            done.growths
         )
     }
 }
 
 /// Runs seeds, each with all its cuts, or only the cut at one moment of each, to replay a failure; `progress` is told
 /// how far it is, now and then.
-pub fn run(seeds: Seeds, moment: Option<u64>, mut progress: impl FnMut(&StoreTotals)) -> StoreTotals {
+pub fn run(seeds: Seeds, moment: Option<u64>, planted: Planted, mut progress: impl FnMut(&StoreTotals)) -> StoreTotals {
     let run = |seed| {
-        let run = CrashRun {
-            only: moment,
-            ..CrashRun::from_seed(seed)
-        };
+        let mut run = CrashRun::from_seed(seed);
+        run.only = moment;
+        run.limits.planted = planted;
         run.run()
     };
     let mut totals: StoreTotals = run_seeds(seeds, run, |totals, _| progress(totals));
@@ -117,7 +120,7 @@ mod tests {
             span: None,
             threads: Some(1),
         };
-        let totals = run(seeds, Some(30), |_| {});
+        let totals = run(seeds, Some(30), Planted::Nothing, |_| {});
         assert!(totals.failed.is_empty(), "{:?}", totals.failed);
         assert!(totals.seeds == 1 && totals.done.recoveries > 0, "{totals}");
         assert_eq!(totals.json()["seeds"], 1);

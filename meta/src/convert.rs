@@ -300,6 +300,13 @@ pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
         group_bytes: volume.layout.group_bytes(),
         replicas: volume.replicas.into(),
         write_quorum: volume.write_quorum.into(),
+        replica_change: volume.replica_change.map(|change| admin::ReplicaChange {
+            replicas: change.target.replicas.into(),
+            write_quorum: change.target.write_quorum.into(),
+            confirmed: change.announced.is_none(),
+            desired_replicas: change.desired_replicas.into(),
+            guaranteed_write_quorum: change.guaranteed_quorum.into(),
+        }),
         allow_single_replica: volume.allow_single_replica,
         on_full: to_on_full(volume.on_full).into(),
         effective_on_full: to_on_full(volume.on_full).into(),

@@ -377,6 +377,8 @@ pub const HEADROOM_HOSTS_MIN: usize = 4;
 pub const HEADROOM_HOSTS_MAX: usize = 32;
 /// Number of replicas of each medium that the check for `no-rebuild-room` visits.
 pub const HEADROOM_GROUPS_MAX: usize = 4096;
+/// Maximum number of credentials about which a host can query the leader in one request.
+pub const CHECKED_CREDENTIALS_MAX: usize = 16;
 /// Time without a Raft message after which a metadata server counts as down.
 pub const MEMBER_SILENCE_MS: u64 = 3000;
 /// Time for which a host counts as stopped after its shutdown was approved. By then its node and its metadata server
@@ -412,6 +414,9 @@ pub const PLACES_MAX: usize = 4 * META_MEMBERS_MAX;
 pub const READY_ENTRIES: u64 = 1024;
 /// Minimum interval between log entries that record small changes in a device's usage.
 pub const REPORT_INTERVAL_MS: u64 = 30_000;
+/// The capacity of a device varies with the reserves of its store. A rise by at most this many bytes, or by at most 1%,
+/// is not a growth, and waits for [`REPORT_INTERVAL_MS`].
+pub const CAPACITY_NOISE_BYTES: u64 = 64 << 20;
 /// Number of most recent cluster events that are kept without gaps.
 pub const EVENTS_KEPT: usize = 4096;
 /// Number of older cluster events kept in each category's ring buffer.
@@ -447,6 +452,17 @@ pub const FINISH_UPGRADE_AFTER_MS: (u64, u64) = (86_400_000, 366 * 86_400_000);
 /// Maximum number of software versions in the cluster's version history, and in the list of running versions in a
 /// status response.
 pub const VERSIONS_MAX: usize = 16;
+/// Maximum number of hosts in one page of a list.
+pub const HOST_PAGE_MAX: usize = 32;
+/// Maximum number of services, and of credentials, that the description of one host lists.
+pub const HOST_PARTS_SHOWN_MAX: usize = 64;
+/// Maximum number of guests that the refusal to remove their host names.
+pub const GUESTS_NAMED_MAX: usize = 10;
+/// Number of removed hosts whose result is kept for a repeated request.
+pub const REMOVED_HOSTS_KEPT: usize = 256;
+/// Time for which the devices of a host must be up again before its maintenance ends by itself.
+pub const HOST_SETTLE_MS: u64 = 10_000;
+
 /// Maximum duration of a node's maintenance mode.
 pub const MAINTENANCE_MS_MAX: u64 = 7 * 86_400_000;
 /// Time for which the locator LED of a device's drive bay stays on.
@@ -582,6 +598,17 @@ pub const LOAD_DEVICE_HISTORIES_MAX: usize = 2048;
 pub const LOAD_STEP_MS: u64 = 10_000;
 /// Number of time buckets in a load history.
 pub const LOAD_STEPS: u64 = 360;
+/// The resolutions of the replicated load archive, as (step in milliseconds, number of steps): an hour, a day and a
+/// week. They are part of the format of the state.
+pub const LOAD_RESOLUTIONS: [(u64, u64); 3] = [(60_000, 60), (900_000, 96), (3_600_000, 168)];
+/// Maximum number of volumes, and of devices, in the load archive. A complete series is encoded in 18 KiB.
+pub const ARCHIVED_LOADS_MAX: usize = 1000;
+/// Maximum length of the period of one command that adds to the load archive.
+pub const ARCHIVED_LOAD_SPAN_MS_MAX: u64 = 900_000;
+/// Minimum interval between commands that add to the load archive.
+pub const LOAD_ARCHIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum interval between those commands for each series in them. Bounds their share of the Raft log to 2.5 KB/s.
+pub const LOAD_ARCHIVE_INTERVAL_PER_SERIES: Duration = Duration::from_millis(30);
 /// Minimum interval between passes that drop old load samples.
 pub const LOAD_SWEEP_INTERVAL: Duration = Duration::from_secs(4);
 /// Maximum number of volumes or devices in one page of a load listing.
@@ -977,6 +1004,18 @@ pub const DOMAIN_REFRESH_MS: u64 = 3_600_000;
 pub const DOMAIN_READS_MAX: (usize, usize) = (16, 4);
 /// Maximum size in bytes of the XML of all domains in the state.
 pub const DOMAIN_XML_TOTAL_BYTES_MAX: usize = 128 << 20;
+/// Time in milliseconds after which a session in a shared console expires.
+pub const SESSION_LIFETIME_MS: u64 = 7 * 86_400_000;
+/// Maximum number of sessions in all shared consoles. A further sign-in ends the session that would expire first.
+pub const SESSIONS_MAX: usize = 4096;
+/// Maximum number of sessions of one person.
+pub const SESSIONS_PER_PERSON_MAX: usize = 16;
+/// Time in milliseconds after which an unused sign-in code expires.
+pub const SIGN_IN_CODE_LIFETIME_MS: u64 = 600_000;
+/// Number of wrong passwords for one name after which further attempts are delayed.
+pub const FAILED_SIGN_INS_PER_NAME: u32 = 5;
+/// Number of a person's recent addresses that guesses from elsewhere do not delay.
+pub const KNOWN_ADDRESSES_MAX: usize = 4;
 /// Maximum number of open snapshots that the leader tracks per principal.
 pub const OPEN_SNAPSHOTS_MAX: usize = 4096;
 

@@ -171,10 +171,24 @@ impl From<PublicKey> for Roots {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint(pub [u8; 32]);
 
+const PLACEHOLDER_SUFFIX: &[u8; 16] = b"cairn-has-no-key";
+
 impl Fingerprint {
     /// Returns `None` unless `bytes` is exactly 32 bytes long.
     pub fn from_slice(bytes: &[u8]) -> Option<Fingerprint> {
         bytes.try_into().ok().map(Fingerprint)
+    }
+
+    /// Returns a fingerprint that begins like this one, but that no key has. A person who has a password and no
+    /// credential file is registered with it.
+    pub fn to_placeholder(mut self) -> Fingerprint {
+        self.0[16..].copy_from_slice(PLACEHOLDER_SUFFIX);
+        self
+    }
+
+    /// Returns whether this is a result of [`to_placeholder`](Self::to_placeholder).
+    pub fn is_placeholder(&self) -> bool {
+        self.0.ends_with(PLACEHOLDER_SUFFIX)
     }
 }
 

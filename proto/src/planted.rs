@@ -59,6 +59,16 @@ planted! {
     MapPageLeavesEarly = ("map-page-leaves-early", "store"),
     /// Planted bug: blocks of the free-space map's journal are dropped before every page has been rewritten.
     MapJournalCutShort = ("map-journal-cut-short", "store"),
+    /// Planted bug: a growth changes the first superblock copies before the new end of the device is durable (rule
+    /// DG1).
+    GrowthEndLast = ("growth-end-last", "store"),
+    /// Planted bug: the store uses the new space of a device while a superblock copy has the old size (rule DG2).
+    GrowthUsedEarly = ("growth-used-early", "store"),
+    /// Planted bug: the store opens with the new size before it has completed an interrupted growth (rule DG3).
+    GrowthLeftUnfinished = ("growth-left-unfinished", "store"),
+    /// Planted bug: the journal of the free-space map continues its round after a growth has changed the number of
+    /// pages (rule DG4).
+    GrowthKeepsJournal = ("growth-keeps-journal", "store"),
     /// Planted bug: the store commits a batch with one synchronous write and no flush, although the batch depends on
     /// earlier writes that are still unflushed.
     FlushNothingElse = ("flush-nothing-else", "store"),
@@ -327,6 +337,16 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: writes made after a snapshot reach a device before it has learned of the snapshot, and are
     /// accepted, which overwrites the snapshot's data (rule V8).
     LateTable = ("late-table", "coordinator"),
+    /// Planted bug: an attachment starts with the write quorum from the time at which the volume was opened (rule RC1).
+    QuorumOfOpen = ("quorum-of-open", "coordinator"),
+    /// Planted bug: during a change of the write quorum, the holder acknowledges under the lower one (rule RC2).
+    RaisedQuorumIgnored = ("raised-quorum-ignored", "coordinator"),
+    /// Planted bug: the holder confirms a higher write quorum before earlier writes are on it (rule RC3).
+    ConfirmedUncopied = ("confirmed-uncopied", "coordinator"),
+    /// Planted bug: the holder confirms a lower write quorum before the devices have its descriptor (rule RC4).
+    ConfirmedUndescribed = ("confirmed-undescribed", "coordinator"),
+    /// Planted bug: a probe uses the write quorum from the time at which the volume was opened (rule RC5).
+    ProbeKeepsQuorum = ("probe-keeps-quorum", "client"),
     /// Planted bug: a client reports a snapshot as ready to commit while writes that belong to it are in flight (rule
     /// V9).
     EarlyProposal = ("early-proposal", "coordinator"),

@@ -10,14 +10,38 @@ pub struct Quorums {
     pub write_quorum: u8,
     /// Whether writes may continue with a single in-sync replica.
     pub allow_single_replica: bool,
+    /// The range of the write quorum while it changes. `write_quorum` is then the quorum that earlier writes are known
+    /// to have, as far as their group has that many members.
+    pub change: Option<QuorumChange>,
+}
+
+/// The bounds of a write quorum that is being changed. Between them, the quorum is the size of the in-sync set (rule
+/// RC2).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct QuorumChange {
+    /// The smallest in-sync set that may acknowledge writes.
+    pub lowest: u8,
+    /// The number of members that acknowledge a write if the in-sync set has that many.
+    pub highest: u8,
 }
 
 impl Quorums {
+    /// Returns these quorums during a change to the write quorum `target`, in which a group may acknowledge writes
+    /// with as few as `lowest` members.
+    #[must_use]
+    pub fn changing(self, lowest: u8, target: u8) -> Quorums {
+        let highest = self.write_quorum.max(target);
+        Quorums {
+            change: (lowest != highest).then_some(QuorumChange { lowest, highest }),
+            ..self
+        }
+    }
+
     /// Returns how many of a group's `in_sync` replicas must have recorded a new writer's fencing token before it may
     /// use the group. The remaining replicas are then too few to acknowledge a write of an earlier writer (`S(I)`, rule
     /// 6).
     pub fn seal(self, in_sync: usize) -> usize {
-        (in_sync + 1).saturating_sub(self.w()).max(1)
+        (in_sync + 1).saturating_sub(self.write_quorum.into()).max(1)
     }
 
     /// Returns how many of a group's `in_sync` replicas must confirm that no other client has taken over the volume
@@ -29,10 +53,7 @@ impl Quorums {
     /// Returns how many of a group's `in_sync` members must have a write durably before it is acknowledged (`q(I)`,
     /// rule 12).
     pub fn write(self, in_sync: usize) -> usize {
-        match self.allow_single_replica {
-            true => self.w().min(in_sync).max(1),
-            false => self.w(),
-        }
+        self.w().min(in_sync).max(self.in_sync_min())
     }
 
     /// Returns how many members of a proposed in-sync set of size `in_sync` must be known to hold every acknowledged
@@ -45,12 +66,12 @@ impl Quorums {
     pub fn in_sync_min(self) -> usize {
         match self.allow_single_replica {
             true => 1,
-            false => self.w(),
+            false => self.change.map_or(self.write_quorum, |it| it.lowest).into(),
         }
     }
 
     fn w(self) -> usize {
-        self.write_quorum.into()
+        self.change.map_or(self.write_quorum, |it| it.highest).into()
     }
 }
 
@@ -65,6 +86,7 @@ mod tests {
                 let quorums = Quorums {
                     write_quorum,
                     allow_single_replica,
+                    change: None,
                 };
                 for in_sync in quorums.in_sync_min()..=7 {
                     let seal = quorums.seal(in_sync);
@@ -74,5 +96,18 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn during_a_change_the_write_quorum_is_the_size_of_the_group_within_its_bounds() {
+        let guaranteed = Quorums {
+            write_quorum: 3,
+            allow_single_replica: false,
+            change: None,
+        };
+        let quorums = guaranteed.changing(2, 3);
+        assert_eq!([1, 2, 3, 4].map(|in_sync| quorums.write(in_sync)), [2, 2, 3, 3]);
+        assert_eq!([2, 3, 4, 5].map(|in_sync| quorums.seal(in_sync)), [1, 1, 2, 3]);
+        assert_eq!(guaranteed.changing(3, 3), guaranteed);
     }
 }

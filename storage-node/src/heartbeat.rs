@@ -487,6 +487,7 @@ fn mark_status_stale(last: &mut HostStatus, trouble: Option<&str>, silence: Dura
 /// Builds the heartbeat entry of a device. Returns `None` if the device has never reported a status.
 fn report_of(device: &Device, disks: &DiskHardware, smart: &SmartMonitor) -> Option<internal::DeviceHeartbeat> {
     let status = device.last_status.as_ref()?;
+    let size = device.size.as_ref().and_then(|watcher| watcher.latest());
     let mut report = internal::DeviceHeartbeat {
         id: Some(id_of(device)?.into()),
         capacity_bytes: bytes(status.capacity_blocks),
@@ -496,7 +497,11 @@ fn report_of(device: &Device, disks: &DiskHardware, smart: &SmartMonitor) -> Opt
         inventory_digest: status.inventory_digest,
         failed: status.failed.is_some(),
         trouble: status.failed.clone().unwrap_or_default(),
-        hardware: disks.hardware(&id_of(device)?),
+        hardware: disks.hardware(&id_of(device)?).map(|hardware| internal::Hardware {
+            // The rest is read only at a registration, but the size changes while the device is served.
+            size_bytes: size.map_or(hardware.size_bytes, |size| size.bytes),
+            ..hardware
+        }),
         disks: smart.health(&id_of(device)?),
         write_cache: write_cache(device.write_cache).into(),
         io_engine: device.opened.map_or("", |opened| opened.io_engine.as_str()).to_string(),
@@ -629,6 +634,7 @@ mod tests {
             load: Default::default(),
             unresponsive_since: None,
             watch: Default::default(),
+            size: None,
         }
     }
 

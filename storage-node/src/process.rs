@@ -7,6 +7,7 @@ pub mod format;
 pub mod memory;
 mod opener;
 mod reload;
+mod size;
 mod swap;
 
 use std::future::Future;

@@ -84,6 +84,7 @@ impl Cluster {
             quorums: Quorums {
                 write_quorum: 2,
                 allow_single_replica: false,
+                change: None,
             },
             layer: Layer(0),
             checksum: ChecksumAlgorithm::Crc32,

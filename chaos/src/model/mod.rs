@@ -24,6 +24,7 @@ pub mod fingerprint;
 pub mod guests;
 pub mod message;
 pub mod promises;
+pub mod quorums;
 pub mod recovery;
 pub mod rings;
 pub mod rules;

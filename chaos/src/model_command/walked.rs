@@ -2,13 +2,13 @@
 
 use std::ops::Range;
 
-use cairn_chaos::model::{rings, watermark};
+use cairn_chaos::model::{quorums, rings, watermark};
 use serde_json::{Value, json};
 
 use super::ModelArgs;
 
 /// Walks in which a missing rule must show.
-const HUNT_WALKS: u64 = 1000;
+const HUNT_WALKS: u64 = 20_000;
 
 /// Function that runs one random walk per seed, optionally with one rule disabled. Returns the first seed that causes a
 /// violation, and its description.
@@ -37,6 +37,14 @@ pub(super) const WATERMARK: Walked<watermark::Rule> = Walked {
     scope: "watermark",
     rules: watermark::RULES,
     search: watermark::search,
+    walks_divisor: 1,
+};
+
+/// Changes of the number of replicas and the write quorum.
+pub(super) const QUORUMS: Walked<quorums::Rule> = Walked {
+    scope: "quorums",
+    rules: quorums::RULES,
+    search: quorums::search,
     walks_divisor: 1,
 };
 

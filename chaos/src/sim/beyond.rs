@@ -40,6 +40,11 @@ impl World {
             let Some(volume) = volume.map(|known| &known.created.volume) else {
                 continue;
             };
+            let changed = self
+                .changes
+                .highest_quorum(id.volume)
+                .and(state.volumes().get(&id.volume));
+            let volume = changed.unwrap_or(volume);
             let on = group.in_sync.iter().filter_map(|member| self.setup.node_of(member));
             let left: Vec<u8> = on.filter(|node| !is_missing(*node)).collect();
             let needed = if volume.allow_single_replica {

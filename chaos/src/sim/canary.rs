@@ -29,6 +29,7 @@ pub struct Found {
 fn is_about(planted: Planted, options: &Options) -> bool {
     match planted {
         Planted::LostTooEarly => options.rot,
+        Planted::QuorumOfOpen | Planted::RaisedQuorumIgnored => options.changes_replicas,
         Planted::RepeatedHourRunsTwice => Calendar::new(options.seed).repeats_start(),
         Planted::RetentionByOwnClock => Calendar::new(options.seed).keeps_by_age(),
         _ if OF_TWINS.contains(&planted) => options.twins,
@@ -83,6 +84,10 @@ const HIDDEN: &[Planted] = &[
     Planted::MoveUnchecked,
     Planted::MapPageLeavesEarly,
     Planted::MapJournalCutShort,
+    Planted::GrowthEndLast,
+    Planted::GrowthUsedEarly,
+    Planted::GrowthLeftUnfinished,
+    Planted::GrowthKeepsJournal,
     Planted::FlushNothingElse,
     Planted::RecentKeepsFloor,
     Planted::RecentTrustsReplicas,
@@ -93,6 +98,9 @@ const HIDDEN: &[Planted] = &[
     Planted::OnlyCopySwapped,
     Planted::OpenWriteNotCompared,
     Planted::OldWatermarkTrusted,
+    Planted::ConfirmedUncopied,
+    Planted::ConfirmedUndescribed,
+    Planted::ProbeKeepsQuorum,
 ];
 
 /// Bugs that show only where all metadata is lost.
@@ -296,7 +304,11 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
             (volume.regions, volume.blocks_max, volume.mix) = (vec![(0, 24)], 24, [0, 1, 0, 0, 0, 0, 0]);
         }
     }
-    if OF_RECOVERY.contains(&planted) {
+    if matches!(planted, Planted::QuorumOfOpen | Planted::RaisedQuorumIgnored) {
+        options.change_replicas();
+        options.probe_permille = 200;
+        options.set_copies(1);
+    } else if OF_RECOVERY.contains(&planted) {
         options.lose_metadata();
     } else if matches!(planted, Planted::FullFailsGuest | Planted::RoomIgnored) {
         // One full device is then enough to refuse a write.

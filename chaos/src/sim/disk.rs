@@ -5,7 +5,7 @@ use std::time::Duration;
 use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskGeometry, DiskOp, DiskToken};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
-use cairn_storage_node::store::Superblock;
+use cairn_storage_node::store::{Superblock, superblock};
 use cairn_storage_node::testing::{Fault, MemoryDevice, Prng};
 use cairn_testkit::rng::Rng;
 
@@ -198,9 +198,16 @@ impl Disk {
     pub fn may_fail(&self, token: DiskToken) -> bool {
         match self.device.in_flight().find(|op| token_of(op) == token) {
             Some(DiskOp::Read { .. }) => true,
-            Some(DiskOp::Write { at, .. }) => Superblock::copies(self.device.geometry().blocks).contains(at),
+            Some(DiskOp::Write { buffers, .. }) => buffers[0].starts_with(&superblock::MAGIC),
             _ => false,
         }
+    }
+
+    /// Returns the number of blocks that the store on the disk uses, which is less than the disk has during a growth.
+    pub fn store_blocks(&self) -> u64 {
+        let copies = [0, 1].map(|place| Superblock::decode(self.device.peek(DeviceBlock(place))));
+        let sizes = copies.iter().flatten().map(|copy| copy.identity.blocks);
+        sizes.max().unwrap_or(self.device.geometry().blocks)
     }
 
     /// Operations fail so often from now on.

@@ -63,10 +63,17 @@ pub(super) enum Strike {
     },
     /// The play about split holders goes on.
     Play,
+    /// The disk of a node gains blocks.
+    GrowDisk {
+        node: u8,
+        blocks: u64,
+    },
     /// A host is cloned.
     Twin,
     /// The operator installs another program for a process.
     Upgrade,
+    /// The operator changes the number of replicas of a volume.
+    ChangeReplicas,
 }
 
 /// The fault generator of one simulation.
@@ -190,8 +197,10 @@ impl World {
             Strike::Undrain(node) => self.drain(node, false)?,
             Strike::Race { kind, node, looks } => self.race(kind, node, looks),
             Strike::Play => self.go_on_playing()?,
+            Strike::GrowDisk { node, blocks } => self.grow_disk(node, blocks)?,
             Strike::Twin => self.start_twin()?,
             Strike::Upgrade => self.install_next()?,
+            Strike::ChangeReplicas => self.change_replicas()?,
         }
         Ok(())
     }

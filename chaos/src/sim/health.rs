@@ -141,6 +141,10 @@ impl World {
         let has_lost_devices = self.options.loss || self.setup.has_renewed();
         match code {
             MetaFew => self.options.metas < 3,
+            FewReplicas => state
+                .volumes()
+                .values()
+                .any(|it| it.replicas < cairn_meta::limits::DEFAULT_REPLICAS || it.replica_change.is_some()),
             // The seed may end before the operator has upgraded every process.
             VersionsMixed => self.options.upgrade,
             // The simulated disks are tiny.

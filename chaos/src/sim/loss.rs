@@ -203,7 +203,15 @@ impl World {
             let Some(volume) = self.volumes.iter().find(|known| known.created.id == id.volume) else {
                 return false;
             };
-            let volume = &volume.created.volume;
+            let volume = match self
+                .changes
+                .highest_quorum(id.volume)
+                .and(state.volumes().get(&id.volume))
+            {
+                Some(changing) if changing.replica_change.is_some() => return false,
+                Some(changed) => changed,
+                None => &volume.created.volume,
+            };
             let replicas = usize::from(volume.replicas);
             let quorum = usize::from(volume.write_quorum);
             let on: Vec<u8> = group

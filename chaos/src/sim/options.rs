@@ -219,6 +219,10 @@ pub struct Options {
     pub hostile: bool,
     /// Whether a host is cloned, so that a twin claims a device.
     pub twins: bool,
+    /// Whether disks grow.
+    pub disks_grow: bool,
+    /// Whether the operator changes the number of replicas of volumes.
+    pub changes_replicas: bool,
     /// The only fault, if there is only one.
     pub plot: Option<Plot>,
     /// The volume is far larger than the devices' memory, and the costs of faults are counted.
@@ -321,6 +325,8 @@ impl Options {
             strays,
             hostile: false,
             twins: false,
+            disks_grow: false,
+            changes_replicas: false,
             plot: None,
             size: false,
             schedules: false,
@@ -513,7 +519,7 @@ impl Options {
     }
 
     /// Nothing is promised about an only replica on a device that is lost or lies.
-    fn copies_min(&self) -> u8 {
+    pub(super) fn copies_min(&self) -> u8 {
         if self.loss || self.rot { 2 } else { 1 }
     }
 
@@ -594,7 +600,7 @@ impl Options {
 
     /// Lets the operations last for as long as the faults do: without that, quick guests are done before much goes
     /// wrong.
-    fn pace(&mut self) {
+    pub(super) fn pace(&mut self) {
         let at_once: usize = self.volumes.iter().map(|volume| volume.depth).sum();
         let pace = self.faulty * u32::try_from(at_once).expect("few") / self.ops_max;
         for volume in &mut self.volumes {
@@ -817,11 +823,17 @@ impl fmt::Display for Options {
             let subject = if self.sets { " of sets" } else { subject };
             writeln!(f, "  about schedules{subject}")?;
         }
+        if self.disks_grow {
+            writeln!(f, "  disks grow")?;
+        }
         if self.strays {
             writeln!(f, "  requests arrive late")?;
         }
         if let Some(plot) = self.plot {
             writeln!(f, "  only plays of one kind: {plot:?}")?;
+        }
+        if self.changes_replicas {
+            writeln!(f, "  the number of replicas changes")?;
         }
         if self.vhost {
             writeln!(f, "  guests use vhost-user")?;

@@ -83,13 +83,18 @@ impl World {
         let range = BlockRange::new(chunk, at, 1).expect("one block of a chunk");
         let quorum = usize::from(created.volume.write_quorum);
         let alone = created.volume.allow_single_replica;
-        let known = self.in_sync_nodes(group);
+        let is_changed = self.changes.highest_quorum(created.id).is_some();
+        let (known, guaranteed) = match is_changed {
+            true => self.guaranteed_quorum(group).unzip(),
+            false => (self.in_sync_nodes(group), None),
+        };
         let quorum = match &known {
+            Some(_) if is_changed => guaranteed.unwrap_or(quorum),
             Some(in_sync) if alone => quorum.min(in_sync.len()),
             None if alone => 1,
             _ => quorum,
         };
-        let quorum = quorum - self.replicas_lost(group.volume);
+        let quorum = quorum.saturating_sub(self.replicas_lost(group.volume));
         let in_sync = known.unwrap_or_else(|| (0..self.options.nodes).collect());
         let mut has = 0;
         let mut seen: BTreeMap<u8, String> = BTreeMap::new();

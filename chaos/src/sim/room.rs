@@ -9,7 +9,11 @@ impl World {
     /// devices" in proto/DESIGN.md). The guest's other operations may wait behind it.
     pub(super) fn waits_for_room(&self, session: &Session) -> bool {
         let full = self.setup.full_nodes();
-        let volume = &self.volumes[session.volume].created.volume;
+        let created = &self.volumes[session.volume].created;
+        let quorum = self
+            .changes
+            .highest_quorum(created.id)
+            .unwrap_or(created.volume.write_quorum);
         if full.is_empty() {
             return false;
         }
@@ -20,7 +24,7 @@ impl World {
                 self.in_sync_nodes(self.group_at(session.volume, block))
                     .is_some_and(|members| {
                         let with_room = members.iter().filter(|node| !full.contains(node)).count();
-                        with_room < members.len().min(volume.write_quorum.into())
+                        with_room < members.len().min(quorum.into())
                     })
             };
             matches!(op.kind, OpKind::Write | OpKind::Zero) && op.blocks().any(is_on_full)

@@ -143,6 +143,8 @@ pub struct Given {
     pub scans: bool,
     /// Whether volumes get new groups.
     pub grow: bool,
+    /// Whether the operator changes the number of replicas of volumes.
+    pub change_replicas: bool,
     /// Whether requests of split holders arrive late.
     pub strays: bool,
     /// Whether a hostile holder and a hostile node work beside the guests. Users work with snapshots then.
@@ -222,6 +224,10 @@ pub fn run_seed_with(seed: u64, mut given: Given, keep: Keep) -> (Report, Trace)
         options.set_copies(copies);
     }
     options.twins = given == Given::default() && options.draws_twins();
+    options.disks_grow = options.draws_disk_growth();
+    if given.change_replicas || (given == Given::default() && options.draws_replica_changes()) {
+        options.change_replicas();
+    }
     run(options, keep)
 }
 
@@ -284,6 +290,7 @@ impl World {
         self.finish_orders(restores)?;
         self.end_sessions()?;
         self.take_last_snapshot()?;
+        self.finish_replica_changes()?;
         self.come_to_balance()?;
         self.regain_replicas()?;
         self.come_to_rest()?;
@@ -293,6 +300,7 @@ impl World {
         self.count_operations();
         self.check_survivors()?;
         self.check_bounds()?;
+        self.check_disk_growth()?;
         self.check_waits()?;
         let volumes = &self.volumes;
         let group_of = |volume: VolumeId, block: u64| {
@@ -384,6 +392,8 @@ impl World {
         self.begin_faults();
         self.begin_snapshots();
         self.begin_twin();
+        self.begin_disk_growth();
+        self.begin_replica_changes();
         if self.options.schedules {
             self.begin_schedules();
         }

@@ -17,7 +17,7 @@ use cairn_meta::state::recovery::RecoveryParams;
 use cairn_meta::state::{Refusal, State};
 use cairn_proto::capability::ClusterKey;
 use cairn_proto::checksum::ChecksumAlgorithm;
-use cairn_proto::disk::DiskGeometry;
+
 use cairn_proto::ids::{ClientId, ClusterId, ClusterIncarnation, DeviceId, DeviceUuid, Incarnation};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::level::Level;
@@ -79,6 +79,8 @@ pub(super) struct Setup {
     pub(super) twin: Option<RegisterNode>,
     planted: Planted,
     hostile: Option<u64>,
+    disks_grow: bool,
+    omits_few_replicas: bool,
 }
 
 impl Setup {
@@ -121,6 +123,8 @@ impl Setup {
             twin: None,
             planted: options.planted,
             hostile: options.hostile.then_some(options.seed),
+            disks_grow: options.disks_grow,
+            omits_few_replicas: options.omits_few_replicas(),
         }
     }
 
@@ -158,10 +162,10 @@ impl Setup {
 
     /// What the store of a node keeps free for data that takes the place of other data: of a full device all that there
     /// is.
-    fn store_of(&self, node: u8, geometry: DiskGeometry) -> StoreLimits {
+    fn store_of(&self, node: u8, disk: &Disk) -> StoreLimits {
         let mut store = self.store.clone();
         if self.full.contains(&node) {
-            store.overwrite_reserve_blocks = geometry.blocks;
+            store.overwrite_reserve_blocks = disk.store_blocks();
         }
         store
     }
@@ -283,6 +287,7 @@ impl Setup {
                 log: self.logs.remove(&process).expect("its earlier run gave the log back"),
                 rng: Rng::stream(self.seed, &format!("meta-{index}-{run}")),
                 planted: self.planted,
+                omits_few_replicas: self.omits_few_replicas,
             }))),
             Process::Node(index) => {
                 let setup = NodeSetup {
@@ -293,6 +298,8 @@ impl Setup {
                     roots: self.signer.roots(),
                     device: self.device(index),
                     geometry: disks[usize::from(index)].device.geometry(),
+                    // A store that grew would have room again, and no longer be full.
+                    may_grow: self.disks_grow && !self.full.contains(&index),
                     sizes: self.sizes,
                     rack: self
                         .rack(index)
@@ -308,7 +315,7 @@ impl Setup {
                         let mut rng = Rng::stream(self.seed, &format!("model-{index}-{run}"));
                         StoreChoice::Model(ModelStore::open(kept.clone(), &mut rng))
                     }
-                    None => StoreChoice::Production(self.store_of(index, setup.geometry)),
+                    None => StoreChoice::Production(self.store_of(index, &disks[usize::from(index)])),
                 };
                 Actor::Node(Box::new(NodeActor::new(setup, store, now)))
             }

@@ -744,3 +744,14 @@ fn the_twin_of_a_failed_device_is_refused_by_the_state_machine() {
     };
     assert_kept(&run_seed_with(90_071_262, given, Keep::Hash).0);
 }
+
+#[test]
+fn disks_grow_among_the_other_faults() {
+    let mut growths = 0;
+    for seed in [90_000_010, 90_000_016, 90_000_020] {
+        let (report, _) = run_seed(seed, Keep::Hash);
+        assert_kept(&report);
+        growths += report.stats.faults.get("grow-disk").unwrap_or(&0);
+    }
+    assert!(growths > 0);
+}

@@ -39,7 +39,7 @@ Exit codes:
   0  success
   1  general failure
   2  invalid command line or configuration file
-  3  not found: no such volume, snapshot, backup, job, profile, tenant, node, device, export or receiver
+  3  not found: no such volume, snapshot, backup, job, profile, tenant, host, node, device, export or receiver
   4  already exists
   5  unreachable: no metadata server responded in time, they have no quorum, or a store or receiver failed
   6  refused in the current state: in use, too few devices, not confirmed, or a key is missing
@@ -113,6 +113,9 @@ pub(crate) enum Command {
     Attach(Attach),
     Detach(Detach),
     Csi(crate::serve::csi::Csi),
+    /// List, show and remove hosts, and plan their downtime
+    #[command(subcommand)]
+    Host(crate::commands::host::HostCommand),
     /// List, show, label, scrub, drain and remove storage nodes
     #[command(subcommand)]
     Node(NodeCommand),

@@ -80,6 +80,8 @@ pub(crate) struct LoadedCredential {
     /// True if the metadata server addresses in `credential` come from the credential file itself, and not from
     /// `--meta`, the configuration or the address cache in the state directory.
     pub(crate) has_own_addresses: bool,
+    /// True if the addresses are those of the credential file together with those of the cache in the state directory.
+    pub(crate) has_cached_addresses: bool,
 }
 
 /// Locates and loads the credential file, and applies any override of the metadata server addresses. Fails if no
@@ -111,6 +113,7 @@ pub(crate) fn credential(global: &Global, config: &Config) -> Result<LoadedCrede
         path,
         credential,
         has_own_addresses: overrides.is_none() && config.cluster.state_dir.is_none(),
+        has_cached_addresses: overrides.is_none() && config.cluster.state_dir.is_some(),
     })
 }
 

@@ -94,6 +94,14 @@ pub(crate) const LINGER_PAUSE_FACTOR: u32 = 10;
 pub(crate) const MEMBERS_FILE_BYTES_MAX: u64 = 4096;
 /// Time that `cairn setup` waits for the cluster to report the host's services as up.
 pub(crate) const SETUP_BOUND: Duration = Duration::from_secs(120);
+/// Time that `cairn device add` and `replace` wait for another command that changes the host's configuration.
+pub(crate) const CONFIG_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval at which `cairn device add` and `replace` signal the node again while the new disk is not online.
+pub(crate) const NODE_RELOAD_INTERVAL: Duration = Duration::from_secs(15);
+/// Interval at which `cairn device replace` polls the progress of its drain.
+pub(crate) const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between two lines about the progress of that drain.
+pub(crate) const DRAIN_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum length of a host name, in bytes. With the suffix `-export`, the name must still be a valid credential name.
 pub(crate) const HOST_NAME_BYTES_MAX: usize = 57;
 /// Maximum clock difference between a host and the cluster that `cairn setup` and `cairn doctor` accept, in
@@ -185,6 +193,12 @@ pub(crate) const PROGRESS_INTERVAL_LOG: Duration = Duration::from_secs(10);
 
 /// Interval at which a server process re-reads its credential file.
 pub(crate) const CREDENTIAL_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum time for which `cairn setup` waits for another process that is writing a credential file.
+pub(crate) const FILES_LOCK_BOUND: Duration = Duration::from_secs(10);
+/// Minimum time between two requests of a service for the same update of its credential file.
+pub(crate) const REFRESH_RETRY: Duration = Duration::from_secs(10);
+/// Time after which a service reports that the requested update of its credential file has not happened.
+pub(crate) const REFRESH_BOUND: Duration = Duration::from_secs(60);
 
 /// Pause before a metadata server that has run out of space or descriptors restarts itself.
 pub(crate) const META_RESTART_PAUSE: Duration = Duration::from_millis(500);
@@ -192,6 +206,8 @@ pub(crate) const META_RESTART_PAUSE: Duration = Duration::from_millis(500);
 /// Interval at which `cairn access rotate-root --finish` polls whether all hosts and users have updated their
 /// credentials for the current step of the root key rotation.
 pub(crate) const ROOT_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum time for which `cairn access rotate-root --finish` keeps waiting while the metadata servers do not respond.
+pub(crate) const ROOT_OUTAGE_BOUND: Duration = Duration::from_secs(60);
 
 /// Minimum and maximum delay between the scans in which `cairn dev` looks for volumes without a vhost-user socket.
 pub(crate) const SOCKETS_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));

@@ -1,12 +1,14 @@
 //! Caches the last known addresses of the metadata servers in the files `SERVICE/members` under `state_dir`.
 //!
 //! The cache prevents this failure: 1. The credential files on the cluster's first host list only that host's metadata
-//! server, and the services there are not allowed to update these files when more servers join. 2. That metadata server
+//! server, and the helper that updates these files when more servers join is not running. 2. That metadata server
 //! fails. 3. The host's storage node and export restart, and cannot find the remaining metadata servers.
 //!
 //! A cached address is only a hint: TLS still authenticates the server.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read as _};
+use std::net::SocketAddr;
 use std::path::Path;
 
 use cairn_api::MetaClient;
@@ -54,5 +56,33 @@ pub(crate) fn load_cached(state_dir: &Path, credential: &mut Credential) {
                 credential.meta.push(address);
             }
         }
+    }
+}
+
+/// Returns the addresses for a credential file that lists `listed`, now that the metadata servers are at `members`, or
+/// `None` if the file is current. DNS names stay, because the operator has chosen them.
+pub(crate) fn updated(listed: &[String], members: &[String]) -> Option<Vec<String>> {
+    let is_name = |address: &&String| address.parse::<SocketAddr>().is_err() && !members.contains(address);
+    let next = Vec::from_iter(
+        members
+            .iter()
+            .chain(listed.iter().filter(is_name).take(META_MEMBERS_MAX))
+            .cloned(),
+    );
+    let differs = BTreeSet::from_iter(&next) != BTreeSet::from_iter(listed);
+    (differs && !members.is_empty()).then_some(next)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_follows_the_members_and_keeps_its_dns_names() {
+        let list = |text: &str| Vec::from_iter(text.split_whitespace().map(String::from));
+        let next = |listed, members| updated(&list(listed), &list(members));
+        assert_eq!(next("10.0.0.1:1 meta:1", "10.0.0.2:1"), Some(list("10.0.0.2:1 meta:1")));
+        assert_eq!(next("meta:1 10.0.0.2:1 10.0.0.1:1", "10.0.0.1:1 10.0.0.2:1"), None);
+        assert_eq!(next("10.0.0.1:1", ""), None);
     }
 }

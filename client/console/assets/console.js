@@ -1,4 +1,4 @@
-// Keeps a page up to date. All else works without this script.
+// Keeps a page up to date, and counts the selected volumes. All else works without this script.
 "use strict";
 
 const PERIOD_MS = 2000;
@@ -14,11 +14,27 @@ async function load(address) {
 function update(old, fresh) {
   if (old.isEqualNode(fresh)) return;
   if (old.nodeName !== fresh.nodeName || old.nodeType !== Node.ELEMENT_NODE) return old.replaceWith(fresh);
+  if (old.nodeName === "DETAILS") fresh.open = old.open;
   for (const name of old.getAttributeNames()) if (!fresh.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   const [have, want] = [[...old.childNodes], [...fresh.childNodes]];
   want.forEach((node, index) => (have[index] ? update(have[index], node) : old.append(node)));
   have.slice(want.length).forEach((node) => node.remove());
+}
+
+const checkboxes = () => [...document.querySelectorAll(".pick input")];
+const selection = () => new Set(checkboxes().filter((box) => box.checked).map((box) => box.value));
+
+// Selects volumes by name. A refresh reuses rows by position, so otherwise: 1. The user selects the second row.
+// 2. A new volume sorts before it. 3. The checkbox stays selected, and now stands for another volume.
+function select(names) {
+  const all = document.getElementById("all");
+  if (!all) return;
+  for (const box of checkboxes()) box.checked = names.has(box.value);
+  const count = selection().size;
+  all.checked = count === checkboxes().length;
+  all.indeterminate = count > 0 && !all.checked;
+  all.nextElementSibling.dataset.count = count;
 }
 
 async function follow() {
@@ -29,7 +45,9 @@ async function follow() {
       const fresh = await load(location.href);
       if (!fresh.getElementById("main")) throw new Error("not a page of the console");
       document.title = fresh.title;
+      const selected = selection();
       update(document.body, fresh.body);
+      select(selected);
       heard = Date.now();
     } catch {
       const banner = document.getElementById("lost");
@@ -57,4 +75,9 @@ function followForm(form) {
 }
 
 document.querySelectorAll("#form").forEach(followForm);
+addEventListener("change", ({ target }) => {
+  if (target.id === "all") checkboxes().forEach((box) => (box.checked = target.checked));
+  select(selection());
+});
+select(selection());
 follow();

@@ -1,4 +1,4 @@
-//! Cache of the latest response to each admin API query, shared by all browsers. A query is sent only when a page needs
+//! Cache of the latest response to each admin API query, for one credential. A query is sent only when a page needs
 //! it, so an idle console sends no requests.
 
 use std::any::Any;

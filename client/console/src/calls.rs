@@ -8,7 +8,9 @@ use cairn_api::{ClientError, Code, MetaClient};
 use cairn_ops::{Failure, FailureKind};
 
 use crate::cache::{PageContext, QueryResult};
+use crate::chart::Period;
 use crate::limits::{DEVICE_LOADS_MAX, LISTED_MAX, ROWS_MAX, STORE_DEADLINE, STORE_REQUESTS_MAX, VOLUMES_MAX};
+use crate::text;
 
 /// The fields of a volume that list pages need. Kept instead of the full `Volume` message, which is several times
 /// larger.
@@ -21,6 +23,11 @@ pub(crate) struct Row {
     /// If the volume is a clone, the snapshot that it was cloned from: the source volume's id and the snapshot's number
     /// within that volume.
     pub(crate) origin: Option<(u64, u32)>,
+    pub(crate) replicas: u32,
+    /// The name of the VM that uses the volume.
+    pub(crate) guest: Option<Box<str>>,
+    /// The host on which the volume is attached.
+    pub(crate) host: Option<Box<str>>,
     pub(crate) is_attached: bool,
     pub(crate) is_encrypted: bool,
     /// False if a label says that the volume needs no backup, or if it is still being imported or restored.
@@ -31,7 +38,12 @@ pub(crate) struct Row {
 
 impl From<Volume> for Row {
     fn from(it: Volume) -> Row {
+        let attachment = it.attachment.as_ref().filter(|it| !it.repair_worker);
         Row {
+            replicas: it.replicas,
+            guest: it.guest.as_ref().map(|it| text::vm_name(&it.description).into()),
+            host: attachment.and_then(|it| text::client_host(&it.address)).map(Box::from),
+            is_attached: attachment.is_some(),
             survives_a_host: it.replicas > it.write_quorum.max(2) && it.failure_domain() != FailureDomain::Device,
             needs_backup: !it.importing
                 && it
@@ -44,7 +56,6 @@ impl From<Volume> for Row {
             used_bytes: it.used_bytes,
             limits: it.limits.map(Box::new),
             origin: it.origin.map(|origin| (origin.volume_id, origin.layer)),
-            is_attached: it.attachment.is_some_and(|it| !it.repair_worker),
             is_encrypted: it.key.is_some(),
         }
     }
@@ -297,6 +308,23 @@ impl PageContext<'_> {
         query!(self, "list the exports", all_exports())
     }
 
+    pub(crate) async fn hosts(&self) -> QueryResult<ListHostsResponse> {
+        self.require("ListHosts")?;
+        query!(self, "list the hosts", all_hosts())
+    }
+
+    pub(crate) async fn host(&self, name: &str) -> QueryResult<Host> {
+        self.require("GetHost")?;
+        let request = GetHostRequest { name: name.to_string() };
+        query!(self, &format!("look up host `{name}`"), get_host(request))
+    }
+
+    pub(crate) async fn profiles(&self) -> QueryResult<Profiles> {
+        self.require("ListProfiles")?;
+        let request = Default::default();
+        query!(self, "list the profiles", list_profiles(request))
+    }
+
     pub(crate) async fn tenants(&self) -> QueryResult<ListTenantsResponse> {
         let request = Default::default();
         query!(self, "list the tenants", list_tenants(request))
@@ -339,13 +367,15 @@ impl PageContext<'_> {
         if volume.is_empty() && self.is_tenant() {
             return Err(denied());
         }
+        let period = Period::chosen(&self.params);
         let request = GetLoadHistoryRequest {
             volume: selector(volume),
             device: device.to_string(),
+            span_ms: period.span_ms(),
         };
         query!(
             self,
-            &format!("get the last hour's I/O statistics {volume} {device}"),
+            &format!("get the I/O statistics of the last {period:?} {volume} {device}"),
             get_load_history(request)
         )
     }

@@ -14,7 +14,7 @@ macro_rules! pages {
 /// The embedded guide pages, as `(name, Markdown)` pairs. The first entry is the runbook.
 pub(crate) const PAGES: &[(&str, &str)] = pages! {
     "operate": "troubleshooting" "monitoring" "slow" "replace-disk" "add-node" "maintenance" "space" "qos" "tenants";
-    "operate": "credentials" "new-root" "lost-metadata" "console" "notifications";
+    "operate": "credentials" "new-root" "lost-metadata" "console" "notifications" "changes";
     "install": "upgrade";
     "use": "qemu" "snapshots" "backups" "import-export" "encryption";
     "reference": "devices" "services";

@@ -16,17 +16,19 @@ const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; i
 
 /// Navigation entries, as `(name, link, required admin API call, SVG path of the icon)`.
 #[rustfmt::skip]
-const SECTIONS: [(&str, &str, &str, &str); 11] = [
+const SECTIONS: [(&str, &str, &str, &str); 13] = [
     ("Overview", "./", "GetStatus", "M2 2h5v7H2zM10 2h4v3h-4zM10 8h4v6h-4zM2 12h5v2H2z"),
     ("Problems", "problems", "GetStatus", "M8 2l6.5 12h-13zM8 7v2.5M8 11.7v.1"),
     ("Volumes", "volumes", "ListVolumes", "M3 4c0-3 10-3 10 0S3 7 3 4v8c0 3 10 3 10 0V4M3 8c0 3 10 3 10 0"),
     ("Backups", "backups", "ListJobs", "M2 2h12v4H2zM3 6v8h10V6M6.5 9h3"),
     ("Schedules", "schedules", "ListSchedules", "M2 3h12v11H2zM2 7h12M5 1.5v3M11 1.5v3"),
-    ("Devices", "devices", "ListNodes", "M2 2h12v5H2zM2 9h12v5H2zM4.5 4.5h1M4.5 11.5h1"),
+    ("Hosts", "hosts", "ListHosts", "M2 2h12v5H2zM2 9h12v5H2zM4.5 4.5h1M4.5 11.5h1"),
+    ("Devices", "devices", "ListNodes", "M2 9l2-6h8l2 6v4H2zM2 9h12M10.5 11h1"),
     ("Exports", "exports", "ListExports", "M2 3h12v8H2zM8 11v3M5 14h6"),
     ("Tenants", "tenants", "ListTenants", "M8 2a3 3 0 100 6 3 3 0 000-6M2 14c1-5 11-5 12 0"),
     ("Events", "events", "ListEvents", "M8 2a6 6 0 100 12A6 6 0 008 2M8 5v3l2 2"),
     ("Notifications", "notifications", "ListReceivers", "M2 12h12l-2-3V6a4 4 0 00-8 0v3zM6.5 14.5h3"),
+    ("Settings", "settings", "GetStatus", "M2 4.5h12M2 11.5h12M6 2.5v4M10 9.5v4"),
     ("Runbook", "guide", "GetStatus", "M8 4Q5 2 2 3v10q3-1 6 1 3-2 6-1V3q-3-1-6 1v10"),
 ];
 
@@ -117,6 +119,7 @@ fn sidebar(visit: &PageContext<'_>, page: &Page) -> Markup {
                 @if visit.age() > 2 * LONG_WAIT { "Data is up to " (text::span(visit.age().as_millis() as u64)) " old" }
             }
             p { b { (key.claims.name) } span { (key.claims.roles.to_string()) } }
+            @if visit.console.is_shared() { a href="password" { "Change password" } }
             form method="post" action="sign-out" { button { "Sign out" } }
         }
     } }
@@ -126,9 +129,9 @@ fn brand() -> Markup {
     html! { a.brand href="./" { img src="icon.svg" alt="" width="24" height="24"; "Cairn" } }
 }
 
-pub(crate) fn sign_in(content: Markup) -> Response {
-    let body = html! { body.outside { main.card { (brand()) h1 { "Sign in" } (content) } } };
-    document(StatusCode::UNAUTHORIZED, "Sign in", false, body)
+pub(crate) fn sign_in(code: StatusCode, title: &str, content: Markup) -> Response {
+    let body = html! { body.outside { main.card { (brand()) h1 { (title) } (content) } } };
+    document(code, title, false, body)
 }
 
 /// Renders the guide page `name` for a visitor without a session, such as one who follows the link of an alert. The

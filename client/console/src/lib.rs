@@ -3,7 +3,7 @@
 //! Suggested reading order: `DESIGN.md`, `auth` (sign-in and sessions), `cache` (cache of admin API responses),
 //! `pages`, `actions`.
 //!
-//! Deliberately absent: user accounts, a database, a build step and a browser-side framework.
+//! Deliberately absent: accounts of its own, a database, a build step and a browser-side framework.
 
 #![forbid(unsafe_code)]
 
@@ -27,16 +27,18 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub use actions::examples;
-pub use auth::SignIn;
-use axum::Router;
-use axum::extract::{Request, State};
+pub use auth::local::start_local;
+pub use auth::team::{Configure, serve_team};
+use axum::Extension;
+use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use cache::{PageContext, ResponseCache};
 use cairn_api::MetaClient;
+use cairn_ops::FailureKind;
 use params::Params;
-pub use tls::Tls;
-use tokio::net::TcpListener;
+use tempfile::NamedTempFile;
+pub use tls::{OWN_CERTIFICATE_FILE, Tls};
 
 /// Configuration of a web console: the cluster that it shows and the credential that it acts with.
 #[derive(Debug)]
@@ -57,45 +59,51 @@ pub struct Config {
     pub runbook_note: Option<String>,
 }
 
-/// State shared by all HTTP requests to the console.
+/// State shared by all HTTP requests with one credential: those of a local console, or of one session in a shared one.
 struct Console {
     config: Config,
     cache: ResponseCache,
     runner: actions::Runner,
+    /// In a shared console, the credential file of the session. The file must outlive the actions that use it.
+    session_file: Option<Arc<NamedTempFile>>,
 }
 
-/// Returns a future that serves the console on `listener` forever. With `SignIn::Once`, the first single-use sign-in
-/// URL is announced before this function returns.
-///
-/// # Panics
-/// If `sign_in` is `SignIn::Once` and the listener is not on a loopback address.
-pub fn serve(listener: TcpListener, sign_in: SignIn, config: Config) -> impl Future<Output = ()> + Send {
-    let auth = auth::Auth::new(listener.local_addr().expect("a listener has an address"), sign_in);
-    let console = Arc::new(Console {
-        config,
-        cache: ResponseCache::default(),
-        runner: actions::Runner::new(),
-    });
-    cairn_http::serve_routes(
-        listener,
-        auth,
-        Router::new().fallback(handle_request).with_state(console),
-    )
+impl Console {
+    fn new(config: Config, session_file: Option<Arc<NamedTempFile>>) -> Console {
+        Console {
+            config,
+            cache: ResponseCache::default(),
+            runner: actions::Runner::new(),
+            session_file,
+        }
+    }
+
+    fn is_shared(&self) -> bool {
+        self.session_file.is_some()
+    }
 }
 
-async fn handle_request(State(console): State<Arc<Console>>, request: Request) -> Response {
-    let (head, body) = request.into_parts();
+/// Extension of a response: the metadata servers no longer accept the session's key.
+#[derive(Clone, Copy)]
+struct SessionEnded;
+
+async fn handle_request(request: Request) -> Response {
+    let (mut head, body) = request.into_parts();
+    let console: Arc<Console> = head.extensions.remove().expect("an admitted request has a console");
     let name = head.uri.path().rsplit('/').next().unwrap_or_default();
+    let params = match head.method {
+        Method::GET => Params::of_query(&head.uri),
+        Method::POST if name == "do" => Params::of_form(body).await,
+        _ => return layout::protect(StatusCode::METHOD_NOT_ALLOWED.into_response()),
+    };
+    let visit = PageContext::begin(&console, params).await;
+    // Every role may see the status, so a denial means that the key is refused.
+    if console.is_shared() && visit.outage.as_ref().is_some_and(|it| it.kind == FailureKind::Denied) {
+        return (Extension(SessionEnded), StatusCode::UNAUTHORIZED).into_response();
+    }
     layout::protect(match head.method {
-        Method::GET => {
-            let visit = PageContext::begin(&console, Params::of_query(&head.uri)).await;
-            layout::render(&visit, pages::get(name, &visit).await)
-        }
-        Method::POST if name == "do" => {
-            let visit = PageContext::begin(&console, Params::of_form(body).await).await;
-            actions::submit(&visit).await
-        }
-        _ => StatusCode::METHOD_NOT_ALLOWED.into_response(),
+        Method::GET => layout::render(&visit, pages::get(name, &visit).await),
+        _ => actions::submit(&visit).await,
     })
 }
 

@@ -7,9 +7,25 @@ use std::time::Duration;
 pub(crate) const SESSIONS_MAX: usize = 256;
 /// Time after which a browser session expires.
 pub(crate) const SESSION_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
+/// Maximum number of sessions of one person in a shared console.
+pub(crate) const SESSIONS_PER_PERSON_MAX: usize = 16;
+/// Time without a request after which a session's cached responses and connections are dropped.
+pub(crate) const IDLE_CACHE_LIFETIME: Duration = Duration::from_secs(600);
+/// Number of failed sign-ins from one address after which further attempts are delayed.
+pub(crate) const FAILED_SIGN_INS_PER_ADDRESS: u32 = 10;
+/// Maximum number of concurrent sign-ins. Each hashes a password, and occupies an HTTP request slot.
+pub(crate) const SIGN_INS_MAX: usize = 2;
+/// Time for which a sign-in waits for its turn. It is shorter than the timeout of an unauthenticated connection.
+pub(crate) const SIGN_IN_QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which a sign-in waits for the metadata leader.
+pub(crate) const SIGN_IN_DEADLINE: Duration = Duration::from_secs(15);
+/// Maximum length of a person's name in bytes.
+pub(crate) const NAME_BYTES_MAX: usize = 64;
+/// Number of ports that a local console tries, to find one that is free for both IPv4 and IPv6.
+pub(crate) const BIND_ATTEMPTS: u32 = 16;
 /// Maximum duration of an HTTP request, until the browser has read the response.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum run time of a `cairn` command that the console runs for a submitted form.
+/// Maximum run time of all `cairn` commands that the console runs for one submitted form.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum number of `cairn` subprocesses that the console runs concurrently for submitted forms. Each occupies an HTTP
 /// request slot, so the limit keeps the remaining slots free for loading pages.
@@ -50,6 +66,13 @@ pub(crate) const STORE_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Maximum number of table rows per page.
 pub(crate) const ROWS_MAX: usize = 50;
+/// Maximum total length of the names of selected volumes. They are sent twice in a request of at most 8 KiB: in the
+/// form, and in the address of the page that has the form.
+pub(crate) const SELECTION_BYTES_MAX: usize = 3000;
+/// Maximum number of characters of a cause that a list shows until its details are opened.
+pub(crate) const HEADLINE_CHARS_MAX: usize = 140;
+/// Maximum number of points in a chart. A longer history is averaged.
+pub(crate) const CHART_POINTS_MAX: u64 = 180;
 /// Maximum number of rows in a short summary list, such as those on the overview page.
 pub(crate) const GLANCE_MAX: usize = 6;
 /// Maximum number of device tiles per page of the device grid.

@@ -1,14 +1,13 @@
 //! Parses query strings and form bodies, and builds links. All pages share one URL directory, so all links are
 //! relative.
 
-use std::collections::BTreeMap;
-
 use axum::body::Body;
 use axum::http::Uri;
 use cairn_trust::limits::UNAUTHENTICATED_BYTES_MAX;
 
 /// Key/value parameters from a request's query string or form body.
-pub(crate) struct Params(BTreeMap<String, String>);
+#[derive(Clone)]
+pub(crate) struct Params(Vec<(String, String)>);
 
 impl Params {
     pub(crate) fn parse(bytes: &[u8]) -> Params {
@@ -28,9 +27,15 @@ impl Params {
         )
     }
 
-    /// Returns the trimmed value of `key`, or an empty string if it is absent.
+    /// Returns the last trimmed value of `key`, or an empty string if it is absent.
     pub(crate) fn get(&self, key: &str) -> &str {
-        self.0.get(key).map_or("", |value| value.trim())
+        self.0.iter().rfind(|it| it.0 == key).map_or("", |it| it.1.trim())
+    }
+
+    /// Iterates over the trimmed values of a repeated `key`, without the empty ones.
+    pub(crate) fn all(&self, key: &'static str) -> impl Iterator<Item = &str> {
+        let values = self.0.iter().filter(move |it| it.0 == key);
+        values.map(|it| it.1.trim()).filter(|it| !it.is_empty())
     }
 
     /// Returns a link to the current page with `key` set to `value`. Changing any key other than `page` resets the

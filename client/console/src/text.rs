@@ -6,6 +6,8 @@ use cairn_api::admin::{IoLoad, Limits};
 use cairn_proto::qos::Qos;
 use cairn_proto::units::ByteSize;
 
+use crate::limits::HEADLINE_CHARS_MAX;
+
 /// Placeholder shown for a missing value.
 pub(crate) const DASH: &str = "–";
 
@@ -83,5 +85,71 @@ pub(crate) fn combined_load(read: Option<IoLoad>, write: Option<IoLoad>) -> IoLo
         bytes_per_second: read.bytes_per_second.saturating_add(write.bytes_per_second),
         mean_us: ((time(read) + time(write)) / iops.max(1) as f64) as u64,
         ..Default::default()
+    }
+}
+
+/// Returns the name of the VM in a guest's `description`: its libvirt domain or guest id, or else its program.
+pub(crate) fn vm_name(description: &str) -> &str {
+    let guest = description.split(" at cairn ").next().unwrap_or_default();
+    let guest = guest.rsplit_once(" (process ").map_or(guest, |it| it.0);
+    let id = guest.strip_prefix("guest `").and_then(|rest| rest.strip_suffix('`'));
+    id.or(guest.strip_prefix("domain ")).unwrap_or(guest)
+}
+
+/// Returns the host in a client's `description` of itself, such as `cairn serve export on host1 (process 7)`.
+pub(crate) fn client_host(description: &str) -> Option<&str> {
+    description.rsplit_once(" on ")?.1.split(' ').next()
+}
+
+/// Returns the first sentence of `message`, shortened to `HEADLINE_CHARS_MAX`. Punctuation within code or parentheses
+/// ends no sentence.
+pub(crate) fn headline(message: &str) -> &str {
+    let mut is_code = false;
+    let mut depth = 0usize;
+    let mut last_space = None;
+    for (count, (index, character)) in message.char_indices().enumerate() {
+        let rest = &message[index..];
+        match character {
+            _ if count == HEADLINE_CHARS_MAX => return &message[..last_space.unwrap_or(index)],
+            '\n' => return &message[..index],
+            '`' => is_code = !is_code,
+            '(' => depth += 1,
+            ')' => depth = depth.saturating_sub(1),
+            ' ' if !is_code => last_space = Some(index),
+            '.' if !is_code && depth == 0 && rest.starts_with(". ") => return &message[..index],
+            _ => {}
+        }
+    }
+    message
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vm_and_its_host_are_found_in_their_descriptions() {
+        let export = "cairn serve export on host1 (process 7)";
+        assert_eq!(client_host(export), Some("host1"));
+        assert_eq!(client_host("a test"), None);
+        for (guest, name) in [
+            ("domain web 1 (process 9)", "web 1"),
+            ("guest `db`", "db"),
+            ("fio (process 9)", "fio"),
+        ] {
+            assert_eq!(vm_name(guest), name);
+            assert_eq!(vm_name(&format!("{guest} at {export}")), name);
+        }
+    }
+
+    #[test]
+    fn a_headline_is_one_short_sentence() {
+        assert_eq!(
+            headline("`a. b` (e.g. 1.5) is down. Start it"),
+            "`a. b` (e.g. 1.5) is down"
+        );
+        assert_eq!(headline("all is said"), "all is said");
+        assert_eq!(headline(&"µ".repeat(500)).chars().count(), HEADLINE_CHARS_MAX);
+        assert!(headline(&"slow disk ".repeat(50)).ends_with("slow disk"));
     }
 }

@@ -44,6 +44,28 @@ pub(crate) fn prose(message: &str) -> Markup {
     } }
 }
 
+/// Renders a cause as one line. The rest of the message is shown on demand.
+pub(crate) fn cause(message: &str) -> Markup {
+    cause_with(message, html! {})
+}
+
+/// Like [`cause`], with further `details` below the message.
+pub(crate) fn cause_with(message: &str, details: Markup) -> Markup {
+    let headline = text::headline(message);
+    let rest = &message[headline.len()..];
+    // A sentence that had to be cut is repeated in full.
+    let rest = rest.strip_prefix(['.', '\n']).unwrap_or(message);
+    html! {
+        @if headline == message && details.0.is_empty() { p { (prose(message)) } } @else {
+            details.cause {
+                summary { span { (prose(headline)) } }
+                @if headline != message { p { (prose(rest)) } }
+                (details)
+            }
+        }
+    }
+}
+
 pub(crate) fn failure(failure: &Failure) -> Markup {
     html! { div.empty { p { (prose(&failure.message)) } @if let Some(hint) = &failure.hint { p { (prose(hint)) } } } }
 }
@@ -95,7 +117,7 @@ pub(crate) fn time(unix_ms: u64) -> Markup {
     html! { span.time title=(utc(unix_ms)) { (text::relative(unix_ms)) } }
 }
 
-/// Renders a link to the detail page of the volume or node `name`. `page` is `volume` or `node`.
+/// Renders a link to the detail page of the volume, node or host `name`. `page` is `volume`, `node` or `host`.
 pub(crate) fn named(page: &str, name: &str) -> Markup {
     html! { a.name href=(link(page, &[("name", name)])) { (name) } }
 }

@@ -97,6 +97,19 @@ tests:
               runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#meta-few
   - interval: 1m
     input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="root-exposed"}', values: 0 1x30 0}
+    alert_rule_test:
+      - {alertname: CairnRootExposed, eval_time: 30m}
+      - {alertname: CairnRootExposed, eval_time: 32m}
+      - alertname: CairnRootExposed
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: root-exposed, severity: warning}
+            exp_annotations:
+              summary: A removed host still has a valid cluster key
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#root-exposed
+  - interval: 1m
+    input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="meta-slow"}', values: 0 1x1 0}
     alert_rule_test:
       - {alertname: CairnMetaSlow, eval_time: 1m}
@@ -686,6 +699,19 @@ tests:
             exp_annotations:
               summary: Servers are running different versions of Cairn
               runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#versions-mixed
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="few-replicas"}', values: 0 1x30 0}
+    alert_rule_test:
+      - {alertname: CairnFewReplicas, eval_time: 30m}
+      - {alertname: CairnFewReplicas, eval_time: 32m}
+      - alertname: CairnFewReplicas
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: few-replicas, severity: notice}
+            exp_annotations:
+              summary: A volume has fewer replicas than its profile or the cluster's default
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#few-replicas
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="volume-unfinished"}', values: 0 1x1 0}

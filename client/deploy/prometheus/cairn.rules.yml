@@ -47,6 +47,13 @@ groups:
         annotations:
           summary: The cluster has fewer than three metadata servers
           runbook_url: *runbook
+      - alert: CairnRootExposed
+        expr: max by (job, code, subject) (cairn_meta_problem{code="root-exposed"}) > 0
+        for: 30m
+        labels: {code: root-exposed, severity: warning}
+        annotations:
+          summary: A removed host still has a valid cluster key
+          runbook_url: *runbook
       - alert: CairnMetaSlow
         expr: max by (job, code, subject) (cairn_meta_problem{code="meta-slow"}) > 0
         for: 1m
@@ -361,6 +368,13 @@ groups:
         labels: {code: versions-mixed, severity: notice}
         annotations:
           summary: Servers are running different versions of Cairn
+          runbook_url: *runbook
+      - alert: CairnFewReplicas
+        expr: max by (job, code, subject) (cairn_meta_problem{code="few-replicas"}) > 0
+        for: 30m
+        labels: {code: few-replicas, severity: notice}
+        annotations:
+          summary: A volume has fewer replicas than its profile or the cluster's default
           runbook_url: *runbook
       - alert: CairnVolumeUnfinished
         expr: max by (job, code, subject) (cairn_meta_problem{code="volume-unfinished"}) > 0

@@ -1,6 +1,6 @@
 //! Access control for the export: decides which volumes a client may open, based on its user id or TLS certificate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_proto::ids::VolumeId;
 use cairn_trust::{Identity, Peer, Role, TrustError};
@@ -12,7 +12,8 @@ pub struct Access {
     /// File permissions that control which users can connect to the Unix sockets.
     pub socket: SocketAccess,
     /// Volume name patterns that each user id may open over a Unix socket; `*` matches any text. Root and the export's
-    /// own user may always open all volumes. `None` lets every user who can connect open all volumes.
+    /// own user may always open all volumes. `None` lets every user who can connect open all volumes, except
+    /// with libvirt integration. There a process gets the disks of its own domain, and what this table adds.
     pub users: Option<BTreeMap<u32, Vec<String>>>,
     /// Whether TCP clients may connect without TLS. If so, any client that can reach the port can open all volumes.
     pub plain_tcp: bool,
@@ -48,6 +49,14 @@ pub(crate) enum Authorization {
     AllVolumes,
     /// The volumes whose names match one of the patterns configured for this user id.
     User(u32, Vec<String>),
+    /// For a process on an export with libvirt integration: the disks of its domain, and the volumes that match the
+    /// patterns of its user.
+    Domain {
+        user: u32,
+        patterns: Vec<String>,
+        /// Exact names. A volume does not imply its snapshots here, nor a snapshot its volume.
+        disks: BTreeSet<String>,
+    },
     /// The volumes whose ids are listed in the client's certificate. Listing names instead would be unsafe:
     /// 1. Volume `vm1` is deleted.
     /// 2. Another tenant creates a volume `vm1`.
@@ -66,6 +75,36 @@ impl Authorization {
             None => Err(format!(
                 "user {user} is not permitted to open any volume on this export: add the user to [export.users]"
             )),
+        }
+    }
+
+    /// Authorizes `user` on an export with libvirt integration, before the domain of its process is known.
+    pub(crate) fn for_libvirt_user(access: &Access, own_user: u32, user: u32) -> Authorization {
+        if user == 0 || user == own_user {
+            return Authorization::AllVolumes;
+        }
+        let patterns = access.users.as_ref().and_then(|users| users.get(&user));
+        Authorization::Domain {
+            user,
+            patterns: patterns.cloned().unwrap_or_default(),
+            disks: BTreeSet::new(),
+        }
+    }
+
+    /// Returns whether the libvirt domain of the client's process adds to this authorization.
+    pub(crate) fn depends_on_domain(&self) -> bool {
+        matches!(self, Authorization::Domain { .. })
+    }
+
+    /// Returns whether `[export.users]` lists volumes for a client whose authorization depends on its domain.
+    pub(crate) fn has_patterns(&self) -> bool {
+        matches!(self, Authorization::Domain { patterns, .. } if !patterns.is_empty())
+    }
+
+    /// Sets the disks of the client's domain, if the authorization depends on them.
+    pub(crate) fn set_domain_disks(&mut self, names: BTreeSet<String>) {
+        if let Authorization::Domain { disks, .. } = self {
+            *disks = names;
         }
     }
 
@@ -105,7 +144,8 @@ impl Authorization {
         match self {
             Authorization::NoVolumes => false,
             Authorization::AllVolumes => true,
-            Authorization::User(_, patterns) => patterns
+            Authorization::Domain { disks, .. } if disks.contains(name) => true,
+            Authorization::User(_, patterns) | Authorization::Domain { patterns, .. } => patterns
                 .iter()
                 .any(|pattern| matches(pattern, volume_of(name)) || (pattern.contains('@') && matches(pattern, name))),
             Authorization::Certificate(peer) => id.is_some_and(|id| peer.claims.volumes.contains(&id)),
@@ -120,12 +160,25 @@ impl Authorization {
             Authorization::User(user, _) => {
                 format!("user {user} is not permitted to open `{name}`: add the volume to [export.users]")
             }
+            Authorization::Domain { user, .. } => format!(
+                "user {user} is not permitted to open `{name}`, which is not a disk of its libvirt domain: add the \
+                 disk to the domain's definition first (`virsh attach-device --config`), or the volume to \
+                 [export.users]"
+            ),
             _ => format!(
                 "the client has no certificate that grants access to `{name}`, and this export requires one: {}",
                 credential_hint(volume_of(&name))
             ),
         }
     }
+}
+
+/// Returns the error message for a process of `user` that is not the QEMU of a libvirt domain.
+pub(crate) fn no_domain_message(user: u32) -> String {
+    format!(
+        "user {user} is not permitted to open this volume from a process that is not a libvirt domain: add the user \
+         and the volume to [export.users]"
+    )
 }
 
 /// Returns the volume part of `VOLUME` or `VOLUME@SNAPSHOT`. Access to a volume implies access to its snapshots.
@@ -176,6 +229,20 @@ mod tests {
         let pass = Authorization::User(6, vec!["*-a".to_string(), "db@*".to_string()]);
         let opens = ["vm-a@x", "db@x", "db", "vm-b@x-a"].map(|name| pass.may_open(name, None));
         assert_eq!(opens, [true, true, false, false]);
+    }
+
+    #[test]
+    fn a_domain_opens_exactly_its_disks() {
+        let access = Access::default();
+        assert_eq!(
+            Authorization::for_libvirt_user(&access, 5, 0),
+            Authorization::AllVolumes
+        );
+        let mut pass = Authorization::for_libvirt_user(&access, 5, 6);
+        assert!(!pass.may_open("db", None));
+        pass.set_domain_disks(BTreeSet::from(["db".to_string(), "image@1".to_string()]));
+        let opens = ["db", "image@1", "db@x", "image", "db2"].map(|name| pass.may_open(name, None));
+        assert_eq!(opens, [true, true, false, false, false]);
     }
 
     #[test]

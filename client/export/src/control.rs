@@ -134,8 +134,10 @@ pub(crate) struct Request {
 
 pub(crate) enum SocketOp {
     Attach,
-    /// Creates the vhost-user socket even if this server is not configured to serve the disk, so that QEMU gets an
-    /// error instead of waiting forever for the socket to appear.
+    /// Creates the vhost-user socket for a VM, even if this server is not configured to serve the disk, so that QEMU
+    /// gets an error instead of waiting forever for the socket to appear.
+    Require,
+    /// Creates the vhost-user socket of a volume that may be hot-plugged later, if there is room.
     Offer,
     /// Serves a new vhost-user connection that reconnects a running VM's disk. libvirt passes the other end of the
     /// socket to the given QEMU process.

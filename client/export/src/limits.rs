@@ -115,11 +115,24 @@ pub const BITMAPS_DEADLINE: Duration = Duration::from_secs(3);
 /// Maximum number of vhost-user sockets per export. Each socket serves one connection at a time.
 pub const VHOST_SOCKETS_MAX: usize = 4096;
 /// With libvirt integration, the time for which a vhost-user socket must have been unused before it may be removed to
-/// free a slot for a new one.
+/// free a slot for one that no VM needs yet.
 pub const SOCKET_KEPT: Duration = Duration::from_secs(60);
 /// Number of vhost-user socket files that are checked for removal or changed permissions on each periodic timer tick.
 pub const SOCKETS_CHECKED_PER_TICK: usize = 16;
-/// Maximum number of vhost-user sockets created for the command line of one QEMU process.
+/// Maximum number of vhost-user clients that wait for libvirt to confirm their disk. One user gets at most half.
+pub const UNCONFIRMED_CLIENTS_MAX: usize = 4096;
+/// Time within which libvirt must list a hot-plugged disk under its domain. The connection is closed afterwards.
+pub const PLUG_CONFIRM_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum size in bytes of the list of this host's libvirt domains and their disks.
+pub const DOMAIN_LIST_BYTES_MAX: u64 = 16 << 20;
+/// Timeout for listing this host's libvirt domains.
+pub const DOMAIN_LIST_DEADLINE: Duration = Duration::from_secs(20);
+/// Minimum time between two listings of the libvirt domains, each of which starts a service.
+pub const DOMAIN_LIST_PAUSE: Duration = Duration::from_millis(100);
+/// Delay before a failed listing of the libvirt domains is retried.
+pub const DOMAIN_LIST_RETRY: Duration = Duration::from_secs(1);
+/// Maximum number of vhost-user sockets created for the command line of one QEMU process, and of the connections of
+/// one process that wait for libvirt to confirm their disk.
 pub const SOCKETS_PER_PROCESS_MAX: usize = 256;
 /// Interval between scans for new QEMU processes.
 pub const PROCESS_LOOK_PAUSE: Duration = Duration::from_secs(1);

@@ -11,8 +11,8 @@ use metrics::{Counter, Gauge, counter, gauge};
 use tokio::sync::{RwLock, watch};
 
 use crate::ExportConfig;
-use crate::access::volume_of;
-use crate::guests::{FreezingGuests, Roster};
+use crate::access::{Authorization, volume_of};
+use crate::guests::{DomainTable, FreezingGuests, Roster};
 use crate::listen::PassedListener;
 use crate::nbd::Admission;
 use crate::takeover::{Channel, ConnectionRegistry};
@@ -22,6 +22,7 @@ pub(crate) struct ExportState {
     pub(crate) config: ExportConfig,
     admission: Mutex<Admission>,
     pub(crate) roster: Arc<Roster>,
+    pub(crate) domains: Arc<DomainTable>,
     pub(crate) freezing: FreezingGuests,
     pub(crate) freeze_failures: Counter,
     /// Address for sending messages to the event handler that owns the vhost-user sockets.
@@ -51,6 +52,7 @@ impl ExportState {
     pub(crate) fn new(config: ExportConfig) -> ExportState {
         ExportState {
             roster: Arc::new(Roster::new(config.libvirt.as_ref())),
+            domains: Arc::default(),
             freezing: FreezingGuests::default(),
             freeze_failures: counter!("cairn_export_freeze_failures_total"),
             config,
@@ -100,6 +102,15 @@ impl ExportState {
 
     pub(crate) fn forget_channel(&self) {
         *self.channel.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    /// Authorizes `user`, the peer of a Unix socket. On rejection, returns an error message for the client.
+    pub(crate) fn authorize_user(&self, user: u32) -> Result<Authorization, String> {
+        let own_user = rustix::process::geteuid().as_raw();
+        match self.config.libvirt {
+            Some(_) => Ok(Authorization::for_libvirt_user(&self.config.access, own_user, user)),
+            None => Authorization::for_user(&self.config.access, own_user, user),
+        }
     }
 
     /// Returns whether the configuration allows this export to serve the volume or snapshot `name`.

@@ -174,6 +174,7 @@ fn kind_of(code: Code) -> FailureKind {
         | Code::JobNotFound
         | Code::DeviceNotFound
         | Code::NodeNotFound
+        | Code::HostNotFound
         | Code::ExportNotFound
         | Code::ProfileNotFound
         | Code::ReceiverNotFound

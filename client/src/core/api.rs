@@ -582,6 +582,8 @@ pub struct HeldVolume {
     /// starts a new layer. A device that knows only an older layer refuses the read, because it may have missed a
     /// rollback. A device that already has a newer one, after a snapshot, reads from that.
     pub head: Layer,
+    /// The volume's quorums, which may have changed since it was opened (rule RC5).
+    pub quorums: Quorums,
     /// The signed token that lets this client read from the devices under the current writer's generation number.
     pub capability: Capability,
     /// The configuration of each group, in order of the group index.

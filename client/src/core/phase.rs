@@ -220,9 +220,10 @@ impl Attachment {
         ])
     }
 
-    /// Returns whether every group is healthy: it has `replicas` in-sync replicas with identical content, and no new
+    /// Returns whether every group is healthy: it has all its replicas in sync with identical content, and no new
     /// replica is still being copied.
-    pub(super) fn is_healthy(&self, replicas: u8) -> bool {
+    pub(super) fn is_healthy(&self) -> bool {
+        let replicas = self.coordinator.settings().replicas;
         let mut groups = self.coordinator.status().into_iter();
         groups.all(|group| is_healthy(&group, replicas.into()))
     }

@@ -272,6 +272,7 @@ impl Probe {
         if self.held.as_ref().is_none_or(|before| !is_same(before, &held)) {
             self.restart_reads();
         }
+        self.settings.quorums = held.quorums;
         self.held = Some(held);
         let confirmed = |read: &ProbeRead| read.complete.is_some_and(|at| at < self.queries_sent);
         let done: Vec<u64> = self

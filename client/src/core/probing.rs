@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{Correlation, DeviceId};
 use cairn_proto::message::{Envelope, Hello, Message, Purpose};
+use cairn_proto::planted::Planted;
 use cairn_proto::replication::{OpToken, Operation};
 use smallvec::smallvec;
 
@@ -122,8 +123,13 @@ impl ClientCore {
 
     /// Handles the result of a metadata request that was made in order to read the volume without taking write access
     /// from another client.
-    pub(super) fn handle_probe_reply(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
+    pub(super) fn handle_probe_reply(&mut self, handle: VolumeHandle, mut result: Result<MetaReply, MetaError>) {
         let now = self.now;
+        if let Ok(MetaReply::Probed(Some(held))) = &mut result
+            && self.config.limits.replication.planted.is(Planted::ProbeKeepsQuorum)
+        {
+            held.quorums = self.volumes[&handle].description.quorums;
+        }
         let Some(probe) = self.probe(handle) else { return };
         match result {
             Ok(MetaReply::Probed(held)) => probe.handle_holder(now, held),

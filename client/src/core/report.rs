@@ -82,7 +82,7 @@ impl ClientCore {
             if attachment.reporting.next_at > now {
                 continue;
             }
-            let is_healthy = attachment.is_healthy(volume.description.replicas);
+            let is_healthy = attachment.is_healthy();
             let has_background_work = attachment.coordinator.has_background_work();
             let reporting = &mut attachment.reporting;
             reporting.next_at = now + limits.report_interval;

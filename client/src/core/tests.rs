@@ -111,6 +111,7 @@ fn description() -> VolumeDescription {
         quorums: Quorums {
             write_quorum: 2,
             allow_single_replica: false,
+            change: None,
         },
         layer: Layer(0),
         checksum: ChecksumAlgorithm::Crc32,
@@ -314,6 +315,7 @@ impl Bench {
                 let generation = Generation::new(self.generation).unwrap();
                 MetaReply::Probed(self.holder.then(|| HeldVolume {
                     head: Layer(0),
+                    quorums: self.lineage.policy.map_or(description().quorums, |it| it.quorums),
                     generation,
                     capability: self.capability(request.id, Rights::Read),
                     groups: self.configs.clone(),

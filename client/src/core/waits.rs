@@ -123,9 +123,13 @@ impl Volume {
         if awaited.is_some_and(|group| usize::from(group.0) >= groups.len()) {
             return WaitReason::Metadata;
         }
+        let quorums = match &self.phase {
+            Phase::Attached(attachment) => attachment.coordinator.settings().quorums,
+            _ => self.description.quorums,
+        };
         let reason = |group: &GroupStatus| {
             let in_sync = group.members.iter().filter(|member| member.role == MemberRole::InSync);
-            let needed = self.description.quorums.write(in_sync.clone().count());
+            let needed = quorums.write(in_sync.clone().count());
             let percent = compared_percent(group, self.layer.size());
             match group.phase {
                 _ if in_sync.filter(|member| member.connected).count() < needed => WaitReason::Replicas,

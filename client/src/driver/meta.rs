@@ -24,7 +24,7 @@ use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
 use cairn_proto::limits::GUEST_MESSAGE_BYTES_MAX;
-use cairn_proto::quorum::Quorums;
+
 use cairn_proto::tasks::TaskResponse;
 use cairn_proto::units::ByteSize;
 use tokio::sync::{Semaphore, mpsc};
@@ -692,13 +692,15 @@ async fn refresh(client: &MetaClient, identity: &Identity, id: VolumeId) -> Resu
     let room = response.room().map(tasks::room).collect();
     let volume = response.volume.unwrap_or_default();
     recovery::adopt_incarnation(client, &response.incarnation);
-    let mut lineage = Box::new(tasks::lineage(&volume, response.views)?);
+    let descriptor = (!response.descriptor.is_empty())
+        .then(|| recovery::descriptor(&response.descriptor))
+        .transpose()?;
+    let revision = descriptor.as_ref().map(|it| it.revision());
+    let mut lineage = Box::new(tasks::lineage(&volume, response.views, revision)?);
     lineage.room = room;
     Ok(MetaReply::Refreshed {
         lineage,
-        descriptor: (!response.descriptor.is_empty())
-            .then(|| recovery::descriptor(&response.descriptor))
-            .transpose()?,
+        descriptor,
         capability: (!response.capability.is_empty())
             .then(|| capability(&response.capability))
             .transpose()?,
@@ -776,10 +778,10 @@ fn guest_of(volume: &admin::Volume) -> Option<ClientId> {
 /// volume is not attached, or is attached by this client or only for repair, because this client can then attach it
 /// without displacing a VM.
 fn held(identity: &Identity, response: internal::GetGroupsResponse) -> Result<Option<HeldVolume>, MetaError> {
-    let admin::Volume { attachment, layer, .. } = response.volume.unwrap_or_default();
+    let volume = response.volume.unwrap_or_default();
     let is_other =
         |holder: &admin::Attachment| !holder.repair_worker && holder.client_id != identity.client.to_string();
-    let Some(holder) = attachment.filter(is_other) else {
+    let Some(holder) = volume.attachment.clone().filter(is_other) else {
         return Ok(None);
     };
     if response.read_capability.is_empty() {
@@ -787,7 +789,8 @@ fn held(identity: &Identity, response: internal::GetGroupsResponse) -> Result<Op
         return Ok(None);
     }
     Ok(Some(HeldVolume {
-        head: Layer(layer),
+        head: Layer(volume.layer),
+        quorums: tasks::quorums(&volume)?,
         generation: Generation::new(holder.generation).ok_or_else(|| malformed("generation"))?,
         capability: capability(&response.read_capability)?,
         groups: group_configs(response.groups)?,
@@ -846,10 +849,11 @@ fn attached(identity: &Identity, response: internal::AttachResponse) -> Result<M
     }
     let generation = Generation::new(response.generation).ok_or_else(|| malformed("generation"))?;
     let volume = response.volume.ok_or_else(|| malformed("volume"))?;
+    let descriptor = recovery::descriptor(&response.descriptor)?;
     Ok(MetaReply::Attached {
-        lineage: tasks::lineage(&volume, response.views)?.into(),
+        lineage: tasks::lineage(&volume, response.views, Some(descriptor.revision()))?.into(),
         descriptor: SizedDescriptor {
-            descriptor: recovery::descriptor(&response.descriptor)?,
+            descriptor,
             size: ByteSize(volume.size_bytes),
         },
         grant: Grant {
@@ -908,22 +912,13 @@ fn device_id(id: &internal::DeviceId) -> Result<DeviceId, MetaError> {
 }
 
 fn description(volume: &admin::Volume) -> Result<VolumeDescription, MetaError> {
-    let byte = |value: u32, what| {
-        u8::try_from(value)
-            .ok()
-            .filter(|value| *value > 0)
-            .ok_or_else(|| malformed(what))
-    };
     Ok(VolumeDescription {
         id: VolumeId(volume.id),
         name: volume.name.clone(),
         size: ByteSize(volume.size_bytes),
         layout: Layout::new(volume.first_groups, volume.group_bytes).ok_or_else(|| malformed("layout"))?,
-        replicas: byte(volume.replicas, "replicas")?,
-        quorums: Quorums {
-            write_quorum: byte(volume.write_quorum, "write quorum")?,
-            allow_single_replica: volume.allow_single_replica,
-        },
+        replicas: tasks::replica_count(volume.replicas)?,
+        quorums: tasks::quorums(volume)?,
         layer: Layer(volume.layer),
         kind: if volume.origin.is_some() {
             DiskKind::Clone

@@ -219,6 +219,7 @@ pub(super) fn description(name: &str) -> Option<VolumeDescription> {
         quorums: Quorums {
             write_quorum: 2,
             allow_single_replica: false,
+            change: None,
         },
         layer: Layer(0),
         checksum: ChecksumAlgorithm::Crc32,

@@ -393,9 +393,11 @@ impl Driver {
             address: local.address.clone(),
             directory: local.directory,
             program: local.program.clone(),
+            credential: local.identity.key().claims.credential().to_string(),
             started_at: Time::ZERO,
             started_unix_ms: unix_ms(),
             planted,
+            omits_few_replicas: false,
         });
         Driver {
             leader,

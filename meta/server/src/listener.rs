@@ -72,7 +72,7 @@ pub(crate) async fn run(listener: TcpListener, identity: Identity, to: mpsc::Sen
 
 fn authenticate(mut stream: TlsStream<Socket>, from: SocketAddr, identity: &Identity) -> io::Result<Connection> {
     let (socket, session) = stream.get_mut();
-    let peer = identity.check(tls::peer_certificate(session));
+    let peer = identity.check_with_sessions(tls::peer_certificate(session));
     if let Some(peer) = peer.as_ref().ok().filter(|peer| !peer.claims.roles.has(Role::Guest)) {
         socket.admit(peer, identity)?;
     }

@@ -22,7 +22,8 @@ pub(super) fn check<'a>(cluster: &'a ClusterView<'_>, access: &Access) -> Vec<Pr
     let watch = cluster.leader.backups();
     let mut found = BTreeMap::<(&str, &str), Problem>::new();
     let mut report = |code: ProblemCode, store: &'a str, volume: &str, message: &dyn Fn() -> String| {
-        let is_true = code != ProblemCode::NoMover || (cluster.knows_movers() && !watch.movers.serves_store(store));
+        let is_served = || watch.movers.serves_store(store) || cluster.state.is_store_in_maintenance(store);
+        let is_true = code != ProblemCode::NoMover || (cluster.knows_movers() && !is_served());
         if is_true && access.permits(Rpc::ListSeries, tenant_of(volume), false) {
             let new = || Problem::new(code, message()).about(store).with_extent(0);
             found.entry((code.as_str(), store)).or_insert_with(new).extent += 1;

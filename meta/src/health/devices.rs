@@ -115,7 +115,10 @@ fn removal_advice(cluster: &ClusterView<'_>, id: &DeviceId) -> String {
     } else if cluster.state.check_drain(*id, &unresponsive()).is_ok() {
         format!("rebuild its replicas elsewhere with `cairn device drain {}`", id.uuid)
     } else {
-        "add a blank disk: no other device can hold its replicas".to_string()
+        format!(
+            "run `cairn device replace {} NEW_DISK` on its host: no other device can hold its replicas",
+            id.uuid
+        )
     }
 }
 

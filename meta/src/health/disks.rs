@@ -17,7 +17,7 @@ fn problem(cluster: &ClusterView<'_>, id: &DeviceId) -> Option<Problem> {
     let disks = cluster.disk_health(id);
     let device = cluster.state.describe_device(id);
     let uuid = id.uuid;
-    let advice = format!("Add a new disk, and run `cairn device drain {uuid}`");
+    let advice = format!("On its host, run `cairn device replace {uuid} NEW_DISK`");
     let with_warnings = Vec::from_iter(disks.iter().filter(|it| it.condition() == DiskCondition::Warning));
     if !with_warnings.is_empty() {
         let describe = |disk: &&DiskHealth| format!("disk {} reports: {}", disk.disk, disk.warnings.join("; "));

@@ -16,6 +16,8 @@ pub(crate) fn update(cluster: &ClusterView<'_>) {
     };
     let set = |name: &'static str, value: u64| metrics::gauge!(name).set(value as f64);
     set("cairn_meta_groups", totals.groups);
+    let in_maintenance = cluster.is_leader.then(|| cluster.state.hosts.maintenance.len());
+    set("cairn_meta_hosts_in_maintenance", in_maintenance.unwrap_or(0) as u64);
     set("cairn_meta_groups_degraded", totals.degraded - totals.in_maintenance);
     set("cairn_meta_groups_unavailable", totals.below_quorum);
     set("cairn_meta_volumes_unhealthy", totals.unhealthy_volumes);

@@ -10,13 +10,15 @@ pub(crate) mod backups;
 pub(crate) mod devices;
 mod disk_space;
 mod disks;
+mod few_replicas;
 pub(crate) mod gauges;
 mod guests;
 mod headroom;
+mod hosts;
 mod nodes;
 mod paths;
 pub(crate) mod problem_gauges;
-mod progress;
+pub(crate) mod progress;
 pub(crate) mod rebuild_estimate;
 mod rebuild_outlook;
 mod receivers;
@@ -115,6 +117,8 @@ fn survey(cluster: &ClusterView<'_>, access: &Access) -> ClusterStatus {
         maintenance: in_maintenance
             .map(|(id, _)| convert::maintenance_of(state, *id))
             .collect(),
+        hosts_in_maintenance: crate::queries::hosts::in_maintenance(state),
+        hosts_in_removal: state.hosts.drains.keys().cloned().collect(),
         version: cairn_api::version().to_string(),
         versions: servers::versions(cluster),
         ..ClusterStatus::default()
@@ -181,9 +185,11 @@ fn survey(cluster: &ClusterView<'_>, access: &Access) -> ClusterStatus {
     problems.extend(space::misplaced(cluster, access));
     problems.extend(volumes::failing_schedules(cluster, access));
     problems.extend(volumes::unfinished(cluster, access));
+    problems.extend(few_replicas::check(cluster, access));
     problems.extend(backups::check(cluster, access));
     problems.extend(tenants::check(cluster, access));
     problems.extend(receivers::check(cluster, access));
+    problems.extend(hosts::check(cluster, access));
     affected::name_volumes(cluster, access, &unhealthy, problems);
 
     response.waits.truncate(UNHEALTHY_MAX);

@@ -20,6 +20,11 @@ pub(super) fn failing(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem
     let state = cluster.state;
     let mut by_target = BTreeMap::<Target, PathsByPeer<'_>>::new();
     let mut by_origin = BTreeMap::<(String, &str), PathsByPeer<'_>>::new();
+    // A host in maintenance may be starting or stopping, so that it seems up and accepts no connection.
+    let is_planned = |target: Target| match target {
+        Target::Member(id) => state.is_member_in_maintenance(id),
+        Target::Node(id) => state.is_node_in_host_maintenance(id),
+    };
     for (origin, report) in cluster.leader.observations().paths.reports(cluster.now) {
         let (subject, is_shown) = match origin {
             Origin::Member(id) => (id.to_string(), cluster.is_member_up(*id)),
@@ -32,7 +37,11 @@ pub(super) fn failing(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem
                 access.tenants.is_empty() || *principal == access.name,
             ),
         };
-        for failure in report.failures.iter().filter(|it| is_shown && it.is_lasting()) {
+        for failure in report
+            .failures
+            .iter()
+            .filter(|it| is_shown && it.is_lasting() && !is_planned(it.target))
+        {
             let (paths, peer) = match report.is_cut_off {
                 true => {
                     let paths = by_origin.entry((subject.clone(), &report.name)).or_default();

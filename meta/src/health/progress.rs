@@ -40,7 +40,7 @@ pub(super) fn holders(cluster: &ClusterView<'_>, access: &Access) -> (u64, Vec<C
 }
 
 /// Returns the progress of each node or device that is being drained.
-pub(super) fn drains(cluster: &ClusterView<'_>) -> Vec<Drain> {
+pub(crate) fn drains(cluster: &ClusterView<'_>) -> Vec<Drain> {
     if cluster.state.is_recovering() {
         // During a recovery no group is served, so every node would appear empty.
         return Vec::new();

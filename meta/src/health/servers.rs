@@ -46,7 +46,7 @@ pub(super) fn check(cluster: &ClusterView<'_>, report: &mut impl FnMut(Problem))
         .for_each(&mut *report);
     for member in convert::members(cluster)
         .iter()
-        .filter(|member| member.state() == admin::State::Down)
+        .filter(|member| member.state() == admin::State::Down && !cluster.state.is_member_in_maintenance(member.id))
     {
         let id = member.id;
         let address = &member.address;

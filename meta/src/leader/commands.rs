@@ -54,6 +54,7 @@ impl Leader {
             | Command::DrainDevice(command::DrainDevice { unresponsive, .. }) => {
                 unresponsive.extend(self.known_unresponsive(state, cx.now)?);
             }
+            Command::SetReplicas(set) => self.prepare_replicas(cx, set)?,
             Command::AssignDevice(assign) => self.twins.forget(&state.identities_of_device(assign.device)),
             Command::RegisterNode(register) => {
                 for device in &mut register.devices {
@@ -67,6 +68,21 @@ impl Leader {
             _ => {}
         }
         Ok(())
+    }
+
+    fn prepare_replicas(&self, cx: &Context<'_>, set: &mut command::SetReplicas) -> Result<(), Refusal> {
+        set.unresponsive.extend(self.known_unresponsive(cx.state, cx.now)?);
+        match cx.state.find(&set.volume) {
+            Ok((id, volume)) if set.lowers(volume) && self.observations.is_damaged(id) => {
+                let message = format!(
+                    "volume `{}` can't spare a replica now, because some of its blocks are corrupt on a device: try \
+                     again when `cairn status` no longer reports that",
+                    volume.name
+                );
+                Err(Refusal::new(cairn_api::Code::NotEnoughDevices, message))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn prepare_attach(&self, cx: &Context<'_>, access: &Access, attach: &mut command::Attach) -> Result<(), Refusal> {
@@ -125,6 +141,9 @@ fn fill_causes(cluster: &ClusterView<'_>, configure: &mut command::ConfigureGrou
             None => continue,
             Some(device) if costs_no_replica && group.moving.as_ref().is_some_and(|it| it.from == *device) => {
                 "the replica was moved to another device".to_string()
+            }
+            Some(_) if record.replica_change.is_some() && change.in_sync.len() >= record.desired_replicas().into() => {
+                "the volume's number of replicas was lowered".to_string()
             }
             Some(device) if cluster.state.is_device_revoked(&cluster.state.devices()[device]) => {
                 "the credential of the device's node was revoked".to_string()

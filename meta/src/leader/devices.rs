@@ -392,7 +392,9 @@ mod tests {
     use cairn_proto::ids::CommitSeq;
 
     use super::*;
+    use crate::leader::testing::Rig;
     use crate::limits::NODE_SILENCE_MS;
+    use crate::state::tests::device;
 
     fn at(ms: u64) -> Time {
         Time::ZERO + Duration::from_millis(ms)
@@ -422,6 +424,18 @@ mod tests {
         assert!(tracked.is_served(&device, at(2000)) && !tracked.is_served(&device, at(9001)));
         tracked.observations.record_device(device, at(9000));
         assert!(tracked.is_served(&device, at(9001)));
+    }
+
+    #[test]
+    fn the_growth_of_an_empty_device_is_recorded_at_once() {
+        let mut rig = Rig::new(3);
+        rig.pass(2);
+        let capacity = |rig: &Rig, number| rig.state().devices()[&device(number)].capacity_bytes;
+        let before = capacity(&rig, 1);
+        rig.disk(1).capacity_bytes = 2 * before;
+        rig.disk(2).capacity_bytes = before + 4096;
+        rig.pass(3);
+        assert_eq!([capacity(&rig, 1), capacity(&rig, 2)], [2 * before, before]);
     }
 
     #[test]

@@ -59,6 +59,8 @@ enum Proposer {
     Recording,
     /// The recording of guests' errors. It has one proposal in flight at a time.
     GuestErrors,
+    /// The archiving of the load. It has one proposal in flight at a time.
+    Load,
     SnapshotJobs(Proposal),
 }
 
@@ -112,6 +114,12 @@ impl Leader {
                 && let Some(command) = self.errors.due(cx.state, cx.now)
             {
                 self.propose(cx, Proposer::GuestErrors, None, command.into());
+            }
+            if cx.is_leader
+                && !self.duties.is_waiting(Proposer::Load)
+                && let Some(command) = self.load.pending.due(cx.state, cx.now)
+            {
+                self.propose(cx, Proposer::Load, None, command.into());
             }
         }
         if cx.is_leader {
@@ -169,7 +177,7 @@ impl Leader {
         self.duties.survey_at = cx.now + Duration::from_millis(pause_ms);
     }
 
-    /// Runs the once-a-second round: healing, snapshot schedules and expiry, tenants' quotas, and the backup queue.
+    /// Runs the once-a-second round: healing, snapshot schedules and expiry, tenants' quotas, backups and hosts.
     fn run_round(&mut self, cx: &Context<'_>) {
         let mut commands = heal::decide(cx.state, &mut self.observations, cx.now, &HealSettings::of(cx.state));
         let queues = Queues::new(cx.state, &self.backups.movers);
@@ -177,6 +185,7 @@ impl Leader {
         commands.extend(self.observations.confirm_snapshots(cx.state, cx.now).map(Command::from));
         commands.extend(self.enforce_quotas(cx));
         commands.extend(self.plan_backups(cx, &queues));
+        commands.extend(self.plan_hosts(cx));
         for command in commands {
             self.propose(cx, Proposer::Round, None, command);
         }

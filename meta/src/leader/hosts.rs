@@ -79,6 +79,7 @@ impl Leader {
         Ok(CheckHostResponse {
             unix_ms: self.view(cx).clocks().stamp_ms(),
             unreachable: None,
+            credentials: self.view(cx).credential_uses(access, &request.credentials)?,
             node_principal: node.map(|node| state.nodes()[&node].principal.clone()),
             devices_up: up.len() as u32,
             paths: match request.wants_paths {

@@ -1,6 +1,7 @@
 //! The leader's record of the other metadata servers, from their Raft messages: whether they are up, their
 //! addresses, clocks and versions.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cairn_api::Code;
@@ -32,6 +33,8 @@ pub struct MemberInfo {
     pub root_step: RootStep,
     /// Distinguishes a restart of the server from a twin: see `cairn_api::instance`. 0 if unknown.
     pub instance_id: u64,
+    /// Name of the credential that the server runs with; empty if unknown.
+    pub credential: String,
 }
 
 /// Information from the latest Raft message of another metadata server.
@@ -44,6 +47,7 @@ pub(crate) struct SeenMember {
     pub(crate) unix_ms: u64,
     pub(crate) program: Program,
     pub(crate) instance_id: u64,
+    pub(crate) credential: String,
 }
 
 impl Leader {
@@ -57,6 +61,7 @@ impl Leader {
             program,
             root_step,
             instance_id,
+            credential,
         } = info;
         if self.config.planted.is(Planted::WrongClockRemembered)
             && let Some(seen) = self.members.get_mut(&from)
@@ -75,6 +80,7 @@ impl Leader {
                 unix_ms,
                 program,
                 instance_id,
+                credential,
             },
         );
     }
@@ -148,19 +154,26 @@ impl Leader {
 /// Rejects the removal of Raft member `id` if the remaining members could not commit without it. A majority of them
 /// must be responsive and have nearly all of the log. Dead members therefore have to be removed first.
 pub fn check_remaining_quorum(cluster: &ClusterView<'_>, id: u64) -> Result<(), Refusal> {
+    check_quorum_without(cluster, &[id].into())
+}
+
+/// Like [`check_remaining_quorum`], for the removal of all members in `leaving`. Members in maintenance may stop at any
+/// moment, so they do not count.
+pub(super) fn check_quorum_without(cluster: &ClusterView<'_>, leaving: &BTreeSet<u64>) -> Result<(), Refusal> {
     let members = cluster.state.members();
-    if !members.contains_key(&id) || members.len() == 1 {
+    let left = Vec::from_iter(members.keys().copied().filter(|id| !leaving.contains(id)));
+    if left.len() == members.len() || left.is_empty() {
         // `State::apply` handles these cases.
         return Ok(());
     }
     let is_ready = |other: u64| {
         let peer = cluster.status.peers.iter().find(|peer| peer.id == other);
         let has_log = peer.is_some_and(|peer| peer.matched + READY_ENTRIES >= cluster.status.applied);
-        other == cluster.status.id || (has_log && cluster.leader.is_member_alive(other, cluster.now))
+        let is_up = other == cluster.status.id || (has_log && cluster.leader.is_member_alive(other, cluster.now));
+        is_up && !cluster.state.is_member_in_maintenance(other)
     };
-    let left = members.keys().copied().filter(|other| *other != id);
-    let (ready, missing): (Vec<u64>, Vec<u64>) = left.partition(|other| is_ready(*other));
-    let needed = (members.len() - 1) / 2 + 1;
+    let (ready, missing): (Vec<u64>, Vec<u64>) = left.iter().copied().partition(|other| is_ready(*other));
+    let needed = left.len() / 2 + 1;
     if ready.len() >= needed {
         return Ok(());
     }
@@ -171,14 +184,16 @@ pub fn check_remaining_quorum(cluster: &ClusterView<'_>, id: u64) -> Result<(), 
             "a newly elected leader is still checking which metadata servers are up: try again",
         ));
     }
+    let id = Vec::from_iter(leaving.iter().map(ToString::to_string)).join(", ");
     let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
     Err(Refusal::new(
         Code::MemberNeeded,
         format!(
             "removing metadata server {id} would break quorum: only {} of the remaining {} servers are up, and \
-             {needed} are needed. First restart or remove the servers that are down ({})",
+             {needed} are needed. First restart or remove the servers that are down ({}), or end their \
+             maintenance",
             ready.len(),
-            members.len() - 1,
+            left.len(),
             missing.join(", ")
         ),
     ))
@@ -267,6 +282,7 @@ mod tests {
         assert_eq!(check(&mut leader, 0, MEMBER_SILENCE_MS), Err(Code::MemberNeeded));
         let seen = SeenMember {
             instance_id: 0,
+            credential: String::new(),
             unix_ms: 0,
             program: Default::default(),
             address: "m3:1".into(),

@@ -6,6 +6,7 @@ pub mod backups;
 pub mod clocks;
 mod commands;
 mod context;
+mod credential_use;
 pub mod deliveries;
 mod devices;
 mod disks;
@@ -14,6 +15,8 @@ pub mod exports;
 pub(crate) mod guest_errors;
 mod guests;
 pub mod heal;
+mod host_maintenance;
+mod host_removal;
 mod hosts;
 mod impairments;
 pub mod keys;
@@ -67,12 +70,16 @@ pub struct LeaderConfig {
     pub directory: u64,
     /// Host name, version and feature level of this process.
     pub program: Program,
+    /// Name of the credential that this server runs with; empty if unknown.
+    pub credential: String,
     /// Start of this process on the monotonic clock.
     pub started_at: Time,
     /// Start of this process, as Unix time in milliseconds.
     pub started_unix_ms: u64,
     /// The deliberate bug to enable, for checking that tests detect it. Normally `Planted::Nothing`.
     pub planted: Planted,
+    /// Omits the notice `few-replicas`. Only the simulator sets this, in the seeds whose traces must not change.
+    pub omits_few_replicas: bool,
 }
 
 /// The soft state and the duties of the metadata leader.
@@ -158,6 +165,11 @@ impl Leader {
         };
         leader.observations.planted = leader.config.planted;
         leader
+    }
+
+    /// See [`LeaderConfig::omits_few_replicas`].
+    pub(crate) fn omits_few_replicas(&self) -> bool {
+        self.config.omits_few_replicas
     }
 
     /// Forgets what was reported under the previous leader or term. Returns the largest parts, because freeing the

@@ -15,7 +15,7 @@ use cairn_trust::Role;
 use crate::convert::device_id;
 use crate::health;
 use crate::leader::{Action, Context, Leader, LeaderConfig, MemberInfo, ProposalId};
-use crate::raft::MetaStatus;
+use crate::raft::{MetaStatus, PeerProgress};
 use crate::state::access::{Access, Caller};
 use crate::state::access_tests::{caller, principal};
 use crate::state::command::{Command, DeviceRegistration, Logged, RegisterNode};
@@ -258,6 +258,15 @@ impl Rig {
         self.status.leader = id;
         self.status.term += 1;
         self.call(|leader, cx| drop(leader.handle_leader_change(cx)));
+    }
+
+    /// Makes Raft report that metadata server `id` has the complete log.
+    pub(crate) fn replicate_to(&mut self, id: u64) {
+        self.status.peers.push(PeerProgress {
+            id,
+            matched: self.status.applied,
+            active: true,
+        });
     }
 
     fn start_server(&mut self) {

@@ -97,13 +97,14 @@ impl ClusterView<'_> {
         };
         let is_fit = |it: &Member| {
             has_responded(it.id)
+                && !self.state.is_member_in_maintenance(it.id)
                 && it.state() == State::Up
                 && it.matched_index() + CAUGHT_UP_ENTRIES >= self.status.commit
         };
         let (fit, unfit): (Vec<_>, Vec<_>) = members(self).into_iter().filter(|it| it.id != id).partition(is_fit);
         match unfit.first().filter(|_| fit.len() * 2 <= self.state.members().len()) {
             Some(other) => must_wait(format!(
-                "{} is down or has not caught up with the leader",
+                "{} is down, is in maintenance, or has not caught up with the leader",
                 ProcessRef::Meta(other.id)
             )),
             None => Ok(()),

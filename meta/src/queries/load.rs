@@ -9,36 +9,39 @@ use cairn_proto::ids::{DeviceId, VolumeId};
 
 use crate::convert::device_named;
 use crate::leader::load::history::Sums;
-use crate::leader::load::{diagnose, total};
+use crate::leader::load::{archive, diagnose, total};
 use crate::leader::{ClusterView, waits};
-use crate::limits::{LOAD_PAGE_MAX, LOAD_STEP_MS, UNHEALTHY_MAX};
+use crate::limits::{LOAD_PAGE_MAX, UNHEALTHY_MAX};
 use crate::state::Refusal;
 use crate::state::access::{Access, Rpc};
 use crate::state::command::VolumeRef;
 
-/// Returns the recent load of `volume`, or else of the device with the UUID `device`, or else of the whole cluster.
+/// Returns the load in the last `span_ms` of `volume`, or else of the device with the UUID `device`, or else of the
+/// whole cluster.
 pub fn history(
     cluster: &ClusterView<'_>,
     access: &Access,
     volume: Option<VolumeRef>,
     device: &str,
+    span_ms: u64,
 ) -> Result<LoadHistory, Refusal> {
     cluster.check_leader()?;
     let load = cluster.leader.load();
-    let history = if let Some(volume) = volume {
-        load.volume_histories.get(&cluster.state.find(&volume)?.0)
+    let stored = &cluster.state.load_archive;
+    let (history, series) = if let Some(volume) = volume {
+        let id = cluster.state.find(&volume)?.0;
+        (load.volume_histories.get(&id), stored.volumes.get(&id))
+    } else if device.is_empty() {
+        access.check(Rpc::ListDeviceLoads)?;
+        (Some(&load.cluster), Some(&stored.cluster))
     } else {
         access.check(Rpc::ListDeviceLoads)?;
-        match device {
-            "" => Some(&load.cluster),
-            uuid => load.device_histories.get(&device_named(cluster.state, uuid)?),
-        }
+        let id = device_named(cluster.state, device)?;
+        (load.device_histories.get(&id), stored.devices.get(&id))
     };
-    let points = history.map(|it| it.points(cluster.now, cluster.clocks().stamp_ms(), load.interval() * 3 / 2));
-    Ok(LoadHistory {
-        step_ms: LOAD_STEP_MS as u32,
-        points: points.unwrap_or_default(),
-    })
+    let now_ms = cluster.clocks().stamp_ms();
+    let live = history.map(|it| it.points(cluster.now, now_ms, load.interval() * 3 / 2));
+    Ok(archive::history(series, live.unwrap_or_default(), span_ms, now_ms))
 }
 
 /// Returns one page of the volumes with I/O, busiest first.

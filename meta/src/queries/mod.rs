@@ -4,7 +4,9 @@
 pub mod affected_volumes;
 pub mod backups;
 pub mod exports;
+pub mod hosts;
 pub mod load;
+pub mod own_devices;
 pub mod slow;
 pub mod snapshots;
 pub mod space;

@@ -61,7 +61,7 @@ pub fn explain_heal(
         device: it.device.uuid.to_string(),
         node: node_of(state, &it.device),
         replicas_reachable: it.reachable as u32,
-        replicas_wanted: state.volumes()[&it.group.volume].replicas.into(),
+        replicas_wanted: state.volumes()[&it.group.volume].target_redundancy().replicas.into(),
         reason: it.diagnosis.reason.to_string(),
         message: it.diagnosis.message,
         advice: it.diagnosis.advice,

@@ -48,7 +48,7 @@ pub fn predict_stop(
     down.extend(
         members(cluster)
             .iter()
-            .filter(|member| member.state() != admin::State::Up)
+            .filter(|member| member.state() != admin::State::Up || state.is_member_in_maintenance(member.id))
             .map(|member| member.id),
     );
     let leaves_majority = |down: &BTreeSet<u64>| down.len() * 2 < state.members().len();

@@ -61,8 +61,8 @@ macro_rules! table {
             /// Returns this RPC's row of the permission table: for each role in the order of [`Role::ALL`], the set of
             /// volumes on which it may make the call, and a description of the action for error messages. The guest
             /// role may call nothing.
-            fn line(self) -> ([Scope; 9], &'static str) {
-                match self { $(Rpc::$rpc => ([$(Scope::$scope,)* Scope::No], $operation),)* }
+            fn line(self) -> ([Scope; 10], &'static str) {
+                match self { $(Rpc::$rpc => ([$(Scope::$scope,)* self.console_scope(), Scope::No], $operation),)* }
             }
         }
     };
@@ -147,6 +147,7 @@ table! {
     EndAttempt:        All      No       Own        No          No     Task No   Task  "act for attachments";
     CloseSpans:        All      No       Own        No          No     Task No   Task  "act for attachments";
     EndOrigin:         All      No       Own        No          No     Task No   No    "act for attachments";
+    ConfirmQuorum:     All      No       Own        No          No     Task No   Task  "act for attachments";
     ReportExport:      All      No       All        No          No     No   No   No    "run an export";
     ReportDiagnostics: All      No       All        No          No     All  No   All   "send diagnostics";
     ReportImpairments: All      No       All        No          No     All  No   All   "report failed optional parts";
@@ -158,6 +159,11 @@ table! {
     RemoveDevice:      All      No       No         No          No     No   No   No    "remove devices";
     LocateDevice:      All      No       No         No          No     No   No   No    "switch device locator LEDs";
     SetMaintenance:    All      No       No         No          No     No   No   No    "put nodes in maintenance";
+    ListHosts:         All      All      No         No          No     No   No   No    "list hosts";
+    GetHost:           All      All      No         No          No     No   No   No    "view hosts";
+    RegisterHost:      All      No       All        No          No     All  No   All   "register a host";
+    SetHostMaintenance: All     No       No         No          No     No   No   No    "put hosts in maintenance";
+    RemoveHost:        All      No       No         No          No     No   No   No    "remove hosts";
     ReserveRestart:    All      No       No         No          No     No   No   No    "reserve restarts";
     CancelRestart:     All      No       No         No          No     No   No   No    "cancel restarts";
     FinishUpgrade:     All      No       No         No          No     No   No   No    "finish upgrades";
@@ -180,8 +186,13 @@ table! {
     AssignDevice:      All      No       No         No          No     No   No   No    "assign devices";
     CreatePrincipal:   All      No       No         No          No     No   No   No    "create credentials";
     RotatePrincipal:   All      No       No         No          No     No   No   No    "rotate credentials";
+    SplitCredential:   No       No       All        No          No     All  No   All   "split a credential";
     FinishRotation:    All      No       No         No          No     No   No   No    "finish rotations";
     RevokePrincipal:   All      No       No         No          No     No   No   No    "revoke credentials";
+    SetPassword:       All      No       No         No          No     No   No   No    "set passwords";
+    CreateSignInCode:  All      All      No         All         All    No   No   No    "request sign-in codes";
+    SignIn:            No       No       No         No          No     No   No   No    "run a shared console";
+    SignOut:           No       No       No         No          No     No   No   No    "run a shared console";
     ConfirmPrincipal:  All      No       No         No          No     No   No   No    "confirm credentials";
     AdmitPrincipal:    All      No       No         No          No     No   No   No    "admit credentials";
     RotateRoot:        All      No       No         No          No     No   No   No    "rotate the root key";
@@ -195,6 +206,8 @@ table! {
     Echo:              All      No       All        No          All    All  All  All   "check a network path";
     CheckHost:         All      No       All        No          No     All  No   All   "check a host";
     Leave:             All      No       No         No          No     All  No   No    "act for a storage host";
+    ListOwnDevices:    All      No       No         No          No     All  No   No    "list the devices of its host";
+    RetireDevice:      All      No       No         No          No     All  No   No    "retire the devices of its host";
     RegisterNode:      No       No       No         No          No     All  No   No    "serve devices";
     Heartbeat:         No       No       No         No          No     All  No   No    "send heartbeats";
     ReportInventory:   No       No       No         No          No     All  No   No    "report inventories";
@@ -210,6 +223,27 @@ table! {
     FinishRecovery:    All      No       No         No          No     No   No   No    "finish a recovery";
     AdoptVolume:       All      No       No         No          No     No   No   No    "adopt volumes";
     DiscardFound:      All      No       No         No          No     No   No   No    "discard replicas";
+}
+
+impl Rpc {
+    /// Returns the column of the role `console`, which has too few calls for a place in the table.
+    fn console_scope(self) -> Scope {
+        match self {
+            Rpc::SignIn | Rpc::SignOut => Scope::All,
+            Rpc::GetStatus | Rpc::RefreshCredential | Rpc::GetIncarnation | Rpc::CheckHost | Rpc::Echo => Scope::All,
+            _ => Scope::No,
+        }
+    }
+
+    /// Returns whether the call gives out access that would outlast a session in a console, which must therefore not
+    /// make it (rule SI4).
+    pub fn outlasts_session(self) -> bool {
+        use Rpc::*;
+        matches!(
+            self,
+            RefreshCredential | CreatePrincipal | RotatePrincipal | SetPassword | CreateSignInCode | Backup
+        )
+    }
 }
 
 /// The permissions of an authenticated caller: its roles and tenants.
@@ -403,8 +437,11 @@ impl State {
                 tenants: Vec::new(),
             });
         }
-        let known = self.principals.get(&name);
-        let Some(principal) = known.filter(|known| known.keys().any(|key| key == caller.key)) else {
+        let known = self
+            .principals
+            .get(&name)
+            .map(|it| (it, self.acting_key(caller, it, time_ms)));
+        let Some((principal, key)) = known.filter(|(it, acting)| it.keys().any(|key| key == *acting)) else {
             return Err(TrustError::UnknownKey(name, caller.key).into());
         };
         match principal.expires_ms {
@@ -413,7 +450,7 @@ impl State {
                 name,
                 // Role `meta` only means that the credential file contains the cluster key. The principal's own key
                 // does not get that role.
-                roles: self.confirmed_roles(caller, principal.profile.roles.without(Role::Meta))?,
+                roles: self.confirmed_roles(&caller.name, key, principal.profile.roles.without(Role::Meta))?,
                 tenants: principal.profile.tenants.clone(),
             }),
         }
@@ -502,6 +539,8 @@ impl State {
             Command::EndOrigin(end) => {
                 as_holder(Rpc::EndOrigin, &end.volume, end.generation).and_then(|()| self.check_flattens(&end.volume))
             }
+            Command::ConfirmQuorum(it) => as_holder(Rpc::ConfirmQuorum, &it.volume, it.generation),
+            Command::SetReplicas(set) => on(Rpc::UpdateVolume, &set.volume, false),
             Command::GrowVolume(grow) => on(Rpc::ResizeVolume, &grow.volume, false),
             Command::EvictVolume(evict) => on(Rpc::EvictVolume, &evict.volume, false),
             Command::SetVolume(set) => on(Rpc::UpdateVolume, &set.volume, false),
@@ -529,10 +568,18 @@ impl State {
             Command::RegisterExport(_) => access.check(Rpc::ReportExport),
             Command::RemoveExport(_) => access.check(Rpc::RemoveExport),
             Command::DrainNode(_) => access.check(Rpc::DrainNode),
+            Command::DrainDevice(drain) if drain.drain => {
+                self.check_may_retire(&access, Rpc::DrainDevice, &drain.device)
+            }
             Command::DrainDevice(_) => access.check(Rpc::DrainDevice),
             Command::RemoveNode(_) => access.check(Rpc::RemoveNode),
-            Command::RemoveDevice(_) => access.check(Rpc::RemoveDevice),
+            Command::RemoveDevice(remove) => self.check_may_retire(&access, Rpc::RemoveDevice, &remove.device),
             Command::SetMaintenance(_) => access.check(Rpc::SetMaintenance),
+            Command::RegisterHost(register) => self.check_may_register(&access, register),
+            Command::StartHostMaintenance(_) | Command::EndHostMaintenance(_) => access.check(Rpc::SetHostMaintenance),
+            Command::DrainHost(drain) if drain.by_key_owner => with_key(Rpc::RemoveHost),
+            Command::RemoveHost(remove) if remove.by_key_owner => with_key(Rpc::RemoveHost),
+            Command::DrainHost(_) | Command::RemoveHost(_) => access.check(Rpc::RemoveHost),
             Command::ReserveRestart(_) => access.check(Rpc::ReserveRestart),
             Command::CancelRestart(_) => access.check(Rpc::CancelRestart),
             Command::RaiseFeatureLevel(_) => access.check(Rpc::FinishUpgrade),
@@ -562,8 +609,19 @@ impl State {
                 let roles = self.principals.get(&rotate.name).map(|known| known.profile.roles);
                 giving(Rpc::RotatePrincipal, roles.unwrap_or_default())
             }
+            Command::SplitPrincipal(split) if split.name != access.name || caller.has_cluster_key() => {
+                Err(access.denied("split another credential"))
+            }
+            Command::SplitPrincipal(_) => access.check(Rpc::SplitCredential),
             Command::FinishRotation(_) => access.check(Rpc::FinishRotation),
             Command::RevokePrincipal(_) => access.check(Rpc::RevokePrincipal),
+            Command::SetPassword(_) => access.check(Rpc::SetPassword),
+            Command::CreateSignInCode(create) if create.key != caller.key => {
+                Err(access.denied("request a sign-in code for another key"))
+            }
+            Command::CreateSignInCode(_) => access.check(Rpc::CreateSignInCode),
+            Command::OpenSession(_) | Command::NoteFailedSignIn(_) => access.check(Rpc::SignIn),
+            Command::CloseSession(_) => access.check(Rpc::SignOut),
             Command::ConfirmPrincipal(_) => with_key(Rpc::ConfirmPrincipal),
             Command::AdmitPrincipal(_) => with_key(Rpc::AdmitPrincipal),
             Command::UnlockSnapshots(_) => with_key(Rpc::UnlockSnapshots),
@@ -587,16 +645,20 @@ impl State {
             | Command::NoteReady(_)
             | Command::NoteVersion(_)
             | Command::NoteTwin(_)
+            | Command::NoteMemberCredential(_)
+            | Command::FinishHostDrain(_)
             | Command::NoteDomain(_)
             | Command::ReportDevices(_)
             | Command::UpdateMember(_)
             | Command::NoteProblems(_)
             | Command::NoteDelivery(_)
             | Command::ReplaceMember(_)
+            | Command::AddReplica(_)
             | Command::NoteDevices(_)
             | Command::NoteHardware(_)
             | Command::InheritLimits(_)
             | Command::NoteWaits(_)
+            | Command::NoteLoad(_)
             | Command::NoteGuestErrors(_)
             | Command::Expire(_)
             | Command::AdvanceLockClock(_)

@@ -310,15 +310,18 @@ impl<K: Codec + Ord, V: Codec> Codec for std::collections::BTreeMap<K, V> {
 
 /// Defines a struct that is encoded as its fields in declaration order. The field order is part of the persistent
 /// format.
+/// The fields in the optional block `derived` are copies of other parts of the state. They are not encoded.
 macro_rules! record {
-    ($(#[$doc:meta])* pub struct $name:ident { $($(#[$field_doc:meta])* pub $field:ident: $type:ty,)* }) => {
+    ($(#[$doc:meta])* pub struct $name:ident { $($(#[$field_doc:meta])* pub $field:ident: $type:ty,)* }
+     $(derived { $($(#[$derived_doc:meta])* pub $derived:ident: $derived_type:ty,)* })?) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, Debug)]
         pub struct $name {
             $($(#[$field_doc])* pub $field: $type,)*
+            $($($(#[$derived_doc])* pub $derived: $derived_type,)*)?
         }
 
-        $crate::state::samples::sample_fields! { $name { $($field)* } }
+        $crate::state::samples::sample_fields! { $name { $($field)* } $($($derived)*)? }
 
         impl $crate::state::codec::Codec for $name {
             fn encode(&self, out: &mut Vec<u8>) {
@@ -326,7 +329,10 @@ macro_rules! record {
             }
 
             fn decode(reader: &mut cairn_proto::codec::Reader<'_>) -> Result<Self, cairn_proto::codec::DecodeError> {
-                Ok($name { $($field: $crate::state::codec::Codec::decode(reader)?,)* })
+                Ok($name {
+                    $($field: $crate::state::codec::Codec::decode(reader)?,)*
+                    $($($derived: Default::default(),)*)?
+                })
             }
         }
     };

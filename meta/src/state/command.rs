@@ -31,7 +31,11 @@ pub use crate::state::history::{
     CloneHead, CloneVolume, CloseSpans, CreateSnapshots, DeleteSnapshots, EndAttempt, EndOrigin, EvictGuests,
     FlattenVolume, NumberLayers, RollBack,
 };
+pub use crate::state::hosts::{DrainHost, FinishHostDrain, RemoveHost};
+pub use crate::state::hosts::{EndHostMaintenance, NoteMemberCredential, RegisterHost, StartHostMaintenance};
 pub use crate::state::labels::UpdateVolume;
+pub use crate::state::load_archive::NoteLoad;
+pub use crate::state::logins::{CloseSession, CreateSignInCode, NoteFailedSignIn, OpenSession, SetPassword};
 use crate::state::model::{FailureDomain, MovePurpose, Spread, VolumeKey};
 pub use crate::state::mutes::{EndMute, MuteProblem};
 pub use crate::state::nodes::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
@@ -47,12 +51,14 @@ pub use crate::state::recovery::{
     AdoptVolume, ConfirmPrincipal, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal,
     RestoreRevoked,
 };
+pub use crate::state::redundancy::{AddReplica, ConfirmQuorum, SetReplicas};
 pub use crate::state::restarts::{CancelRestart, ReserveRestart};
 pub use crate::state::root::{EndRootStep, NoteRootStep, RotateRoot};
 pub use crate::state::schedules::ChangeSchedules;
 pub use crate::state::schedules::upkeep::CancelExpiry;
 pub use crate::state::sets::NoteDomain;
 pub use crate::state::settings::ChangeSettings;
+pub use crate::state::split::SplitPrincipal;
 pub use crate::state::tenants::{DeleteTenant, NoteTenantUsage, SetTenant};
 pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
 pub use crate::state::twins::NoteTwin;
@@ -542,6 +548,12 @@ commands! {
     ArbitrateClaim = 93 since 2,
     /// Sets whether a guest that connects over TCP may take a volume from a living guest.
     SetTcpTakeover = 94 since 2,
+    /// Starts a change of a volume's number of replicas and write quorum.
+    SetReplicas = 490 since 2,
+    /// Confirms an announced change of a volume's number of replicas and write quorum.
+    ConfirmQuorum = 491 since 2,
+    /// Assigns one more device to a group whose volume gets more replicas.
+    AddReplica = 492 since 2,
     /// Changes the name, labels, description or schedules of a volume.
     UpdateVolume = 170,
     /// Moves a volume to the trash.
@@ -592,12 +604,28 @@ commands! {
     RemoveDevice = 102,
     /// Starts or ends maintenance mode for a node.
     SetMaintenance = 103,
+    /// Records that credentials belong to a host.
+    RegisterHost = 700 since 2,
+    /// Records the credential that a metadata server runs with.
+    NoteMemberCredential = 701 since 2,
+    /// Starts the maintenance of a host.
+    StartHostMaintenance = 702 since 2,
+    /// Ends the maintenance of a host.
+    EndHostMaintenance = 703 since 2,
+    /// Starts or cancels the removal of a running host.
+    DrainHost = 704 since 2,
+    /// Removes a host whose drain is complete.
+    FinishHostDrain = 705 since 2,
+    /// Removes a host at once.
+    RemoveHost = 706 since 2,
     /// Ends time-limited records, such as maintenance windows, whose deadline has passed.
     Expire = 104,
     /// Records the path, model and serial number of the disks behind devices.
     NoteHardware = 105,
     /// Logs events about guests whose I/O is stalled.
     NoteWaits = 107,
+    /// Adds the I/O of a period to the load archive.
+    NoteLoad = 500 since 2,
     /// Records the I/O errors that guests have received.
     NoteGuestErrors = 414 since 2,
     /// Removes the recorded I/O errors of a volume's guests.
@@ -632,6 +660,8 @@ commands! {
     RevokePrincipal = 24,
     /// Assigns a device to another principal (a storage host's identity), which may then serve it.
     AssignDevice = 25,
+    /// Registers a key for each service of a host, or revokes the credential that they have shared.
+    SplitPrincipal = 1050 since 2,
     /// Logs an audit event saying that a caller reads a volume without attaching it.
     NoteProbe = 26,
     /// Registers an export process (which serves volumes to guests) each time it starts.
@@ -674,6 +704,16 @@ commands! {
     RestoreRevoked = 243,
     /// Restores the rights of a principal (a registered host, person or tool) after a metadata recovery.
     ConfirmPrincipal = 244,
+    /// Sets or removes the password of a person.
+    SetPassword = 950 since 2,
+    /// Gives the caller a one-time code for signing in to a console.
+    CreateSignInCode = 951 since 2,
+    /// Opens a person's session in a console.
+    OpenSession = 952 since 2,
+    /// Ends a session in a console.
+    CloseSession = 953 since 2,
+    /// Logs a wrong password.
+    NoteFailedSignIn = 954 since 2,
     /// Records which replicas a device holds, for a metadata recovery.
     NoteFound = 60,
     /// Records which client has a volume attached, for a recovery of lost metadata.

@@ -58,7 +58,12 @@ impl State {
             }
         };
         if self.nodes.get(&id).is_some_and(|node| node.run != command.run) {
-            self.end_maintenance(time_ms, id, EventCause::NodeBack);
+            // The maintenance of a host lasts until its replicas have caught up (rule HO2).
+            if self.is_node_in_host_maintenance(id) {
+                self.upgrade.reserved.remove(&super::restarts::Server::Node(id));
+            } else {
+                self.end_maintenance(time_ms, id, EventCause::NodeBack);
+            }
             let old = self.nodes[&id].version.clone();
             self.note_version(time_ms, ProcessRef::Node(id, &command.name), &old, &command.version);
         }

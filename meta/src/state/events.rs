@@ -123,9 +123,17 @@ numbered! {
         DeviceRemoved = 102,
         /// A storage node was removed.
         NodeRemoved = 103,
-        /// A storage node entered maintenance.
+        /// The removal of a host started with a drain.
+        HostRemovalBegan = 70,
+        /// The removal of a host was cancelled.
+        HostRemovalCancelled = 71,
+        /// A host was removed, and its credentials were revoked.
+        HostRemoved = 72,
+        /// A credential was assigned to a host.
+        HostAssigned = 73,
+        /// A host or a storage node entered maintenance.
         MaintenanceBegan = 104,
-        /// A storage node left maintenance.
+        /// A host or a storage node left maintenance.
         MaintenanceEnded = 105,
         /// A setting of the cluster was changed.
         SettingChanged = 106,
@@ -199,6 +207,14 @@ numbered! {
         RootRotated = 240,
         /// A credential was confirmed after a metadata recovery, which restores its permissions.
         PrincipalConfirmed = 241,
+        /// The password of a person was set or removed.
+        PasswordSet = 95,
+        /// A person signed in to a shared console.
+        SignedIn = 96,
+        /// A person signed out of a shared console.
+        SignedOut = 97,
+        /// A wrong password was entered for a person.
+        SignInFailed = 98,
         /// The credential of a storage node was admitted: the node may receive replicas of locked snapshots.
         PrincipalAdmitted = 51,
         /// A guest's I/O has been stalled for over 5 s.
@@ -263,6 +279,9 @@ impl EventKind {
             DeviceRemoved | NodeRemoved | SnapshotUnlocked | StoreForgotten => EventRing::Deletions,
             Attached | TakenOver | GuestRefused | Probed | VolumeCloned | SnapshotRead | MetadataBackedUp
             | JobQueued => EventRing::Access,
+            PasswordSet => EventRing::Credentials,
+            SignedIn | SignedOut => EventRing::Access,
+            HostRemoved => EventRing::Credentials,
             ProblemStarted | ProblemEnded => EventRing::Problems,
             _ => EventRing::Other,
         }
@@ -307,6 +326,10 @@ impl EventKind {
             EventKind::JobFailed => "job-failed",
             EventKind::StoreForgotten => "store-forgotten",
             EventKind::RootRotated => "root-rotated",
+            EventKind::PasswordSet => "password-set",
+            EventKind::SignedIn => "signed-in",
+            EventKind::SignedOut => "signed-out",
+            EventKind::SignInFailed => "sign-in-failed",
             EventKind::PrincipalConfirmed => "credential-confirmed",
             EventKind::PrincipalAdmitted => "credential-admitted",
             EventKind::Attached => "attached",
@@ -336,6 +359,10 @@ impl EventKind {
             EventKind::DeviceDraining => "device-draining",
             EventKind::DeviceUndrained => "device-undrained",
             EventKind::DeviceRemoved => "device-removed",
+            EventKind::HostRemovalBegan => "host-removal-began",
+            EventKind::HostRemovalCancelled => "host-removal-cancelled",
+            EventKind::HostRemoved => "host-removed",
+            EventKind::HostAssigned => "host-assigned",
             EventKind::NodeRemoved => "node-removed",
             EventKind::MaintenanceBegan => "maintenance-began",
             EventKind::MaintenanceEnded => "maintenance-ended",

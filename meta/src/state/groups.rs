@@ -62,6 +62,7 @@ impl State {
         });
         let outcomes = outcomes.collect();
         self.log_member_changes(time_ms, id, &volume.name, moves);
+        self.advance_redundancy(time_ms, id);
         Ok(Outcome::Configured(outcomes))
     }
 
@@ -282,7 +283,7 @@ fn next_config(now: &Group, volume: &Volume, in_sync: Vec<DeviceId>, joining: Ve
     rebuilding.retain(|device| joining.contains(device) || stale.contains(device));
     // If the old member was still needed when the new one became in sync, the move stays open. The old member is
     // ejected once there are enough others.
-    let has_surplus = in_sync.len() > usize::from(volume.replicas);
+    let has_surplus = in_sync.len() > usize::from(volume.desired_replicas());
     let is_open = |moving: &Move| {
         let waits = joining.contains(&moving.to) || stale.contains(&moving.to);
         let has_taken = has_surplus && in_sync.contains(&moving.to);

@@ -51,7 +51,7 @@ impl State {
     }
 
     /// Looks up the volume and group that a leader's proposal refers to. Fails unless the group is still at `epoch`.
-    fn group_at(&self, id: GroupId, epoch: Epoch, cause: &str) -> Result<(&Volume, &Group), Refusal> {
+    pub(super) fn group_at(&self, id: GroupId, epoch: Epoch, cause: &str) -> Result<(&Volume, &Group), Refusal> {
         if cause.len() > TEXT_BYTES_MAX {
             return Err(Refusal::new(
                 Code::InvalidArgument,
@@ -119,22 +119,22 @@ impl State {
             }
             return Ok(next);
         };
-        self.check_spare(id, volume, now, &next, (lost, spare))?;
+        self.check_spare(id, volume, now, &next, (Some(lost), spare))?;
         next.stale.push(spare);
         next.rebuilding.push(spare);
         next.rebuilding.sort_unstable();
         Ok(next)
     }
 
-    /// Checks that `spare` may replace `lost` in a group. `now` is the current configuration, and `without` is that
-    /// configuration minus the replaced device.
-    fn check_spare(
+    /// Checks that `spare` may replace `lost` in a group, or be added to it. `now` is the current configuration, and
+    /// `without` is that configuration minus the replaced device.
+    pub(super) fn check_spare(
         &self,
         id: GroupId,
         volume: &Volume,
         now: &Group,
         without: &Group,
-        (lost, spare): (DeviceId, DeviceId),
+        (lost, spare): (Option<DeviceId>, DeviceId),
     ) -> Result<(), Refusal> {
         let refuse = |why: String| Err(Refusal::new(Code::InvalidConfiguration, format!("group {id}: {why}")));
         match self.devices.get(&spare) {
@@ -201,7 +201,7 @@ impl State {
         }
         let mut next = now.clone();
         next.in_sync.retain(|device| *device != from);
-        self.check_spare(id, volume, now, &next, (from, to))?;
+        self.check_spare(id, volume, now, &next, (Some(from), to))?;
         next.in_sync = now.in_sync.clone();
         next.epoch = Epoch(now.epoch.0 + 1);
         next.stale.push(to);

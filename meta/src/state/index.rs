@@ -128,6 +128,7 @@ impl State {
     /// Rebuilds all derived data that Raft snapshots do not encode: the map of volume names, the group index and the
     /// lookup tables. Every group's volume must exist.
     pub(crate) fn reindex(&mut self) {
+        self.copy_replica_changes();
         self.names = self
             .volumes
             .iter()
@@ -154,6 +155,7 @@ impl State {
                 new,
                 Volume {
                     name: format!("copy-{new}"),
+                    replica_change: None,
                     ..volume.clone()
                 },
             );
@@ -233,7 +235,7 @@ impl Index {
         let shape = *self.shapes.get_or_insert_with(id.volume, || VolumeShape {
             layout: volume.layout,
             extent_bytes: volume.extent_bytes(),
-            replicas: volume.replicas.into(),
+            replicas: volume.desired_replicas().into(),
             floor_iops: volume.qos.floor(),
         });
         let named = listed_devices(group);

@@ -109,8 +109,15 @@ impl State {
         }
         let ended = old.history.import.filter(|_| new.history.import.is_none());
         let mut events = Vec::new();
+        let mut redundancy = old.target_redundancy();
         if let Some(profile) = command.profile.as_ref().filter(|name| **name != old.profile) {
             self.assign_profile(id, &mut new, profile)?;
+            redundancy = self
+                .settings
+                .profiles
+                .get(profile)
+                .map_or(redundancy, |it| it.redundancy());
+            self.check_redundancy(id, &new, redundancy, &[], command.force)?;
             events.push(match profile.is_empty() {
                 true => EventDetails::VolumeProfileCleared,
                 false => EventDetails::VolumeProfileSet {
@@ -168,6 +175,7 @@ impl State {
         if let Some(undo) = ended.and_then(|import| import.undo) {
             self.drop_undo(time_ms, id, undo);
         }
+        self.change_redundancy(time_ms, id, redundancy);
         Ok(Outcome::Volume(id, self.volumes[&id].clone()))
     }
 }

@@ -61,6 +61,9 @@ pub struct Tables {
     pub(crate) volumes_by_vm: Table<cairn_proto::ids::Family, VolumeId>,
     pub(crate) discovered_by_origin: Table<VolumeId, VolumeId>,
     pub(crate) discovered_by_name: Table<String, VolumeId>,
+    /// Volumes outside the trash by (profile name, replica count). Omits those without a profile that have at least the
+    /// default number of replicas.
+    pub(crate) volumes_by_replicas: Table<(String, u8), VolumeId>,
     /// Number of volumes for each (profile name, replica count).
     pub(crate) volumes_per_profile: Map<(String, u8), u64>,
     pub(crate) commitments: super::space::Commitments,
@@ -299,6 +302,10 @@ impl State {
                 let owner = it.guests.guest.as_ref().filter(|_| it.trash.is_none());
                 let ids = owner.map(|owner| [owner.guest.export.0, owner.last.run.0]);
                 ids.into_iter().flatten().filter(|id| *id != [0; 16])
+            });
+            tables.volumes_by_replicas.apply_change(change, |it| {
+                let may_be_few = !it.profile.is_empty() || it.replicas < crate::limits::DEFAULT_REPLICAS;
+                (may_be_few && it.trash.is_none()).then(|| (it.profile.clone(), it.replicas))
             });
             update_counts(&mut tables.volumes_per_profile, change, |it| {
                 (!it.profile.is_empty()).then(|| (it.profile.clone(), it.replicas))

@@ -90,6 +90,7 @@ impl State {
         if let Some(member) = self.members.remove(&command.id) {
             self.former_members.push(command.id);
             self.upgrade.members.remove(&command.id);
+            self.hosts.forget_member(command.id);
             self.upgrade.reserved.remove(&Server::Meta(command.id));
             let details = EventDetails::MemberRemoved {
                 id: command.id,

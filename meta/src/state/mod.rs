@@ -24,8 +24,13 @@ mod healing;
 #[cfg(test)]
 mod healing_tests;
 pub mod history;
+pub mod hosts;
 mod index;
 pub mod labels;
+pub mod load_archive;
+pub mod logins;
+#[cfg(test)]
+mod logins_tests;
 pub(crate) mod lookup;
 pub mod map;
 mod members;
@@ -37,6 +42,7 @@ mod nodes_tests;
 pub mod notifications;
 pub mod on_full;
 pub mod outage;
+mod own_devices;
 pub mod parts;
 pub(crate) mod placement;
 pub mod principals;
@@ -46,6 +52,7 @@ mod properties;
 pub mod protection;
 pub mod qos;
 pub mod recovery;
+pub mod redundancy;
 pub mod restarts;
 pub mod root;
 pub mod samples;
@@ -55,6 +62,7 @@ pub mod settings;
 pub mod severity;
 pub mod snapshot;
 pub mod space;
+pub mod split;
 pub mod tenants;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -233,6 +241,9 @@ impl State {
             Command::RemoveMember(command) => self.remove_member(time_ms, command),
             Command::UpdateMember(command) => self.update_member(command),
             Command::ReplaceMember(command) => self.replace_member(time_ms, command),
+            Command::SetReplicas(command) => self.set_replicas(time_ms, command),
+            Command::ConfirmQuorum(command) => self.confirm_quorum(time_ms, command),
+            Command::AddReplica(command) => self.add_replica(command),
             Command::NoteDevices(command) => self.note_devices(time_ms, command),
             Command::MoveMember(command) => self.move_member(time_ms, command),
             Command::DrainNode(command) => self.drain_node(time_ms, command),
@@ -240,6 +251,13 @@ impl State {
             Command::RemoveNode(command) => self.remove_node(time_ms, command),
             Command::RemoveDevice(command) => self.remove_device(time_ms, command),
             Command::SetMaintenance(command) => self.set_maintenance(time_ms, command),
+            Command::RegisterHost(command) => self.register_host(time_ms, command),
+            Command::NoteMemberCredential(command) => self.note_member_credential(command),
+            Command::StartHostMaintenance(command) => self.start_host_maintenance(time_ms, command),
+            Command::EndHostMaintenance(command) => self.end_host_maintenance(time_ms, command),
+            Command::DrainHost(command) => self.drain_host(time_ms, command),
+            Command::FinishHostDrain(command) => self.finish_host_drain(time_ms, &command.removal),
+            Command::RemoveHost(command) => self.remove_host(time_ms, command),
             Command::Expire(command) => self.expire(time_ms, command),
             Command::MuteProblem(command) => self.mute_problem(time_ms, by, command),
             Command::EndMute(command) => self.end_mute(time_ms, command),
@@ -251,6 +269,7 @@ impl State {
             Command::NoteGuestErrors(command) => self.note_guest_errors(time_ms, command),
             Command::AcknowledgeGuestErrors(command) => self.acknowledge_guest_errors(time_ms, command),
             Command::NoteTwin(command) => self.note_twin(command),
+            Command::NoteLoad(command) => self.note_load(time_ms, command),
             Command::NoteHardware(command) => self.note_hardware(command),
             Command::SetProfile(command) => self.set_profile(time_ms, command),
             Command::SetBackupQuota(command) => self.set_backup_quota(time_ms, command),
@@ -268,6 +287,11 @@ impl State {
             Command::NoteKeyUsed(command) => self.note_key_used(command),
             Command::FinishRotation(command) => self.finish_rotation(time_ms, command),
             Command::RevokePrincipal(command) => self.revoke_principal(time_ms, command),
+            Command::SetPassword(command) => self.set_password(time_ms, command),
+            Command::CreateSignInCode(command) => self.create_sign_in_code(time_ms, by, command),
+            Command::OpenSession(command) => self.open_session(time_ms, by, command),
+            Command::CloseSession(command) => self.close_session(time_ms, by, command),
+            Command::NoteFailedSignIn(command) => self.note_failed_sign_in(time_ms, command),
             Command::AssignDevice(command) => self.assign_device(time_ms, command),
             Command::RotateRoot(command) => self.rotate_root(time_ms, command),
             Command::NoteRootStep(command) => self.note_root_step(command),
@@ -296,6 +320,7 @@ impl State {
             Command::EndLocks(command) => self.end_locks(command),
             Command::UnlockSnapshots(command) => self.unlock_snapshots(time_ms, command),
             Command::SetLockLimit(command) => self.set_lock_limit(time_ms, command),
+            Command::SplitPrincipal(command) => self.split_principal(time_ms, command),
             Command::AdmitPrincipal(command) => self.admit_principal(time_ms, command),
             Command::DropFormerKeys(command) => self.drop_former_keys(command),
             Command::ConfirmSnapshots(command) => self.confirm_snapshots(command),
@@ -323,6 +348,7 @@ impl State {
     /// Checks the invariants that must hold between any two commands. The error describes the first violation.
     pub fn check_invariants(&self) -> Result<(), String> {
         self.backups.check()?;
+        self.check_replica_changes()?;
         let fail = |what: String| Err(what);
         let named = self.volumes.values().filter(|volume| volume.trash.is_none()).count();
         if self.names.len() != named {
@@ -392,7 +418,7 @@ impl State {
                     "group {id} is rebuilding on a device that is neither joining nor stale"
                 ));
             }
-            let has_surplus = group.in_sync.len() > usize::from(self.volumes[&id.volume].replicas);
+            let has_surplus = group.in_sync.len() > usize::from(self.volumes[&id.volume].desired_replicas());
             let is_taken = |device: &DeviceId| has_surplus && group.in_sync.contains(device);
             let is_open = |moving: &model::Move| {
                 group.in_sync.contains(&moving.from) && (is_filled(&moving.to) || is_taken(&moving.to))

@@ -164,7 +164,7 @@ record! {
         pub size_bytes: u64,
         /// Mapping of the volume's 64 MiB chunks to replica groups. Fixed at creation.
         pub layout: Layout,
-        /// Replication factor `R`: number of replicas of each group, as chosen at creation.
+        /// Replication factor `R`: number of replicas of each group. See also [`Volume::desired_replicas`].
         pub replicas: u8,
         /// Write quorum `W`: number of replicas on which a write must be durable before it is acknowledged.
         pub write_quorum: u8,
@@ -219,6 +219,11 @@ record! {
         /// attach the volume soon, because devices reject the old writer only once they have seen a newer fencing
         /// token.
         pub holder_revoked: bool,
+    }
+    derived {
+        /// The change of `replicas` and `write_quorum` that is in progress: a copy of the volume's entry in
+        /// `State::replica_changes`, so that the record alone determines the quorums.
+        pub replica_change: Option<super::redundancy::ReplicaChange>,
     }
 }
 
@@ -349,10 +354,12 @@ record! {
 impl Volume {
     /// Returns the quorum parameters of the volume's groups.
     pub fn quorums(&self) -> Quorums {
-        Quorums {
-            write_quorum: self.write_quorum,
+        let guaranteed = Quorums {
+            write_quorum: self.replica_change.map_or(self.write_quorum, |it| it.guaranteed_quorum),
             allow_single_replica: self.allow_single_replica,
-        }
+            change: None,
+        };
+        guaranteed.changing(self.write_quorum, self.target_redundancy().write_quorum)
     }
 }
 
@@ -406,6 +413,12 @@ pub struct State {
     /// Ids of the metadata servers that were removed.
     pub(crate) former_members: Vec<u64>,
     pub(crate) principals: Map<String, Principal>,
+    /// The passwords of people, by name. Stored from feature level 2 on.
+    pub(crate) passwords: Map<String, super::logins::Password>,
+    /// The last unused sign-in code of each person. Stored from feature level 2 on.
+    pub(crate) sign_in_codes: Map<String, super::logins::SignInCode>,
+    /// The sessions in shared consoles, by their keys. Stored from feature level 2 on.
+    pub(crate) sessions: Map<Fingerprint, super::logins::Session>,
     /// Fingerprints of the revoked credential keys, oldest first. Entries are removed only when the cluster's root key
     /// is replaced.
     pub(crate) revoked: Vec<Fingerprint>,
@@ -417,6 +430,8 @@ pub struct State {
     /// The volumes that a guest over TCP may take from a living guest, each with the Unix time in milliseconds at which
     /// that was allowed. Stored from feature level 2 on.
     pub(crate) tcp_takeovers: Map<VolumeId, u64>,
+    /// The changes of the number of replicas that are in progress. Stored from feature level 2 on.
+    pub(crate) replica_changes: Map<VolumeId, super::redundancy::ReplicaChange>,
     pub(crate) groups: Groups,
     pub(crate) devices: Map<DeviceId, Device>,
     pub(crate) nodes: Map<NodeId, Node>,
@@ -427,10 +442,13 @@ pub struct State {
     /// errors count.
     pub(crate) displaced_guests: Map<VolumeId, cairn_proto::ids::GuestName>,
     pub(crate) twins: super::twins::Twins,
+    pub(crate) hosts: super::hosts::Hosts,
     pub(crate) sets: super::sets::SetState,
     pub(crate) settings: Settings,
     pub(crate) upkeep: super::schedules::upkeep::UpkeepState,
     pub(crate) usage_days: UsageDays,
+    /// The I/O load of the last week. Stored from feature level 2 on.
+    pub(crate) load_archive: super::load_archive::LoadArchive,
     pub(crate) backups: super::backups::BackupState,
     /// The bytes that each backup store holds. Stored from feature level 2 on.
     pub(crate) store_usage: super::backups::usage::Usage,

@@ -172,6 +172,7 @@ impl State {
             device.retire(DeviceState::Removed, time_ms);
         }
         self.nodes.remove(&id);
+        self.hosts.retired_nodes.remove(&id);
         self.forget_twins(IdentityKind::Node, &name);
         self.upgrade.reserved.remove(&Server::Node(id));
         self.log_node_event(Event::new(time_ms, EventDetails::NodeRemoved { node: name }), id);

@@ -150,6 +150,7 @@ impl Principal {
             tenants: self.profile.tenants.clone(),
             volumes: self.profile.volumes.clone(),
             expires_unix_s: self.expires_ms.map(|end_ms| end_ms.div_ceil(1000)),
+            is_session: false,
         }
     }
 }
@@ -288,10 +289,26 @@ impl State {
 
     pub(super) fn revoke_principal(&mut self, time_ms: u64, command: &RevokePrincipal) -> Result<Outcome, Refusal> {
         let name = &command.name;
-        let principal = self.revoke_and_remove(time_ms, name, command.force, &command.unresponsive)?;
+        let principal = self.revoke_with_devices(time_ms, name, command.force, &command.unresponsive)?;
+        if principal.profile.roles.has(Role::Meta) {
+            self.expose_root(name);
+        }
+        Ok(Outcome::Principal(principal))
+    }
+
+    /// Revokes a principal for good, and marks its devices as failed.
+    pub(super) fn revoke_with_devices(
+        &mut self,
+        time_ms: u64,
+        name: &str,
+        force: bool,
+        unresponsive: &[DeviceId],
+    ) -> Result<Principal, Refusal> {
+        let principal = self.revoke_and_remove(time_ms, name, force, unresponsive)?;
+        self.hosts.credentials.remove(name);
         let mut failed = Vec::new();
         let cause = EventCause::CredentialRevoked {
-            credential: name.clone(),
+            credential: name.to_string(),
         };
         for id in Vec::from_iter(self.lookup().devices_by_principal.of(name).copied()) {
             let device = self.devices.get_mut(&id).expect("it was just found");
@@ -306,7 +323,7 @@ impl State {
             };
             self.log_device_event(Event::new(time_ms, details).with_cause(cause.clone()), id);
         }
-        Ok(Outcome::Principal(principal))
+        Ok(principal)
     }
 
     /// Removes a principal (an authenticated host, person or tool), revokes its keys, and detaches the volumes that it
@@ -339,6 +356,7 @@ impl State {
     /// to VMs, and detaches the volumes that it has attached.
     pub(super) fn remove_principal(&mut self, time_ms: u64, name: &str, key: Fingerprint) {
         self.principals.remove(name);
+        self.forget_logins(name);
         self.recovery.returned.remove(name);
         // These exports will not return, and the host's next credential should be able to reuse their names.
         for export in Vec::from_iter(self.lookup().exports_by_principal.of(name).cloned()) {
@@ -418,7 +436,7 @@ impl State {
         Ok(())
     }
 
-    fn check_room_to_revoke(&self, keys: usize) -> Result<(), Refusal> {
+    pub(super) fn check_room_to_revoke(&self, keys: usize) -> Result<(), Refusal> {
         if self.revoked.len() + keys <= REVOKED_KEYS_MAX {
             return Ok(());
         }
@@ -470,6 +488,12 @@ fn check_profile(profile: &PrincipalProfile, lifetime_ms: Option<u64>) -> Result
     }
     if roles.has(Role::Guest) && *roles != Roles::of(&[Role::Guest]) {
         return refuse("role guest cannot be combined with other roles: create two credentials");
+    }
+    if roles.has(Role::Console) && *roles != Roles::of(&[Role::Console]) {
+        return refuse("role console cannot be combined with other roles: create two credentials");
+    }
+    if roles.has(Role::Console) && !tenants.is_empty() {
+        return refuse("role console cannot be restricted to tenants: restrict the people who sign in");
     }
     if roles.has(Role::Guest) == volumes.is_empty() {
         return refuse(

@@ -5,12 +5,6 @@
 //! 1. A hard disk is in a group with two flash devices.
 //! 2. It lags behind, and the holder ejects it.
 //! 3. It joins again, and the cycle repeats.
-//!
-//! A volume keeps the replica count and write quorum that it was created with, even if its profile changes. Otherwise:
-//!
-//! 1. With `W` = 2, replicas a and b acknowledge a write.
-//! 2. `W` becomes 3, so the next holder needs to seal only one member.
-//! 3. That holder reaches only c, and the write is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -26,6 +20,7 @@ use super::model::{Device, Spread, State, Volume};
 use super::placement::{Obstacles, PlacementRule};
 use super::principals::check_name;
 use super::qos::check_qos;
+use super::redundancy::REDUNDANCY_LEVEL;
 use super::volumes::check_copies;
 use super::{Outcome, Refusal};
 use crate::limits::{PROFILE_NAME_BYTES_MAX, PROFILES_MAX, WEIGHT_MAX};
@@ -78,9 +73,9 @@ record! {
         pub medium: Option<Medium>,
         /// Labels that a node must have, all of them, to hold replicas of the profile's volumes.
         pub labels: BTreeMap<String, String>,
-        /// Replication factor `R` for new volumes.
+        /// Replication factor `R` of the profile's volumes.
         pub replicas: u8,
-        /// Write quorum `W` for new volumes.
+        /// Write quorum `W` of the profile's volumes.
         pub write_quorum: u8,
         /// Smallest failure domain that must separate the replicas of a group.
         pub spread: Spread,
@@ -224,11 +219,16 @@ impl State {
                 format!("the cluster has reached the limit of {PROFILES_MAX} profiles: delete an unused profile");
             return Err(Refusal::new(Code::TooMany, text));
         }
+        // Volumes that get the profile's new number of replicas need no place for their present number.
+        let is_followed =
+            self.feature_level >= REDUNDANCY_LEVEL && old.is_some_and(|it| it.redundancy() != profile.redundancy());
         let replicas = self
             .profile_counts(name)
             .map(|(replicas, _)| replicas)
+            .filter(|_| !is_followed)
             .fold(profile.replicas, u8::max);
         self.check_fit(name, profile, profile.medium, replicas)?;
+        let followers = self.plan_profile_redundancy(name, profile)?;
         let details = EventDetails::ProfileSet {
             profile: name.clone(),
             is_new: old.is_none(),
@@ -239,6 +239,9 @@ impl State {
             false => self.change_defaults(|volume| volume.profile == *name, insert)?,
         }
         self.log_event(Event::new(time_ms, details));
+        for id in followers {
+            self.change_redundancy(time_ms, id, profile.redundancy());
+        }
         Ok(Outcome::Done)
     }
 
@@ -266,15 +269,15 @@ impl State {
         volume.spread = self.spread_of(volume);
         if !name.is_empty() {
             let profile = self.profile(name)?;
-            if (profile.replicas, profile.write_quorum) != (volume.replicas, volume.write_quorum) {
+            if profile.redundancy() != volume.redundancy() && self.feature_level < REDUNDANCY_LEVEL {
                 let text = format!(
                     "profile `{name}` has {} replicas and a write quorum of {}, but the volume's replica count ({}) \
-                     and write quorum ({}) cannot be changed: run `cairn volume copy {} NEW --profile {name}`",
-                    profile.replicas, profile.write_quorum, volume.replicas, volume.write_quorum, volume.name
+                     and write quorum ({}) cannot be changed yet: upgrade all hosts, and run `cairn upgrade finish`",
+                    profile.replicas, profile.write_quorum, volume.replicas, volume.write_quorum
                 );
                 return Err(Refusal::new(Code::InvalidArgument, text));
             }
-            self.check_fit(name, profile, profile.medium.or(self.medium_of(id)), volume.replicas)?;
+            self.check_fit(name, profile, profile.medium.or(self.medium_of(id)), profile.replicas)?;
             volume.spread = profile.spread;
         }
         volume.profile = name.to_string();

@@ -103,7 +103,8 @@ impl State {
     /// Always true for files that contain the cluster key, because an operator distributes those by hand.
     pub(crate) fn is_refreshed(&self, principal: &Principal) -> bool {
         let mut in_use = principal.keys().take(if principal.is_key_used { 1 } else { 2 });
-        principal.profile.roles.has(Role::Meta) || in_use.all(|key| self.refreshed.contains_key(&key))
+        principal.profile.roles.has(Role::Meta)
+            || in_use.all(|key| key.is_placeholder() || self.refreshed.contains_key(&key))
     }
 
     /// Records that the credential file of `key` is up to date for the current step of the root key rotation, because
@@ -148,6 +149,7 @@ impl State {
             roots: command.clone(),
             revoked_before: None,
         });
+        self.note_unexposed_root();
         self.begin_step(
             time_ms,
             EventDetails::RootAnnounced {

@@ -68,11 +68,15 @@ pub fn state(level: Level, facts: &mut SchemaFacts) -> State {
     fill! { upkeep }
     fill! { profile_on_full }
     fill! { twins }
+    fill! { passwords sign_in_codes sessions }
+    fill! { load_archive }
     fill! { backup_quotas }
     fill! { sets }
     fill! { protection }
     fill! { job_checkpoints overwrites }
     fill! { store_usage }
+    fill! { hosts }
+    fill! { replica_changes }
     state
 }
 
@@ -188,7 +192,7 @@ pub(crate) fn variant<T: Copy + Debug>(name: &str, facts: &mut SchemaFacts, all:
 }
 
 macro_rules! sample_fields {
-    ($name:ident { $($field:ident)* }) => {
+    ($name:ident { $($field:ident)* } $($derived:ident)*) => {
         impl $crate::state::samples::Sample for $name {
             fn sample(seed: u8, facts: &mut $crate::state::samples::SchemaFacts) -> Self {
                 facts.insert(concat!(stringify!($name), ":", $(" ", stringify!($field),)*).to_string());
@@ -196,7 +200,7 @@ macro_rules! sample_fields {
                 $name { $($field: {
                     seed = seed % 100 + 1;
                     $crate::state::samples::Sample::sample(seed, facts)
-                },)* }
+                },)* $($derived: Default::default(),)* }
             }
         }
     };

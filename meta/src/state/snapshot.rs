@@ -15,13 +15,17 @@ use crate::state::backups::usage::{USAGE_LEVEL, Usage};
 use crate::state::events;
 use crate::state::guest_errors::GUEST_ERRORS_LEVEL;
 use crate::state::guests::ARBITRATION_LEVEL;
+use crate::state::hosts::{HOSTS_LEVEL, Hosts};
 use crate::state::index::Groups;
+use crate::state::load_archive::LOAD_ARCHIVE_LEVEL;
+use crate::state::logins::LOGINS_LEVEL;
 use crate::state::model::State;
 use crate::state::notifications::{NOTIFICATIONS_LEVEL, NotificationState};
 use crate::state::on_full::ON_FULL_LEVEL;
 use crate::state::parts::{PartReader, PartWriter};
 use crate::state::protection::{PROTECTION_LEVEL, Protection};
 use crate::state::recovery::Recovery;
+use crate::state::redundancy::REDUNDANCY_LEVEL;
 use crate::state::schedules::SCHEDULE_OPTIONS_LEVEL;
 use crate::state::sets::{SETS_LEVEL, SetState};
 use crate::state::twins::TWINS_LEVEL;
@@ -158,8 +162,18 @@ impl State {
         if self.feature_level >= BACKUP_SHARES_LEVEL {
             out.map(&self.backup_quotas)?;
         }
+        if self.feature_level >= LOGINS_LEVEL {
+            out.map(&self.passwords)?;
+            out.map(&self.sign_in_codes)?;
+            out.map(&self.sessions)?;
+        }
         if self.feature_level >= TWINS_LEVEL {
             out.record(&self.twins)?;
+        }
+        if self.feature_level >= LOAD_ARCHIVE_LEVEL {
+            out.record(&self.load_archive.cluster)?;
+            out.map(&self.load_archive.volumes)?;
+            out.map(&self.load_archive.devices)?;
         }
         if self.feature_level >= SETS_LEVEL {
             out.map(&self.sets.domains)?;
@@ -169,6 +183,12 @@ impl State {
         }
         if self.feature_level >= PROTECTION_LEVEL {
             self.protection.write(&mut out)?;
+        }
+        if self.feature_level >= HOSTS_LEVEL {
+            self.hosts.write(&mut out)?;
+        }
+        if self.feature_level >= REDUNDANCY_LEVEL {
+            out.map(&self.replica_changes)?;
         }
         out.finish()
     }
@@ -246,8 +266,18 @@ impl State {
         if feature_level >= BACKUP_SHARES_LEVEL {
             state.backup_quotas = reader.map()?;
         }
+        if feature_level >= LOGINS_LEVEL {
+            state.passwords = reader.map()?;
+            state.sign_in_codes = reader.map()?;
+            state.sessions = reader.map()?;
+        }
         if feature_level >= TWINS_LEVEL {
             state.twins = reader.record()?;
+        }
+        if feature_level >= LOAD_ARCHIVE_LEVEL {
+            state.load_archive.cluster = reader.record()?;
+            state.load_archive.volumes = reader.map()?;
+            state.load_archive.devices = reader.map()?;
         }
         if feature_level >= SETS_LEVEL {
             state.sets = SetState {
@@ -259,6 +289,12 @@ impl State {
         }
         if feature_level >= PROTECTION_LEVEL {
             state.protection = Protection::read(&mut reader)?;
+        }
+        if feature_level >= HOSTS_LEVEL {
+            state.hosts = Hosts::read(&mut reader)?;
+        }
+        if feature_level >= REDUNDANCY_LEVEL {
+            state.replica_changes = reader.map()?;
         }
         reader.finish()?;
         if let Some(id) = state.groups.keys().find(|id| !state.volumes.contains_key(&id.volume)) {

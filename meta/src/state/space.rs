@@ -61,10 +61,12 @@ impl Device {
         }
     }
 
-    /// Returns whether `report` changes the device's used percentage, so that placement and balancing should learn of
-    /// it immediately.
+    /// Returns whether `report` changes the device's used percentage, or shows that the device has grown, so that
+    /// placement and balancing should learn of it immediately.
     pub fn is_outdated_by(&self, report: &DeviceReport) -> bool {
-        self.used_percent() != percent(report.used_bytes, report.capacity_bytes)
+        let added = report.capacity_bytes.saturating_sub(self.capacity_bytes);
+        let has_grown = added > (self.capacity_bytes / 100).max(crate::limits::CAPACITY_NOISE_BYTES);
+        has_grown || self.used_percent() != percent(report.used_bytes, report.capacity_bytes)
     }
 }
 

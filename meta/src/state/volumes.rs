@@ -170,6 +170,7 @@ impl State {
             created_ms: time_ms,
             replicas_equal: true,
             holder_revoked: false,
+            replica_change: None,
         };
         volume.qos.inherited = self.defaults_of(&volume);
         self.check_floor_quota(&volume.tenant, volume.qos.floor())?;
@@ -238,6 +239,7 @@ impl State {
         let volume = self.volumes.remove(&id).expect("it was just found");
         self.remove_from_sets(id);
         self.forget_tcp_takeover(id);
+        self.replica_changes.remove(&id);
         self.protection.forget_volume(id);
         if volume.trash.is_none() {
             self.names.remove(&volume.name);
@@ -378,6 +380,7 @@ impl State {
             };
             let cause = (!command.replicas_equal).then_some(EventCause::ReplicasDiffer);
             self.log_event(Event::new(time_ms, details).of_volume(id, &name).with_cause(cause));
+            self.advance_redundancy(time_ms, id);
         }
         Ok(Outcome::Done)
     }

@@ -161,6 +161,8 @@ codes! {
     NodeSuperseded = "node-superseded" / FailedPrecondition,
     /// Another process has the name, device or id that the caller claims, as after a host was cloned.
     Duplicate = "duplicate" / FailedPrecondition,
+    /// The host does not exist.
+    HostNotFound = "host-not-found" / NotFound,
     /// The export does not exist.
     ExportNotFound = "export-not-found" / NotFound,
     /// The receiver of notifications does not exist.

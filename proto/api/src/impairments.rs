@@ -33,6 +33,8 @@ pub enum OptionalPart {
     ExportUsers,
     /// The file in which an export remembers its VMs.
     GuestRoster,
+    /// The service that lists the libvirt domains for an export.
+    DomainList,
     /// The socket through which a new process takes over an export.
     TakeOver,
     /// The I/O engine `io_uring` of a node.

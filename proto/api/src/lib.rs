@@ -26,6 +26,7 @@ pub mod names;
 mod problem;
 mod program;
 pub mod schedules;
+mod settings;
 mod text;
 mod volume_settings;
 

@@ -51,6 +51,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
     ("Storage nodes. Per-device metrics have the label `device`.", &[
         gauge("cairn_node_capacity_bytes", "Capacity of the device, in bytes."),
         gauge("cairn_node_used_bytes", "Space used on the device, in bytes."),
+        gauge("cairn_node_unused_bytes", "Space that was added to the disk and that the device does not use yet."),
         gauge("cairn_node_revoked_keys",
             "Number of revoked credential keys that the device stores for use in a metadata recovery."),
         gauge("cairn_node_device_failed", "1 if the device has failed and can't acknowledge writes, else 0."),
@@ -164,6 +165,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
         gauge("cairn_meta_volumes_waiting", "Volumes whose guest I/O has been blocked for more than 5 s."),
         gauge("cairn_meta_longest_wait_seconds",
             "Longest time for which guest I/O is currently blocked on any volume."),
+        gauge("cairn_meta_hosts_in_maintenance", "Hosts that are in a planned downtime."),
         gauge("cairn_meta_groups", "Total number of replication groups across all volumes."),
         gauge("cairn_meta_groups_degraded",
             "Replication groups that are missing a replica, not counting replicas on nodes in maintenance."),

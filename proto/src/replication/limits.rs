@@ -143,6 +143,9 @@ impl ReplicationLimits {
     };
 }
 
+/// Interval at which a holder checks whether it can confirm a change of the number of replicas, and repeats that.
+pub(crate) const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Maximum number of device slots in a group, for current, former and prospective members.
 pub(super) const SLOTS_MAX: usize = 32;
 
@@ -249,6 +252,10 @@ macro_rules! planted {
 }
 
 planted! {
+    quorum_of_open: QuorumOfOpen,
+    raised_quorum_ignored: RaisedQuorumIgnored,
+    confirmed_uncopied: ConfirmedUncopied,
+    confirmed_undescribed: ConfirmedUndescribed,
     ack_at_one_copy: AckAtOneCopy,
     read_from_lagging: ReadFromLagging,
     skip_reconcile: SkipReconcile,

@@ -2,8 +2,9 @@
 //! its reads from the origin.
 
 use super::api::ReadOutcome;
-use crate::ids::{Epoch, GroupIndex, Layer, TableRevision};
+use crate::ids::{Epoch, GroupIndex, Layer, Revision, TableRevision};
 use crate::qos::Rates;
+use crate::quorum::Quorums;
 use crate::tasks::VolumeViews;
 use crate::units::ByteSize;
 
@@ -25,6 +26,21 @@ pub struct Lineage {
     pub room: Vec<Room>,
     /// I/O rate limits for the volume. The client enforces them before operations reach the replication code.
     pub rates: Rates,
+    /// The volume's number of replicas and quorums. `None` keeps those that the client has.
+    pub policy: Option<ReplicaPolicy>,
+}
+
+/// The number of replicas and the quorums that a volume's holder must use. They change while the volume is attached.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReplicaPolicy {
+    /// Revision of the volume's record from which the policy was taken. It orders policies.
+    pub revision: Revision,
+    /// Number of members that each group should have now.
+    pub replicas: u8,
+    /// Quorum sizes for the volume's groups.
+    pub quorums: Quorums,
+    /// Whether the metadata service waits for [`Amendment::ConfirmQuorum`].
+    pub needs_confirmation: bool,
 }
 
 /// Treatment of a write for which the devices have no room, and for which no replica move can make any. The numbers are
@@ -76,6 +92,9 @@ pub enum Amendment {
     /// Remove the clone's dependency on its origin snapshot, because every replica now has all of the origin's blocks.
     /// Holds, for each replication group in order, the configuration epoch in which that was verified.
     EndOrigin(Vec<Epoch>),
+    /// Confirm the announced change of the number of replicas: the quorums of this revision hold for all acknowledged
+    /// writes, and the devices have its descriptor (rules RC3 and RC4).
+    ConfirmQuorum(Revision),
 }
 
 /// Id that matches a read from a clone's origin snapshot to its result. Unique for as long as the client keeps the

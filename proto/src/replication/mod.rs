@@ -19,7 +19,7 @@ pub use attachment::Coordinator;
 pub use attachment::pace::{GuestLoad, OpStats, Pace, SMALL_BLOCKS_MAX};
 pub use config::{Grant, GroupConfig, Move, Provenance, VolumeSettings};
 pub use limits::ReplicationLimits;
-pub use lineage::{Amendment, Lineage, OnFull, OriginBlocks, OriginRead, Room};
+pub use lineage::{Amendment, Lineage, OnFull, OriginBlocks, OriginRead, ReplicaPolicy, Room};
 
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,7 @@
 //! are no chains.
 //!
 //! Claims are encoded as URI subject alternative names: `cairn:cluster/ID`, `cairn:name/NAME`, `cairn:role/ROLE`,
-//! `cairn:tenant/T`, `cairn:volume/ID` and `cairn:expires/UNIX_SECONDS`.
+//! `cairn:tenant/T`, `cairn:volume/ID`, `cairn:expires/UNIX_SECONDS` and `cairn:use/session`.
 
 use std::time::Duration;
 
@@ -37,6 +37,9 @@ pub struct Claims {
     pub volumes: Vec<VolumeId>,
     /// Expiry time in Unix seconds, or `None` if the certificate never expires.
     pub expires_unix_s: Option<u64>,
+    /// Whether the certificate belongs to a session in a console. Only metadata servers accept such a certificate,
+    /// because only they know when the session ends.
+    pub is_session: bool,
 }
 
 impl Claims {
@@ -61,12 +64,18 @@ impl Claims {
         self.name.ends_with(SELF_MADE)
     }
 
+    /// Returns the name of the credential that the certificate belongs to, or with whose cluster key it was issued.
+    pub fn credential(&self) -> &str {
+        self.name.strip_suffix(SELF_MADE).unwrap_or(&self.name)
+    }
+
     fn uris(&self, cluster: ClusterId) -> Vec<String> {
         let mut uris = vec![format!("cairn:cluster/{cluster}"), format!("cairn:name/{}", self.name)];
         uris.extend(self.roles.iter().map(|role| format!("cairn:role/{role}")));
         uris.extend(self.tenants.iter().map(|tenant| format!("cairn:tenant/{tenant}")));
         uris.extend(self.volumes.iter().map(|volume| format!("cairn:volume/{volume}")));
         uris.extend(self.expires_unix_s.map(|end| format!("cairn:expires/{end}")));
+        uris.extend(self.is_session.then(|| "cairn:use/session".to_string()));
         uris
     }
 
@@ -81,6 +90,7 @@ impl Claims {
                 ("tenant", tenant) => claims.tenants.push(tenant.to_string()),
                 ("volume", id) => claims.volumes.push(VolumeId(id.parse().ok()?)),
                 ("expires", end) => claims.expires_unix_s = Some(end.parse().ok()?),
+                ("use", "session") => claims.is_session = true,
                 // Reject unknown claims: one could be a restriction that must not be ignored.
                 _ => return None,
             }
@@ -226,7 +236,7 @@ impl Authority {
                 Role::Meta | Role::Node | Role::Hypervisor | Role::Mover | Role::Operator
             )
         };
-        if claims.roles.iter().any(serves) {
+        if claims.roles.iter().any(serves) && !claims.is_session {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         let issuer = rcgen::Issuer::new(self.root_params(), Signer::new(&self.root));
@@ -317,6 +327,19 @@ impl rcgen::SigningKey for Signer<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_certificate_of_a_session_is_accepted_only_on_request() {
+        let authority = Authority::new(ClusterId([1; 16]), &ClusterKey([1; 32]));
+        let server = crate::Identity::new(&authority.issue(&Claims::new("node", &[Role::Node]), &[]));
+        let claims = Claims {
+            is_session: true,
+            ..Claims::new("anna", &[Role::Operator])
+        };
+        let certificate = authority.issue(&claims, &[]).certificate.0;
+        assert!(server.check(Some(&certificate)).is_err());
+        assert_eq!(server.check_with_sessions(Some(&certificate)).unwrap().claims, claims);
+    }
 
     #[test]
     fn claims_come_back_and_no_byte_of_a_certificate_can_be_changed() {

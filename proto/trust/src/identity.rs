@@ -254,6 +254,19 @@ impl Identity {
     /// # Errors
     /// The reason for rejecting the peer. Its message is safe to send to the peer.
     pub fn check(&self, certificate: Option<&[u8]>) -> Result<Peer, TrustError> {
+        let peer = self.check_with_sessions(certificate)?;
+        match peer.claims.is_session {
+            true => Err(TrustError::UnknownKey(peer.claims.name, peer.fingerprint)),
+            false => Ok(peer),
+        }
+    }
+
+    /// Like [`check`](Self::check), but also accepts the certificate of a session in a console. The caller must check
+    /// that the session is still open.
+    ///
+    /// # Errors
+    /// The reason for rejecting the peer. Its message is safe to send to the peer.
+    pub fn check_with_sessions(&self, certificate: Option<&[u8]>) -> Result<Peer, TrustError> {
         let peer = Peer::of(
             certificate.ok_or(TrustError::NoCertificate)?,
             self.cluster,

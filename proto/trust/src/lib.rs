@@ -2,15 +2,18 @@
 #![forbid(unsafe_code)]
 
 pub mod atomic_file;
+pub mod browser_certificate;
 mod certificate;
 mod credential;
 mod identity;
 pub mod limits;
+pub mod password;
 pub mod pending_connections;
 pub mod pool;
 mod role;
 mod root;
 pub mod secret_file;
+pub mod throttle;
 pub mod tls;
 
 use cairn_proto::keys::SecretKey;

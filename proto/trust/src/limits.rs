@@ -23,5 +23,14 @@ pub const UNAUTHENTICATED_MAX: usize = 512;
 /// Maximum number of unauthenticated connections from one IP address, per listening port.
 pub const UNAUTHENTICATED_PER_ADDRESS_MAX: usize = 128;
 
+/// Minimum length of a password in characters.
+pub const PASSWORD_CHARS_MIN: usize = 12;
+/// Maximum length of a password in bytes, so that a form with three passwords fits into an unauthenticated request.
+pub const PASSWORD_BYTES_MAX: usize = 256;
+/// Time in which a throttled name or address may make one more attempt to sign in.
+pub const FAILED_SIGN_IN_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of names or addresses whose failed sign-ins a process remembers.
+pub const THROTTLED_SUBJECTS_MAX: usize = 4096;
+
 // The rest of a handshake must fit beside the certificate.
 const _: () = assert!(CERTIFICATE_BYTES_MAX + (3 << 10) <= UNAUTHENTICATED_BYTES_MAX);

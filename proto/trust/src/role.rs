@@ -26,10 +26,12 @@ pub enum Role {
     Guest = 128,
     /// Copies any volume to backup stores, and restores backups into new volumes.
     Mover = 256,
+    /// Runs a shared console: opens sessions for people who enter their password, and has no other access.
+    Console = 512,
 }
 
 impl Role {
-    pub const ALL: [Role; 9] = {
+    pub const ALL: [Role; 10] = {
         use Role::*;
         [
             Operator,
@@ -40,6 +42,7 @@ impl Role {
             Node,
             Meta,
             Mover,
+            Console,
             Guest,
         ]
     };
@@ -55,6 +58,7 @@ impl Role {
             Role::Node => "node",
             Role::Meta => "meta",
             Role::Mover => "mover",
+            Role::Console => "console",
             Role::Guest => "guest",
         }
     }

@@ -43,6 +43,8 @@ pub(super) enum ControlMessage {
     Background(BackgroundConfig),
     /// Changes the device's share of the node's memory.
     Memory(MemoryShare),
+    /// Reports the current size of the device's disk.
+    Size(super::DiskSize),
     /// Notifies the device of the cluster's feature level, which determines the protocol and format features that may
     /// be used.
     Level(Level),

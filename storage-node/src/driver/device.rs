@@ -16,6 +16,7 @@ use cairn_wire::file_lock::{DeviceLock, LockMode};
 use rustix::fs::{Advice, OFlags, SeekFrom, fadvise, fcntl_getfl, seek};
 use rustix::io::Errno;
 
+use super::disk_helper;
 use super::engine::Engine;
 use super::limits::{CLAIM_PAUSE, CLAIM_TRIES};
 use crate::store::limits::DEVICE_BLOCKS_MIN;
@@ -263,8 +264,46 @@ fn is_dev_path(path: &Path) -> bool {
     place.is_some_and(|place| place.starts_with("/dev") && !place.starts_with("/dev/shm"))
 }
 
-#[allow(clippy::disallowed_methods, reason = "the kernel takes real time to let go")]
+/// Returns the identity of the Cairn device at `path`, or `None` if it holds none. Takes no lock, so it also works
+/// while a node serves or formats the device.
+///
+/// # Errors
+/// The device can't be opened or read.
+pub fn peek_identity(path: &Path) -> Result<Option<crate::store::Identity>, DeviceError> {
+    metadata_of(path)?;
+    let opened = open_direct(OpenOptions::new().read(true), path, OFlags::empty());
+    let file = opened.map_err(io_error("opening the device for reading"))?;
+    let bytes = seek(&file, SeekFrom::End(0)).map_err(|errno| io_error("querying the device's size")(errno.into()))?;
+    let geometry = DiskGeometry {
+        blocks: bytes / BLOCK_BYTES as u64,
+        volatile_cache: true,
+    };
+    if geometry.blocks < DEVICE_BLOCKS_MIN {
+        return Err(DeviceError::TooSmall { bytes });
+    }
+    Ok(
+        match probe_with(|at, blocks| read_blocks(&file, at, blocks), geometry)? {
+            Probe::Cairn(superblock) => Some(superblock.identity),
+            _ => None,
+        },
+    )
+}
+
+/// Opens the device itself, or through the disk helper if this process may not open that block device.
 fn open_existing(path: &Path) -> Result<File, DeviceError> {
+    let opened = open_exclusively(path);
+    let is_denied =
+        matches!(&opened, Err(DeviceError::Io { error, .. }) if error.kind() == io::ErrorKind::PermissionDenied);
+    match std::env::var_os(disk_helper::SOCKET_VARIABLE) {
+        Some(socket) if is_denied && metadata_of(path)?.file_type().is_block_device() => {
+            disk_helper::request(Path::new(&socket), path)
+        }
+        _ => opened,
+    }
+}
+
+#[allow(clippy::disallowed_methods, reason = "the kernel takes real time to let go")]
+pub(super) fn open_exclusively(path: &Path) -> Result<File, DeviceError> {
     let kind = metadata_of(path)?.file_type();
     // On a block device, `O_EXCL` conflicts with a file system mounted from it.
     let exclusive = if kind.is_block_device() {

@@ -87,6 +87,12 @@ pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const CLAIM_TRIES: u32 = 20;
 /// Delay between attempts to open a block device exclusively.
 pub(super) const CLAIM_PAUSE: Duration = Duration::from_millis(25);
+/// Maximum length in bytes of a path or an error message that a node and its disk helper exchange.
+pub(super) const HELPER_MESSAGE_BYTES_MAX: u64 = 8192;
+/// Time that the disk helper waits for a part of the node's request.
+pub(super) const HELPER_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of symbolic links on the way to a disk, as in Linux.
+pub(super) const PATH_LINKS_MAX: u32 = 40;
 
 /// Configurable limits and timeouts of one device's driver.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

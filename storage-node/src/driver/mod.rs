@@ -11,6 +11,7 @@ mod control;
 mod device;
 mod device_metrics;
 mod dial;
+pub mod disk_helper;
 mod disk_test;
 mod engine;
 mod format;
@@ -27,10 +28,11 @@ mod preallocate;
 mod reader;
 mod relay;
 mod serve;
+mod size;
 mod thread;
 
 pub use bare::BareDevice;
-pub use device::{DeviceError, DeviceFile, DevicePath, WriteCache};
+pub use device::{DeviceError, DeviceFile, DevicePath, WriteCache, peek_identity};
 #[cfg(test)]
 pub(crate) use engine::replace_file;
 #[cfg(test)]
@@ -40,4 +42,5 @@ pub use format::format;
 pub use limits::DriverLimits;
 pub use port::Port;
 pub use reader::DeviceReader;
+pub(crate) use size::DiskSize;
 pub use thread::{DeviceThread, DriverError, OpenedDevice, ThreadConfig};

@@ -5,7 +5,7 @@
 //! can start.
 
 use std::ops::Range;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 use cairn_proto::limits::BLOCK_BYTES;
 use rustix::fs::{FallocateFlags, fallocate, fstat, fstatvfs};
@@ -34,13 +34,18 @@ impl DeviceLoop {
 /// Preallocates the block range `wanted` of a file, leaving at least `FILE_SYSTEM_RESERVE_BYTES` free in its file
 /// system. Returns the first block that could not be allocated, or the end of the range.
 fn preallocate(file: &OwnedFd, wanted: Range<u64>) -> u64 {
-    // Some file systems do not report their size.
-    let known = fstatvfs(file).ok().filter(|found| found.f_blocks > 0);
-    let free = known.map_or(u64::MAX, |found| found.f_bavail.saturating_mul(found.f_frsize));
-    match free.saturating_sub(FILE_SYSTEM_RESERVE_BYTES) / BLOCK_BYTES as u64 {
+    match spare_blocks(file) {
         0 => wanted.start,
         spare => allocate(file, wanted.start..wanted.end.min(wanted.start + spare)),
     }
+}
+
+/// Returns the number of free blocks in the file system of `file`, beyond `FILE_SYSTEM_RESERVE_BYTES`.
+pub(super) fn spare_blocks(file: impl AsFd) -> u64 {
+    // Some file systems do not report their size.
+    let known = fstatvfs(file).ok().filter(|found| found.f_blocks > 0);
+    let free = known.map_or(u64::MAX, |found| found.f_bavail.saturating_mul(found.f_frsize));
+    free.saturating_sub(FILE_SYSTEM_RESERVE_BYTES) / BLOCK_BYTES as u64
 }
 
 /// Like [`preallocate`], but also rediscovers space that the file had preallocated before the restart, even if the file

@@ -30,6 +30,7 @@ use super::log_quota::LogQuota;
 use super::mailbox::{DeviceMessage, Receiver, RelayMessage, WakeBatch};
 use super::network::{Network, NetworkEvent};
 use super::open::engine_error;
+use super::size::SizeState;
 use super::thread::DriverError;
 use crate::host::{CloseReason, ConnId, DeviceHost, HostAction, HostEvent, HostStatus, PeerId, ReplicaStore};
 
@@ -92,6 +93,7 @@ pub(super) struct DeviceLoop {
     pub(super) opened: Time,
     /// State of the periodic test of whether a failed device's disk accepts writes again.
     pub(super) disk_test: DiskTest,
+    pub(super) size: SizeState,
     /// Deadline for exiting, set once the thread has been asked to stop.
     pub(super) stop_deadline: Option<Time>,
     has_sent_stopping: bool,
@@ -141,6 +143,7 @@ impl DeviceLoop {
             next_sweep: now,
             opened: now,
             disk_test: DiskTest::default(),
+            size: SizeState::default(),
             stop_deadline: None,
             has_sent_stopping: false,
             now,
@@ -161,6 +164,11 @@ impl DeviceLoop {
             }
             self.poll_network();
             self.poll_control();
+            if let Some(error) = self.size.shrunk.take() {
+                // Nothing more is written, not even a checkpoint: a write would extend a file over the lost part.
+                self.drain_disk();
+                return Err(DriverError::Store(error));
+            }
             self.poll_mailbox();
             self.run_timers();
             self.network.poll_handshakes();
@@ -282,6 +290,7 @@ impl DeviceLoop {
                 ControlMessage::PeerDialed(peer, result) => self.handle_dialed(peer, result),
                 ControlMessage::Background(config) => self.host.handle(self.now, HostEvent::Background(config)),
                 ControlMessage::Memory(share) => self.host.set_memory(self.now, share),
+                ControlMessage::Size(size) => self.handle_size(size),
                 ControlMessage::Level(level) => self.host.raise_level(self.now, level),
                 ControlMessage::Server(description) => self.host.note_server(description),
                 ControlMessage::Policy(policy) => self.host.set_policy(policy),

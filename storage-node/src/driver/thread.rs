@@ -218,6 +218,11 @@ impl DeviceThread {
         self.control.push(ControlMessage::Memory(share))
     }
 
+    /// Reports the current size of the device's disk. A thread that is stuck misses it, and gets the next one.
+    pub(crate) fn set_size(&self, size: super::DiskSize) {
+        self.control.push(ControlMessage::Size(size));
+    }
+
     /// Makes the thread panic, to simulate a bug.
     #[cfg(test)]
     pub(crate) fn panic(&self) {

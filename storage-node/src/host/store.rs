@@ -147,6 +147,11 @@ impl DeviceHost {
         self.store.raise_level(now, level);
     }
 
+    /// Extends the store to a device that now has `blocks` blocks. See [`Store::grow`].
+    pub fn grow(&mut self, now: Time, blocks: u64) {
+        self.store.grow(now, blocks);
+    }
+
     /// Stores a description of the serving node on the device, so that an operator can identify the disk later. Writes
     /// only if the text has changed.
     pub fn note_server(&mut self, description: String) {

@@ -13,6 +13,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::NodeError;
 use super::memory::Load;
 use super::opener::backoff;
+use super::size::SizeWatcher;
 use super::swap::SwapWatcher;
 use crate::config::NodeConfig;
 use crate::driver::{
@@ -69,6 +70,8 @@ pub(crate) struct Device {
     pub(crate) phase: Phase,
     /// Task that detects a different disk appearing at the device's path. Present while the device has a thread.
     pub(crate) watch: Option<SwapWatcher>,
+    /// Task that measures the disk. Present while the device has a thread.
+    pub(crate) size: Option<SizeWatcher>,
     /// Identity from the device's superblock, or `None` while it is unformatted.
     pub(crate) identity: Option<Identity>,
     /// Information from the device's thread, set once the device is open.
@@ -126,7 +129,7 @@ impl Device {
         tracing::info!(
             path = %path.display(), blocks = geometry.blocks, %write_cache, "device"
         );
-        if let Some(unused) = crate::store::UnusedSpace::of(geometry, identity) {
+        if let Some(unused) = crate::store::UnusedSpace::of(geometry, None) {
             tracing::warn!(path = %path.display(), "{unused}");
         }
         if !has_direct_io {
@@ -156,6 +159,7 @@ impl Device {
             write_cache,
             phase,
             watch: None,
+            size: None,
             identity,
             opened: None,
             last_error: None,
@@ -203,6 +207,7 @@ impl Device {
     pub(super) fn start(&mut self, config: &NodeConfig, port: &Port) {
         if let Phase::Blank(file) | Phase::Formatted(file) = &self.phase {
             self.watch = SwapWatcher::begin(&self.path, file.file());
+            self.size = SizeWatcher::begin(file.file());
         }
         self.phase = match std::mem::replace(&mut self.phase, Phase::Stopped(None)) {
             Phase::Blank(file) => match new_format_params(config.meta.identity().cluster()) {
@@ -248,6 +253,9 @@ impl Device {
             }
         }
         if let Phase::Running(thread) = &mut self.phase {
+            if let Some(size) = self.size.as_ref().and_then(SizeWatcher::latest) {
+                thread.set_size(size);
+            }
             let is_replaced = self.watch.as_ref().is_some_and(SwapWatcher::is_replaced);
             match thread.try_join() {
                 Some(_) if is_replaced => self.end(DriverError::Replaced),
@@ -257,6 +265,7 @@ impl Device {
             }
         }
         self.watch.take_if(|_| matches!(self.phase, Phase::Stopped(_)));
+        self.size.take_if(|_| matches!(self.phase, Phase::Stopped(_)));
     }
 
     fn record_metrics(&self, opened: &OpenedDevice) {

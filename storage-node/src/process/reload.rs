@@ -69,9 +69,8 @@ impl Node {
         self.config.memory = wanted.memory;
         let has_lost = self.remove_devices(&wanted.devices);
         let has_gained = self.add_devices(&wanted.devices);
-        if has_lost || has_gained {
-            self.retry_missing();
-        }
+        // An operator who has repaired or erased a listed disk need not wait for its backoff.
+        self.retry_missing();
         has_lost || has_gained
     }
 

@@ -6,6 +6,7 @@ use std::ops::Range;
 use cairn_proto::disk::{DiskCompletion, DiskError};
 use cairn_proto::ids::{GroupId, Version};
 use cairn_proto::level::Level;
+use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use crate::store::api::{StoreAction, StoreRequest, Ticket};
@@ -18,9 +19,10 @@ use crate::store::commit::batch::Log;
 use crate::store::commit::checkpoint::{Checkpoints, RecoveredCheckpoint};
 use crate::store::context::Context;
 use crate::store::format::record::Target;
+use crate::store::format::superblock::GROWTH_LEVEL;
 use crate::store::index::load::{EVICTION_LOOKS_MAX, EVICTION_LOOKS_PER_LOAD, LoadKey, RequestKind};
 use crate::store::io::Purpose;
-use crate::store::limits::{MemoryShare, SHRINK_PAUSE};
+use crate::store::limits::{DEVICE_BLOCKS_MAX, GROWTH_BLOCKS_MIN, MemoryShare, SHRINK_PAUSE};
 use crate::store::read::{CollectRequest, Reads};
 use crate::store::space::{PageRead, PreallocReason};
 use crate::store::status::LostParts;
@@ -80,6 +82,9 @@ enum OpenStage {
     /// Waiting for the flush that makes the recovered state durable; nothing is written before it. Holds the location
     /// of the header of the checkpoint that recovery did not choose, if any, which is erased afterwards.
     Flush(Option<u64>),
+    /// Rewriting the superblock copies that an interrupted growth has left at the old size. Holds the location of the
+    /// header of the checkpoint that recovery did not choose, if any, which is erased afterwards.
+    Superblocks(Option<u64>),
     /// Loading free-space map pages until the log can allocate blocks. Holds the location of the header of the
     /// checkpoint that recovery did not choose, if any, which is erased afterwards.
     Map(Option<u64>),
@@ -138,6 +143,12 @@ impl Engine {
     }
 
     fn end_recovery(&mut self, now: Time, erase: Option<u64>) {
+        let rewrites = &mut self.scrub.superblock_rewrites;
+        // Nothing may be written to the new space while a copy has the old size (rule DG3).
+        if rewrites.has_unfinished_growth() && !self.cx.limits.planted.is(Planted::GrowthLeftUnfinished) {
+            self.opening = OpenStage::Superblocks(erase);
+            return rewrites.write(&mut self.cx);
+        }
         self.balance_map();
         if !self.cx.space.is_available(0) {
             self.opening = OpenStage::Map(erase);
@@ -384,6 +395,30 @@ impl Engine {
         }
     }
 
+    /// Starts growing the store to a device of `blocks` blocks. See [`Store::grow`](super::Store::grow).
+    pub(crate) fn grow(&mut self, now: Time, blocks: u64) {
+        let blocks = blocks.min(DEVICE_BLOCKS_MAX);
+        let is_larger = blocks >= self.cx.identity.blocks + GROWTH_BLOCKS_MIN;
+        if is_larger && self.is_open() && self.cx.level >= GROWTH_LEVEL {
+            self.scrub.superblock_rewrites.grow(blocks, self.cx.limits.planted);
+            self.pump_due_at = Some(now);
+        }
+    }
+
+    /// Adds the new space to the free-space map, once all superblock copies have the new size.
+    fn finish_growth(&mut self) {
+        let Some(blocks) = self.scrub.superblock_rewrites.grown_blocks() else {
+            return;
+        };
+        let cx = &mut self.cx;
+        // A checkpoint and the scrub number the blocks of the map by its size, so it must not change under them.
+        if cx.space.pin_last_page(&mut cx.io) && !self.checkpoints.is_writing() && !self.scrub.is_checking_metadata() {
+            cx.space.grow(blocks - 1, &cx.limits);
+            cx.identity.blocks = blocks;
+            self.scrub.superblock_rewrites.end_growth();
+        }
+    }
+
     /// Applies a new memory limit, and starts gradual eviction if the index exceeds it. See
     /// [`Store::set_memory`](super::Store::set_memory).
     pub(crate) fn set_memory(&mut self, now: Time, share: MemoryShare) {
@@ -430,13 +465,14 @@ impl Engine {
         if self.cx.io.failed().is_some() {
             return self.evict_between_batches();
         }
-        if let OpenStage::Map(erase) = self.opening {
+        if let OpenStage::Superblocks(erase) | OpenStage::Map(erase) = self.opening {
             self.end_recovery(now, erase);
         }
         if !self.is_open() {
             return;
         }
         self.checkpoints.schedule_for_stables(now, &self.cx);
+        self.finish_growth();
         self.balance_map();
         self.start_checkpoint_and_batch(now);
         self.checkpoints.advance(&mut self.cx);

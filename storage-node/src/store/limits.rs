@@ -177,6 +177,9 @@ pub const DEVICE_BLOCKS_MIN: u64 = 256;
 /// Maximum number of blocks that the store uses on a device (just under 256 TiB). An index entry has 36 bits for a
 /// block number, and the highest values are reserved.
 pub const DEVICE_BLOCKS_MAX: u64 = (1 << 36) - 256;
+/// Minimum number of blocks by which a store grows (1 MiB). A smaller step could add more to the reserve for the
+/// free-space map than to the free space.
+pub const GROWTH_BLOCKS_MIN: u64 = 256;
 
 /// Lower bound for the number of dirty index pages that triggers a checkpoint, however low the index's memory limit is.
 const DIRTY_PAGES_MIN: usize = 64;
@@ -220,6 +223,8 @@ pub struct StoreLimits {
     /// Number of free-space map pages in memory (8 KiB each) above which some are evicted. Reduced if they would take
     /// more than an eighth of the index's memory.
     pub map_pages_resident: usize,
+    /// Minimum number of bytes of page states that a checkpoint restates in the journal of the free-space map.
+    pub map_restate_bytes: u64,
     /// Number of log pages written since the last checkpoint that triggers the next one. If the checkpoint would write
     /// more index leaves and directory blocks than this, it waits for one log page per such block instead, up to four
     /// times this value.
@@ -303,6 +308,7 @@ impl Default for StoreLimits {
             region_blocks: 1024,
             map_page_blocks: MAP_PAGE_BLOCKS,
             map_pages_resident: 16 << 10,
+            map_restate_bytes: BLOCK_BYTES as u64 / 2,
             checkpoint_log_pages: 4096,
             checkpoint_dirty_pages: 32 << 10,
             leaf_bytes_max: crate::store::index::leaf::LEAF_CAPACITY,

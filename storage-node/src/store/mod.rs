@@ -19,6 +19,7 @@ mod status;
 use std::ops::Range;
 
 pub use api::{Note, NoteSubject, StoreAction, StoreError, StoreReply, StoreRequest, Ticket, ViewUsage};
+pub use background::growth::growth_reserve_blocks;
 use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskGeometry};
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Generation, GroupId, Layer, Version, VolumeId};
@@ -508,6 +509,20 @@ impl Store {
         if let Inner::Running(engine) = &mut self.inner {
             engine.raise_level(now, level);
         }
+    }
+
+    /// Extends an open store to a device that now has `blocks` blocks, while it serves requests. Call repeatedly until
+    /// [`Store::blocks`] has risen: each call retries a write that has failed. Has no effect below
+    /// [`superblock::GROWTH_LEVEL`], or for fewer than [`limits::GROWTH_BLOCKS_MIN`] new blocks.
+    pub fn grow(&mut self, now: Time, blocks: u64) {
+        if let Inner::Running(engine) = &mut self.inner {
+            engine.grow(now, blocks);
+        }
+    }
+
+    /// Returns the number of device blocks that the store uses, or zero until its superblock has been read.
+    pub fn blocks(&self) -> u64 {
+        self.identity().map_or(0, |identity| identity.blocks)
     }
 
     /// Sets the volumes for which an open store rejects new data as if the device were full. Overwrites, discards and

@@ -334,7 +334,7 @@ impl Recovery {
             self.check_copy(&superblock, 2, &blocks[PROBE_BLOCKS as usize]);
             return self.try_checkpoint("no valid checkpoint header was found");
         }
-        // The device has grown since it was formatted.
+        // The device is larger than its store.
         self.phase = Phase::LastCopy(superblock);
         self.read(vec![last.0]);
         Ok(())
@@ -447,6 +447,9 @@ impl Recovery {
         let header = self.header();
         let mut loaded = std::mem::replace(&mut self.loaded, ReplayState::empty(&self.limits));
         let orphans = swept.unwrap_or_default();
+        if superblock.has_grown() {
+            loaded.map.restart_round();
+        }
         if loaded.index_lost {
             loaded.unmark_reused();
         }

@@ -46,13 +46,13 @@ pub enum OpenError {
         /// Human-readable description of the detected content.
         description: String,
     },
-    /// The device is smaller than when it was formatted.
+    /// The device is smaller than its store.
     #[error(
-        "the device has shrunk: it has {found} blocks of 4096 bytes, but was formatted with {expected}; restore its \
-         size, or replace the device"
+        "the device has shrunk: it has {found} blocks of 4096 bytes, but Cairn uses {expected}; restore its size, \
+         or replace it with `cairn device replace`"
     )]
     Truncated {
-        /// Size of the device in blocks when it was formatted.
+        /// Size of the store in blocks.
         expected: u64,
         /// Current size of the device in blocks.
         found: u64,

@@ -7,6 +7,7 @@
 //! - When power fails, each 512-byte sector of each non-durable write is independently kept or lost, whether or not the
 //!   write had completed. If several such writes cover a sector, any of them may survive. A sector itself is never
 //!   torn.
+//! - A new size is durable like a write, as the length of a file is.
 
 use std::collections::BTreeMap;
 
@@ -62,6 +63,8 @@ struct VolatileBlock {
 #[derive(Clone, Debug)]
 pub struct MemoryDevice {
     geometry: DiskGeometry,
+    /// Size in blocks that survives any power failure.
+    durable_blocks: u64,
     durable: BTreeMap<u64, Block>,
     volatile: BTreeMap<u64, VolatileBlock>,
     in_flight: BTreeMap<DiskToken, InFlight>,
@@ -80,6 +83,8 @@ struct InFlight {
     /// Writes that this operation makes durable, if it is a flush: each cached block, with the number of its writes
     /// that had completed when the flush was submitted.
     covers: Vec<(u64, usize)>,
+    /// Size of the device when the operation was submitted. A flush makes it durable.
+    blocks: u64,
 }
 
 impl MemoryDevice {
@@ -87,6 +92,7 @@ impl MemoryDevice {
     pub fn new(geometry: DiskGeometry) -> MemoryDevice {
         MemoryDevice {
             geometry,
+            durable_blocks: geometry.blocks,
             durable: BTreeMap::new(),
             volatile: BTreeMap::new(),
             in_flight: BTreeMap::new(),
@@ -129,7 +135,8 @@ impl MemoryDevice {
                 .collect(),
         };
         self.changes += u64::from(matches!(op, DiskOp::Write { .. }));
-        let before = self.in_flight.insert(token, InFlight { op, covers });
+        let blocks = self.geometry.blocks;
+        let before = self.in_flight.insert(token, InFlight { op, covers, blocks });
         assert!(before.is_none(), "{token:?} is in flight already");
     }
 
@@ -154,6 +161,8 @@ impl MemoryDevice {
             }
             DiskOp::Flush { .. } => {
                 self.apply_flush(&entry.covers);
+                self.changes += u64::from(entry.blocks > self.durable_blocks);
+                self.durable_blocks = self.durable_blocks.max(entry.blocks);
                 Bytes::new()
             }
         };
@@ -222,7 +231,30 @@ impl MemoryDevice {
                 self.put_durable(at, block.visible);
             }
         }
+        self.cut_size(cut, prng);
         self.changes += 1;
+    }
+
+    /// Keeps or loses a size that is not durable, at a power failure.
+    fn cut_size(&mut self, cut: PowerCut, prng: &mut Prng) {
+        if self.durable_blocks == self.geometry.blocks {
+            return;
+        }
+        if cut == PowerCut::AllKept || (cut == PowerCut::Torn && prng.chance(1, 2)) {
+            self.durable_blocks = self.geometry.blocks;
+        } else {
+            self.geometry.blocks = self.durable_blocks;
+            self.durable.split_off(&self.durable_blocks);
+        }
+    }
+
+    /// Adds `blocks` blocks of zeroes at the end. With a volatile cache, the new size is durable after a flush.
+    pub fn grow(&mut self, blocks: u64) {
+        self.geometry.blocks += blocks;
+        self.changes += 1;
+        if !self.geometry.volatile_cache {
+            self.durable_blocks = self.geometry.blocks;
+        }
     }
 
     /// Returns the number of blocks with writes that a power failure now could lose.

@@ -26,6 +26,7 @@ use cairn_storage_node::host::limits::HostLimits;
 use cairn_storage_node::host::{
     ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId, RemotePeer, ReplicaStore,
 };
+use cairn_storage_node::store::superblock::GROWTH_LEVEL;
 use cairn_storage_node::store::{OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 use cairn_testkit::rng::Rng;
 
@@ -57,6 +58,8 @@ pub struct NodeSetup {
     pub device: DeviceId,
     /// The device's length and kind.
     pub geometry: DiskGeometry,
+    /// Whether the store grows with its disk.
+    pub may_grow: bool,
     /// The rack that it stands in.
     pub rack: String,
     /// Of a seed about space.
@@ -253,6 +256,7 @@ impl NodeActor {
         }
         if self.beat_at.is_some_and(|at| at <= ctx.now) {
             self.beat_at = None;
+            self.follow_size(ctx);
             self.beat(ctx);
         }
         match &mut self.stage {
@@ -285,10 +289,35 @@ impl NodeActor {
     /// The answer to a heartbeat has told the cluster's level.
     fn follow_level(&mut self, ctx: &Ctx<'_>) {
         let run = self.setup.run;
-        if let Some(host) = self.real_host().filter(|_| ctx.levels.is_mixed) {
+        let needs_level = ctx.levels.is_mixed || self.setup.may_grow;
+        if let Some(host) = self.real_host().filter(|_| needs_level) {
             host.raise_level(ctx.now, ctx.levels.cluster);
             host.note_server(format!("{}, run {run}", ctx.me));
         }
+    }
+
+    /// Records that the disk has grown to `blocks` blocks.
+    pub(in crate::sim) fn set_disk_blocks(&mut self, blocks: u64) {
+        self.setup.geometry.blocks = blocks;
+    }
+
+    /// Passes the disk's size to the store, as a node does periodically.
+    pub(in crate::sim) fn follow_size(&mut self, ctx: &mut Ctx<'_>) {
+        let blocks = self.setup.geometry.blocks;
+        if self.setup.may_grow
+            && let Some(host) = self.real_host()
+        {
+            host.grow(ctx.now, blocks);
+            self.act(ctx);
+        }
+    }
+
+    /// Returns the number of blocks of the disk that the store could use, but does not.
+    pub(in crate::sim) fn unused_blocks(&self) -> u64 {
+        let Stage::Serving(host) = &self.stage else { return 0 };
+        let host = (&**host as &dyn Any).downcast_ref::<DeviceHost>();
+        host.filter(|host| self.setup.may_grow && host.level() >= GROWTH_LEVEL)
+            .map_or(0, |host| self.setup.geometry.blocks - host.store().blocks())
     }
 
     /// Its process is about to end in order.

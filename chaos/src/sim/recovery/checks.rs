@@ -55,9 +55,18 @@ impl Seen {
         }
         self.applied.insert(incarnation, applied);
         for (id, group) in state.groups().iter() {
-            let quorum = state.volumes()[&id.volume].quorums().write(group.in_sync.len());
-            self.writers
-                .insert((*id, (incarnation, group.epoch)), (group.in_sync.clone(), quorum));
+            let volume = &state.volumes()[&id.volume];
+            // A holder may not know yet that the write quorum is being raised.
+            let quorum = volume
+                .quorums()
+                .write(group.in_sync.len())
+                .min(volume.write_quorum.into());
+            let key = (*id, (incarnation, group.epoch));
+            let quorum = self
+                .writers
+                .get(&key)
+                .map_or(quorum, |(_, earlier)| quorum.min(*earlier));
+            self.writers.insert(key, (group.in_sync.clone(), quorum));
         }
         for (id, volume) in state.volumes() {
             self.sizes.insert(
@@ -314,8 +323,7 @@ impl World {
         let lasting = |it: &Volume| {
             (
                 it.name.clone(),
-                it.replicas,
-                it.quorums(),
+                it.allow_single_replica,
                 it.layout,
                 (!self.options.snapshots).then_some(it.layer),
                 it.checksum,
@@ -331,7 +339,12 @@ impl World {
                 });
             let acknowledged = writes.filter(|op| matches!(op.ended, Some((.., End::Done(_)))));
             let needed = acknowledged.map(end_bytes).fold(created.volume.size_bytes, u64::max);
-            if lasting(served) != lasting(&created.volume) || served.size_bytes < needed {
+            let requested = created.volume.redundancy();
+            let has_redundancy = match self.changes.highest_quorum(created.id) {
+                Some(_) => served.redundancy().lower_bound(requested) == requested,
+                None => served.redundancy() == requested,
+            };
+            if lasting(served) != lasting(&created.volume) || !has_redundancy || served.size_bytes < needed {
                 let words = format!("{created:?} needs {needed} bytes, and came back as {served:?}");
                 return Err(self.broken("a recovered volume has its name and size", words));
             }

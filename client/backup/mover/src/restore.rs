@@ -103,8 +103,20 @@ pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest)
 /// Returns the manifest entries from which every restore creates its volume: placement, sharing and encryption.
 pub(crate) fn settings_of(volume: &admin::Volume) -> BTreeMap<String, String> {
     let all = [
-        ("replicas", volume.replicas.to_string()),
-        ("write_quorum", volume.write_quorum.to_string()),
+        (
+            "replicas",
+            volume
+                .replica_change
+                .map_or(volume.replicas, |it| it.replicas)
+                .to_string(),
+        ),
+        (
+            "write_quorum",
+            volume
+                .replica_change
+                .map_or(volume.write_quorum, |it| it.write_quorum)
+                .to_string(),
+        ),
         ("allow_single_replica", volume.allow_single_replica.to_string()),
         ("shared", volume.shared.to_string()),
         ("on_full", volume.on_full().as_str_name().to_string()),

@@ -34,6 +34,11 @@ pub(crate) enum AccessCommand {
     Rotate(RotateAccess),
     /// Revoke a credential, with immediate effect
     Revoke(RevokeAccess),
+    /// Set or remove the password with which a person signs in to the shared console
+    Password(super::password::SetPassword),
+    /// Print a one-time code, with which you sign in to the shared console as the owner of your credential file
+    #[command(after_help = "Example:\n  cairn access code")]
+    Code,
     /// Rotate the cluster key and the root certificate without downtime
     RotateRoot(super::root::RotateRoot),
     /// Update your own credential file during a root certificate rotation
@@ -65,10 +70,12 @@ Roles:
   mover        backs up any volume to backup stores, and restores it
   node         runs `cairn serve node`
   meta         runs `cairn serve meta`; the file contains the cluster key, which grants full access
+  console      runs `cairn serve console`, where people sign in with their own roles
   guest        opens the volumes given with --volume over NBD with TLS
 
 Examples:
   cairn access create host-4 --role node,hypervisor > host-4.cairn
+  cairn access create anna --role operator --password
   cairn access create csi --role provisioner --tenant shop --expires 90d --out csi.cairn
   cairn access create vm1-guest --role guest --volume vm1 --pem /etc/pki/vm1 --group kvm")]
 pub(crate) struct CreateAccess {
@@ -95,6 +102,10 @@ pub(crate) struct CreateAccess {
     /// Replace the credential even if losing its owner's devices makes a volume unavailable
     #[arg(long, requires = "replace")]
     pub(crate) force: bool,
+    /// Create a person who signs in to the shared console with a password, and write no credential file. The password
+    /// is read from the terminal, or from standard input
+    #[arg(long, conflicts_with_all = ["out", "pem", "volumes", "hosts"])]
+    pub(crate) password: bool,
     #[command(flatten)]
     pub(crate) to: Destination,
 }
@@ -182,15 +193,7 @@ pub(crate) struct AdmitAccess {
 }
 
 pub(crate) fn run(global: &Global, command: &AccessCommand) -> Result<(), Failure> {
-    let LoadedCredential {
-        path, credential: own, ..
-    } = credential(global, &command_config(global)?)?;
-    let session = AccessSession {
-        meta: client_of(&own).with_deadline(META_DEADLINE),
-        path,
-        credential: own,
-        json: global.json,
-    };
+    let session = AccessSession::open(global)?;
     block_on(async {
         match command {
             AccessCommand::Create(args) => session.create(args).await,
@@ -199,6 +202,8 @@ pub(crate) fn run(global: &Global, command: &AccessCommand) -> Result<(), Failur
             AccessCommand::Rotate(args) => session.rotate(args).await,
             AccessCommand::Revoke(args) => session.revoke(args).await,
             AccessCommand::RotateRoot(args) => session.rotate_root(args).await,
+            AccessCommand::Password(args) => session.set_password(args).await,
+            AccessCommand::Code => session.create_code().await,
             AccessCommand::Refresh => session.refresh().await,
             AccessCommand::Confirm { name } => session.confirm(name).await,
             AccessCommand::Admit(args) => session.admit(args).await,
@@ -224,13 +229,16 @@ fn row(principal: &Principal) -> [String; 6] {
         _ if principal.expires_unix_ms.is_some_and(|end| since(end) > 0) => "expired",
         _ if principal.unconfirmed => "unconfirmed",
         1 if principal.admitted == Some(false) => "valid, not admitted",
+        0 if principal.has_password => "valid",
+        0 => "no password",
         1 => "valid",
         _ if principal.new_key_used => "rotating: new key in use",
         _ if has(principal, Role::Guest) => "rotating: waiting for `access rotate --finish`",
         _ => "rotating: new key not used yet",
     };
     let expires = principal.expires_unix_ms.map_or("never".to_string(), utc);
-    let key = principal.keys.first().cloned().unwrap_or_default();
+    let secrets = principal.keys.first().map(String::as_str).into_iter();
+    let key = Vec::from_iter(secrets.chain(principal.has_password.then_some("password"))).join(", ");
     [
         principal.name.clone(),
         principal.roles.join(","),
@@ -249,6 +257,18 @@ pub(super) struct AccessSession {
 }
 
 impl AccessSession {
+    pub(super) fn open(global: &Global) -> Result<AccessSession, Failure> {
+        let LoadedCredential {
+            path, credential: own, ..
+        } = credential(global, &command_config(global)?)?;
+        Ok(AccessSession {
+            meta: client_of(&own).with_deadline(META_DEADLINE),
+            path,
+            credential: own,
+            json: global.json,
+        })
+    }
+
     pub(super) fn map_error(&self, doing: String) -> impl FnOnce(ClientError) -> Failure {
         move |error| Failure::of_meta(&doing, &self.meta.endpoints(), &error)
     }
@@ -271,9 +291,19 @@ impl AccessSession {
             lifetime_ms: args.expires.map(millis),
             replace: args.replace,
             force: args.force,
+            without_key: args.password,
         };
+        if args.password {
+            return self.create_person(request).await;
+        }
         let issued = self.meta.create_principal(request).await;
         let issued = issued.map_err(self.map_error(format!("create credential `{}`", args.name)))?;
+        if args.roles.contains(&Role::Meta) && issued.roots.len() > 1 {
+            output::print_stderr(
+                "cairn: the cluster key is being replaced, and this file may lack the new one: finish the rotation \
+                 first, or run `cairn access rotate-root --out DIR` again once the host has joined",
+            );
+        }
         self.deliver(issued, key, &args.to, group)
     }
 
@@ -406,6 +436,7 @@ impl AccessSession {
             .await
         });
         let principal = response.await?;
+        self.warn_of_services(name).await;
         if has(&principal, Role::Meta) {
             output::print_stderr(format_args!(
                 "cairn: the credential file of `{name}` contains the cluster key, which is NOT revoked: run `cairn \
@@ -417,6 +448,24 @@ impl AccessSession {
                 "revoked credential `{name}`: run `cairn events --by {name}` to see the actions performed with it\n"
             )
         })
+    }
+
+    /// Warns if the services of the host with the revoked credential `name` still have valid credentials.
+    async fn warn_of_services(&self, name: &str) {
+        let Ok(all) = self.meta.all_principals().await else {
+            return;
+        };
+        let is_service = |other: &&str| {
+            let suffix = other.strip_prefix(name);
+            suffix.is_some_and(|suffix| ["-node", "-export", "-mover", "-console"].contains(&suffix))
+        };
+        let names = Vec::from_iter(all.principals.iter().map(|it| it.name.as_str()).filter(is_service));
+        if !names.is_empty() {
+            output::print_stderr(format_args!(
+                "cairn: these credentials of the same host are NOT revoked: {}. `cairn host remove` revokes all",
+                names.join(", ")
+            ));
+        }
     }
 
     async fn list(&self) -> Result<(), Failure> {

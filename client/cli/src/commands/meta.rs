@@ -264,7 +264,7 @@ fn removal_message(removed: &admin::RemoveMemberResponse) -> String {
     let addresses: Vec<&str> = removed.members.iter().map(|member| member.address.as_str()).collect();
     format!(
         "removed metadata server {}; its process will exit: {} left, of which {} can fail without losing \
-         quorum\nupdate the metadata server addresses in the credential files to: {}\n",
+         quorum\nservices update their credential files; for people and tools, the addresses are now: {}\n",
         removed.id,
         count(left, "metadata server"),
         tolerated_failures(left),
@@ -292,7 +292,7 @@ mod tests {
         let members = status.members;
         insta::assert_snapshot!(removal_message(&admin::RemoveMemberResponse { id, members }), @"
         removed metadata server 2; its process will exit: 2 metadata servers left, of which 0 can fail without losing quorum
-        update the metadata server addresses in the credential files to: 127.0.0.1:7401,127.0.0.1:7403
+        services update their credential files; for people and tools, the addresses are now: 127.0.0.1:7401,127.0.0.1:7403
         ");
     }
 

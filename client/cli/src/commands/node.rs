@@ -28,7 +28,7 @@ pub(crate) enum NodeCommand {
     Drain(DrainNode),
     /// Cancel a drain, so that the node accepts replicas again
     Undrain(UndrainNode),
-    /// Put a node into maintenance mode: its downtime triggers no rebuilds or alerts
+    /// Put only a node into maintenance mode; `cairn host maintenance` covers all services of a host
     Maintenance(MaintainNode),
     /// Remove an empty node and its devices from the cluster
     Remove(RemoveNode),
@@ -284,7 +284,10 @@ fn remove(global: &Global, Node { id, name, .. }: &Node, yes: bool) -> Result<()
         meta.remove_node(RemoveNodeRequest { node_id: *id }).await
     })?;
     output::show(global.json, &Json(&removed), || {
-        format!("removed node {name}: its credential remains valid until you revoke it with `cairn access revoke`\n")
+        format!(
+            "removed node {name}: its credential remains valid until you revoke it with `cairn access revoke` or \
+             `cairn host remove`\n"
+        )
     })
 }
 

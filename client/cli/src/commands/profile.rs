@@ -20,7 +20,7 @@ pub(crate) enum ProfileCommand {
     /// List all placement profiles
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn profile list")]
     List,
-    /// Modify a profile; the replicas of its volumes are moved in the background
+    /// Modify a profile; the replicas of its volumes are added, removed and moved in the background
     #[command(after_help = "Example:\n  cairn profile set gold --failure-domain rack")]
     Set {
         #[command(flatten)]
@@ -47,10 +47,10 @@ pub(crate) struct SetProfile {
     /// Place replicas only on nodes with this label; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     labels: Vec<(String, String)>,
-    /// Number of replicas for new volumes; 3 in a new profile
+    /// Number of replicas, also of the profile's existing volumes; 3 in a new profile
     #[arg(long, value_name = "N")]
     replicas: Option<u32>,
-    /// For new volumes: number of replicas that must persist a write before it is acknowledged; by default a majority
+    /// Number of replicas that must persist a write before it is acknowledged; by default a majority
     #[arg(long, value_name = "N")]
     write_quorum: Option<u32>,
     /// Failure domain across which replicas are spread; host in a new profile
@@ -103,7 +103,8 @@ fn set(global: &Global, args: &SetProfile, create: bool, remove_labels: &[String
             text += "Replicas that do not match the profile are moved in the background: `cairn explain heal` lists \
                  them.\n";
             if args.replicas.or(args.write_quorum).is_some() {
-                text += "Existing volumes keep their number of replicas and their write quorum.\n";
+                text += "Its volumes get the new number of replicas in the background, unless an upgrade is \
+                         unfinished: `cairn status` lists those that have fewer.\n";
             }
         }
         text

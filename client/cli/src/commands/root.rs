@@ -4,6 +4,7 @@
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use cairn_api::{Json, admin};
 use cairn_ops::{Failure, FailureKind};
@@ -13,7 +14,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::access::{AccessSession, has};
-use crate::limits::ROOT_POLL_INTERVAL;
+use crate::limits::{ROOT_OUTAGE_BOUND, ROOT_POLL_INTERVAL};
 use crate::output;
 
 #[derive(Args, Debug)]
@@ -55,18 +56,31 @@ pub(super) fn progress(rotation: &admin::RootRotation) -> String {
     )
 }
 
+/// Describes how to complete the rotation that has written `files`.
+pub(super) fn next_steps(files: &[String]) -> String {
+    format!(
+        "wrote credential files with the new cluster key: {}\n1. on each metadata server host, replace the \
+                 old credential file with its new one, and send SIGHUP to the metadata server\n2. run `cairn access \
+                 rotate-root --finish`\n",
+        files.join(", ")
+    )
+}
+
 impl AccessSession {
     pub(super) async fn rotate_root(&self, args: &RotateRoot) -> Result<(), Failure> {
         match &args.out {
-            Some(dir) => self.begin_root(dir).await,
+            Some(dir) => {
+                let files = self.write_new_root(dir).await?;
+                output::show(self.json, &json!({ "files": files }), || next_steps(&files))
+            }
             None => self.finish_root(&args.without).await,
         }
     }
 
     /// Starts rotating the cluster's root signing key. Writes credential files with the new private key to `dir`, one
     /// per metadata server, before registering its public key with the cluster, so that the rotation never depends on a
-    /// key that was not saved.
-    async fn begin_root(&self, dir: &Path) -> Result<(), Failure> {
+    /// key that was not saved. Returns the paths of the files.
+    pub(super) async fn write_new_root(&self, dir: &Path) -> Result<Vec<String>, Failure> {
         let failed = || self.map_error("rotate the root CA".to_string());
         let all = self.meta.all_principals().await.map_err(failed())?;
         let owners = Vec::from_iter(all.principals.iter().filter(|it| has(it, Role::Meta)));
@@ -130,14 +144,7 @@ impl AccessSession {
             certificate: authority.root_certificate().0,
         };
         self.meta.rotate_root(request).await.map_err(failed())?;
-        output::show(self.json, &json!({ "files": files }), || {
-            format!(
-                "wrote credential files with the new cluster key: {}\n1. on each metadata server host, replace the \
-                 old credential file with its new one, and send SIGHUP to the metadata server\n2. run `cairn access \
-                 rotate-root --finish`\n",
-                files.join(", ")
-            )
-        })
+        Ok(files)
     }
 
     async fn finish_root(&self, without: &[String]) -> Result<(), Failure> {
@@ -159,15 +166,20 @@ impl AccessSession {
                 ),
             );
         }
+        let mut last_response = Instant::now();
         loop {
-            // The rotation also waits for the caller's own credential file to be updated.
-            self.refresh_file().await?;
-            let request = admin::FinishRootRotationRequest {
-                without: without.to_vec(),
+            let rotation = match self.request_finish(without).await {
+                // Each step makes all processes reconnect, so the leader may be slow to respond for a while.
+                Err(failure)
+                    if failure.kind == FailureKind::Unreachable && last_response.elapsed() < ROOT_OUTAGE_BOUND =>
+                {
+                    tokio::time::sleep(ROOT_POLL_INTERVAL).await;
+                    continue;
+                }
+                rotation => rotation?,
             };
-            let rotation = self.meta.finish_root_rotation(request).await.map_err(failed())?;
+            last_response = Instant::now();
             if rotation.step == 0 {
-                self.refresh_file().await?;
                 return output::show(self.json, &Json(&rotation), || {
                     "root CA rotation finished: older cluster keys no longer grant access\nstore a new copy of a \
                      metadata server's credential file, and a new metadata backup, outside the cluster\n"
@@ -180,6 +192,21 @@ impl AccessSession {
             }
             tokio::time::sleep(ROOT_POLL_INTERVAL).await;
         }
+    }
+
+    /// Requests the end of the rotation's current step, and returns its progress. The call can be repeated.
+    async fn request_finish(&self, without: &[String]) -> Result<admin::RootRotation, Failure> {
+        // The rotation also waits for the caller's own credential file to be updated.
+        self.refresh_file().await?;
+        let request = admin::FinishRootRotationRequest {
+            without: without.to_vec(),
+        };
+        let response = self.meta.finish_root_rotation(request).await;
+        let rotation = response.map_err(self.map_error("finish the root CA rotation".to_string()))?;
+        if rotation.step == 0 {
+            self.refresh_file().await?;
+        }
+        Ok(rotation)
     }
 
     pub(super) async fn refresh(&self) -> Result<(), Failure> {

@@ -1,7 +1,5 @@
 //! `cairn setting`: lists and changes cluster-wide settings.
 
-use std::time::Duration;
-
 use cairn_api::{Json, admin};
 use cairn_cli::config::Span;
 use cairn_ops::Failure;
@@ -93,37 +91,10 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
         }
     };
     output::show(global.json, &Json(&settings), || {
-        let [rebuild_after, trash_keep, slow_after, dead_after] = [
-            settings.rebuild_after_ms(),
-            settings.trash_keep_ms(),
-            settings.slow_after_ms(),
-            settings.dead_after_ms(),
-        ]
-        .map(|ms| Span(Duration::from_millis(ms)));
-        let purge = if settings.purge_when_full() { "on" } else { "off" };
         let mut table = output::Table::pairs();
-        table.row(["rebuild-after", &rebuild_after.to_string()]);
-        table.row(["trash-keep", &trash_keep.to_string()]);
-        table.row([
-            "max-lock",
-            &Span(Duration::from_millis(settings.max_lock_ms())).to_string(),
-        ]);
-        table.row(["slow-after", &slow_after.to_string()]);
-        table.row(["dead-after", &dead_after.to_string()]);
-        let finish_after = match settings.finish_upgrade_after_ms() {
-            0 => "never".to_string(),
-            ms => Span(Duration::from_millis(ms)).to_string(),
-        };
-        table.row(["finish-upgrade-after", &finish_after]);
-        table.row(["purge-when-full", purge]);
-        table.row([
-            "overcommit",
-            &(f64::from(settings.overcommit_percent()) / 100.0).to_string(),
-        ]);
-        table.row([
-            "on-overcommit",
-            if settings.refuse_overcommit() { "refuse" } else { "warn" },
-        ]);
+        for (name, value) in settings.values() {
+            table.row([name, &value]);
+        }
         table.render()
     })
 }

@@ -9,7 +9,7 @@ use cairn_ops::{Failure, FailureKind};
 use cairn_proto::units::ByteSize;
 use clap::Args;
 
-use super::{ago, attach, block, block_on, call, health, meta, node, owner, percent, since};
+use super::{ago, attach, block, block_on, call, health, meta, owner, percent, since};
 use crate::args::Global;
 use crate::limits::{CLIENTS_SHOWN_MAX, CLUSTER_POLL_INTERVAL, KNOWN_BOUND, REPAIRS_SHOWN_MAX};
 use crate::output::{self, Table, count};
@@ -103,7 +103,7 @@ fn describe(status: &ClusterStatus) -> String {
     let parts = [
         summary(status).render(),
         super::problems::lines(&status.problems, &status.notices),
-        status.maintenance.iter().map(node::maintenance_line).collect(),
+        super::host::status_lines(status),
         health::tables(&status.unhealthy, REPAIRS_SHOWN_MAX),
         titled("drains", drains_table(&status.drains)),
         clients_table(status),
@@ -388,7 +388,7 @@ pub(super) mod tests {
     #[test]
     fn the_state_of_the_cluster_has_stable_keys_for_programs() {
         insta::assert_snapshot!(output::keys(&Json(&status())), @"
-        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up drains feature_level groups groups_degraded groups_unavailable leader_address leader_id maintenance members move_remaining_bytes mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings slow_volumes state term unhealthy used_bytes version versions volumes volumes_unhealthy waits
+        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up drains feature_level groups groups_degraded groups_unavailable hosts_in_maintenance hosts_in_removal leader_address leader_id maintenance members move_remaining_bytes mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings slow_volumes state term unhealthy used_bytes version versions volumes volumes_unhealthy waits
         address directory id matched_index state version
         code extent message mute severity since_unix_ms subject volumes
         ");

@@ -239,12 +239,26 @@ pub(crate) struct RenameVolume {
     pub(crate) force: bool,
 }
 
+/// The arguments of `volume set` that can't be changed in one request with the number of replicas.
+const OTHER_SETTINGS: [&str; 8] = [
+    "labels",
+    "remove_labels",
+    "description",
+    "profile",
+    "no_profile",
+    "on_full",
+    "shared",
+    "tcp_takeover",
+];
+
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
 #[command(after_help = "\
 Example:
   cairn volume set demo --label tier=gold --description 'root disk of web-1'
+  cairn volume set demo --replicas 3
   cairn volume set demo --shared=false")]
+#[command(group = clap::ArgGroup::new("forcible").args(["shared", "replicas", "profile"]).multiple(true))]
 pub(crate) struct SetVolume {
     /// Current volume name
     pub(crate) name: String,
@@ -257,7 +271,7 @@ pub(crate) struct SetVolume {
     /// One-line description of the volume
     #[arg(long, group = "change", value_name = "TEXT")]
     pub(crate) description: Option<String>,
-    /// Assign this placement profile; replicas are moved in the background
+    /// Assign this placement profile; replicas are added, removed and moved in the background
     #[arg(long, group = "change", value_name = "NAME", conflicts_with = "shared")]
     pub(crate) profile: Option<String>,
     /// Remove the volume from its placement profile; it keeps its current medium and failure domain
@@ -277,8 +291,17 @@ pub(crate) struct SetVolume {
     #[arg(conflicts_with_all = ["labels", "remove_labels", "description", "shared"])]
     #[arg(conflicts_with_all = ["profile", "no_profile", "on_full"])]
     pub(crate) tcp_takeover: Option<bool>,
-    /// With --shared: proceed even if the volume is still attached to a guest that did not disconnect cleanly
-    #[arg(long, requires = "shared")]
+    /// Change the number of replicas, in the background and while the guest runs
+    #[arg(long, group = "change", value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64), conflicts_with_all = OTHER_SETTINGS)]
+    pub(crate) replicas: Option<u32>,
+    /// Change the number of replicas that must persist a write before it is acknowledged [default with --replicas: a
+    /// majority]
+    #[arg(long, group = "change", value_name = "N", conflicts_with_all = OTHER_SETTINGS)]
+    pub(crate) write_quorum: Option<u32>,
+    /// With --shared: proceed even if the volume is still attached to a guest that did not disconnect cleanly. With
+    /// --replicas or --profile: exceed the overcommit limit if necessary
+    #[arg(long, requires = "forcible")]
     pub(crate) force: bool,
 }
 
@@ -601,6 +624,14 @@ fn facts(volume: &Volume) -> Table {
         "replicas",
         &format!("{} (write quorum {}{single})", volume.replicas, volume.write_quorum),
     ]);
+    if let Some(change) = &volume.replica_change {
+        let text = format!(
+            "to {} (write quorum {}), in the background: `cairn explain heal` shows the progress",
+            count(change.replicas.into(), "replica"),
+            change.write_quorum
+        );
+        table.row(["changing", &text]);
+    }
     if volume.limits.is_some() {
         table.row(["limits", &limit::of_volume(volume)]);
     }
@@ -758,6 +789,9 @@ async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(),
         set_labels: args.labels.iter().cloned().collect(),
         remove_labels: args.remove_labels.clone(),
         tcp_takeover: args.tcp_takeover,
+        replicas: args.replicas,
+        write_quorum: args.write_quorum,
+        force: args.force,
         ..Default::default()
     };
     let volume = update(meta, &args.name, request).await?;
@@ -890,7 +924,7 @@ mod tests {
 
     #[test]
     fn volumes_have_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm coverage created_unix_ms description effective_on_full failure_domain first_groups flatten former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium name on_full origin own_limits placement profile purge_unix_ms replicas replicas_missing retained schedules shared size_before_import size_bytes tcp_takeover tenant trashed_unix_ms used_bytes write_quorum");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm coverage created_unix_ms description effective_on_full failure_domain first_groups flatten former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium name on_full origin own_limits placement profile purge_unix_ms replica_change replicas replicas_missing retained schedules shared size_before_import size_bytes tcp_takeover tenant trashed_unix_ms used_bytes write_quorum");
     }
 
     #[test]

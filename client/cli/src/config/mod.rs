@@ -30,7 +30,9 @@ use std::path::{Path, PathBuf};
 pub use device::{DeviceSection, WriteCache};
 pub use error::ConfigError;
 pub use keys::KeySection;
-pub use sections::{ClusterSection, ExportSection, MetaSection, MoverSection, NodeSection, ProcessSection};
+pub use sections::{
+    ClusterSection, ConsoleSection, ExportSection, MetaSection, MoverSection, NodeSection, ProcessSection,
+};
 use serde::{Deserialize, Serialize};
 pub use socket_mode::SocketMode;
 pub use span::{ParseSpanError, Span};
@@ -62,6 +64,9 @@ pub struct Config {
     /// Settings for `cairn serve mover`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mover: Option<MoverSection>,
+    /// Settings for `cairn serve console`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub console: Option<ConsoleSection>,
     /// Settings shared by all processes that use this file: logging, metrics and the PID file.
     #[serde(default, skip_serializing_if = "ProcessSection::is_empty")]
     pub process: ProcessSection,
@@ -88,6 +93,7 @@ impl Default for Config {
             node: None,
             export: None,
             mover: None,
+            console: None,
             process: ProcessSection::default(),
             keys: BTreeMap::new(),
             kek_dir: None,
@@ -160,8 +166,8 @@ impl Config {
             "mover" => self.mover.as_ref().and_then(|it| it.metrics),
             _ => self.export.as_ref().and_then(|it| it.metrics),
         };
-        // The export for block devices runs beside the one that the file describes.
-        let is_second = section == "block";
+        // The export for block devices runs beside the one that the file describes, and the console has no metrics.
+        let is_second = matches!(section, "block" | "console");
         ProcessSection {
             metrics: own.or(self.process.metrics).filter(|_| !is_second),
             pid_file: self.process.pid_file.clone().filter(|_| !is_second),
@@ -191,6 +197,11 @@ impl Config {
         if let Some(export) = &mut self.export {
             export.dir.as_mut().map(resolve);
             export.nbd_unix.as_mut().map(resolve);
+        }
+        if let Some(console) = &mut self.console {
+            console.dir.as_mut().map(resolve);
+            console.tls_cert.as_mut().map(resolve);
+            console.tls_key.as_mut().map(resolve);
         }
         self.kek_dir.as_mut().map(resolve);
         self.keys.values_mut().for_each(|key| key.resolve(directory));

@@ -21,8 +21,8 @@ pub struct ClusterSection {
     pub credential: Option<PathBuf>,
     /// Metadata server addresses (`host:port`) to contact instead of those listed in the credential.
     pub meta: Vec<String>,
-    /// Directory in which each server process caches the current metadata server addresses, instead of updating its
-    /// credential file.
+    /// Directory in which each server process caches the current metadata server addresses, in case that it can't
+    /// update its credential file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state_dir: Option<PathBuf>,
 }
@@ -120,11 +120,12 @@ pub struct ExportSection {
     /// Whether this export creates block devices for `cairn attach --block`. Requires root with `CAP_SYS_ADMIN`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub block_devices: bool,
-    /// Enables libvirt integration: the export creates vhost-user sockets automatically, and freezes guest file systems
-    /// for snapshots.
+    /// Enables libvirt integration: the export creates vhost-user sockets automatically, gives each VM only the disks
+    /// of its domain, and freezes guest file systems for snapshots.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub libvirt: bool,
     /// Socket of the helper service that calls libvirt on behalf of the export; by default `/run/cairn-libvirt.sock`.
+    /// `cairn-domains.sock` must be in the same directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub helper_socket: Option<PathBuf>,
     /// Whether hypervisors running as any user may share guest memory that is not a sealed memfd. Any of them can then
@@ -166,7 +167,7 @@ pub struct ExportSection {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
     /// For each Unix user that connects to the socket, the volumes that the user may open. `*` in a volume name is a
-    /// wildcard.
+    /// wildcard. With `libvirt`, a VM also gets the disks of its domain, and other users get nothing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub users: Option<BTreeMap<String, Vec<String>>>,
 }
@@ -184,6 +185,27 @@ pub struct MoverSection {
     /// Address on which this process serves metrics; overrides `metrics` under `[process]`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<SocketAddr>,
+}
+
+/// `[console]`: settings of the shared console. They take effect when it restarts.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct ConsoleSection {
+    /// Address to listen on for browsers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub listen: Option<SocketAddr>,
+    /// Directory in which the console keeps its self-signed certificate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dir: Option<PathBuf>,
+    /// DNS names and IP addresses for the self-signed certificate, besides the listen address and the hostname.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
+    /// PEM file with your own TLS certificate and its chain, in place of the self-signed one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_cert: Option<PathBuf>,
+    /// PEM file with the ECDSA or RSA private key of `tls_cert`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_key: Option<PathBuf>,
 }
 
 /// `[process]`: settings shared by all server processes.

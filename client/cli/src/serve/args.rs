@@ -20,6 +20,7 @@ pub(crate) enum ServeCommand {
     Console(super::console::TeamConsole),
     Linger(super::linger::Linger),
     Smart(super::smart::Smart),
+    Disks(super::disks::Disks),
 }
 
 /// Run a metadata server.

@@ -1,23 +1,26 @@
 //! Starts the web console: for one local user (`cairn console` and `cairn dev`), or for a team over TLS (`cairn serve
 //! console`).
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use cairn_api::MetaClient;
-use cairn_console::{SignIn, Tls};
-use cairn_http::TokenHash;
+use cairn_cli::config::{Config, ConsoleSection};
+use cairn_console::Tls;
 use cairn_meta::state::access::{Access, Rpc};
+use cairn_meta::state::logins::LOGINS_LEVEL;
 use cairn_ops::{Failure, FailureKind};
 use cairn_proto::shell::quote_path;
-use cairn_trust::Role;
+use cairn_trust::rustls::pki_types::DnsName;
+use cairn_trust::{Credential, Role};
 use clap::Args;
 use tokio::net::TcpListener;
 
-use super::{Settings, StopSignals, credential, shutdown_requested};
+use super::credential::{self, CredentialWatcher};
+use super::{Settings, StopSignals, host_name, required, shutdown_requested};
 use crate::args::Global;
 use crate::context;
-use crate::limits::META_DEADLINE;
+use crate::limits::{CREDENTIAL_INTERVAL, META_DEADLINE};
 use crate::output;
 
 /// Run a local web console, using your own credential.
@@ -29,34 +32,38 @@ Examples:
   cairn console
   ssh -t -L 7480:127.0.0.1:7480 host-1 cairn console --port 7480")]
 pub(crate) struct Console {
-    /// Port to listen on at 127.0.0.1 [default: any free port]
+    /// Port to listen on at 127.0.0.1 and ::1 [default: any free port]
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
 }
 
-/// Run a shared web console, with TLS and token authentication.
+/// Run a shared web console, with TLS, where each person signs in by name.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Anyone who has the token gets the permissions of the console's credential.
+`cairn setup` starts this service on metadata hosts. Add people with `cairn access create NAME --role ROLE --password`.
 
-Example:
-  cairn access create console --role observer --out console.cairn
-  cairn serve console --credential console.cairn --listen 0.0.0.0:7480 \\
-    --token-file token --tls-cert cert.pem --tls-key key.pem")]
+Examples:
+  cairn serve console --config /etc/cairn/cairn.toml --credential /etc/cairn/console.cairn
+  cairn access create console --role console --out console.cairn
+  cairn serve console --credential console.cairn --listen 10.0.0.1:7480 --dir console")]
 pub(crate) struct TeamConsole {
     /// Address to listen on, as IP:PORT
     #[arg(long, value_name = "ADDR")]
-    listen: SocketAddr,
-    /// File with the token that users sign in with
-    #[arg(long, value_name = "FILE")]
-    token_file: PathBuf,
-    /// PEM file with the TLS certificate and its chain. The console only accepts requests for the host names in the
-    /// certificate
-    #[arg(long, value_name = "FILE")]
-    tls_cert: PathBuf,
+    listen: Option<SocketAddr>,
+    /// Directory in which the console keeps its self-signed certificate
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// DNS name or IP address for the self-signed certificate, besides the listen address and the hostname; may be
+    /// repeated
+    #[arg(long = "name", value_name = "NAME")]
+    names: Vec<String>,
+    /// PEM file with your own TLS certificate and its chain. The console only accepts requests for the host names in
+    /// its certificate
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
     /// PEM file with the certificate's ECDSA or RSA private key
-    #[arg(long, value_name = "FILE")]
-    tls_key: PathBuf,
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
 }
 
 pub(crate) fn run_local(global: &Global, args: &Console) -> Result<(), Failure> {
@@ -75,79 +82,137 @@ pub(crate) fn run_local(global: &Global, args: &Console) -> Result<(), Failure> 
 }
 
 pub(crate) fn run_team(global: &Global, args: &TeamConsole) -> Result<(), Failure> {
-    let found = context::credential(global, &context::named_config(global)?)?;
-    let meta = credential::client(
-        &found,
-        &[Role::Observer, Role::Operator, Role::Provisioner],
-        "serve a console",
-    )?;
-    let sign_in = SignIn::Team(
-        Tls::load(&args.tls_cert, &args.tls_key)?,
-        TokenHash::read(&args.token_file)?,
+    let config = context::named_config(global)?;
+    let found = context::credential(global, &config)?;
+    let meta = credential::client(&found, &[Role::Console], "serve a shared console")?;
+    let section = config.console.clone().unwrap_or_default();
+    let listen = args.listen.or(section.listen);
+    let listen = required(listen, "the listen address", "--listen", "[console] listen")?;
+    let tls = load_tls(args, section, listen)?;
+    let settings = Settings::new(
+        global.log.as_deref(),
+        &Default::default(),
+        &config.process_of("console"),
     );
-    let settings = Settings::new(global.log.as_deref(), &Default::default(), &Default::default());
     super::run("console", &settings, |shutdown| async move {
-        let address = start(args.listen, sign_in, &meta, found.path.clone()).await?;
-        tracing::info!("serving the console on https://{address}/");
-        credential::follow(found, meta, "console");
+        let listener = TcpListener::bind(listen).await.map_err(occupied(listen.port()))?;
+        let address = listener.local_addr().map_err(occupied(listen.port()))?;
+        tracing::info!(sha256 = tls.fingerprint(), "serving the console on https://{address}/");
+        tokio::spawn(cairn_console::serve_team(listener, tls, meta.clone(), session_config));
+        tokio::spawn(keep_current(CredentialWatcher::new(found, meta.clone()), meta, config));
         super::systemd::ready();
         shutdown_requested(shutdown).await;
         Ok(())
     })
 }
 
-/// Serves the web console on a loopback `port` in a background task, and returns the bound address. `announce` is
-/// called with each new single-use sign-in URL.
+fn load_tls(args: &TeamConsole, section: ConsoleSection, listen: SocketAddr) -> Result<Tls, Failure> {
+    match (
+        args.tls_cert.clone().or(section.tls_cert),
+        args.tls_key.clone().or(section.tls_key),
+    ) {
+        (None, None) => {}
+        (Some(chain), Some(key)) => return Tls::load(&chain, &key),
+        _ => return Err(Failure::usage("only one of `tls_cert` and `tls_key` is set").hint("Set both, or neither.")),
+    }
+    let dir = args.dir.clone().or(section.dir);
+    let dir = required(dir, "the directory for the certificate", "--dir", "[console] dir")?;
+    let mut names = if args.names.is_empty() {
+        section.names
+    } else {
+        args.names.clone()
+    };
+    names.extend((!listen.ip().is_unspecified()).then(|| listen.ip().to_string()));
+    names.extend(Some(host_name()).filter(|name| DnsName::try_from(name.as_str()).is_ok()));
+    // A forwarded port has this name.
+    names.push("localhost".to_string());
+    Tls::self_signed(&dir, &names)
+}
+
+/// Follows the roots and the members of the cluster, and keeps the credential file in step with them. A console has no
+/// stream on which the leader announces a change, so it polls.
+async fn keep_current(mut watcher: CredentialWatcher, meta: MetaClient, config: Config) {
+    let mut logged = None;
+    loop {
+        let error = meta.follow_root(&[]).await.err();
+        if let Some(error) = error.as_ref().filter(|it| Some(it.code) != logged) {
+            tracing::warn!("nobody can sign in: {error}");
+        }
+        logged = error.map(|it| it.code);
+        if logged.is_some() {
+            meta.discover_incarnation().await;
+        }
+        let state_dir = config.cluster.state_dir.clone();
+        let stepped = tokio::task::spawn_blocking(move || {
+            watcher.step(state_dir.as_deref(), "console");
+            watcher
+        });
+        let Ok(next) = stepped.await else { return };
+        watcher = next;
+        tokio::time::sleep(CREDENTIAL_INTERVAL).await;
+    }
+}
+
+/// Checks that a cluster at `feature_level` has passwords and shared consoles.
+pub(crate) fn check_level(feature_level: u32) -> Result<(), Failure> {
+    if feature_level >= LOGINS_LEVEL.0 {
+        return Ok(());
+    }
+    let what = format!("the shared console requires feature level {LOGINS_LEVEL}");
+    Err(Failure::new(FailureKind::Refused, what).hint("Upgrade all hosts, and run `cairn upgrade finish`."))
+}
+
+/// Serves the web console on a loopback `port` in the background. `announce` is called with each new single-use sign-in
+/// URL.
 pub(crate) async fn start_on_loopback(
     port: u16,
     announce: fn(&str),
     meta: &MetaClient,
     credential: PathBuf,
-) -> Result<SocketAddr, Failure> {
-    start(
-        (Ipv4Addr::LOCALHOST, port).into(),
-        SignIn::Once(announce),
-        meta,
-        credential,
-    )
-    .await
+) -> Result<(), Failure> {
+    let started = cairn_console::start_local(port, announce, console_config(meta, &credential)).await;
+    started.map_err(occupied(port))
 }
 
-async fn start(
-    address: SocketAddr,
-    sign_in: SignIn,
-    meta: &MetaClient,
-    credential: PathBuf,
-) -> Result<SocketAddr, Failure> {
-    let occupied = |error: std::io::Error| {
+fn occupied(port: u16) -> impl Fn(std::io::Error) -> Failure {
+    move |error| {
         Failure::new(
             FailureKind::Occupied,
-            format!("can't serve the console on {address}: {error}"),
+            format!("can't serve the console on port {port}: {error}"),
         )
-        .hint("Choose another port, or stop the process that is using this one.")
-    };
-    let listener = TcpListener::bind(address).await.map_err(occupied)?;
-    let bound = listener.local_addr().map_err(occupied)?;
+        .hint("Choose another address or port, or stop the process that is using this one.")
+    }
+}
+
+fn session_config(credential: &Credential, path: &Path) -> cairn_console::Config {
+    console_config(&MetaClient::of(credential), path)
+}
+
+/// Returns the configuration of a console that acts with `meta`, whose credential is in the file `credential`.
+fn console_config(meta: &MetaClient, credential: &Path) -> cairn_console::Config {
     let claims = meta.identity().key().claims.clone();
+    let is_session = claims.is_session;
     let access = Access {
         name: claims.name,
         roles: claims.roles,
         tenants: claims.tenants,
     };
-    let allowed = Rpc::ALL.iter().filter(|rpc| access.check(**rpc).is_ok());
-    let config = cairn_console::Config {
+    let is_allowed = |rpc: &&Rpc| access.check(**rpc).is_ok() && !(is_session && rpc.outlasts_session());
+    cairn_console::Config {
         meta: meta.clone().with_deadline(META_DEADLINE),
-        allowed: allowed.map(|rpc| format!("{rpc:?}")).collect(),
+        allowed: Rpc::ALL
+            .iter()
+            .filter(is_allowed)
+            .map(|rpc| format!("{rpc:?}"))
+            .collect(),
         runbook_note: credential
             .parent()
-            .filter(|_| crate::dev::owns(&credential))
+            .filter(|_| !is_session && crate::dev::owns(credential))
             .map(dev_note),
         // Refers to the running binary, even after an upgrade has replaced the file on disk.
         program: "/proc/self/exe".into(),
         options: vec!["--credential".into(), credential.into()],
-    };
-    tokio::spawn(cairn_console::serve(listener, sign_in, config));
-    Ok(bound)
+    }
 }
 
 fn dev_note(dir: &Path) -> String {

@@ -1,5 +1,5 @@
 //! Keeps a running server in sync with its credential file: picks up a rotated key from the file, and writes new
-//! metadata server addresses and root keys back to it.
+//! metadata server addresses and root keys back to it. For a file that it may not write, it starts root's helper.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -12,6 +12,7 @@ use cairn_trust::{Credential, Role, RootProgress};
 use cairn_wire::file_system::{is_transient, publish_system_disk};
 use tokio::sync::watch;
 
+use super::refresh::RefreshRequests;
 use crate::context::LoadedCredential;
 use crate::limits::CREDENTIAL_INTERVAL;
 
@@ -67,6 +68,10 @@ pub(super) struct CredentialWatcher {
     /// Most recently logged warning about synchronising the credential file, kept so that the periodic `step` does not
     /// log the same warning again.
     last_warning: Option<String>,
+    /// Metadata server addresses in the file at the previous sync, without the cached ones.
+    file_addresses: Option<Vec<String>>,
+    address_requests: RefreshRequests,
+    root_requests: RefreshRequests,
     progress: RootProgress,
     files: watch::Sender<Credential>,
 }
@@ -76,12 +81,15 @@ impl CredentialWatcher {
         let progress = client.identity().file_progress();
         progress.set(found.credential.step());
         CredentialWatcher {
+            file_addresses: Credential::load(&found.path).ok().map(|file| file.meta),
             progress,
             files: watch::Sender::new(found.credential.clone()),
             last_addresses: client.endpoints(),
             loaded: found,
             client,
             last_warning: None,
+            address_requests: RefreshRequests::default(),
+            root_requests: RefreshRequests::default(),
         }
     }
 
@@ -97,20 +105,46 @@ impl CredentialWatcher {
 
     /// Writes the trusted root keys and the certificate that this process currently uses to the credential file, if
     /// they belong to a later step of a root key rotation than those in the file.
-    fn follow_root(&self, file: &mut Credential) -> Result<(), String> {
+    fn follow_root(&mut self, file: &mut Credential) -> Result<(), String> {
         let key = self.client.identity().key();
         if file.roots != self.files.borrow().roots {
             self.files.send_replace(file.clone());
         }
         if let Some(next) = file.refreshed(key.roots(), Some(key.certificate())) {
             let path = quote_path(&self.loaded.path);
-            rewrite(&self.loaded.path, &next).map_err(|error| {
-                format!("can't update {path} ({error}): run `cairn access refresh --credential {path}`")
-            })?;
+            if let Err(error) = rewrite(&self.loaded.path, &next) {
+                self.progress.set(file.step());
+                return self.root_requests.send().map_err(|why| {
+                    format!(
+                        "can't update {path} ({error}), and neither has cairn-refresh.socket ({why}): run `cairn \
+                         access refresh --credential {path}`"
+                    )
+                });
+            }
             *file = next;
         }
+        self.root_requests = RefreshRequests::default();
         self.progress.set(file.step());
         Ok(())
+    }
+
+    /// Keeps the addresses in `file` current, for a service that also caches them. A failure is not reported, because
+    /// the cache has them.
+    fn follow_members(&mut self, file: &Credential) {
+        let previous = self.file_addresses.replace(file.meta.clone());
+        if previous.is_some_and(|previous| previous != file.meta) && !file.meta.is_empty() {
+            self.client.set_configured_endpoints(file.meta.clone());
+        }
+        // Before its first contact with the leader, the client knows only what the file and the cache say.
+        let has_contact = self.client.identity().is_revoked_known();
+        match crate::members::updated(&file.meta, &self.client.endpoints()).filter(|_| has_contact) {
+            None => self.address_requests = RefreshRequests::default(),
+            Some(addresses) => {
+                if rewrite_addresses(&self.loaded.path, file, addresses).is_err() {
+                    let _ = self.address_requests.send();
+                }
+            }
+        }
     }
 
     /// Returns the path of the credential file.
@@ -178,6 +212,9 @@ impl CredentialWatcher {
             return Ok(());
         }
         let followed = self.follow_root(&mut file);
+        if self.loaded.has_cached_addresses {
+            self.follow_members(&file);
+        }
         if !self.loaded.has_own_addresses {
             return followed;
         }
@@ -201,6 +238,19 @@ impl CredentialWatcher {
         self.loaded.credential = file;
         followed
     }
+}
+
+/// Writes `file` with `addresses` to `path`, unless that no longer holds `file`. Takes the lock of `cairn setup`, which
+/// may be adding addresses that only the operator knows.
+fn rewrite_addresses(path: &Path, file: &Credential, addresses: Vec<String>) -> std::io::Result<()> {
+    let dir = std::fs::File::open(path.with_file_name("."))?;
+    rustix::fs::flock(&dir, rustix::fs::FlockOperation::NonBlockingLockExclusive)?;
+    if !Credential::load(path).is_ok_and(|found| found.text() == file.text()) {
+        return Ok(());
+    }
+    let mut next = file.clone();
+    next.meta = addresses;
+    rewrite(path, &next)
 }
 
 fn rewrite(path: &Path, credential: &Credential) -> std::io::Result<()> {

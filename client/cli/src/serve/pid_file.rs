@@ -82,7 +82,7 @@ pub(crate) fn read(path: &Path) -> Option<u32> {
 }
 
 /// Returns the NUL-terminated command-line arguments of process `pid`, or `None` if it is not running.
-fn command_line(pid: u32) -> Option<Vec<u8>> {
+pub(crate) fn command_line(pid: u32) -> Option<Vec<u8>> {
     fs::read(format!("/proc/{pid}/cmdline"))
         .ok()
         .filter(|line| !line.is_empty())

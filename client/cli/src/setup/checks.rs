@@ -10,15 +10,16 @@ use std::path::Path;
 use cairn_cli::config::Config;
 use cairn_client::accounts::{group_id, user_id};
 use cairn_ops::{Failure, FailureKind};
+use cairn_proto::ids::ClusterId;
 use cairn_proto::shell::quote_path;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::DEVICES_MAX;
-use cairn_storage_node::driver::{DeviceError, IoEngine, IoEngineSetting};
+use cairn_storage_node::driver::{DeviceError, IoEngine, IoEngineSetting, disk_helper};
 use cairn_storage_node::process::format::{ExistingContent, FormatPlan};
 use cairn_storage_node::process::{NodeError, memory};
 use serde::Serialize;
 
-use super::host::{Service, systemctl};
+use super::host::{Host, Service, systemctl};
 use super::plan::{Plan, Port, has};
 use crate::limits::{INDEX_MIN_PER_TIB, NODE_MEMORY_BESIDE, STATE_FREE_MIN, STORE_CHECK_BOUND};
 use crate::output::{Table, count};
@@ -232,7 +233,8 @@ fn files(plan: &Plan, service: Service, should_run: bool) -> Finding {
         );
         return failed_check(
             what,
-            "Restore that server's files to /etc/cairn, or move the directory elsewhere.",
+            "Restore that server's files to /etc/cairn, or move the directory elsewhere: a new server then \
+             replaces it.",
         );
     }
     Ok(String::new())
@@ -273,9 +275,15 @@ async fn store(plan: &Plan, name: &str) -> Finding {
 }
 
 fn device(plan: &Plan, path: &Path) -> Finding {
-    let name = path.display();
     let is_listed = plan.devices(&plan.before).iter().any(|own| own == path);
     let is_own = |cluster| plan.credentials.values().any(|own| own.cluster == cluster);
+    usable_device(&plan.host, path, is_listed, &is_own)
+}
+
+/// Checks that the node of `host` can use the disk at `path` without destroying data. `is_listed` means that the
+/// node's configuration has the disk already, and `is_own` recognizes the host's cluster.
+pub(super) fn usable_device(host: &Host, path: &Path, is_listed: bool, is_own: &dyn Fn(ClusterId) -> bool) -> Finding {
+    let name = path.display();
     let erase = format!(
         "Choose another disk, or erase this one: `cairn device format {} --blank`.",
         quote_path(path)
@@ -303,33 +311,36 @@ fn device(plan: &Plan, path: &Path) -> Finding {
                 true => failed_check(
                     what,
                     format!(
-                        "If the disk was removed, delete its entry from {}.",
-                        plan.host.config().display()
+                        "If the disk has failed, run `cairn device replace {} NEW_DISK`.",
+                        quote_path(path)
                     ),
                 ),
                 false => failed_check(what, "Run `lsblk` to list the disks and see what is using them."),
             };
         }
     };
-    if let Some(found) = fs::metadata(path).ok().filter(|_| plan.host.has_systemd && !is_listed) {
-        let dir = plan.host.state().join("node");
-        if found.is_file() && !path.starts_with(&dir) {
+    let found = fs::metadata(path).ok().filter(|_| host.has_systemd);
+    if found.as_ref().is_some_and(|found| !found.is_file()) {
+        disk_helper::check_path(path).map_err(|error| Failure::failed(format!("can't use {name}: {error}")))?;
+    } else if let Some(found) = found.filter(|_| !is_listed) {
+        let dir = host.state().join("node");
+        if !path.starts_with(&dir) {
             return failed_check(
                 format!("{name} is a regular file in a directory that cairn-node can't write to"),
                 format!("Move the file into {}.", dir.display()),
             );
         }
-        if !has_permission(Service::Node, "disk", 0o6, &found) {
+        if !has_permission(Service::Node, "cairn", 0o6, &found) {
             return failed_check(
                 format!("cairn-node has no write permission for {name}"),
-                "Set the device's group to `disk` and its mode to 0660.",
+                format!("Run `chown cairn-node: {}`.", quote_path(path)),
             );
         }
     }
     Ok(format!("{name} ({}) {state}", ByteSize(bytes_of(path).unwrap_or(0))))
 }
 
-fn bytes_of(path: &Path) -> Option<u64> {
+pub(super) fn bytes_of(path: &Path) -> Option<u64> {
     let found = fs::metadata(path).ok()?;
     let major = rustix::fs::major(found.rdev());
     let minor = rustix::fs::minor(found.rdev());
@@ -339,7 +350,7 @@ fn bytes_of(path: &Path) -> Option<u64> {
     }
 }
 
-fn enough_memory(sizes: &[u64], indexes: ByteSize, host: Option<ByteSize>) -> Finding {
+pub(super) fn enough_memory(sizes: &[u64], indexes: ByteSize, host: Option<ByteSize>) -> Finding {
     let least = |size: &u64| (((size >> 30) * INDEX_MIN_PER_TIB.0) >> 10).max(memory::DEVICE_MEMORY_MIN.0);
     let least = ByteSize(sizes.iter().map(least).sum());
     let all = ByteSize(indexes.0 + NODE_MEMORY_BESIDE.0.0 + NODE_MEMORY_BESIDE.1.0 * sizes.len() as u64);
@@ -379,7 +390,7 @@ fn listen(plan: &Plan, Port { service, address, .. }: &Port, keep: Option<&mut V
         (Ok(listener), Some(keep)) => {
             // Do not hold the port of an already configured server: it may be starting right now, and this command may
             // need to query it.
-            keep.extend((!has(&plan.before, *service)).then_some(listener));
+            keep.extend(plan.has_new_ports(*service).then_some(listener));
             Ok(format!("{address} is available"))
         }
         (Ok(_), None) => failed_check(
@@ -388,7 +399,8 @@ fn listen(plan: &Plan, Port { service, address, .. }: &Port, keep: Option<&mut V
         ),
         (Err(error), _) if error.kind() != ErrorKind::AddrInUse => failed_check(
             format!("can't listen on {address}: {error}"),
-            "Run `ip address` to list the addresses of this host.",
+            "Run `ip address` to list the addresses of this host. If it has a new one, run `cairn setup join \
+             --address IP`.",
         ),
         _ if is_own() => Ok(format!("cairn-{service} is listening on {address}")),
         _ => failed_check(

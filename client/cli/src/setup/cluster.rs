@@ -11,7 +11,8 @@ use cairn_ops::{Failure, FailureKind};
 
 use super::checks::{Finding, Report, failed_check};
 use super::host::Service;
-use super::plan::{Plan, has};
+use super::plan::Plan;
+use super::rejoin;
 use crate::commands::since;
 use crate::limits::{CLOCK_OFF_MS_MAX, CLUSTER_POLL_INTERVAL, META_DEADLINE, SETUP_BOUND};
 
@@ -30,6 +31,7 @@ async fn query_host_check(meta: &MetaClient, plan: &Plan, wants_member_id: bool)
         address: String::new(),
         node: plan.config.node.as_ref().map(|_| plan.name.clone()).unwrap_or_default(),
         wants_member_id,
+        credentials: Vec::new(),
         wants_paths: false,
     };
     meta.check_host(request).await.map_err(failed(meta))
@@ -46,22 +48,37 @@ pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool
     }
     // The first request finds the leader, so that the second is fast enough to compare clocks.
     let is_new_member = !should_run && plan.config.meta.is_some() && !plan.has_metadata();
-    let seen = query_host_check(&meta, plan, is_new_member).await?;
+    let seen = match query_host_check(&meta, plan, is_new_member).await {
+        // The cluster may have no leader until this host's metadata server listens on its new address.
+        Err(failure)
+            if failure.kind == FailureKind::Unreachable
+                && plan.has_metadata()
+                && plan.relocation.has_lost_address() =>
+        {
+            return Ok(());
+        }
+        seen => seen?,
+    };
     let before = since(0);
     let theirs = query_host_check(&meta, plan, false).await?.unix_ms;
     let after = since(0);
     report.add("clock", clock(before, theirs, after));
     plan.devices_up = Some(seen.devices_up as usize);
+    super::console::check_cluster(plan, meta.cluster_level().0, report);
     if !seen.io_engines.is_empty() {
         let engines = seen.io_engines.join(" and ");
         report.add("io_engine", Ok(format!("the running node uses {engines}")));
     }
 
+    super::split::check(plan, meta.cluster_level().0, report, should_run)?;
+    if !should_run {
+        rejoin::check_credentials(&meta, plan, report).await?;
+    }
     for service in plan.services() {
         report.add("credential", credential(&meta, plan, service).await);
     }
     let listens =
-        |service: &Service| !has(&plan.before, *service) || should_run || plan.host.is_in_state("active", *service);
+        |service: &Service| plan.has_new_ports(*service) || should_run || plan.host.is_in_state("active", *service);
     for address in plan
         .services()
         .filter(listens)
@@ -72,6 +89,7 @@ pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool
     if let Some(owner) = seen
         .node_principal
         .filter(|owner| *owner != plan.principal(Service::Node))
+        .filter(|owner| plan.split.as_ref().is_none_or(|split| split.shared.name != *owner))
     {
         let what = format!(
             "the cluster already has a node named `{}`, registered with the credential `{owner}`",
@@ -85,21 +103,8 @@ pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool
         own.extend(plan.config.node.as_ref().map(|_| plan.name.clone()));
         super::paths::check(&meta, &own, report).await?;
     } else if is_new_member {
-        if let Some(Member { id, address, .. }) = member(&meta, plan).await? {
-            let what = format!(
-                "metadata server {id} at {address} is already a cluster member, but its data directory \
-                 on this host is empty"
-            );
-            report.add(
-                "cluster",
-                failed_check(
-                    what,
-                    format!(
-                        "Mount the disk with that data directory, or run `cairn meta remove {id}` on another host."
-                    ),
-                ),
-            );
-        }
+        let at_own_address = member(&meta, plan).await?;
+        rejoin::check_member(&meta, plan, at_own_address, report).await?;
         if let Some(section) = &mut plan.config.meta {
             (section.id, section.join) = (seen.member_id, true);
         }
@@ -126,6 +131,9 @@ fn clock(before_ms: u64, theirs_ms: u64, after_ms: u64) -> Finding {
 
 async fn credential(meta: &MetaClient, plan: &Plan, service: Service) -> Finding {
     let name = plan.principal(service);
+    if plan.predecessor.replaced.contains(&service) {
+        return Ok(format!("cairn-{service} needs a new key for the credential `{name}`"));
+    }
     let Some(own) = plan.credentials.get(&service) else {
         let all = meta.all_principals().await.map_err(failed(meta))?.principals;
         if all.iter().any(|other| other.name == name) && !plan.host.staged_key(service).exists() {
@@ -141,7 +149,8 @@ async fn credential(meta: &MetaClient, plan: &Plan, service: Service) -> Finding
         return Ok(format!("the credential name `{name}` is available for cairn-{service}"));
     };
     let cure = format!(
-        "Delete {} if it exists, and run `cairn setup join` with a new credential.",
+        "If this host was removed, run `cairn setup leave`. Otherwise delete {} if it exists, and run `cairn setup \
+         join` with a new credential.",
         plan.host.credential(service).display()
     );
     if service == Service::Meta {
@@ -210,9 +219,12 @@ async fn presence(meta: &MetaClient, plan: &Plan) -> Finding {
 }
 
 /// Waits up to `SETUP_BOUND` until the cluster reports this host's metadata server and devices as up. Returns
-/// immediately without systemd.
+/// immediately without systemd, and if the cluster needs other hosts to get their new addresses first.
 pub(super) async fn await_host(plan: &Plan) -> Result<(), Failure> {
-    let Some(meta) = plan.client().filter(|_| plan.host.has_systemd) else {
+    let Some(meta) = plan
+        .client()
+        .filter(|_| plan.host.has_systemd && !plan.relocation.precedes_quorum)
+    else {
         return Ok(());
     };
     let end = Instant::now() + SETUP_BOUND;

@@ -4,13 +4,16 @@ use std::fmt;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Instant;
 
+use cairn_cli::config::Config;
 use cairn_client::accounts::group_id;
 use cairn_ops::{Failure, FailureKind};
-use cairn_trust::{Role, atomic_file};
+use cairn_trust::{Credential, Role, atomic_file};
 use rustix::fs::FlockOperation;
 
 use crate::args::Global;
+use crate::limits::{FILES_LOCK_BOUND, POLL_INTERVAL};
 
 /// A Cairn service that can run on a host. The variants are in start order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -19,13 +22,20 @@ pub(super) enum Service {
     Node,
     Export,
     Mover,
+    Console,
 }
 
 impl Service {
-    pub(super) const ALL: [Service; 4] = [Service::Meta, Service::Node, Service::Export, Service::Mover];
+    pub(super) const ALL: [Service; 5] = [
+        Service::Meta,
+        Service::Node,
+        Service::Export,
+        Service::Mover,
+        Service::Console,
+    ];
 
     pub(super) fn role(self) -> Role {
-        [Role::Meta, Role::Node, Role::Hypervisor, Role::Mover][self as usize]
+        [Role::Meta, Role::Node, Role::Hypervisor, Role::Mover, Role::Console][self as usize]
     }
 
     /// Returns the name of the service's systemd unit, which is also the name of its Unix user and group.
@@ -41,7 +51,7 @@ impl Service {
 
 impl fmt::Display for Service {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(["meta", "node", "export", "mover"][*self as usize])
+        f.write_str(["meta", "node", "export", "mover", "console"][*self as usize])
     }
 }
 
@@ -84,6 +94,42 @@ impl Host {
         }
     }
 
+    /// Takes the lock that keeps the services and `cairn setup refresh` from writing a credential file while a command
+    /// replaces or deletes it. Returns `None` if the host has no such files yet, or after `FILES_LOCK_BOUND`: any user
+    /// can hold this lock, and must not be able to block root with it.
+    pub(super) fn lock_files(&self) -> Option<File> {
+        let dir = File::open(self.etc()).ok()?;
+        let end = Instant::now() + FILES_LOCK_BOUND;
+        while rustix::fs::flock(&dir, FlockOperation::NonBlockingLockExclusive).is_err() {
+            if Instant::now() > end {
+                return None;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Some(dir)
+    }
+
+    /// Returns a copy of `credential` with the metadata server addresses that a server on this host would use,
+    /// including cached and configured ones.
+    pub(super) fn addressed(&self, config: &Config, credential: &Credential) -> Credential {
+        let mut credential = credential.clone();
+        crate::members::load_cached(&self.state(), &mut credential);
+        if !config.cluster.meta.is_empty() {
+            credential.meta.clone_from(&config.cluster.meta);
+        }
+        credential
+    }
+
+    /// Returns the path of the file that exists while the services are being moved to a new address.
+    pub(super) fn relocation_marker(&self) -> PathBuf {
+        self.etc().join(".relocating")
+    }
+
+    /// Returns the path of the file in which `cairn setup leave` records its decision.
+    pub(super) fn departure(&self) -> PathBuf {
+        self.etc().join(".departure")
+    }
+
     pub(super) fn etc(&self) -> PathBuf {
         self.root.join("etc/cairn")
     }
@@ -112,6 +158,11 @@ impl Host {
         self.etc().join(format!(".{service}.staged-key"))
     }
 
+    /// Returns the temporary path at which a credential that several services have shared is kept until it is revoked.
+    pub(super) fn staged_shared_credential(&self) -> PathBuf {
+        self.etc().join(".shared.staged-credential")
+    }
+
     /// Atomically writes the secret `text` to `path`, readable only by the owner and, on a systemd host, by `group`.
     pub(super) fn write_secret(&self, path: &Path, group: &str, text: &str) -> Result<(), Failure> {
         let group = self
@@ -122,6 +173,19 @@ impl Host {
         let mode = if group.is_some() { 0o640 } else { 0o600 };
         atomic_file::write_with_owner(path, mode, (None, group), text)
             .map_err(|error| Failure::unwritable(path, &error))
+    }
+
+    /// Atomically replaces the configuration with `text`, and saves the previous one as `cairn.toml.old`. Both files
+    /// get the owner and the permissions of the previous one.
+    pub(super) fn write_config(&self, text: &str) -> Result<(), Failure> {
+        let path = self.config();
+        if path.exists() {
+            let copy = path.with_extension("toml.old");
+            std::fs::read_to_string(&path)
+                .and_then(|previous| atomic_file::write_like(&copy, &path, &previous))
+                .map_err(|error| Failure::unwritable(&copy, &error))?;
+        }
+        atomic_file::rewrite(&path, 0o644, text).map_err(|error| Failure::unwritable(&path, &error))
     }
 
     /// Returns whether the service's systemd unit has a main process, which may still be starting.

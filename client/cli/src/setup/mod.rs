@@ -3,13 +3,23 @@
 //!
 //! The submodule `host` describes what exists on this host, and `plan` what should exist. `checks` and `cluster` look
 //! for problems with the plan. Only `steps` changes anything, and only after all checks have passed.
+//! `rejoin` and `address` extend the plan of a host that was reinstalled or gets a new address. `leave` and `refresh`
+//! are commands of their own.
 
+mod address;
 mod block;
 mod checks;
 mod cluster;
+mod console;
+pub(crate) mod devices;
+mod erase;
 mod host;
+mod leave;
 mod paths;
 mod plan;
+mod refresh;
+mod rejoin;
+mod split;
 mod steps;
 pub(crate) mod store;
 
@@ -45,14 +55,15 @@ pub(crate) enum SetupCommand {
         #[command(flatten)]
         options: Options,
     },
-    /// Join this host to a cluster, or add roles or devices to this host
+    /// Join this host to a cluster, add roles or devices to it, or give it a new address
     #[command(after_help = "\
 The command starts the services that the roles of the credentials permit. Credentials that are already
-installed are kept.
+installed are kept. A reinstalled host gets its former place back, with the data on its disks.
 
 Examples:
   cairn setup join host2.cairn --device /dev/nvme1n1
-  cairn setup join --device /dev/nvme2n1")]
+  cairn setup join --device /dev/nvme2n1
+  cairn setup join --address 10.0.1.2")]
     Join {
         /// Credential files from `cairn access create`, with the roles meta, node, hypervisor or mover
         #[arg(value_name = "FILE")]
@@ -60,6 +71,10 @@ Examples:
         #[command(flatten)]
         options: Options,
     },
+    /// Stop the services of a host that was removed from its cluster, and delete their files
+    Leave(leave::Leave),
+    /// Update the roots and the metadata server addresses in the credential files of this host's services
+    Refresh(refresh::Refresh),
 }
 
 #[derive(Args, Debug, Default)]
@@ -77,6 +92,8 @@ pub(crate) struct Options {
     /// Run the checks and print the planned actions, without changing anything
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    console: console::ConsoleOptions,
     #[command(flatten)]
     scope: Scope,
 }
@@ -105,17 +122,34 @@ pub(crate) struct Doctor {
 }
 
 pub(crate) fn run(global: &Global, command: &SetupCommand) -> Result<(), Failure> {
-    let (SetupCommand::New { options, .. } | SetupCommand::Join { options, .. }) = command;
+    match command {
+        SetupCommand::New { roles, options } => set_up(global, options, None, |plan| plan.create_cluster(roles)),
+        SetupCommand::Join { files, options } => {
+            set_up(global, options, Some(files), |plan| plan.join(files, &global.meta))
+        }
+        SetupCommand::Leave(args) => leave::run(global, args),
+        SetupCommand::Refresh(args) => refresh::run(global, args),
+    }
+}
+
+/// Checks and applies the plan that `extend` completes. `joined` has the credential files of `cairn setup join`.
+fn set_up(
+    global: &Global,
+    options: &Options,
+    joined: Option<&[PathBuf]>,
+    extend: impl FnOnce(&mut Plan) -> Result<(), Failure>,
+) -> Result<(), Failure> {
     let host = Host::new(global, options.scope.prefix.as_deref())?;
     let _lock = host.lock()?;
+    let _files = host.lock_files();
+    leave::check_not_leaving(&host)?;
     let mut plan = Plan::from_host(host)?;
-    match command {
-        SetupCommand::New { roles, .. } => plan.create_cluster(roles)?,
-        SetupCommand::Join { files, .. } => plan.join(files, &global.meta)?,
-    }
+    extend(&mut plan)?;
     plan.configure(options)?;
     block_on(async {
         let report = checks::all(&mut plan, &options.scope.skip, false).await;
+        plan.relocation.precedes_quorum =
+            plan.relocation.is_pending && !plan.relocation.meta.is_empty() && plan.devices_up.is_none();
         let say = |text: &str| if global.json { Ok(()) } else { output::print(text) };
         say(&(report.text() + "\n"))?;
         let verdict = report.verdict(FailureKind::Refused, "nothing was changed");
@@ -138,12 +172,18 @@ pub(crate) fn run(global: &Global, command: &SetupCommand) -> Result<(), Failure
             say(&format!("\n{}", plan.config.to_toml()))?;
         } else if verdict.is_ok() {
             cluster::await_host(&plan).await.map_err(with_rerun_hint)?;
+            rejoin::register(&plan).await;
             say(if steps.is_empty() { "nothing to do\n" } else { "" })?;
-            say(&closing_message(&plan, command))?;
+            say(&closing_message(&plan, joined))?;
         }
         if global.json {
             let changed = !steps.is_empty() && !options.dry_run;
-            output::print_json(&json!({ "changed": changed, "checks": report.checks, "steps": descriptions }))?;
+            output::print_json(&json!({
+                "changed": changed,
+                "checks": report.checks,
+                "steps": descriptions,
+                "console": console::url(&plan),
+            }))?;
         }
         verdict
     })
@@ -153,34 +193,43 @@ fn with_rerun_hint(failure: Failure) -> Failure {
     failure.add_hint("Fix the problem, then run this command again: it resumes where it stopped.".to_string())
 }
 
-fn closing_message(plan: &Plan, command: &SetupCommand) -> String {
+fn closing_message(plan: &Plan, joined: Option<&[PathBuf]>) -> String {
     let host = &plan.host;
     let mut text = "\nThis host is set up. Allow these TCP ports in its firewall:\n".to_string();
     for port in plan.ports() {
         let users = if port.is_http {
             "metrics, for Prometheus"
+        } else if port.service == Service::Console {
+            "for browsers"
         } else {
             "from all cluster hosts"
         };
         text += &format!("  {}  {}, {users}\n", port.address, port.service);
     }
     if !host.has_systemd {
-        text += "\nStart the servers:\n";
+        text += match plan.relocation.is_pending {
+            true => "\nRestart the servers:\n",
+            false => "\nStart the servers:\n",
+        };
         for service in plan.services() {
             let config = quote_path(host.config());
             let credential = quote_path(host.credential(service));
             text += &format!("  cairn serve {service} --config {config} --credential {credential}\n");
         }
     }
-    match command {
-        SetupCommand::New { .. } => format!(
+    if plan.relocation.precedes_quorum {
+        text += "\nThe cluster continues when a majority of the metadata servers have their new addresses.\n";
+    }
+    text += &console::summary(plan);
+    match joined {
+        None => format!(
             "{text}\n{} contains the cluster key: keep a copy of it outside the cluster.\n\n\
              Add two more hosts. For each one, run:\n  \
              on this host:     cairn access create host2 --role meta,node,hypervisor > host2.cairn\n  \
              on the new host:  cairn setup join host2.cairn --device DISK\n",
             host.credential(Service::Meta).display()
         ),
-        SetupCommand::Join { files, .. } => {
+        Some(files) => {
             let copies = files
                 .iter()
                 .filter(|file| !file.canonicalize().is_ok_and(|it| it.starts_with(host.etc())));

@@ -1,5 +1,4 @@
-//! The desired state of a host for `cairn setup`: its existing configuration plus what the command line adds. Setup
-//! never removes anything.
+//! The desired state of a host for `cairn setup`: its existing configuration plus what the command line adds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,13 +7,17 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use cairn_api::MetaClient;
-use cairn_cli::config::{Config, ExportSection, MetaSection, MoverSection, NodeSection};
+use cairn_cli::config::{Config, ConsoleSection, ExportSection, MetaSection, MoverSection, NodeSection};
 use cairn_meta_server::Bootstrap;
 use cairn_ops::{Failure, FailureKind};
 use cairn_trust::{Credential, Role, Roles};
 
 use super::Options;
+use super::address::{self, Relocation};
+use super::console::CONSOLE_PORT;
 use super::host::{Host, Service};
+use super::rejoin::Predecessor;
+use super::split::Split;
 use crate::context::client_of;
 use crate::limits::{HOST_NAME_BYTES_MAX, KNOWN_BOUND};
 use crate::serve::host_name;
@@ -32,12 +35,16 @@ pub(super) struct Plan {
     /// given on the command line. Missing ones can be requested from the cluster if the metadata server's credential is
     /// present.
     pub(super) credentials: BTreeMap<Service, Credential>,
+    /// The credential in `credentials` that several services share, if this run gives each of them its own.
+    pub(super) split: Option<Split>,
     wanted: BTreeSet<Service>,
     /// True if this invocation of `cairn setup` creates a new cluster instead of joining or completing an existing one.
     pub(super) creates_cluster: bool,
     pub(super) name: String,
     /// Number of this host's devices that the cluster reports as up, or `None` if the cluster has not been queried.
     pub(super) devices_up: Option<usize>,
+    pub(super) predecessor: Predecessor,
+    pub(super) relocation: Relocation,
 }
 
 /// An address on which a service listens.
@@ -53,10 +60,40 @@ pub(super) fn has(config: &Config, service: Service) -> bool {
         config.node.is_some(),
         config.export.is_some(),
         config.mover.is_some(),
+        config.console.is_some(),
     ][service as usize]
 }
 
-fn roles_of(credential: &Credential) -> Roles {
+/// Returns the addresses on which the services of `config` listen.
+pub(super) fn ports(config: &Config) -> Vec<Port> {
+    let meta = config.meta.as_ref();
+    let node = config.node.as_ref();
+    let export = config.export.as_ref();
+    let all = [
+        (Service::Meta, meta.and_then(|it| it.listen), false),
+        (Service::Node, node.and_then(|it| it.listen), false),
+        (
+            Service::Console,
+            config.console.as_ref().and_then(|it| it.listen),
+            false,
+        ),
+        (Service::Meta, meta.and_then(|it| it.metrics), true),
+        (Service::Node, node.and_then(|it| it.metrics), true),
+        (Service::Export, export.and_then(|it| it.metrics), true),
+        (Service::Mover, config.mover.as_ref().and_then(|it| it.metrics), true),
+    ];
+    all.into_iter()
+        .filter_map(|(service, address, is_http)| {
+            Some(Port {
+                service,
+                address: address?,
+                is_http,
+            })
+        })
+        .collect()
+}
+
+pub(super) fn roles_of(credential: &Credential) -> Roles {
     let roles = credential.owner().map(|owner| owner.claims.roles).unwrap_or_default();
     if credential.cluster_key.is_some() {
         roles.with(Role::Meta)
@@ -91,8 +128,14 @@ impl Plan {
             before: config.clone(),
             config,
             credentials: BTreeMap::new(),
+            split: None,
             creates_cluster: false,
             devices_up: None,
+            predecessor: Predecessor::default(),
+            relocation: Relocation {
+                is_pending: host.relocation_marker().exists(),
+                ..Relocation::default()
+            },
             host,
         };
         for service in Service::ALL {
@@ -139,7 +182,8 @@ impl Plan {
     }
 
     /// Extends the plan for `cairn setup join`: adds the services that the roles of the credentials in `files` allow. A
-    /// nonempty `meta` overrides the metadata server addresses listed in those files.
+    /// nonempty `meta` overrides the metadata server addresses listed in those files, and is added to the installed
+    /// ones.
     pub(super) fn join(&mut self, files: &[PathBuf], meta: &[String]) -> Result<(), Failure> {
         let mut given = files.iter().map(Credential::load).collect::<Result<Vec<_>, _>>()?;
         // Each service gets the least privileged credential that has its role.
@@ -150,6 +194,13 @@ impl Plan {
                      meta,node,hypervisor`.",
             ));
         }
+        self.relocation.meta = meta.to_vec();
+        for own in self.credentials.values_mut() {
+            address::add_to(own, meta);
+        }
+        if !meta.is_empty() && !self.config.cluster.meta.is_empty() {
+            self.config.cluster.meta = meta.to_vec();
+        }
         for mut file in given {
             let name = file.name.clone();
             let roles = roles_of(&file);
@@ -159,7 +210,7 @@ impl Plan {
                     file.cluster, own.cluster
                 );
                 let hint = "A host can belong to only one cluster: check that this is the right credential file. To \
-                     undo `cairn setup new`, see \"Install on three hosts\" in the guide.";
+                     leave the present cluster, see `cairn setup leave --help`.";
                 return Err(Failure::new(FailureKind::Exists, what).hint(hint));
             }
             if !meta.is_empty() {
@@ -182,6 +233,12 @@ impl Plan {
         Ok(())
     }
 
+    /// Takes a console that this run has added out of the plan again.
+    pub(super) fn drop_console(&mut self) {
+        self.wanted.remove(&Service::Console);
+        self.config.console = None;
+    }
+
     /// Extends the plan by a mover, whose credential this host's metadata server issues.
     pub(super) fn add_mover(&mut self) -> Result<(), Failure> {
         if !self.credentials.contains_key(&Service::Meta) && !self.credentials.contains_key(&Service::Mover) {
@@ -197,7 +254,15 @@ impl Plan {
     /// Adds the missing service sections and devices to the planned configuration.
     pub(super) fn configure(&mut self, options: &Options) -> Result<(), Failure> {
         self.take_name(options.name.as_deref())?;
+        if options.console.adds_console(self)? {
+            self.wanted.insert(Service::Console);
+        }
         let ip = self.address(options.address)?;
+        if let Some(old) = self.configured_address().filter(|old| *old != ip) {
+            self.config = address::moved(&self.config, old, ip)?;
+            self.relocation.old = Some(old);
+            self.relocation.is_pending = true;
+        }
         let at = |port| Some(SocketAddr::new(ip, port));
         let join = !self.creates_cluster && !self.has_metadata();
         let host = &self.host;
@@ -225,6 +290,13 @@ impl Plan {
                         listen: at(7402),
                         metrics: at(9402),
                         ..NodeSection::default()
+                    });
+                }
+                Service::Console => {
+                    config.console = Some(ConsoleSection {
+                        listen: at(CONSOLE_PORT),
+                        dir: Some(host.state().join("console")),
+                        ..ConsoleSection::default()
                     });
                 }
                 Service::Mover => {
@@ -275,7 +347,10 @@ impl Plan {
     fn take_name(&mut self, given: Option<&str>) -> Result<(), Failure> {
         if let Some(given) = given.filter(|given| *given != self.name) {
             if self.before.node.is_some() {
-                return Err(self.is_fixed("name", &self.name));
+                let what = format!("this host is already configured with the name {}", self.name);
+                return Err(
+                    Failure::usage(what).hint(format!("Omit --name, or edit {}.", self.host.config().display()))
+                );
             }
             self.name = given.to_string();
         }
@@ -294,20 +369,22 @@ impl Plan {
         }
     }
 
-    fn is_fixed(&self, option: &str, value: &str) -> Failure {
-        Failure::usage(format!("this host is already configured with the {option} {value}"))
-            .hint(format!("Omit --{option}, or edit {}.", self.host.config().display()))
+    fn configured_address(&self) -> Option<IpAddr> {
+        let mut addresses = self.ports().into_iter().map(|port| port.address.ip());
+        addresses.find(|ip| !ip.is_unspecified())
+    }
+
+    /// Whether this host had no service before this run.
+    pub(super) fn is_first_setup(&self) -> bool {
+        !Service::ALL.into_iter().any(|service| has(&self.before, service))
+    }
+
+    /// Whether `service` can't be listening on its planned addresses yet, because it is new or the addresses are.
+    pub(super) fn has_new_ports(&self, service: Service) -> bool {
+        !has(&self.before, service) || self.relocation.is_pending
     }
 
     fn address(&self, given: Option<IpAddr>) -> Result<IpAddr, Failure> {
-        let own = self
-            .ports()
-            .iter()
-            .map(|port| port.address.ip())
-            .find(|ip| !ip.is_unspecified());
-        if let Some(own) = own.filter(|own| given.is_some_and(|given| given != *own)) {
-            return Err(self.is_fixed("address", &own.to_string()));
-        }
         let towards = self
             .credentials
             .values()
@@ -320,7 +397,8 @@ impl Plan {
                 .flatten()
                 .find_map(source_towards)
         };
-        own.or(given)
+        given
+            .or(self.configured_address())
             .or_else(routed)
             .filter(|ip| !ip.is_unspecified())
             .ok_or_else(|| {
@@ -334,30 +412,7 @@ impl Plan {
     }
 
     pub(super) fn ports(&self) -> Vec<Port> {
-        let meta = self.config.meta.as_ref();
-        let node = self.config.node.as_ref();
-        let export = self.config.export.as_ref();
-        let all = [
-            (Service::Meta, meta.and_then(|it| it.listen), false),
-            (Service::Node, node.and_then(|it| it.listen), false),
-            (Service::Meta, meta.and_then(|it| it.metrics), true),
-            (Service::Node, node.and_then(|it| it.metrics), true),
-            (Service::Export, export.and_then(|it| it.metrics), true),
-            (
-                Service::Mover,
-                self.config.mover.as_ref().and_then(|it| it.metrics),
-                true,
-            ),
-        ];
-        all.into_iter()
-            .filter_map(|(service, address, is_http)| {
-                Some(Port {
-                    service,
-                    address: address?,
-                    is_http,
-                })
-            })
-            .collect()
+        ports(&self.config)
     }
 
     /// Returns the address at which other hosts reach this host's metadata server or storage node. `None` for other
@@ -366,7 +421,7 @@ impl Plan {
         let (given, listen) = match service {
             Service::Meta => self.config.meta.as_ref().map(|it| (&it.advertise, it.listen))?,
             Service::Node => self.config.node.as_ref().map(|it| (&it.advertise, it.listen))?,
-            Service::Export | Service::Mover => return None,
+            Service::Export | Service::Mover | Service::Console => return None,
         };
         given.clone().or(listen.map(|listen| listen.to_string()))
     }
@@ -391,6 +446,9 @@ impl Plan {
 
     /// Returns the name of the credential of `service`, or the name that it will get if it does not exist yet.
     pub(super) fn principal(&self, service: Service) -> String {
+        if let Some(split) = self.split.as_ref().filter(|split| split.services.contains(&service)) {
+            return format!("{}-{service}", split.shared.name);
+        }
         match self.credentials.get(&service) {
             Some(own) => own.name.clone(),
             None if service == Service::Meta => self.name.clone(),
@@ -407,10 +465,11 @@ impl Plan {
     /// Returns a copy of `credential` with the metadata server addresses that a server on this host would use,
     /// including cached and configured ones.
     pub(super) fn addressed(&self, credential: &Credential) -> Credential {
-        let mut credential = credential.clone();
-        crate::members::load_cached(&self.host.state(), &mut credential);
-        if !self.config.cluster.meta.is_empty() {
-            credential.meta.clone_from(&self.config.cluster.meta);
+        let mut credential = self.host.addressed(&self.config, credential);
+        // The cluster still lists the server of a reinstalled host, and requests to it would only time out.
+        if credential.meta.len() > 1 && !self.has_metadata() {
+            let own = self.advertised(Service::Meta);
+            credential.meta.retain(|address| Some(address) != own.as_ref());
         }
         credential
     }
@@ -423,7 +482,7 @@ fn source_towards(peer: SocketAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-fn is_same(one: &Path, other: &Path) -> bool {
+pub(super) fn is_same(one: &Path, other: &Path) -> bool {
     let id = |path: &Path| {
         let found = fs::metadata(path).ok()?;
         Some(if found.file_type().is_block_device() {
@@ -437,7 +496,7 @@ fn is_same(one: &Path, other: &Path) -> bool {
 
 /// Returns the `/dev/disk/by-id` link for the disk at `path`, if there is one. A stable name matters because the kernel
 /// may renumber disks at each boot, and a storage node formats any blank disk at its configured path.
-fn stable_path(path: &Path, by_id: &Path) -> PathBuf {
+pub(super) fn stable_path(path: &Path, by_id: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
     // A symbolic link, as in /dev/mapper or /dev/disk/by-path, is a stable name chosen by the operator, so keep it.
     if path.is_symlink() {

@@ -4,24 +4,34 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use cairn_api::admin::CreatePrincipalRequest;
+use cairn_api::admin::{CreatePrincipalRequest, RemoveMemberRequest, RevokePrincipalRequest};
 use cairn_meta_server::Bootstrap;
 use cairn_ops::Failure;
 use cairn_proto::keys::{Roots, SecretKey};
 use cairn_trust::{Certificate, Credential, atomic_file, generate_key, secret_file};
 
+use super::address;
 use super::cluster::failed;
-use super::host::{Service, systemctl};
-use super::plan::Plan;
+use super::host::{Host, Service, systemctl};
+use super::plan::{Plan, has};
 use crate::serve::meta::failure;
 
 pub(super) enum Step {
     Directory(PathBuf),
     Remove(PathBuf),
     CreateCluster,
+    Split,
     Credential(Service),
+    RevokeShared(String),
     Token(PathBuf),
+    /// Revokes the credential of a service that only an earlier installation of this host ran.
+    Revoke(String),
+    /// Removes the metadata server of an earlier installation of this host.
+    RemoveMember(u64),
+    BeginRelocation,
     Config,
+    Addresses,
+    Restart(Service),
     Start(Service),
     ReloadNode,
 }
@@ -46,9 +56,15 @@ pub(super) fn missing(plan: &Plan) -> Vec<Step> {
             .filter(|path| path.exists() && !plan.has_metadata())
             .map(Step::Remove),
     );
+    steps.extend(Some(host.departure()).filter(|path| path.exists()).map(Step::Remove));
+    steps.extend(plan.predecessor.unused.iter().cloned().map(Step::Revoke));
+    steps.extend(plan.predecessor.member.map(Step::RemoveMember));
     steps.extend(plan.creates_cluster.then_some(Step::CreateCluster));
+    let sharing = plan.split.as_ref().map_or(&[][..], |split| &split.services);
+    steps.extend((!sharing.is_empty()).then_some(Step::Split));
     let is_done = |service: &Service| {
         host.credential(*service).exists()
+            && !sharing.contains(service)
             && !host.staged_credential(*service).exists()
             && !host.staged_key(*service).exists()
     };
@@ -57,6 +73,11 @@ pub(super) fn missing(plan: &Plan) -> Vec<Step> {
             .filter(|service| !is_done(service))
             .map(Step::Credential),
     );
+    steps.extend(
+        plan.split
+            .iter()
+            .map(|split| Step::RevokeShared(split.shared.name.clone())),
+    );
     let token = plan
         .config
         .process
@@ -64,7 +85,16 @@ pub(super) fn missing(plan: &Plan) -> Vec<Step> {
         .as_ref()
         .map(|path| host.etc().join(path));
     steps.extend(token.filter(|path| !path.exists()).map(Step::Token));
+    steps.extend(plan.relocation.old.map(|_| Step::BeginRelocation));
     steps.extend((plan.config != plan.before).then_some(Step::Config));
+    steps.extend(address::are_files_outdated(plan).then_some(Step::Addresses));
+    if plan.relocation.is_pending {
+        let moved = plan
+            .services()
+            .filter(|service| host.has_systemd && has(&plan.before, *service));
+        steps.extend(moved.map(Step::Restart));
+        steps.push(Step::Remove(host.relocation_marker()));
+    }
     let is_started = |service: &Service| host.is_in_state("active", *service) && host.is_in_state("enabled", *service);
     steps.extend(
         plan.services()
@@ -88,7 +118,14 @@ impl Step {
             Step::Remove(path) => format!("remove {}", path.display()),
             Step::CreateCluster => format!("create a cluster in {}", plan.meta_dir().display()),
             Step::Credential(service) => format!("write {}", plan.host.credential(*service).display()),
+            Step::Split => "request a credential for each service".to_string(),
+            Step::RevokeShared(name) => format!("revoke the shared credential `{name}`"),
             Step::Token(path) => format!("write {}", path.display()),
+            Step::Revoke(name) => format!("revoke credential `{name}`"),
+            Step::RemoveMember(id) => format!("remove metadata server {id} from the cluster"),
+            Step::BeginRelocation => format!("write {}", plan.host.relocation_marker().display()),
+            Step::Addresses => "add the new addresses to the credential files".to_string(),
+            Step::Restart(service) => format!("move cairn-{service} to the new address"),
             Step::Config if config.exists() => {
                 format!(
                     "rewrite {0} (comments are dropped; the original is saved as {0}.old)",
@@ -114,18 +151,32 @@ impl Step {
             Step::Remove(path) => remove(path),
             Step::CreateCluster => create_cluster(plan),
             Step::Credential(service) => install(plan, *service).await,
+            Step::Split => super::split::request(plan).await,
+            Step::RevokeShared(_) => super::split::finish(plan).await,
             Step::Token(path) => {
                 let halves = [(); 2].map(|()| format!("{:032x}", u128::from_le_bytes(*cairn_trust::random())));
                 plan.host.write_secret(path, "cairn", &(halves.concat() + "\n"))
             }
-            Step::Config => {
-                let path = plan.host.config();
-                if path.exists() {
-                    fs::copy(&path, path.with_extension("toml.old")).map_err(unwritable(&path))?;
-                }
-                atomic_file::write(&path, 0o644, &plan.config.to_toml()).map_err(unwritable(&path))
+            Step::Revoke(name) => {
+                let meta = plan.client().expect("a check has found the cluster key");
+                let request = RevokePrincipalRequest {
+                    name: name.clone(),
+                    force: false,
+                };
+                meta.revoke_principal(request).await.map(drop).map_err(failed(&meta))
             }
-
+            Step::RemoveMember(id) => {
+                let meta = plan.client().expect("a check has found the cluster key");
+                let removed = meta.remove_member(RemoveMemberRequest { id: *id }).await;
+                removed.map(drop).map_err(failed(&meta))
+            }
+            Step::BeginRelocation => {
+                let path = plan.host.relocation_marker();
+                atomic_file::write(&path, 0o644, "").map_err(unwritable(&path))
+            }
+            Step::Addresses => address::update_files(plan),
+            Step::Restart(service) => address::restart(plan, *service),
+            Step::Config => plan.host.write_config(&plan.config.to_toml()),
             Step::Start(service) => systemctl(&["enable"], *service)
                 .and_then(|_| systemctl(&["start"], *service))
                 .map(drop),
@@ -173,29 +224,40 @@ async fn install(plan: &mut Plan, service: Service) -> Result<(), Failure> {
     remove(&host.staged_credential(service)).and(remove(&host.staged_key(service)))
 }
 
-/// Requests a new credential for `service` from the metadata servers. The credential does not contain the cluster's
-/// root signing key. Persists the service's new private key first, so that an interrupted `cairn setup` can repeat the
-/// same request.
-async fn issue(plan: &Plan, service: Service) -> Result<Credential, Failure> {
-    let path = plan.host.staged_key(service);
+/// Returns the new private key of `service`. Generates and persists it, unless an interrupted run has done so.
+pub(super) fn staged_key(host: &Host, service: Service) -> Result<SecretKey, Failure> {
+    let path = host.staged_key(service);
     if !path.exists() {
         atomic_file::write_bytes(&path, 0o600, generate_key().seed()).map_err(unwritable(&path))?;
     }
     let damaged = |_| Failure::failed(format!("{} is damaged: delete it", path.display()));
-    let key = SecretKey::from_seed(secret_file::read(&path)?[..].try_into().map_err(damaged)?);
+    let seed = secret_file::read(&path)?;
+    Ok(SecretKey::from_seed(seed[..].try_into().map_err(damaged)?))
+}
+
+/// Requests a new credential for `service` from the metadata servers. The credential does not contain the cluster's
+/// root signing key. Persists the service's new private key first, so that an interrupted `cairn setup` can repeat the
+/// same request.
+async fn issue(plan: &Plan, service: Service) -> Result<Credential, Failure> {
+    let key = staged_key(&plan.host, service)?;
     let meta = plan.client().expect("a check has found the cluster key");
     let own = &plan.credentials[&Service::Meta];
     let all = meta.all_principals().await.map_err(failed(&meta))?.principals;
-    let model = all
-        .into_iter()
-        .find(|it| it.name == own.name && service == Service::Export)
-        .unwrap_or_default();
+    let replaces = plan.predecessor.replaced.contains(&service);
+    let is_model = |name: &str| match replaces {
+        true => name == plan.principal(service),
+        false => name == own.name && service == Service::Export,
+    };
+    let model = all.into_iter().find(|it| is_model(&it.name)).unwrap_or_default();
     let request = CreatePrincipalRequest {
         name: plan.principal(service),
         public_key: key.public().0.to_vec(),
         roles: vec![service.role().to_string()],
         tenants: model.tenants,
         hosts: model.hosts,
+        replace: replaces,
+        // A volume that depends on this host's devices needs the new key to become available again.
+        force: replaces,
         ..Default::default()
     };
     let issued = meta.create_principal(request).await.map_err(failed(&meta))?;
@@ -212,7 +274,7 @@ async fn issue(plan: &Plan, service: Service) -> Result<Credential, Failure> {
     })
 }
 
-fn remove(path: &Path) -> Result<(), Failure> {
+pub(super) fn remove(path: &Path) -> Result<(), Failure> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(Failure::unwritable(path, &error)),
         _ => Ok(()),

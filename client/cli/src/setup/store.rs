@@ -148,7 +148,7 @@ async fn start_mover(mut plan: Plan) -> Result<(), Failure> {
     let is_for_mover = |step: &steps::Step| match step {
         steps::Step::Credential(service) | steps::Step::Start(service) => *service == Service::Mover,
         steps::Step::Directory(_) | steps::Step::Config | steps::Step::Token(_) => true,
-        steps::Step::Remove(_) | steps::Step::CreateCluster | steps::Step::ReloadNode => false,
+        _ => false,
     };
     for step in steps::missing(&plan).into_iter().filter(is_for_mover) {
         output::print_stderr(step.describe(&plan));
@@ -393,9 +393,7 @@ impl<'a> Addition<'a> {
         let text = fs::read_to_string(&path).map_err(unwritable)? + "\n" + added.to_toml().trim_start_matches(&*common);
         // An inline table such as `stores = { … }` can't be extended.
         Config::parse(&path, &text)?;
-        let found = fs::metadata(&path).map_err(unwritable)?;
-        let owner = (Some(found.uid()), Some(found.gid()));
-        atomic_file::write_with_owner(&path, found.mode() & 0o777, owner, &text).map_err(unwritable)
+        atomic_file::rewrite(&path, 0o644, &text).map_err(unwritable)
     }
 
     fn directory(&self) -> Result<Option<PathBuf>, Failure> {

@@ -8,8 +8,9 @@ use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::run;
 use cairn_testkit::tools;
+use cairn_testkit::wait::wait_until;
 
-use crate::support::cluster::json;
+use crate::support::cluster::{WHOLE_BOUND, device_file, json, log_of, metric};
 
 struct Mounted(PathBuf);
 
@@ -54,6 +55,16 @@ fn growing_device_files_leave_room_for_the_metadata_servers() {
     };
 
     overwrite(&dev, 200);
+    // The reserve of so large a store does not fit into the file system, so the store keeps its size.
+    let file = File::options().write(true).open(device_file(&dev, "node-1")).unwrap();
+    file.set_len(1 << 40).unwrap();
+    let is_logged = || log_of(&dev, "node-1").contains("are not used, because the file system");
+    assert!(wait_until(WHOLE_BOUND, is_logged), "{}", log_of(&dev, "node-1"));
+    assert_eq!(
+        metric(&dev, "node-1", "cairn_node_unused_bytes"),
+        ((1u64 << 40) - (512 << 20)) as f64
+    );
+
     let dev = dev.kill_all_and_start_again().unwrap();
     overwrite(&dev, 16);
     json(&dev, &["volume", "create", "next", "8M"]);

@@ -1,5 +1,9 @@
 //! `cairn setup`, `cairn doctor`, and what servers do for systemd. `.ci/hosts/steps/setup` has the real systemd.
 
+mod changes;
+mod hosts;
+mod separation;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener};
@@ -164,6 +168,47 @@ fn store_add_gives_a_metadata_host_a_mover_with_its_store() {
 }
 
 #[test]
+fn a_console_is_added_with_a_credential_of_its_own_and_a_certificate_for_its_address() {
+    if !available(&[("curl", "curl")]) {
+        return;
+    }
+    let network = Loopback::lease();
+    let mut host = Host::new(&network, 1);
+    host.setup("new --role meta").expect_success();
+    host.start("meta");
+    host.eventually("node list");
+    let url = format!("https://{}:7480/", host.ip);
+    ends(host.setup("join --console"), 0, &format!("The console is at {url}"));
+    let credential = Credential::load(host.path("etc/cairn/console.cairn")).unwrap();
+    assert_eq!(credential.name, "host1-console");
+    ends(
+        host.cairn("volume list --credential etc/cairn/console.cairn"),
+        10,
+        "has role console",
+    );
+    host.start("console");
+    let mut curl = Command::new("curl");
+    curl.args([
+        "--disable",
+        "--silent",
+        "--show-error",
+        "--noproxy",
+        "*",
+        &url,
+        "--cacert",
+    ]);
+    ends(
+        run(curl.arg(host.path("var/lib/cairn/console/tls.pem"))),
+        0,
+        "Password or code",
+    );
+    let fingerprint =
+        cairn_trust::browser_certificate::fingerprint(host.read("var/lib/cairn/console/tls.pem").as_bytes());
+    ends(host.setup("join"), 0, &fingerprint.unwrap());
+    host.eventually("doctor --prefix . --skip space");
+}
+
+#[test]
 fn a_failed_check_changes_nothing_and_names_the_cure() {
     let network = Loopback::lease();
     let mut host = Host::new(&network, 1);
@@ -285,9 +330,6 @@ fn three_hosts(network: &Loopback) -> [Host; 3] {
     first.invite(&second, "host2", "meta,node");
     first.invite(&third, "host3", "node");
     first.invite(&third, "host3-meta", "meta");
-    first.invite(&third, "gone", "meta");
-    first.cairn("access revoke gone --yes").expect_success();
-    third.leaves_all("join gone.cairn", 6, "`gone` has been revoked");
     if available(&[("faketime", "faketime")]) {
         let mut join = second.setup_command("join host2.cairn --device disk");
         ends(
@@ -321,6 +363,11 @@ fn three_hosts(network: &Loopback) -> [Host; 3] {
 fn three_hosts_are_set_up_and_only_one_may_leave_a_guest() {
     let network = Loopback::lease();
     let [mut first, mut second, third] = three_hosts(&network);
+    let fourth = Host::new(&network, 4);
+    first.invite(&fourth, "gone", "meta");
+    first.cairn("access revoke gone --yes").expect_success();
+    fourth.leaves_all("join gone.cairn", 6, "`gone` has been revoked");
+    ends(first.cairn("status --check"), 8, "root-exposed");
     first.cairn("volume create vm 8MiB").expect_success();
 
     // The credentials of the first host name only its own metadata server.

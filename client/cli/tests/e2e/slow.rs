@@ -175,6 +175,7 @@ impl Rig {
             let request = GetLoadHistoryRequest {
                 volume,
                 device: device.into(),
+                span_ms: 0,
             };
             assert!(wait_until(WHOLE_BOUND, || {
                 thread::sleep(Duration::from_millis(200));

@@ -2,10 +2,44 @@
 
 use cairn_ops::{Failure, FailureKind};
 
+use crate::limits::{ROWS_MAX, SELECTION_BYTES_MAX};
 use crate::params::Params;
 
 /// A form field, as `(key, label, example value)`. A field without a label is hidden: the link to the form sets it.
+/// `menus` decides by the key whether a field is a menu.
 pub(super) type Field = (&'static str, &'static str, &'static str);
+
+/// The harm that an action can do.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Danger {
+    None,
+    /// The action discards something that is easy to set up again. Its buttons are red.
+    Low,
+    /// The action can lose data or stop guests. Its buttons are red, and the user must type the name of its subject.
+    High,
+}
+
+/// The kind of subject whose present state a form shows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Preview {
+    None,
+    Volume,
+    Snapshot,
+    Tenant,
+    Node,
+    Device,
+    Host,
+}
+
+/// The way in which an action treats several subjects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Bulk {
+    Refused,
+    /// One command runs for each volume.
+    Separately,
+    /// One command names all volumes, and takes them at the same point in time.
+    Together,
+}
 
 pub(super) struct Action {
     pub(super) id: &'static str,
@@ -21,41 +55,59 @@ pub(super) struct Action {
     /// Console page to redirect to after the action succeeds. That page shows the object named in the form field `name`
     /// if there is one (such as a new volume), otherwise the object that the action was applied to.
     pub(super) redirect_to: &'static str,
-    /// If true, the action's form previews which volumes or guests would be affected, and the user must confirm by
-    /// typing the name of the target volume, node or device.
-    pub(super) is_dangerous: bool,
+    pub(super) danger: Danger,
+    pub(super) preview: Preview,
+    pub(super) bulk: Bulk,
 }
+
+/// The defaults of the tables of actions.
+pub(super) const PLAIN: Action = Action {
+    id: "",
+    label: "",
+    about: "",
+    call: "",
+    command: "",
+    fields: &[],
+    redirect_to: "",
+    danger: Danger::None,
+    preview: Preview::None,
+    bulk: Bulk::Refused,
+};
 
 #[rustfmt::skip]
 const ALL: &[Action] = &[
     Action {
-        id: "create", label: "Create volume", call: "CreateVolume", redirect_to: "volume", is_dangerous: false,
-        about: "Volumes are thin-provisioned: they use space only as data is written. Name a tenant's volume \
-             `TENANT/NAME`.",
-        command: "volume create {name} {size} --replicas={replicas} --profile={profile}",
+        id: "create", label: "Create volume", call: "CreateVolume", redirect_to: "volume",
+        about: "Volumes are thin-provisioned: they use space only as data is written.",
+        command: "volume create {name} {size} --tenant={tenant} --replicas={replicas} --profile={profile}",
         fields: &[
             ("name", "Name", "vm1"), ("size", "Size", "10GiB"), ("replicas", "Replicas", "3"),
-            ("profile", "Profile", ""),
+            ("profile", "Profile", ""), ("tenant", "Tenant", ""),
         ],
+        ..PLAIN
     },
     Action {
-        id: "resize", label: "Resize", call: "ResizeVolume", redirect_to: "volume", is_dangerous: false,
+        id: "resize", label: "Resize", call: "ResizeVolume", redirect_to: "volume",
         about: "A volume can be grown while it is in use. It can't be shrunk.",
         command: "volume resize {on} {size}", fields: &[("size", "New size, or +SIZE to add", "+5GiB")],
+        ..PLAIN
     },
     Action {
-        id: "snapshot", label: "Snapshot", call: "CreateSnapshots", redirect_to: "volume", is_dangerous: false,
-        about: "A snapshot preserves the volume's current contents. The guest keeps running.",
+        id: "snapshot", label: "Snapshot", call: "CreateSnapshots", redirect_to: "volume",
+        about: "A snapshot preserves the current contents, of all selected volumes at the same point in time. \
+             Guests keep running.",
         command: "snapshot create {on}@{snapshot} --expire={expire}",
         fields: &[("snapshot", "Snapshot name", "monday"), ("expire", "Expire after", "7d")],
+        bulk: Bulk::Together, ..PLAIN
     },
     Action {
-        id: "back-up", label: "Back up", call: "CreateBackups", redirect_to: "backups", is_dangerous: false,
+        id: "back-up", label: "Back up", call: "CreateBackups", redirect_to: "backups",
         about: "Uploads the changes since the last backup to the backup store. The guest keeps running.",
-        command: "backup create {on} --to={store} --no-wait", fields: &[("store", "Backup store (if several)", "")],
+        command: "backup create {on} --to={store} --no-wait", fields: &[("store", "Backup store", "")],
+        bulk: Bulk::Together, ..PLAIN
     },
     Action {
-        id: "restore-backup", label: "Restore", call: "RestoreBackup", redirect_to: "backups", is_dangerous: false,
+        id: "restore-backup", label: "Restore", call: "RestoreBackup", redirect_to: "backups",
         about: "Restores the backup to a new volume. To replace a deleted volume, take over: the new volume then gets \
              its settings, and continues its backups.",
         command: "backup restore {on} {name} --store={store} --series={series} --profile={profile} [--settings] \
@@ -66,26 +118,64 @@ const ALL: &[Action] = &[
             ("take-over", "Take over from the original volume", ""),
             ("skip-damaged", "Write zeroes in place of damaged blocks", ""),
         ],
+        ..PLAIN
     },
     Action {
-        id: "restore-in-place", label: "Overwrite", call: "RestoreBackup", redirect_to: "backups", is_dangerous: true,
+        id: "restore-in-place", label: "Overwrite", call: "RestoreBackup", redirect_to: "backups",
         about: "Replaces the contents of the volume with the backup. The volume must not be in use. Its current \
              contents are kept as a snapshot for one day.",
         command: "backup restore {on}@{backup} {on} --store={store} --series={series} --in-place --yes --no-wait",
         fields: &[("backup", "Backup", "latest"), ("store", "", "s3"), ("series", "", "")],
+        danger: Danger::High, preview: Preview::Volume, ..PLAIN
     },
     Action {
-        id: "cancel-job", label: "Cancel job", call: "CancelJob", redirect_to: "backups", is_dangerous: false,
+        id: "cancel-job", label: "Cancel job", call: "CancelJob", redirect_to: "backups",
         about: "Stops the job. A cancelled restore leaves no volume behind. A scheduled backup is retried later.",
-        command: "backup cancel {on}", fields: &[],
+        command: "backup cancel {on}",
+        danger: Danger::Low, ..PLAIN
     },
     Action {
-        id: "clone", label: "Clone", call: "CloneVolume", redirect_to: "volume", is_dangerous: false,
+        id: "clone", label: "Clone", call: "CloneVolume", redirect_to: "volume",
         about: "A clone is a copy-on-write volume based on the snapshot. It is ready to use immediately.",
         command: "volume clone {on} {name}", fields: &[("name", "Name of the new volume", "vm2")],
+        ..PLAIN
     },
     Action {
-        id: "limit", label: "Limit", call: "SetVolumeLimits", redirect_to: "volume", is_dangerous: false,
+        id: "roll-back", label: "Roll back", call: "RollBack", redirect_to: "volume",
+        about: "Replaces the contents of the volume with the snapshot. Stop the guest first. The current contents are \
+             kept as a snapshot for one day, and newer snapshots stay.",
+        command: "snapshot rollback {on} --yes --timeout=30s",
+        danger: Danger::High, preview: Preview::Snapshot, ..PLAIN
+    },
+    Action {
+        id: "delete-snapshot", label: "Delete snapshot", call: "DeleteSnapshots", redirect_to: "volume",
+        about: "Deletes the snapshot permanently: it does not go to the trash. The volume and its other snapshots \
+                stay.",
+        command: "snapshot delete {on} [--when-unused] --yes",
+        fields: &[("when-unused", "If it has clones, hide it now and delete it after the last of them", "")],
+        danger: Danger::High, preview: Preview::Snapshot, ..PLAIN
+    },
+    Action {
+        id: "replicas", label: "Set replicas", call: "UpdateVolume", redirect_to: "volume",
+        about: "Guests keep running while replicas are added or removed. The write quorum changes with the number. \
+             With fewer replicas, fewer failures lose the data.",
+        command: "volume set {on} --replicas {replicas}", fields: &[("replicas", "Replicas", "3")],
+        danger: Danger::High, preview: Preview::Volume, bulk: Bulk::Separately,
+    },
+    Action {
+        id: "profile", label: "Set profile", call: "UpdateVolume", redirect_to: "volume",
+        about: "Replicas are added, removed and moved in the background until they match the profile.",
+        command: "volume set {on} --profile {profile}", fields: &[("profile", "Profile", "fast")],
+        danger: Danger::High, preview: Preview::Volume, bulk: Bulk::Separately,
+    },
+    Action {
+        id: "label", label: "Set label", call: "UpdateVolume", redirect_to: "volume",
+        about: "Adds a label, or replaces its value. Schedules can select volumes by label.",
+        command: "volume set {on} --label {label}", fields: &[("label", "Label, as KEY=VALUE", "tier=gold")],
+        bulk: Bulk::Separately, ..PLAIN
+    },
+    Action {
+        id: "limit", label: "Limit", call: "SetVolumeLimits", redirect_to: "volume",
         about: "An empty field keeps its current value, and 0 clears it. Changes apply to a running guest within \
              seconds.",
         command: "volume limit {on} --iops={iops} --mib={mib} --floor-iops={floor} --weight={weight}",
@@ -93,97 +183,113 @@ const ALL: &[Action] = &[
             ("iops", "Maximum IOPS", "3000"), ("mib", "Maximum MiB/s", "250"), ("floor", "Reserved IOPS", "500"),
             ("weight", "Weight", "100"),
         ],
+        bulk: Bulk::Separately, ..PLAIN
     },
     Action {
-        id: "tcp-takeover", label: "TCP takeover", call: "UpdateVolume", redirect_to: "volume", is_dangerous: false,
+        id: "tcp-takeover", label: "TCP takeover", call: "UpdateVolume", redirect_to: "volume",
         about: "If allowed, a guest that connects over TCP takes the volume from a running guest, which then gets I/O \
              errors. Allow it only during a live migration over TCP.",
-        command: "volume set {on} --tcp-takeover={allow}", fields: &[("allow", "Allow (true or false)", "false")],
+        command: "volume set {on} --tcp-takeover={allow}", fields: &[("allow", "Allow a takeover", "false")],
+        danger: Danger::Low, ..PLAIN
     },
     Action {
-        id: "evict", label: "Evict", call: "EvictVolume", redirect_to: "volume", is_dangerous: true,
+        id: "evict", label: "Evict", call: "EvictVolume", redirect_to: "volume",
         about: "The current guest permanently loses access to the volume and gets I/O errors. Another guest can use \
              the volume immediately.",
-        command: "volume evict {on} --yes", fields: &[],
+        command: "volume evict {on} --yes",
+        danger: Danger::High, preview: Preview::Volume, ..PLAIN
     },
     Action {
-        id: "delete", label: "Delete", call: "TrashVolume", redirect_to: "volumes", is_dangerous: true,
+        id: "delete", label: "Delete", call: "TrashVolume", redirect_to: "volumes",
         about: "The volume and its snapshots are moved to the trash.",
-        command: "volume delete {on} --yes", fields: &[],
+        command: "volume delete {on} --yes",
+        danger: Danger::High, preview: Preview::Volume, bulk: Bulk::Separately, ..PLAIN
     },
     Action {
-        id: "restore", label: "Restore", call: "RestoreVolume", redirect_to: "volumes", is_dangerous: false,
+        id: "restore", label: "Restore", call: "RestoreVolume", redirect_to: "volumes",
         about: "Restores the volume with this id from the trash, together with its snapshots.",
         command: "trash restore --id={on} --name={name}", fields: &[("name", "New name", "")],
+        ..PLAIN
     },
     Action {
         id: "maintain", label: "Start maintenance", call: "SetMaintenance", redirect_to: "node",
-        is_dangerous: true,
         about: "During maintenance, the node can be offline without triggering a rebuild or an alert.",
         command: "node maintenance {on} {time}", fields: &[("time", "Maximum duration", "2h")],
+        danger: Danger::High, preview: Preview::Node, ..PLAIN
     },
     Action {
-        id: "end-maintenance", label: "End maintenance", call: "SetMaintenance", redirect_to: "node", is_dangerous: false,
+        id: "end-maintenance", label: "End maintenance", call: "SetMaintenance", redirect_to: "node",
         about: "If the node is still down, it is reported as a problem again.",
-        command: "node maintenance {on} --end", fields: &[],
+        command: "node maintenance {on} --end",
+        ..PLAIN
     },
     Action {
-        id: "drain-node", label: "Drain", call: "DrainNode", redirect_to: "node", is_dangerous: true,
+        id: "drain-node", label: "Drain", call: "DrainNode", redirect_to: "node",
         about: "Moves all replicas to other nodes while this node keeps serving I/O. No new replicas are placed on it.",
-        command: "node drain {on} --yes", fields: &[],
+        command: "node drain {on} --yes",
+        danger: Danger::High, preview: Preview::Node, ..PLAIN
     },
     Action {
-        id: "undrain-node", label: "Undrain", call: "DrainNode", redirect_to: "node", is_dangerous: false,
+        id: "undrain-node", label: "Undrain", call: "DrainNode", redirect_to: "node",
         about: "Replicas can be placed on the node again.",
-        command: "node undrain {on}", fields: &[],
+        command: "node undrain {on}",
+        ..PLAIN
     },
     Action {
-        id: "scrub", label: "Scrub", call: "ScrubDevices", redirect_to: "node", is_dangerous: false,
+        id: "scrub", label: "Scrub", call: "ScrubDevices", redirect_to: "node",
         about: "The node reads all data on its devices and verifies the checksums.",
-        command: "node scrub {on}", fields: &[],
+        command: "node scrub {on}",
+        ..PLAIN
     },
     Action {
-        id: "drain-device", label: "Drain", call: "DrainDevice", redirect_to: "device", is_dangerous: true,
+        id: "drain-device", label: "Drain", call: "DrainDevice", redirect_to: "device",
         about: "Moves all replicas to other devices. No new replicas are placed on this device.",
-        command: "device drain {on} --yes", fields: &[],
+        command: "device drain {on} --yes",
+        danger: Danger::High, preview: Preview::Device, ..PLAIN
     },
     Action {
-        id: "undrain-device", label: "Undrain", call: "DrainDevice", redirect_to: "device", is_dangerous: false,
+        id: "undrain-device", label: "Undrain", call: "DrainDevice", redirect_to: "device",
         about: "Replicas can be placed on the device again.",
-        command: "device undrain {on}", fields: &[],
+        command: "device undrain {on}",
+        ..PLAIN
     },
     Action {
-        id: "mute", label: "Mute", call: "MuteProblem", redirect_to: "problems", is_dangerous: false,
+        id: "mute", label: "Mute", call: "MuteProblem", redirect_to: "problems",
         about: "A muted problem raises no alert. The mute ends early if the problem gets worse.",
         command: "health mute {on} {time} --why {why}",
         fields: &[("time", "Duration", "4h"), ("why", "Reason", "replacement disk ordered")],
+        ..PLAIN
     },
     Action {
         id: "acknowledge", label: "Acknowledge errors", call: "AcknowledgeGuestErrors", redirect_to: "volume",
-        is_dangerous: false,
         about: "Clears the I/O errors that the volume's guests have received. A new error raises the problem again.",
-        command: "health ack {on}", fields: &[],
+        command: "health ack {on}",
+        ..PLAIN
     },
     Action {
-        id: "unmute", label: "Unmute", call: "UnmuteProblem", redirect_to: "problems", is_dangerous: false,
+        id: "unmute", label: "Unmute", call: "UnmuteProblem", redirect_to: "problems",
         about: "The problem raises alerts again.",
-        command: "health unmute {on}", fields: &[],
+        command: "health unmute {on}",
+        ..PLAIN
     },
     Action {
-        id: "test-receiver", label: "Test", call: "TestReceiver", redirect_to: "notifications", is_dangerous: false,
+        id: "test-receiver", label: "Test", call: "TestReceiver", redirect_to: "notifications",
         about: "The metadata leader sends a test notification to the receiver, and shows the result.",
-        command: "notify test {on}", fields: &[],
+        command: "notify test {on}",
+        ..PLAIN
     },
     Action {
         id: "remove-receiver", label: "Remove", call: "RemoveReceiver", redirect_to: "notifications",
-        is_dangerous: false,
         about: "The receiver gets no more notifications. Those that are pending are discarded.",
-        command: "notify remove {on}", fields: &[],
+        command: "notify remove {on}",
+        danger: Danger::Low, ..PLAIN
     },
 ];
 
 fn all() -> impl Iterator<Item = &'static Action> {
-    ALL.iter().chain(super::schedule::ACTIONS)
+    ALL.iter()
+        .chain(super::schedule::ACTIONS)
+        .chain(super::cluster::ACTIONS)
 }
 
 impl Action {
@@ -207,48 +313,153 @@ impl Action {
         fields.filter(|it| self.is_flag(it.0) || self.command.contains(&format!("{{{}}}", it.0)))
     }
 
-    /// Expands the command template into arguments for `cairn`, looking up each placeholder with `value`. A value is
-    /// never split into several arguments.
-    pub(super) fn expand(&self, value: impl Fn(&str) -> String) -> Vec<String> {
-        let word = |pattern: &str| {
+    /// Returns the subjects that `form` names, without duplicates. Empty for an action that has no subject.
+    pub(super) fn subjects<'a>(&self, form: &'a Params) -> Result<Vec<&'a str>, Failure> {
+        if !self.command.contains("{on}") {
+            return Ok(Vec::new());
+        }
+        let mut subjects = Vec::from_iter(form.all("on"));
+        subjects.sort_unstable();
+        subjects.dedup();
+        let bytes: usize = subjects.iter().map(|it| it.len()).sum();
+        match subjects.len() {
+            0 => Err(Failure::usage("nothing is selected").hint("Go back, and select at least one item.")),
+            2.. if self.bulk == Bulk::Refused => Err(Failure::usage("this action applies to one item at a time")),
+            count if count > ROWS_MAX || bytes > SELECTION_BYTES_MAX => {
+                Err(Failure::usage("the selection is too large").hint("Go back, and select fewer volumes."))
+            }
+            _ => Ok(subjects),
+        }
+    }
+
+    /// Splits `subjects` into the groups for which one command runs.
+    pub(super) fn batches<'a, 'b>(&self, subjects: &'a [&'b str]) -> Vec<&'a [&'b str]> {
+        match self.bulk {
+            Bulk::Separately => subjects.chunks(1).collect(),
+            Bulk::Refused | Bulk::Together => vec![subjects],
+        }
+    }
+
+    /// Expands the command template into arguments for `cairn`, looking up each field with `value`. An argument with
+    /// `{on}` is repeated for each of `subjects`. A value is never split into several arguments.
+    pub(super) fn expand(&self, subjects: &[&str], value: impl Fn(&str) -> String) -> Vec<String> {
+        let argument = |pattern: &str, subject: &str| {
             if let Some(key) = pattern.strip_prefix("[--").and_then(|rest| rest.strip_suffix(']')) {
                 return (!value(key).is_empty()).then(|| format!("--{key}"));
             }
             let parts = pattern.split(['{', '}']).enumerate();
-            let word =
-                String::from_iter(parts.map(|(at, part)| if at % 2 == 1 { value(part) } else { part.to_string() }));
-            let is_empty_option = pattern.starts_with("--") && pattern.starts_with(&format!("{word}{{"));
-            (!is_empty_option).then_some(word)
+            let argument = String::from_iter(parts.map(|(index, part)| match (index % 2, part) {
+                (0, _) => part.to_string(),
+                (_, "on") => subject.to_string(),
+                _ => value(part),
+            }));
+            let is_empty_option = pattern.starts_with("--") && pattern.starts_with(&format!("{argument}{{"));
+            (!is_empty_option).then_some(argument)
         };
-        self.command.split(' ').filter_map(word).collect()
+        let mut arguments = Vec::new();
+        for pattern in self.command.split(' ') {
+            let subjects = if pattern.contains("{on}") { subjects } else { &[""][..] };
+            arguments.extend(subjects.iter().filter_map(|subject| argument(pattern, subject)));
+        }
+        arguments
     }
 
-    /// Validates the submitted `form` and returns the arguments for `cairn`.
-    pub(super) fn arguments(&self, form: &Params) -> Result<Vec<String>, Failure> {
+    /// Checks the values and the confirmation in the submitted `form`.
+    pub(super) fn validate(&self, subjects: &[&str], form: &Params) -> Result<(), Failure> {
         // Prevent option injection: 1. A user names a volume `--credential=FILE`. 2. The command parses that name as an
         // option.
-        let mut values = self.fields.iter().map(|it| it.0).chain(["on"]).map(|key| form.get(key));
+        let mut values = self
+            .fields
+            .iter()
+            .map(|it| form.get(it.0))
+            .chain(subjects.iter().copied());
         if let Some(value) = values.find(|value| value.starts_with('-')) {
             return Err(Failure::usage(format!("`{value}` must not begin with a dash")));
         }
-        if self.is_dangerous && form.get("confirm") != form.get("on") {
+        let expected = selection_name(subjects);
+        if self.danger == Danger::High && form.get("confirm") != expected {
             return Err(Failure::new(FailureKind::Refused, "not confirmed: nothing was changed")
-                .hint(format!("Type `{}` to confirm.", form.get("on"))));
+                .hint(format!("Type `{expected}` to confirm.")));
         }
-        Ok(self.expand(|key| form.get(key).to_string()))
+        Ok(())
+    }
+}
+
+/// Returns the name of `subjects` in the title of a form. The user types it to confirm a dangerous action.
+pub(super) fn selection_name(subjects: &[&str]) -> String {
+    match subjects {
+        [] | [_] => subjects.concat(),
+        _ => format!("{} volumes", subjects.len()),
     }
 }
 
 /// Returns, for each console action, the admin API call that it needs and example `cairn` arguments. A test of the
 /// `cairn` binary checks that these arguments parse.
 pub fn examples() -> Vec<(&'static str, Vec<String>)> {
-    let example = |action: &Action, key: &str| match (action.fields.iter().find(|it| it.0 == key), action.id) {
-        (Some(field), _) => field.2,
-        (None, "clone" | "restore-backup") => "vm1@monday",
-        (None, "mute" | "unmute") => "node-down:host-1",
-        (None, _) => "12345678",
+    let example = |action: &Action| {
+        let subjects: &[&str] = match action.id {
+            _ if action.bulk == Bulk::Together => &["vm1", "vm2"],
+            "clone" | "restore-backup" | "roll-back" | "delete-snapshot" => &["vm1@monday"],
+            "mute" | "unmute" => &["node-down:host-1"],
+            "setting" => &["rebuild-after"],
+            _ => &["12345678"],
+        };
+        let field = |key: &str| action.fields.iter().find(|it| it.0 == key).map(|it| it.2.to_string());
+        (
+            action.call,
+            action.expand(subjects, |key| field(key).unwrap_or_default()),
+        )
     };
-    all()
-        .map(|it| (it.call, it.expand(|key| example(it, key).to_string())))
-        .collect()
+    all().map(example).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn commands(form: &str) -> Result<Vec<String>, String> {
+        let form = Params::parse(form.as_bytes());
+        let action = Action::find(form.get("what")).unwrap();
+        let subjects = action.subjects(&form).map_err(|it| it.message)?;
+        action.validate(&subjects, &form).map_err(|it| it.message)?;
+        let line = |batch| action.expand(batch, |key| form.get(key).to_string()).join(" ");
+        Ok(action.batches(&subjects).into_iter().map(line).collect())
+    }
+
+    #[test]
+    fn several_volumes_share_a_snapshot_command_but_not_a_deletion() {
+        assert_eq!(
+            commands("what=snapshot&on=b&on=a&on=b&snapshot=s").unwrap(),
+            ["snapshot create a@s b@s"]
+        );
+        assert_eq!(
+            commands("what=delete&on=a&on=b&confirm=2+volumes").unwrap(),
+            ["volume delete a --yes", "volume delete b --yes"]
+        );
+    }
+
+    #[test]
+    fn a_bad_selection_runs_no_command() {
+        let crowd = String::from_iter((0..=ROWS_MAX).map(|index| format!("&on=vm{index}")));
+        for (form, message) in [
+            ("what=delete&on=a&on=b&confirm=a", "not confirmed"),
+            ("what=delete&on=&confirm=", "nothing is selected"),
+            ("what=limit&on=a&on=--none", "must not begin with a dash"),
+            ("what=evict&on=a&on=b&confirm=2+volumes", "one item at a time"),
+            (&format!("what=limit{crowd}"), "too large"),
+        ] {
+            assert!(commands(form).unwrap_err().contains(message), "{form}");
+        }
+    }
+
+    #[test]
+    fn an_action_that_skips_the_prompt_of_its_command_has_its_own() {
+        for action in all().filter(|it| it.command.contains("--yes")) {
+            assert!(
+                action.danger == Danger::High && action.preview != Preview::None,
+                "{}",
+                action.id
+            );
+        }
+    }
 }

@@ -6,7 +6,7 @@ use cairn_api::names::METADATA;
 use cairn_api::schedules::duration;
 use maud::{Markup, html};
 
-use super::catalog::{Action, Field};
+use super::catalog::{Action, Danger, Field, PLAIN};
 use super::form::button_with;
 use crate::cache::PageContext;
 
@@ -22,14 +22,14 @@ macro_rules! options {
 /// The fields of both forms. Each shows those that its command has.
 const FIELDS: &[Field] = &[
     ("schedule", "Name", "nightly"),
-    ("store", "Backup store (empty: snapshots)", ""),
+    ("store", "Backup store", ""),
     ("label", "Volumes with this label", "tier=gold"),
     ("volume", "Or one volume, or _metadata", ""),
     ("all", "Or all volumes", ""),
     ("every", "Interval", "1d"),
     ("at", "Time of day", "02:00"),
     ("time-zone", "Time zone", "UTC"),
-    ("weekday", "Day of the week (mon to sun)", ""),
+    ("weekday", "Day of the week", ""),
     ("window", "Start within (such as 4h)", ""),
     ("keep", "Keep the newest", "30"),
     ("keep-within", "Keep all of the last (such as 7d)", ""),
@@ -51,28 +51,33 @@ const ABOUT_REMOVE: &str = "The schedule stops. The snapshots or backups that it
 pub(super) const ACTIONS: &[Action] = &[
     Action {
         id: "set-schedule", label: "Set schedule", call: "ChangeSchedules", redirect_to: "schedules",
-        is_dangerous: false, about: ABOUT_SET, fields: FIELDS,
+        about: ABOUT_SET, fields: FIELDS,
         command: concat!("schedule set {schedule} --label={label} --volume={volume} [--all] ", options!()),
+        ..PLAIN
     },
     Action {
         id: "set-volume-schedule", label: "Set schedule", call: "UpdateVolume", redirect_to: "schedules",
-        is_dangerous: false, about: ABOUT_SET, fields: FIELDS,
+        about: ABOUT_SET, fields: FIELDS,
         command: concat!("schedule set {schedule} --volume={on} ", options!()),
+        ..PLAIN
     },
     Action {
         id: "remove-schedule", label: "Remove schedule", call: "ChangeSchedules", redirect_to: "schedules",
-        is_dangerous: false, about: ABOUT_REMOVE, fields: &[("volume", "", "")],
+        about: ABOUT_REMOVE, fields: &[("volume", "", "")],
         command: "schedule remove {on} --volume={volume}",
+        danger: Danger::Low, ..PLAIN
     },
     Action {
         id: "remove-volume-schedule", label: "Remove schedule", call: "UpdateVolume", redirect_to: "schedules",
-        is_dangerous: false, about: ABOUT_REMOVE, fields: &[("volume", "", "vm1")],
+        about: ABOUT_REMOVE, fields: &[("volume", "", "vm1")],
         command: "schedule remove {on} --volume={volume}",
+        danger: Danger::Low, ..PLAIN
     },
     Action {
         id: "cancel-expiry", label: "Keep backups", call: "ChangeSchedules", redirect_to: "schedules",
-        is_dangerous: false, about: "The backups of this deleted volume stay until you delete them.", fields: &[],
+        about: "The backups of this deleted volume stay until you delete them.",
         command: "schedule cancel-expiry {on}",
+        ..PLAIN
     },
 ];
 

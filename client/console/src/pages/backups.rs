@@ -137,7 +137,7 @@ fn series_cells(it: &Series) -> Markup {
         td { (it.store) }
         td { @if let Some(ms) = it.taken_unix_ms { (time(ms)) } @else { (text::DASH) } }
         td.long {
-            @if let Some(failure) = &it.failure { (badge("bad", &failure.code)) " " (prose(&failure.message)) }
+            @if let Some(failure) = &it.failure { (badge("bad", &failure.code)) (cause(&failure.message)) }
             @else if it.current { (badge("good", "up to date")) }
             @else if it.backup.is_some() { (badge("calm", "volume used since this backup")) }
             @else if it.id.is_some() { (badge("warn", "no backup since a take-over or deletion")) }
@@ -172,7 +172,7 @@ fn job(visit: &PageContext<'_>, it: &Job) -> Markup {
         td { (time(it.created_unix_ms)) }
         td { (badge(tone, it.state().as_str())) }
         td.long {
-            @if let Some(failure) = &it.failure { (prose(&failure.message)) }
+            @if let Some(failure) = &it.failure { (cause(&failure.message)) }
             @else if let Some(result) = &it.result { (bytes(result.store_bytes)) " " (prose(result.note())) }
             @else if let Some(now) = &it.progress {
                 (bar("", text::percent(now.done_bytes, now.total_bytes)))

@@ -38,7 +38,7 @@ pub(crate) fn find_device<'a>(all: &'a ListNodesResponse, start: &str) -> Result
         .ok_or_else(|| not_found("device", start))
 }
 
-fn is_present(device: &Device) -> bool {
+pub(super) fn is_present(device: &Device) -> bool {
     !matches!(device.state(), State::Replaced | State::Removed)
 }
 
@@ -180,6 +180,9 @@ pub(super) async fn node(visit: &PageContext<'_>) -> Result<Page, Failure> {
         @if let Some(ms) = node.heard_ms_ago { (fact("Last heartbeat", text::span(ms) + " ago")) }
         @if let Some(at) = node.maintenance_until_unix_ms { (fact("Maintenance ends", time(at))) }
         @if let Some(it) = node.devices.first() { (fact("Address", it.addresses.join(", "))) }
+        @if visit.is_allowed("GetHost") {
+            (fact("Host", html! { a href=(link("host", &[("name", name)])) { (location(node)[2]) } }))
+        }
         (fact("Version", &node.version))
         (fact("Credential", &node.principal))
         (fact("Labels", html! { @for (key, value) in &node.labels { span.tag { (key) "=" (value) } } }))
@@ -203,10 +206,16 @@ pub(super) async fn device(visit: &PageContext<'_>) -> Result<Page, Failure> {
         (state(device.state())) " " @if device.draining { (badge("calm", "draining")) " " }
         (named("node", &device.node)) " " span.mono { (device.path()) }
     };
+    let tools = html! { @if is_present(device) {
+        (button(visit, "locate-device", &short))
+        (button(visit, "set-device", &short))
+        (button(visit, if device.draining { "undrain-device" } else { "drain-device" }, &short))
+        @if device.groups == 0 { (button(visit, "remove-device", &short)) }
+    } };
     let body = html! {
-        (heading(&title, about, button(visit, if device.draining { "undrain-device" } else { "drain-device" }, &short)))
+        (heading(&title, about, tools))
         (problems::about(visit, &[&device.uuid]))
-        (charts(&history))
+        (charts(&visit.params, &history))
         div.columns {
             (card("Load by volume", "", loads.map_or_else(|why| failure(&why), |it| users(it.get(&device.uuid)))))
             (card("Details", "", details(device)))
@@ -234,6 +243,10 @@ fn users(load: Option<&DeviceLoad>) -> Markup {
 }
 
 fn details(device: &Device) -> Markup {
+    let replacement = format!(
+        "To replace the disk, run `cairn device replace {:.8} PATH` on its host.",
+        device.uuid
+    );
     html! { dl {
         (fact("Error", prose(device.error())))
         (fact("Used", format!("{} of {}", bytes(device.used_bytes), bytes(device.capacity_bytes))))
@@ -257,5 +270,5 @@ fn details(device: &Device) -> Markup {
             (fact("Damaged blocks", it.damaged_blocks))
         }
         (fact("UUID", html! { span.mono { (device.uuid) } }))
-    } }
+    } p.note { (prose(&replacement)) } }
 }

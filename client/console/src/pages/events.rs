@@ -9,6 +9,7 @@ use crate::cache::{PageContext, QueryResult};
 use crate::layout::Page;
 use crate::limits::{LISTED_MAX, ROWS_MAX};
 use crate::params::link;
+use crate::text;
 use crate::widgets::*;
 
 pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
@@ -32,7 +33,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         td { (time(it.unix_ms)) }
         td { (severity(it)) }
         td { a.tag href=(link("events", &[("q", &it.kind)])) { (it.kind) } }
-        td.long { (prose(&it.message)) @if let Some(cause) = &it.cause { p.dim { (prose(cause)) } } }
+        td.long { (prose(&it.message)) @if let Some(why) = &it.cause { div.dim { (cause(why)) } } }
         td.dim title=[&it.from] { (it.by()) }
     } } };
     let about = html! { "Newest first" @if !volume.is_empty() { ", for volume " (named("volume", volume)) } "." };
@@ -65,7 +66,7 @@ pub(super) fn recent(events: &QueryResult<ListEventsResponse>, volume: &str) -> 
             html! {
                 ul.feed {
                     @for it in response.events.iter().rev() {
-                        li { p { (prose(&gist(&it.message))) } (time(it.unix_ms)) }
+                        li { p { (prose(text::headline(&gist(&it.message)))) } (time(it.unix_ms)) }
                     }
                 }
             }

@@ -33,19 +33,13 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Exports", "Exports", body))
 }
 
-/// Returns the description of a guest (a VM that uses a volume) without the suffix ` at cairn …`, which names the
-/// export process that serves it.
-fn guest(it: &ExportGuest) -> &str {
-    it.guest().split(" at cairn ").next().unwrap_or_default()
-}
-
 fn row(export: &Export) -> Markup {
     html! { tr {
         td { b { (export.name) } }
         td { (state(export.state())) }
         td.long {
             @for it in export.guests.iter().take(GLANCE_MAX) {
-                p { (named("volume", &it.volume)) " " span.dim { (guest(it)) } }
+                p { (named("volume", &it.volume)) " " span.dim { (text::vm_name(it.guest())) } }
             }
             (rest(export.volume_count as usize, GLANCE_MAX))
         }

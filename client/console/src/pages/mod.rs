@@ -5,11 +5,13 @@ mod backups;
 mod devices;
 mod events;
 mod exports;
+mod hosts;
 mod overview;
 mod problems;
 mod receivers;
 mod repairs;
 mod schedules;
+mod settings;
 mod stored;
 mod tenants;
 mod volume;
@@ -18,6 +20,8 @@ mod volumes;
 use cairn_api::client::Boxed;
 use cairn_ops::{Failure, FailureKind};
 pub(crate) use devices::{find_device, find_node};
+pub(crate) use settings::{setting_choices, setting_help};
+pub(crate) use tenants::tenant_facts;
 
 use crate::cache::PageContext;
 use crate::layout::Page;
@@ -35,6 +39,9 @@ pub(crate) async fn get(name: &str, visit: &PageContext<'_>) -> Page {
         "store" => Box::pin(stored::store(visit)),
         "series" => Box::pin(stored::series(visit)),
         "schedules" => Box::pin(schedules::page(visit)),
+        "hosts" => Box::pin(hosts::list(visit)),
+        "host" => Box::pin(hosts::one(visit)),
+        "settings" => Box::pin(settings::page(visit)),
         "devices" => Box::pin(devices::grid(visit)),
         "node" => Box::pin(devices::node(visit)),
         "device" => Box::pin(devices::device(visit)),
@@ -48,6 +55,6 @@ pub(crate) async fn get(name: &str, visit: &PageContext<'_>) -> Page {
     page.await.unwrap_or_else(Page::failed)
 }
 
-fn not_found(kind: &str, name: &str) -> Failure {
+pub(crate) fn not_found(kind: &str, name: &str) -> Failure {
     Failure::new(FailureKind::NotFound, format!("{kind} `{name}` not found"))
 }

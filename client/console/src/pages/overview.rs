@@ -57,7 +57,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
             (problems::slow_volumes(&slow, GLANCE_MAX / 2))
         }
         (figures(visit, &status, exports.as_deref().ok()))
-        (charts(&history))
+        (charts(&visit.params, &history))
         div.stack { (repairs::in_progress(&status, balance.as_deref().ok())) }
         div.columns {
             (card(
@@ -114,7 +114,10 @@ fn verdict(status: &ClusterStatus, volumes: Option<&[Row]>, slow: u64) -> (&'sta
         _ if status.volumes == 0 => return ("good", "The cluster is ready for its first volume.".to_string()),
         _ => ("good", "All volumes are healthy.".to_string()),
     };
-    let is_quiet = tone == "good" && status.maintenance.is_empty() && status.notices.iter().all(|it| it.mute.is_none());
+    let is_quiet = tone == "good"
+        && status.maintenance.is_empty()
+        && status.hosts_in_maintenance.is_empty()
+        && status.notices.iter().all(|it| it.mute.is_none());
     let fragile = volumes
         .filter(|_| is_quiet)
         .map(|all| all.iter().filter(|it| !it.survives_a_host).count());
@@ -254,7 +257,7 @@ mod tests {
                     .ends_with("1 volume may become unavailable if a host fails.")
             );
         }
-        let flaws: [fn(&mut ClusterStatus); 6] = [
+        let flaws: [fn(&mut ClusterStatus); 7] = [
             |it| {
                 it.notices.push(Problem {
                     code: "tenant-full".into(),
@@ -264,6 +267,7 @@ mod tests {
             |it| it.members.truncate(2),
             |it| it.groups_degraded = 1,
             |it| it.maintenance.push(Maintenance::default()),
+            |it| it.hosts_in_maintenance.push(HostMaintenance::default()),
             |it| it.problems.push(Problem::default()),
             |it| {
                 it.notices.push(Problem {

@@ -22,9 +22,8 @@ fn severity(problem: &Problem) -> Markup {
     }
 }
 
-fn describe(problem: &Problem) -> Markup {
+fn mute_note(problem: &Problem) -> Markup {
     html! {
-        p { (prose(&problem.message)) }
         @if let Some(mute) = &problem.mute {
             p.dim { "Muted by " (mute.by) ": " (mute.why) ". The mute expires " (time(mute.until_unix_ms)) "." }
         }
@@ -35,7 +34,11 @@ pub(super) fn list(problems: &[Problem], most: usize) -> Markup {
     html! {
         ul.findings { @for it in problems.iter().take(most) { li {
             (severity(it))
-            div { b { (it.code) } @if let Some(since) = it.since_unix_ms { (time(since)) } (describe(it)) }
+            div {
+                b { (it.code) } @if let Some(since) = it.since_unix_ms { (time(since)) }
+                (cause(&it.message))
+                (mute_note(it))
+            }
             a.button href=(link("problem", &[("code", &it.code), ("subject", &it.subject)])) { "What to do" }
         } } }
         (rest(problems.len(), most))
@@ -56,20 +59,20 @@ pub(super) fn is_hindered(volume: &SlowVolume) -> bool {
 }
 
 pub(super) fn slow_volume(volume: &SlowVolume) -> Markup {
+    let details = html! {
+        @for (index, it) in volume.causes.iter().take(GLANCE_MAX).enumerate() { p {
+            @if index > 0 { (prose(&it.message)) " " }
+            @if let Some(name) = &it.neighbour { a href=(link("volume", &[("name", name)])) { "Open " (name) } }
+            @else if let Some(uuid) = &it.device { a href=(link("device", &[("name", uuid)])) { "Open device" } }
+        } }
+        p { (prose(&volume.message)) }
+    };
     html! { li {
         @if is_hindered(volume) { (badge("warn", "slow")) } @else { (badge("calm", "limited")) }
         div {
             @if let Some(load) = &volume.load { (named("volume", &load.volume)) }
-            p.dim { (prose(&volume.message)) }
-            @for cause in volume.causes.iter().take(GLANCE_MAX) { p {
-                (prose(&cause.message))
-                @if let Some(name) = &cause.neighbour {
-                    " " a href=(link("volume", &[("name", name)])) { "Open " (name) }
-                }
-                @else if let Some(uuid) = &cause.device {
-                    " " a href=(link("device", &[("name", uuid)])) { "Open device" }
-                }
-            } }
+            @if let Some(first) = volume.causes.first() { (cause_with(&first.message, details)) }
+            @else { (cause(&volume.message)) }
         }
     } }
 }
@@ -133,6 +136,9 @@ pub(super) async fn one(visit: &PageContext<'_>) -> Result<Page, Failure> {
             @if code == cairn_api::ProblemCode::GuestErrors.as_str() && !subject.is_empty() {
                 (button(visit, "acknowledge", subject))
             }
+            @if code == cairn_api::ProblemCode::FewReplicas.as_str() && !subject.is_empty() {
+                (button(visit, "replicas", subject))
+            }
             @if let Some(mute) = &problem.mute { (button(visit, "unmute", &selector(&mute.subject))) }
             @else { (button(visit, "mute", &selector(subject))) }
         }
@@ -141,8 +147,9 @@ pub(super) async fn one(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let body = html! {
         (heading(code, about, tools))
         div.stack {
-            @if let Some(it) = problem { ul.card.findings { li { (severity(it)) div { (describe(it)) } } } }
-            @else if visit.outage.is_none() { p.banner.good { "This problem is not currently reported." } }
+            @if let Some(it) = problem {
+                ul.card.findings { li { (severity(it)) div { p { (prose(&it.message)) } (mute_note(it)) } } }
+            } @else if visit.outage.is_none() { p.banner.good { "This problem is not currently reported." } }
         }
         (card("Runbook", html! { a href={ "guide#" (code) } { "All sections" } }, section))
         (repairs::reasons(&heal))

@@ -37,7 +37,7 @@ fn row(visit: &PageContext<'_>, receiver: &Receiver) -> Markup {
         }
         td.num { (receiver.pending) }
         td.long {
-            @if let Some(failure) = &receiver.failure { (badge("bad", "failing")) " " (failure) }
+            @if let Some(failure) = &receiver.failure { (badge("bad", "failing")) (cause(failure)) }
             @else { (text::DASH) }
         }
         td { (button(visit, "test-receiver", &receiver.name)) " " (button(visit, "remove-receiver", &receiver.name)) }

@@ -72,8 +72,16 @@ fn of_move(it: &ReplicaMove) -> Markup {
 }
 
 pub(super) fn in_progress(status: &ClusterStatus, balance: Option<&Balance>) -> Markup {
+    let is_with_host = |node: &String| status.hosts_in_maintenance.iter().any(|it| it.nodes.contains(node));
     let rows = html! {
-        @for it in status.maintenance.iter().take(GLANCE_MAX) {
+        @for it in status.hosts_in_maintenance.iter().take(GLANCE_MAX) {
+            @let end = format!("ends {}", text::relative(it.until_unix_ms));
+            (row(named("host", &it.host), "host in maintenance", None, Some(end)))
+        }
+        @for host in status.hosts_in_removal.iter().take(GLANCE_MAX) {
+            (row(named("host", host), "host being removed", None, None))
+        }
+        @for it in status.maintenance.iter().filter(|it| !is_with_host(&it.node)).take(GLANCE_MAX) {
             (row(
                 named("node", &it.node),
                 "in maintenance",
@@ -116,7 +124,7 @@ pub(super) fn reasons(heal: &QueryResult<ExplainHealResponse>) -> Markup {
         div {
             (named("volume", &it.volume)) " on " (named("node", &it.node)) " " (device_link(&it.device))
             @if *more > 0 { span.dim { " and " (count(*more, "more replica")) } }
-            p { (prose(&it.message)) ". " @if let Some(advice) = &it.advice { (prose(advice)) "." } }
+            (cause_with(&it.message, html! { @if let Some(advice) = &it.advice { p { (prose(advice)) "." } } }))
         }
     } } } };
     html! { @if !alike.is_empty() { (card("Replicas waiting for repair", prose("`cairn explain heal`"), body)) } }

@@ -4,6 +4,7 @@ use cairn_api::admin::*;
 use cairn_ops::Failure;
 use maud::{Markup, html};
 
+use crate::actions::button;
 use crate::cache::PageContext;
 use crate::layout::Page;
 use crate::limits::ROWS_MAX;
@@ -28,20 +29,18 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         "Snapshots",
         "Backups",
         "Default limits",
+        "",
     ];
-    let none = "No tenants found. Create one with `cairn tenant create NAME`.";
+    let none = "No tenants found.";
+    let tools = html! { (search(&visit.params, "Search tenants", &[])) (button(visit, "create-tenant", "")) };
     let body = html! {
-        (heading(
-            "Tenants",
-            "Usage and quotas per tenant. Sizes are before replication.",
-            search(&visit.params, "Search tenants", &[]),
-        ))
-        section.card { (table(&headings, none, html! { @for it in shown { (row(it)) } })) (pager) }
+        (heading("Tenants", "Usage and quotas per tenant. Sizes are before replication.", tools))
+        section.card { (table(&headings, none, html! { @for it in shown { (row(visit, it)) } })) (pager) }
     };
     Ok(Page::new("Tenants", "Tenants", body))
 }
 
-fn row(tenant: &Tenant) -> Markup {
+fn row(visit: &PageContext<'_>, tenant: &Tenant) -> Markup {
     let quotas = tenant.quotas.unwrap_or_default();
     html! { tr {
         td {
@@ -54,6 +53,24 @@ fn row(tenant: &Tenant) -> Markup {
         (quota(Some(tenant.snapshots), quotas.snapshots, number))
         (quota(Some(tenant.backup_bytes), quotas.backup_bytes, bytes))
         td.dim { (text::limits(tenant.limits)) }
+        td.num { (button(visit, "set-tenant", &tenant.name)) " " (button(visit, "delete-tenant", &tenant.name)) }
+    } }
+}
+
+/// Renders the usage and quotas of `tenant` as a list.
+pub(crate) fn tenant_facts(tenant: &Tenant) -> Markup {
+    let quotas = tenant.quotas.unwrap_or_default();
+    let usage = |used: Option<u64>, most: Option<u64>, show: fn(u64) -> String| {
+        let most = most.map_or(", no quota".to_string(), |most| format!(" of {}", show(most)));
+        html! { (used.map_or(text::DASH.to_string(), show)) span.dim { (most) } }
+    };
+    html! { dl {
+        (fact("Used space", usage(tenant.used_bytes, quotas.used_bytes, bytes)))
+        (fact("Provisioned space", usage(Some(tenant.provisioned_bytes), quotas.provisioned_bytes, bytes)))
+        (fact("Volumes", usage(Some(tenant.volumes), quotas.volumes, number)))
+        (fact("Snapshots", usage(Some(tenant.snapshots), quotas.snapshots, number)))
+        (fact("Backups", usage(Some(tenant.backup_bytes), quotas.backup_bytes, bytes)))
+        (fact("Default limits", text::limits(tenant.limits)))
     } }
 }
 

@@ -5,7 +5,7 @@ use cairn_ops::Failure;
 use maud::{Markup, html};
 
 use super::{events, problems, repairs};
-use crate::actions::button;
+use crate::actions::{button, button_with};
 use crate::cache::{PageContext, QueryResult};
 use crate::calls::Row;
 use crate::chart::{charts, stages};
@@ -47,16 +47,17 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
             name,
             about,
             html! {
-                @for id in ["snapshot", "back-up", "resize", "limit", "tcp-takeover", "delete"] {
-                    (button(visit, id, name))
-                }
+                @for id in ["snapshot", "back-up", "resize", "limit", "label"] { (button(visit, id, name)) }
+                @let allow = volume.tcp_takeover().to_string();
+                (button_with(visit, "tcp-takeover", "TCP takeover", name, &[("allow", &allow)]))
                 @if volume.guest.is_some() { (button(visit, "evict", name)) }
+                (button(visit, "delete", name))
             },
         ))
         div.stack {
             @if let Some(it) = &volume.health {
-                @if let Some(wait) = &it.wait { p.banner.bad { (prose(&wait.message)) } }
-                @for error in &it.errors { p.banner.bad { (prose(&error.message)) } }
+                @if let Some(wait) = &it.wait { div.banner.bad { (cause(&wait.message)) } }
+                @for error in &it.errors { div.banner.bad { (cause(&error.message)) } }
                 @if !it.errors.is_empty() { p { (button(visit, "acknowledge", &it.volume)) } }
                 @if it.device_full {
                     p.banner.bad { "A device is full and is rejecting new data. " a href="problems" { "What to do" } }
@@ -67,8 +68,8 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
             }
             (repairs::reasons(&heal))
         }
-        @if let Some((tenant, _)) = name.split_once('/') { (super::problems::about(visit, &[tenant])) }
-        (charts(&history))
+        (problems::about(visit, &[name, volume.tenant.as_deref().unwrap_or(name)]))
+        (charts(&visit.params, &history))
         div.columns {
             div.stack {
                 (card("Latency breakdown", "", time_spent(&slow)))
@@ -80,12 +81,21 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
             div.stack {
                 (card("Details", "", details(&volume)))
                 @if let Some(it) = &volume.placement {
-                    (card("Replicas", text::count(it.groups.len() as u64, "group"), replicas(it)))
+                    (card("Replicas", replica_buttons(visit, &volume), replicas(it)))
                 }
             }
         }
     };
     Ok(Page::new("Volumes", name, body))
+}
+
+fn replica_buttons(visit: &PageContext<'_>, volume: &Volume) -> Markup {
+    let wanted = volume.replica_change.as_ref().map_or(volume.replicas, |it| it.replicas);
+    html! {
+        (button_with(visit, "replicas", "Set replicas", &volume.name, &[("replicas", &wanted.to_string())]))
+        " "
+        (button_with(visit, "profile", "Set profile", &volume.name, &[("profile", volume.profile())]))
+    }
 }
 
 fn time_spent(slow: &QueryResult<SlowExplanation>) -> Markup {
@@ -107,11 +117,14 @@ fn time_spent(slow: &QueryResult<SlowExplanation>) -> Markup {
 fn details(volume: &Volume) -> Markup {
     html! { dl {
         (fact("Description", &volume.description))
-        (fact("Guest", volume.guest.as_ref().map_or("", |it| it.description.as_str())))
+        (fact("Guest", prose(volume.guest.as_ref().map_or("", |it| it.description.as_str()))))
         @if volume.tcp_takeover == Some(true) { (fact("TCP takeover", "allowed")) }
         (fact("Attached by", volume.attachment.as_ref().map_or("no client", |it| it.address.as_str())))
         (fact("Limits", text::limits(volume.limits)))
         (fact("Replicas", format!("{}, write quorum {}", volume.replicas, volume.write_quorum)))
+        @if let Some(it) = &volume.replica_change {
+            (fact("Changing to", format!("{}, write quorum {}", it.replicas, it.write_quorum)))
+        }
         (fact("Failure domain", word(volume.failure_domain())))
         (fact("Medium", volume.medium()))
         (fact("Profile", volume.profile()))
@@ -177,6 +190,7 @@ fn snapshot(visit: &PageContext<'_>, it: &Snapshot, clones: &[&Row]) -> Markup {
             .filter(|clone| clone.origin == Some((it.volume_id, it.layer)))
             .take(GLANCE_MAX),
     );
+    let name = format!("{}@{}", it.volume, it.name);
     let tags = [
         ("bookmark", it.bookmark),
         ("hidden", it.hidden),
@@ -191,7 +205,10 @@ fn snapshot(visit: &PageContext<'_>, it: &Snapshot, clones: &[&Row]) -> Markup {
             @if let Some(own) = it.exclusive_bytes {
                 span.dim title="Space freed by deleting this snapshot" { (bytes(own)) }
             }
-            @if !it.bookmark && !it.hidden { (button(visit, "clone", &format!("{}@{}", it.volume, it.name))) }
+            @if !it.hidden { span.tools {
+                @if !it.bookmark { (button(visit, "clone", &name)) (button(visit, "roll-back", &name)) }
+                (button_with(visit, "delete-snapshot", "Delete", &name, &[]))
+            } }
         }
         ul {
             @for clone in &own { li { div { (named("volume", &clone.name)) span.tag { "clone" } } } }

@@ -4,7 +4,7 @@ use cairn_api::admin::*;
 use cairn_ops::Failure;
 use maud::{Markup, html};
 
-use crate::actions::button;
+use crate::actions::{bulk_buttons, button};
 use crate::cache::PageContext;
 use crate::calls::Row;
 use crate::layout::Page;
@@ -24,8 +24,14 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     } else {
         LoadOrder::Iops
     };
-    let (all, loads) = tokio::join!(visit.volumes(""), visit.volume_loads(order, wanted));
+    let (all, loads) = tokio::join!(visit.volumes(""), visit.volume_loads(order, ""));
     let all = all?;
+    // The leader lists only the busiest volumes, and can search only by name. Its search finds the load of the others.
+    let is_partial = loads.as_ref().is_ok_and(|it| it.total as usize > it.volumes.len());
+    let further = match is_partial && !wanted.is_empty() {
+        true => visit.volume_loads(order, wanted).await.ok(),
+        false => None,
+    };
     let searched = if all.more && !wanted.is_empty() {
         visit.volumes(wanted).await?
     } else {
@@ -34,10 +40,11 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let loads = BTreeMap::from_iter(
         loads
             .iter()
+            .chain(&further)
             .flat_map(|it| &it.volumes)
             .map(|it| (it.volume_id, text::combined_load(it.read, it.write))),
     );
-    let mut rows = Vec::from_iter(searched.rows.iter().filter(|it| it.name.contains(wanted)));
+    let mut rows = Vec::from_iter(searched.rows.iter().filter(|it| matches(it, wanted)));
     rows.sort_by_cached_key(|row| {
         Reverse(match sort {
             "use" => row.used_bytes,
@@ -47,16 +54,6 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         })
     });
     let (shown, pager) = paged(params, &rows, ROWS_MAX);
-    let headings = [
-        "Volume",
-        "State",
-        ">Used",
-        "",
-        ">Size",
-        ">IOPS",
-        ">Bandwidth",
-        ">Latency",
-    ];
     let about = html! {
         @if all.more { "Only the first volumes are shown. Search by name prefix to find others." }
         @else {
@@ -72,21 +69,63 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         (heading("Volumes", about, tools))
         section.card {
             header {
-                (search(params, "Search volumes", &["sort"]))
+                (search(params, "Search volumes, VMs or hosts", &["sort"]))
                 (switch(params, "Sort by", "sort", &["Name", "Use", "IOPS", "Latency"]))
             }
-            (table(
-                &headings,
-                "No volumes found.",
-                html! { @for it in shown { (row(it, &status, loads.get(&it.id).copied())) } },
-            ))
+            (list(visit, &status, shown, &loads))
             (pager)
         }
     };
     Ok(Page::new("Volumes", "Volumes", body))
 }
 
-fn row(volume: &Row, status: &ClusterStatus, load: Option<IoLoad>) -> Markup {
+fn matches(volume: &Row, wanted: &str) -> bool {
+    let texts = [
+        Some(volume.name.as_str()),
+        volume.guest.as_deref(),
+        volume.host.as_deref(),
+    ];
+    texts.into_iter().flatten().any(|it| it.contains(wanted))
+}
+
+/// Renders the table of `volumes`. It is a form with a checkbox in each row, if the roles allow any action on them.
+fn list(visit: &PageContext<'_>, status: &ClusterStatus, volumes: &[&Row], loads: &BTreeMap<u64, IoLoad>) -> Markup {
+    let buttons = bulk_buttons(visit);
+    let can_select = !buttons.0.is_empty() && !volumes.is_empty();
+    let headings = [
+        "",
+        "Volume",
+        "State",
+        "VM",
+        "Host",
+        ">Used",
+        "",
+        ">Size",
+        ">IOPS",
+        ">Bandwidth",
+        ">Latency",
+    ];
+    let rows = html! { @for it in volumes { tr {
+        @if can_select {
+            td.pick { input type="checkbox" name="on" value=(it.name) aria-label={ "Select " (it.name) }; }
+        }
+        (cells(it, status, loads.get(&it.id).copied()))
+    } } };
+    let list = table(&headings[usize::from(!can_select)..], "No volumes found.", rows);
+    html! {
+        @if can_select {
+            form id="selection" action="do" autocomplete="off" {
+                div.tools.bulk {
+                    label.check { input id="all" type="checkbox" aria-label="Select all"; span { "selected" } }
+                    (buttons)
+                }
+                (list)
+            }
+        } @else { (list) }
+    }
+}
+
+fn cells(volume: &Row, status: &ClusterStatus, load: Option<IoLoad>) -> Markup {
     // The status may list only some of the unhealthy volumes, so an unlisted volume is known to be healthy only if the
     // list is complete.
     let names_all = status.volumes_unhealthy <= status.unhealthy.len() as u64 && status.state() != Health::Unknown;
@@ -97,20 +136,22 @@ fn row(volume: &Row, status: &ClusterStatus, load: Option<IoLoad>) -> Markup {
         .map(VolumeHealth::state);
     let is_blocked = status.waits.iter().any(|it| it.volume_id == volume.id);
     let listed = listed.or(is_blocked.then_some(Health::Degraded));
-    html! { tr {
+    html! {
         td {
             (named("volume", &volume.name))
-            @if volume.is_attached { span.tag { "attached" } }
+            @if volume.is_attached && volume.host.is_none() { span.tag { "attached" } }
+            @if volume.replicas == 1 { span.tag { "1 replica" } }
             @if volume.origin.is_some() { span.tag { "clone" } }
             @if volume.is_encrypted { span.tag { "encrypted" } }
             @if let Some(limits) = &volume.limits { span.tag title=(text::limits(Some(**limits))) { "limits" } }
         }
         td { (health(listed.unwrap_or(if names_all { Health::Healthy } else { Health::Unknown }))) }
+        @for it in [&volume.guest, &volume.host] { td.dim[it.is_none()] { (it.as_deref().unwrap_or(text::DASH)) } }
         td.num { (volume.used_bytes.map_or(text::DASH.to_string(), bytes)) }
         td.gauge { (bar("", text::percent(volume.used_bytes.unwrap_or(0), volume.size_bytes))) }
         td.num.dim { (bytes(volume.size_bytes)) }
         (load_cells(load))
-    } }
+    }
 }
 
 pub(super) async fn trash(visit: &PageContext<'_>) -> Result<Page, Failure> {

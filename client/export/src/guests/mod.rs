@@ -2,10 +2,11 @@
 //! which must be frozen for a snapshot.
 //!
 //! Connections record their guests in `roster`. This file reports that state to the metadata leader and carries out the
-//! orders in its response. `qemu` finds the sockets that starting VMs are waiting for. See "libvirt" in `DESIGN.md` for
-//! the rationale.
+//! orders in its response. `qemu` finds the sockets that starting VMs are waiting for, and `domain_disks` the disks
+//! that each VM may open. See "libvirt" in `DESIGN.md` for the rationale.
 
 mod admission;
+mod domain_disks;
 mod domains;
 mod freeze;
 mod helper;
@@ -23,6 +24,7 @@ use cairn_proto::ids::ExportId;
 use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::admission::{CheckOutcome, ConnectCheck, GuestOrigin};
+pub(crate) use self::domain_disks::{DomainCheck, DomainTable, DomainVerdict, LocalPeer};
 use self::freeze::Freezes;
 pub(crate) use self::freeze::FreezingGuests;
 pub(crate) use self::presence::PresenceGuard;
@@ -51,13 +53,21 @@ pub(crate) async fn run_background_tasks(
     clients: Vec<[u8; 16]>,
 ) {
     let meta = meta.with_deadline(GUEST_REPORT_DEADLINE);
+    // Connections wait for the list of domains in either process of a take-over.
+    tokio::join!(
+        domain_disks::run(&export),
+        run_while_accepting(&export, meta, id, &clients)
+    );
+}
+
+async fn run_while_accepting(export: &Arc<ExportState>, meta: MetaClient, id: ExportId, clients: &[[u8; 16]]) {
     loop {
         export.until_accepting(true).await;
         let work = async {
             tokio::join!(
-                report(&export, meta.clone(), id, &clients),
-                scan_processes(&export),
-                reconnect::run(&export)
+                report(export, meta.clone(), id, clients),
+                scan_processes(export),
+                reconnect::run(export)
             )
         };
         tokio::select! {
@@ -97,7 +107,7 @@ async fn report(export: &Arc<ExportState>, meta: MetaClient, id: ExportId, clien
                 last_event = response.last_event;
                 contested = response.contested;
                 for name in response.volumes.into_iter().filter(|name| export.serves(name)) {
-                    offer(export, name).await;
+                    request_socket(export, name, SocketOp::Offer).await;
                 }
             }
             Err(error) => tracing::debug!(%error, "can't report the connected guests to the metadata servers"),
@@ -126,18 +136,21 @@ async fn scan_processes(export: &Arc<ExportState>) {
             shared.roster.save();
             (search.needed_sockets(&shared.config, round == 0), search)
         });
-        let Ok((names, rest)) = look.await else { return };
+        let Ok((needed, rest)) = look.await else { return };
         search = rest;
-        for name in names {
-            offer(export, name).await;
+        if needed.is_unverified {
+            export.domains.request();
+        }
+        for name in needed.names {
+            request_socket(export, name, SocketOp::Require).await;
         }
         sleep(PROCESS_LOOK_PAUSE).await;
     }
 }
 
-async fn offer(export: &ExportState, name: String) {
+async fn request_socket(export: &ExportState, name: String, operation: SocketOp) {
     if let Some(sockets) = export.vhost_sockets.get() {
         // The sockets frontend logs any failure itself.
-        let _ = send_socket_request(sockets, name, SocketOp::Offer).await;
+        let _ = send_socket_request(sockets, name, operation).await;
     }
 }

@@ -30,7 +30,7 @@ pub(crate) use self::takeover::adopt;
 use super::channel::Channel;
 use super::protocol::{CloseReason, Handshake, Input, Negotiated, RequestToken, Transmission};
 use crate::access::Authorization;
-use crate::guests::{ConnectCheck, PresenceGuard};
+use crate::guests::{ConnectCheck, DomainCheck, PresenceGuard};
 use crate::limits::{HANDSHAKE_IDLE, PROBE_BYTES_MAX, PROBES_MAX};
 use crate::shared::{ExportState, GaugeGuard};
 use crate::takeover::{Registration, VolumeArrived};
@@ -52,6 +52,8 @@ pub(super) struct Connection {
     channel: Channel,
     caller: PeerOrigin,
     authorization: Authorization,
+    /// Set until the libvirt domain of the client's process is known. No handshake option is read meanwhile.
+    domain_check: Option<DomainCheck>,
     /// Key of this connection's slot in the export's connection limit. `None` until the client is authorized.
     slot: Option<usize>,
     /// Whether this client has been refused, and the refusal has already been counted and logged.
@@ -115,6 +117,9 @@ enum EndReason {
     /// says which.
     #[error("{0}")]
     Unauthenticated(&'static str),
+    /// The client of an inherited connection may not use its volume. The text says why.
+    #[error("{0}")]
+    Denied(String),
     #[error("{0}")]
     Untrusted(Box<TrustError>),
 }
@@ -191,6 +196,7 @@ impl Connection {
             channel: Channel::new(stream),
             caller,
             authorization: Authorization::NoVolumes,
+            domain_check: None,
             slot: None,
             was_refused: false,
             stage: Stage::Handshake(Box::new(Handshake::with_tls(caller.tls_mode(&export.config.access)))),
@@ -246,6 +252,7 @@ impl Connection {
     fn tick(&mut self, cx: &mut Context<'_>) -> Result<(), EndReason> {
         self.is_freezing = self.export.freezing.contains(self.guest.name);
         self.check_deadline(cx.now())?;
+        self.poll_domain(cx)?;
         // The client's certificate may have been revoked or may have expired.
         if let Some(Err(why)) = self.authorization.peer().map(|peer| cx.identity().recheck(peer)) {
             return Err(EndReason::Untrusted(Box::new(why)));
@@ -374,6 +381,7 @@ impl Connection {
         self.readiness.readable
             && self.negotiated.is_none()
             && match &mut self.stage {
+                Stage::Handshake(_) if self.domain_check.is_some() => false,
                 Stage::Handshake(handshake) => handshake.wants_input() && self.closing.is_none(),
                 Stage::Transmission(transmission) => transmission.read_target().is_some(),
             }
@@ -385,6 +393,7 @@ impl Connection {
             return Ok(false);
         }
         let outcome = match &mut self.stage {
+            Stage::Handshake(_) if self.domain_check.is_some() => return Ok(false),
             Stage::Handshake(handshake) if !handshake.wants_input() || self.closing.is_some() => return Ok(false),
             Stage::Handshake(_) => match self.read_options(cx)? {
                 Some(outcome) => outcome,

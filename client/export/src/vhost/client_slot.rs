@@ -64,6 +64,11 @@ impl ClientSlot {
         open.map(|client| client.description.clone())
     }
 
+    /// Returns whether the socket's last guest has disconnected without a clean shutdown, and may return.
+    pub(super) fn has_absent_guest(&self) -> bool {
+        self.state().absent.is_some()
+    }
+
     pub(super) fn acquire(&self, description: &str, socket: BorrowedFd<'_>) -> io::Result<SlotGuard> {
         let description = description.to_string();
         let socket = socket.try_clone_to_owned()?;

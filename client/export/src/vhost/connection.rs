@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use cairn_client::core::api::VolumeDescription;
 use cairn_client::driver::limits::ROUNDS_MAX;
-use cairn_client::driver::socket::{Readiness, Stream};
+use cairn_client::driver::socket::Readiness;
 use cairn_client::frontend::{CloseCause, Context, DiskId, Event, FileEvent, Flow, Frontend, Interest, Tag, disk_id};
 use cairn_client::volume::api::Waiver;
 use cairn_client::volume::api::{VolumeError, VolumeReply};
@@ -21,15 +21,14 @@ use cairn_proto::ids::GuestName;
 use cairn_proto::time::Time;
 
 use self::disk::{DiskState, Session};
+use super::applicants::{Admitted, Confirmation};
 use super::channel::{self, Channel};
 use super::client_slot::{ClientSlot, SlotGuard};
 use super::eventfd;
 use super::mapping::{self, Mapper, Mapping};
 use super::protocol::limits::RINGS_MAX;
 use super::protocol::{Action, Device, Header, Message, ProtocolViolation, Token};
-use crate::access::Authorization;
-use crate::guests::{ConnectCheck, GuestOrigin, PresenceGuard};
-use crate::guests::{DomainProcess, PlugGuard};
+use crate::guests::{ConnectCheck, GuestOrigin, LocalPeer, PlugGuard, PresenceGuard};
 use crate::limits::{REMOVED_MEMORY_KEPT, RING_REQUESTS_PER_TURN};
 use crate::shared::{ExportState, GaugeGuard, split_name};
 use crate::takeover::{Registration, VolumeArrived};
@@ -51,9 +50,15 @@ struct RingFiles {
 pub(super) struct Connection {
     export: Arc<ExportState>,
     _gauge_guard: GaugeGuard,
-    _linked: Arc<()>,
+    peer: LocalPeer,
+    /// Set while libvirt does not list the disk under the client's domain. The volume is not opened meanwhile.
+    unconfirmed: Option<Confirmation>,
+    /// Token that keeps the client listed as connected in the export's roster. `None` while it is unconfirmed.
+    link_token: Option<Arc<()>>,
     readiness: Readiness,
-    slot_guard: SlotGuard,
+    slot: ClientSlot,
+    /// The client's hold on `slot`. `None` while it is unconfirmed.
+    slot_guard: Option<SlotGuard>,
     registration: Registration,
     /// Guard that keeps the volume reported to the metadata servers as plugged into a VM, which protects it from
     /// deletion. Dropped once the guest has claimed the volume, which protects it from then on.
@@ -105,6 +110,13 @@ pub(super) enum EndReason {
     Violation(#[from] ProtocolViolation),
     #[error("{0}")]
     Io(#[from] io::Error),
+}
+
+fn check_vacant(slot: &ClientSlot) -> Result<(), String> {
+    match slot.client() {
+        Some(client) => Err(format!("the vhost-user socket is already in use by {client}")),
+        None => Ok(()),
+    }
 }
 
 impl Frontend for Connection {
@@ -182,30 +194,19 @@ impl Frontend for Connection {
 }
 
 impl Connection {
-    /// Creates the connection for `stream`, accepted on the socket `name`. The error is the reason for rejecting it.
-    /// `link` identifies the peer if the connection was set up through libvirt.
+    /// Creates the connection for a client of the socket that has `slot`. The error is the reason for rejecting it.
     pub(super) fn new(
         cx: &Context<'_>,
         export: &Arc<ExportState>,
-        seat: &ClientSlot,
-        name: &str,
-        stream: Stream,
-        link: Option<DomainProcess>,
+        slot: &ClientSlot,
+        client: Admitted,
     ) -> Result<Connection, String> {
-        if let Some(client) = seat.client() {
-            return Err(format!("the vhost-user socket is already in use by {client}"));
-        }
-        let (disk_name, id) = split_name(name);
+        check_vacant(slot)?;
+        let name = client.name;
+        let (disk_name, id) = split_name(&name);
         export.check_serves(&disk_name)?;
-        let user = link
-            .map_or_else(|| cairn_wire::local::peer_user(&stream), |link| Ok(link.user))
-            .map_err(|error| error.to_string())?;
+        let LocalPeer { user, process } = client.peer;
         let own_user = rustix::process::geteuid().as_raw();
-        let pass = Authorization::for_user(&export.config.access, own_user, user)?;
-        if !pass.may_open(&disk_name, None) {
-            return Err(pass.denial_message(&disk_name));
-        }
-        let process = link.map_or_else(|| cairn_wire::local::peer_process(&stream), |link| Some(link.process));
         let mut guest = cx.name_guest(id.as_deref(), process, format_args!("user {user}"));
         let origin = GuestOrigin::of_process(&mut guest, process);
         if guest.name == GuestName::NONE && !export.config.read_only {
@@ -215,14 +216,15 @@ impl Connection {
                  from another client: use `cairn attach {name} --guest ID`"
             );
         }
-        let sitting = seat.acquire(&guest.description, stream.as_fd());
-        Ok(Connection {
+        let mut connection = Connection {
             export: export.clone(),
             _gauge_guard: GaugeGuard::new(&export.vhost_connections),
-            _linked: export.roster.link(name, &cx.name_guest(None, process, ""), user),
+            peer: client.peer,
+            unconfirmed: client.unconfirmed,
+            link_token: None,
             readiness: Readiness::default(),
-            slot_guard: sitting.map_err(|error| error.to_string())?,
-
+            slot: slot.clone(),
+            slot_guard: None,
             plug: (!export.is_read_only(&disk_name)).then(|| {
                 export.roster.plug(
                     &disk_name,
@@ -231,8 +233,8 @@ impl Connection {
             }),
             recorded_bytes: 0,
             registration: export.connections.add(),
-            name: name.to_string(),
-            channel: Channel::new(stream),
+            name,
+            channel: Channel::new(client.stream),
             // Root and the export's own user are trusted, because they could kill the export anyway.
             mapper: Mapper::new(
                 user,
@@ -253,7 +255,36 @@ impl Connection {
             is_blocked: false,
             is_abandoned: false,
             is_freezing: false,
-        })
+        };
+        if connection.unconfirmed.is_none() {
+            connection.occupy_socket(cx)?;
+        }
+        Ok(connection)
+    }
+
+    /// Makes this connection the one client of its socket.
+    fn occupy_socket(&mut self, cx: &Context<'_>) -> Result<(), String> {
+        let guard = self.slot.acquire(&self.guest.description, self.channel.stream.as_fd());
+        self.slot_guard = Some(guard.map_err(|error| error.to_string())?);
+        let process = cx.name_guest(None, self.peer.process, "");
+        self.link_token = Some(self.export.roster.link(&self.name, &process, self.peer.user));
+        Ok(())
+    }
+
+    /// Lets an unconfirmed client have its disk, once libvirt lists that under its domain.
+    fn poll_confirmation(&mut self, cx: &mut Context<'_>) -> Result<(), String> {
+        let Some(confirmation) = &mut self.unconfirmed else {
+            return Ok(());
+        };
+        if confirmation.poll(&self.name, cx.now())? {
+            check_vacant(&self.slot)?;
+            self.occupy_socket(cx)?;
+            self.unconfirmed = None;
+            if matches!(self.disk, DiskState::Closed) {
+                self.open_disk(cx);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the terms on which the guest's queued requests may exceed its rate limits, if a job waits for them.
@@ -280,6 +311,7 @@ impl Connection {
             }
             Event::Tick => {
                 self.is_freezing = self.export.freezing.contains(self.guest.name);
+                self.poll_confirmation(cx).map_err(EndReason::Refused)?;
                 self.tick(cx)?;
             }
             Event::Message(it) if it.is::<VolumeArrived>() && matches!(self.disk, DiskState::Opening(Some(_))) => {

@@ -1,10 +1,12 @@
 //! The vhost-user-blk server, through which a hypervisor serves a disk to its guest over shared memory.
 //!
-//! Reading order: [`protocol`] (state machine without I/O), `sockets` and `client_slot` (where hypervisors connect),
-//! `connection` (transfers messages and file descriptors), `channel` and `mapping` (system calls).
+//! Reading order: [`protocol`] (state machine without I/O), `sockets`, `applicants` and `client_slot` (where
+//! hypervisors connect), `connection` (transfers messages and file descriptors),
+//! `channel` and `mapping` (system calls).
 
 pub mod protocol;
 
+mod applicants;
 mod bus_error;
 mod channel;
 mod client_slot;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fs, io};
 
 use cairn_client::driver::limits::ROUNDS_MAX;
@@ -14,10 +15,11 @@ use cairn_proto::time::Time;
 use slab::Slab;
 use tokio::sync::oneshot;
 
+use super::applicants::{Admitted, Applicants};
 use super::client_slot::ClientSlot;
 use super::connection::Connection;
 use crate::control::{AttachError, Request, SocketOp, is_socket_name};
-use crate::guests::DomainProcess;
+use crate::guests::{DomainProcess, LocalPeer};
 use crate::limits::{SOCKET_KEPT, SOCKETS_CHECKED_PER_TICK, VHOST_SOCKETS_MAX};
 use crate::listen::{ListenAddress, Listener, PassedListener, create_private_dir};
 use crate::shared::{ExportState, split_name};
@@ -33,6 +35,7 @@ pub(crate) struct Sockets {
     export: Arc<ExportState>,
     dir: PathBuf,
     sockets: Slab<Socket>,
+    applicants: Applicants,
     /// Keys of the sockets that may have a pending connection.
     ready: BTreeSet<usize>,
     /// Key in `sockets` of the socket whose file was most recently checked for removal or changed permissions. The
@@ -99,6 +102,7 @@ impl Frontend for Sockets {
             _ if !self.is_active => Flow::Wait,
             Event::Tick if self.export.config.libvirt.is_some() => {
                 self.check_next_files(cx);
+                self.serve_applicants(cx);
                 self.accept(cx)
             }
             Event::Turn | Event::Tick => self.accept(cx),
@@ -107,11 +111,8 @@ impl Frontend for Sockets {
                     *message.downcast().expect("only the control socket has its address");
                 drop(reply.send(match verb {
                     SocketOp::Attach => self.attach(cx, &name),
-                    SocketOp::Offer => self.listen(cx, &name).inspect_err(|error| {
-                        if cx.may_log() {
-                            tracing::warn!(socket = name, "can't create a vhost-user socket: {error}");
-                        }
-                    }),
+                    SocketOp::Require => self.listen_or_warn(cx, &name, Duration::ZERO),
+                    SocketOp::Offer => self.listen_or_warn(cx, &name, SOCKET_KEPT),
                     SocketOp::Adopt(stream, link) => self.adopt(cx, &name, stream, link),
                     SocketOp::Detach => self.detach(cx, &name),
                 }));
@@ -132,6 +133,7 @@ impl Sockets {
             export,
             dir,
             sockets: Slab::new(),
+            applicants: Applicants::default(),
             ready: BTreeSet::new(),
             checked: 0,
             is_active: false,
@@ -154,6 +156,7 @@ impl Sockets {
         match step {
             TakeoverStep::Pass(reply) => {
                 self.is_active = false;
+                self.applicants = Applicants::default();
                 let listeners = self.sockets.iter().map(|(_, socket)| &socket.listener);
                 let _ = reply.send(listeners.map(|it| it.duplicate(it.local_address())).collect());
             }
@@ -174,10 +177,20 @@ impl Sockets {
                 .check_serves(&split_name(name).0)
                 .map_err(AttachError::Refused)?;
         }
-        self.listen(cx, name)
+        self.listen(cx, name, Duration::ZERO)
     }
 
-    fn listen(&mut self, cx: &mut Context<'_>, name: &str) -> Result<PathBuf, AttachError> {
+    fn listen_or_warn(&mut self, cx: &mut Context<'_>, name: &str, idle_min: Duration) -> Result<PathBuf, AttachError> {
+        self.listen(cx, name, idle_min).inspect_err(|error| {
+            if cx.may_log() {
+                tracing::warn!(socket = name, "can't create a vhost-user socket: {error}");
+            }
+        })
+    }
+
+    /// Creates and serves the socket `name`. With libvirt integration, a socket that has been unused for `idle_min`
+    /// makes room for it.
+    fn listen(&mut self, cx: &mut Context<'_>, name: &str, idle_min: Duration) -> Result<PathBuf, AttachError> {
         let refused = |message: String| Err(AttachError::Refused(message));
         if !is_socket_name(name) {
             return refused(
@@ -192,7 +205,7 @@ impl Sockets {
             return self.repair(cx, key).map(|()| path);
         }
         if self.sockets.len() >= VHOST_SOCKETS_MAX && self.export.config.libvirt.is_some() {
-            self.evict_idle(cx);
+            self.evict_idle(cx, idle_min);
         }
         if self.sockets.len() >= VHOST_SOCKETS_MAX {
             return refused(format!(
@@ -225,12 +238,44 @@ impl Sockets {
         stream: Stream,
         link: DomainProcess,
     ) -> Result<PathBuf, AttachError> {
-        let path = self.listen(cx, name)?;
-        let seat = &self.sockets[self.key_of(name).expect("it was just made")].slot;
-        let connection = Connection::new(cx, &self.export, seat, name, stream, Some(link));
-        cx.add(connection.map_err(AttachError::Refused)?)
-            .map_err(|error| failed(&error))?;
+        let path = self.listen(cx, name, Duration::ZERO)?;
+        // The libvirt helper has found the socket among the domain's disks.
+        let client = Admitted {
+            name: name.to_string(),
+            stream,
+            peer: LocalPeer {
+                user: link.user,
+                process: Some(link.process),
+            },
+            unconfirmed: None,
+        };
+        self.serve(cx, client).map_err(AttachError::Refused)?;
         Ok(path)
+    }
+
+    /// Starts the connection of `client`. The error is the reason for rejecting it.
+    fn serve(&self, cx: &mut Context<'_>, client: Admitted) -> Result<(), String> {
+        let key = self.key_of(&client.name).ok_or("the socket was removed")?;
+        let connection = Connection::new(cx, &self.export, &self.sockets[key].slot, client)?;
+        cx.add(connection).map_err(|error| error.to_string())
+    }
+
+    fn serve_applicants(&mut self, cx: &mut Context<'_>) {
+        for decided in self.applicants.take_decided(cx.now()) {
+            let served = decided.and_then(|client| {
+                let name = client.name.clone();
+                self.serve(cx, client).map_err(|reason| (name, reason))
+            });
+            if let Err((name, reason)) = served {
+                self.record_refusal(cx, &name, &reason);
+            }
+        }
+    }
+
+    fn record_refusal(&self, cx: &mut Context<'_>, name: &str, reason: &str) {
+        if self.export.count_refusal(cx) {
+            tracing::warn!(socket = name, "vhost-user client rejected: {reason}");
+        }
     }
 
     /// Recreates the socket's file if it was removed or its owner or mode was changed. A connected client is not
@@ -266,11 +311,15 @@ impl Sockets {
         }
     }
 
-    /// Removes the least recently used idle socket, to stay within the socket limit. Sockets dedicated to one VM by an
-    /// `:ID` suffix are kept, because removing one would report that VM to the metadata servers as permanently gone.
-    fn evict_idle(&mut self, cx: &mut Context<'_>) {
+    /// Removes the least recently used idle socket, to stay within the socket limit. A socket whose guest may return is
+    /// kept, because removing it would report that guest to the metadata servers as permanently gone. A socket with an
+    /// `:ID` suffix was requested for one VM, so it makes room only for a socket that is needed now.
+    fn evict_idle(&mut self, cx: &mut Context<'_>, idle_min: Duration) {
         let is_spare = |it: &&Socket| {
-            it.last_used + SOCKET_KEPT <= cx.now() && !it.name.contains(':') && it.slot.client().is_none()
+            it.last_used + idle_min <= cx.now()
+                && (idle_min.is_zero() || !it.name.contains(':'))
+                && !it.slot.has_absent_guest()
+                && it.slot.client().is_none()
         };
         let spare = self.sockets.iter().map(|(_, socket)| socket).filter(is_spare);
         if let Some(name) = spare.min_by_key(|it| it.last_used).map(|it| it.name.clone()) {
@@ -309,32 +358,32 @@ impl Sockets {
     /// periodic timer tick.
     fn accept(&mut self, cx: &mut Context<'_>) -> Flow {
         let mut flow = Flow::Wait;
-        self.ready.retain(|key| {
-            let Socket {
-                listener,
-                name,
-                slot: seat,
-                ..
-            } = &self.sockets[*key];
-            for _ in 0..ROUNDS_MAX {
-                let connection = match listener.accept() {
-                    Ok(Some(stream)) => Connection::new(cx, &self.export, seat, name, stream, None),
-                    Ok(None) => return false,
-                    Err(error) => {
-                        tracing::warn!(%error, socket = name, "can't accept a vhost-user connection");
-                        return true;
-                    }
-                };
-                if let Err(why) = connection.and_then(|it| cx.add(it).map_err(|error| error.to_string()))
-                    && self.export.count_refusal(cx)
-                {
-                    tracing::warn!(socket = name, "vhost-user client rejected: {why}");
+        for key in std::mem::take(&mut self.ready) {
+            match self.accept_on(cx, key) {
+                Ok(false) => continue,
+                Ok(true) => flow = Flow::Again,
+                Err(error) => {
+                    tracing::warn!(%error, socket = self.sockets[key].name, "can't accept a vhost-user connection");
                 }
             }
-            flow = Flow::Again;
-            true
-        });
+            self.ready.insert(key);
+        }
         flow
+    }
+
+    /// Accepts a bounded number of connections on the socket `key`. Returns whether more may be pending.
+    fn accept_on(&mut self, cx: &mut Context<'_>, key: usize) -> io::Result<bool> {
+        for _ in 0..ROUNDS_MAX {
+            let Socket { listener, name, .. } = &self.sockets[key];
+            let Some(stream) = listener.accept()? else {
+                return Ok(false);
+            };
+            let admitted = self.applicants.add(&self.export, name, stream, cx.now());
+            if let Err(reason) = admitted.and_then(|client| client.map_or(Ok(()), |client| self.serve(cx, client))) {
+                self.record_refusal(cx, name, &reason);
+            }
+        }
+        Ok(true)
     }
 }
 

@@ -80,6 +80,7 @@ impl World {
             quorums: Quorums {
                 write_quorum: QUORUM as u8,
                 allow_single_replica: false,
+                change: None,
             },
         };
         let device = Device {
@@ -169,6 +170,7 @@ impl World {
         let cluster = ClusterId([0; 16]);
         HeldVolume {
             head: Default::default(),
+            quorums: self.probe.settings.quorums,
             generation,
             capability: Grant::of_any_size(VolumeId(1), generation, Rights::Read, Fingerprint([0; 32]))
                 .sign(&key.root(), cluster),

@@ -240,3 +240,37 @@ fn a_volume_whose_holder_died_before_it_made_copies_reads_as_zeroes() {
         "the third alone says nothing of what was acknowledged"
     );
 }
+
+#[test]
+fn a_probe_reads_as_many_members_as_the_present_write_quorum_needs() {
+    use cairn_proto::planted::{BUILT_IN, Planted};
+
+    for planted in [Planted::Nothing, Planted::ProbeKeepsQuorum] {
+        let mut limits = CoreLimits::DEFAULT;
+        limits.replication.planted = planted;
+        let mut bench = Bench::with(limits);
+        let held = Bench::held_by_another();
+        bench.nodes = held.nodes;
+        bench.generation = held.generation;
+        bench.holder = true;
+        // The write quorum was lowered to one after the volume was opened, and only one member has the write.
+        bench.lineage.policy = Some(cairn_proto::replication::ReplicaPolicy {
+            revision: Default::default(),
+            replicas: 1,
+            quorums: Quorums {
+                write_quorum: 1,
+                ..description().quorums
+            },
+            needs_confirmation: false,
+        });
+        bench.nodes.values_mut().skip(1).for_each(|node| node.blocks.clear());
+        bench.nodes.values_mut().take(1).for_each(|node| node.mute = true);
+        bench.probe(1, 0);
+        let has_stale_reply = bench.replies.contains_key(&OpId(1));
+        assert_eq!(
+            has_stale_reply,
+            BUILT_IN && planted != Planted::Nothing,
+            "with {planted}"
+        );
+    }
+}

@@ -2,9 +2,10 @@
 //! responses and proposed changes.
 
 use cairn_api::{Code, MetaClient, admin, internal};
-use cairn_proto::ids::{ClientId, Generation};
+use cairn_proto::ids::{ClientId, Generation, Revision};
 use cairn_proto::qos::Qos;
-use cairn_proto::replication::{OnFull, Room};
+use cairn_proto::quorum::Quorums;
+use cairn_proto::replication::{OnFull, ReplicaPolicy, Room};
 use cairn_proto::tasks::TaskResponse;
 use cairn_proto::units::ByteSize;
 use tokio::sync::{mpsc, oneshot};
@@ -77,6 +78,14 @@ pub(super) async fn amend(
             };
             meta.end_origin(request).await.err()
         }
+        Amendment::ConfirmQuorum(revision) => {
+            let request = internal::ConfirmQuorumRequest {
+                volume,
+                generation,
+                revision: revision.0,
+            };
+            meta.confirm_quorum(request).await.err()
+        }
     };
     let outdated = [
         Code::StaleGeneration,
@@ -97,8 +106,45 @@ pub(super) fn room(room: internal::Room) -> Room {
     }
 }
 
-/// Extracts a volume's snapshot table, origin and I/O settings from a metadata response.
-pub(super) fn lineage(volume: &admin::Volume, views: Option<internal::VolumeViews>) -> Result<Lineage, MetaError> {
+/// Converts a number of replicas from a metadata response.
+pub(super) fn replica_count(count: u32) -> Result<u8, MetaError> {
+    let count = u8::try_from(count).ok().filter(|count| *count > 0);
+    count.ok_or_else(|| malformed("number of replicas"))
+}
+
+/// Extracts a volume's quorums from a metadata response.
+pub(super) fn quorums(volume: &admin::Volume) -> Result<Quorums, MetaError> {
+    let lowest = replica_count(volume.write_quorum)?;
+    let fixed = |write_quorum| Quorums {
+        write_quorum,
+        allow_single_replica: volume.allow_single_replica,
+        change: None,
+    };
+    Ok(match &volume.replica_change {
+        None => fixed(lowest),
+        Some(change) => {
+            fixed(replica_count(change.guaranteed_write_quorum)?).changing(lowest, replica_count(change.write_quorum)?)
+        }
+    })
+}
+
+fn policy(volume: &admin::Volume, revision: Revision) -> Result<ReplicaPolicy, MetaError> {
+    let change = volume.replica_change.as_ref();
+    Ok(ReplicaPolicy {
+        revision,
+        replicas: replica_count(change.map_or(volume.replicas, |it| it.desired_replicas))?,
+        quorums: quorums(volume)?,
+        needs_confirmation: change.is_some_and(|it| !it.confirmed),
+    })
+}
+
+/// Extracts a volume's snapshot table, origin and I/O settings from a metadata response. `revision` is that of the
+/// descriptor in the response, which only the holder gets.
+pub(super) fn lineage(
+    volume: &admin::Volume,
+    views: Option<internal::VolumeViews>,
+    revision: Option<Revision>,
+) -> Result<Lineage, MetaError> {
     // A missing table must not default to the initial one, or devices would free all snapshots.
     let views = views.and_then(|views| (&views).try_into().ok());
     Ok(Lineage {
@@ -112,6 +158,7 @@ pub(super) fn lineage(volume: &admin::Volume, views: Option<internal::VolumeView
             (admin::OnFull::Auto | admin::OnFull::Unspecified, _) => OnFull::Auto,
         },
         room: Vec::new(),
+        policy: revision.map(|revision| policy(volume, revision)).transpose()?,
         rates: Qos::from(volume.limits.unwrap_or_default()).rates,
     })
 }

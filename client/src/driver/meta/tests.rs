@@ -3,6 +3,7 @@
 use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::descriptor::Descriptor;
 use cairn_proto::ids::Epoch;
+use cairn_proto::quorum::Quorums;
 
 use super::*;
 use crate::core::api::{MetaRequestId, VolumeHandle};
@@ -34,6 +35,7 @@ fn a_description_is_taken_over_and_nonsense_is_refused() {
     let mut quorums = Quorums {
         write_quorum: 2,
         allow_single_replica: false,
+        change: None,
     };
     assert_eq!((described.quorums, described.layer), (quorums, Layer(4)));
     let one = admin::Volume {

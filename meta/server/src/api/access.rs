@@ -17,18 +17,25 @@ use cairn_trust::{Role, Roles};
 use tonic::Status;
 
 use crate::api::call::{Call, ServiceContext, refusal_status};
+use crate::api::logins::{create_sign_in_code, set_password, sign_in, sign_out};
 use crate::api::root::{finish_root_rotation, refresh_credential, rotate_root};
+use crate::api::split::split_credential;
 
 service! {
     "cairn.admin.v1.Access" {
         CreatePrincipal: unary(create_principal),
         RotatePrincipal: unary(rotate_principal),
+        SplitCredential: unary(split_credential),
         FinishRotation: unary(finish_rotation),
         RevokePrincipal: unary(revoke_principal),
         ListPrincipals: unary(list_principals),
         RefreshCredential: unary(refresh_credential),
         RotateRoot: unary(rotate_root),
         FinishRootRotation: unary(finish_root_rotation),
+        SetPassword: unary(set_password),
+        CreateSignInCode: unary(create_sign_in_code),
+        SignIn: unary(sign_in),
+        SignOut: unary(sign_out),
         ConfirmPrincipal: unary(confirm_principal),
         AdmitPrincipal: unary(admit_principal),
         AssignDevice: unary(assign_device),
@@ -56,7 +63,12 @@ fn to_principal(name: &str, principal: &Principal, is_admitted: bool) -> admin::
         tenants,
         volume_ids: volumes.iter().map(|id| id.0).collect(),
         hosts,
-        keys: principal.keys().map(|key| key.to_string()).collect(),
+        keys: principal
+            .keys()
+            .filter(|key| !key.is_placeholder())
+            .map(|key| key.to_string())
+            .collect(),
+        has_password: false,
         new_key_used: principal.old_key.is_some() && principal.is_key_used,
         created_unix_ms: principal.created_ms,
         expires_unix_ms: principal.expires_ms,
@@ -66,30 +78,39 @@ fn to_principal(name: &str, principal: &Principal, is_admitted: bool) -> admin::
 }
 
 /// A principal after a change, with what the response needs from the state.
-struct ChangedPrincipal {
+pub(super) struct ChangedPrincipal {
     principal: Principal,
     is_admitted: bool,
+    has_password: bool,
     /// The addresses of the metadata servers.
     members: Vec<String>,
 }
 
 impl ChangedPrincipal {
-    fn to_api(&self, name: &str) -> admin::Principal {
-        to_principal(name, &self.principal, self.is_admitted)
+    pub(super) fn new(cluster: &ClusterView<'_>, principal: Principal) -> ChangedPrincipal {
+        ChangedPrincipal {
+            is_admitted: cluster.state.is_admitted(&principal),
+            has_password: cluster.state.owner_has_password(principal.key),
+            principal,
+            members: convert::addresses(cluster),
+        }
+    }
+
+    pub(super) fn to_api(&self, name: &str) -> admin::Principal {
+        admin::Principal {
+            has_password: self.has_password,
+            ..to_principal(name, &self.principal, self.is_admitted)
+        }
     }
 }
 
 /// Proposes the command that `make` builds to change a principal.
-async fn change(
+pub(super) async fn change(
     call: Call,
     make: impl FnOnce(&ClusterView<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
 ) -> Result<ChangedPrincipal, Status> {
     let then = |outcome, cluster: &ClusterView<'_>| match outcome {
-        Outcome::Principal(principal) => ChangedPrincipal {
-            is_admitted: cluster.state.is_admitted(&principal),
-            principal,
-            members: convert::addresses(cluster),
-        },
+        Outcome::Principal(principal) => ChangedPrincipal::new(cluster, principal),
         other => unreachable!("not the outcome of a command on a principal: {other:?}"),
     };
     call.propose(make, then).await
@@ -97,7 +118,12 @@ async fn change(
 
 /// Signs a certificate for `key` and builds the credential. Call this only after the commit, so that every certified
 /// key is in the replicated state and can be revoked.
-fn issue_credential(calls: &ServiceContext, name: &str, key: PublicKey, changed: ChangedPrincipal) -> IssuedCredential {
+pub(super) fn issue_credential(
+    calls: &ServiceContext,
+    name: &str,
+    key: PublicKey,
+    changed: ChangedPrincipal,
+) -> IssuedCredential {
     let principal = &changed.principal;
     let (authority, roots, root_certificates) = calls.succession().signer.roots();
     IssuedCredential {
@@ -128,6 +154,7 @@ async fn create_principal(call: Call, request: CreatePrincipalRequest) -> Result
     let calls = call.calls.clone();
     let name = request.name.clone();
     let key = public_key(&request.public_key)?;
+    let without_key = request.without_key;
     let changed = change(call, move |cluster, _| {
         let roles: Result<Vec<Role>, String> = request.roles.iter().map(|role| role.parse()).collect();
         let volume = |name| Ok(cluster.state.find(&VolumeRef::Name(name))?.0);
@@ -141,17 +168,31 @@ async fn create_principal(call: Call, request: CreatePrincipalRequest) -> Result
                 .collect::<Result<_, Refusal>>()?,
             hosts: request.hosts,
         };
+        if without_key || profile.roles.has(Role::Console) {
+            cluster.state.check_logins_available()?;
+        }
+        let key = match without_key {
+            true => cluster
+                .state
+                .placeholder_for(&request.name, key.fingerprint(), &profile, request.replace)?,
+            false => key.fingerprint(),
+        };
         Ok(Command::from(command::CreatePrincipal {
             unresponsive: unresponsive_devices(cluster, &request.name, request.force || !request.replace)?,
             name: request.name,
-            key: key.fingerprint(),
+            key,
             profile,
             lifetime_ms: request.lifetime_ms,
             replace: request.replace,
             force: request.force,
         }))
     });
-    Ok(issue_credential(&calls, &name, key, changed.await?))
+    let mut issued = issue_credential(&calls, &name, key, changed.await?);
+    if without_key {
+        // The key is not registered, so its certificate could not be revoked.
+        issued.certificate.clear();
+    }
+    Ok(issued)
 }
 
 async fn rotate_principal(call: Call, request: RotatePrincipalRequest) -> Result<IssuedCredential, Status> {
@@ -225,6 +266,7 @@ async fn list_principals(call: Call, request: ListPrincipalsRequest) -> Result<L
                     unconfirmed: principal
                         .keys()
                         .any(|key| cluster.state.recovery().unconfirmed.contains_key(&key)),
+                    has_password: cluster.state.has_password(name),
                     ..to_principal(name, principal, cluster.state.is_admitted(principal))
                 })
                 .collect(),

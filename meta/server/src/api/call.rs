@@ -13,13 +13,14 @@ use cairn_api::client::{card_from_metadata, code_of, level_from_metadata};
 use cairn_api::{CHECK_KEY, Code, REVOKED_KEY};
 use cairn_meta::convert;
 use cairn_meta::leader::{ClusterView, Context, Leader};
-use cairn_meta::limits::{OVERVIEWS_MAX, REFUSAL_LOG_INTERVAL_MS, REFUSED_CALLERS_MAX};
+use cairn_meta::limits::{FAILED_SIGN_INS_PER_NAME, OVERVIEWS_MAX, REFUSAL_LOG_INTERVAL_MS, REFUSED_CALLERS_MAX};
 use cairn_meta::state::access::{Access, Caller, Rpc};
 use cairn_meta::state::command::{Command, Logged, ReadmitPrincipal, VolumeRef};
 use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::level::Level;
 use cairn_trust::pool::Pool;
+use cairn_trust::throttle::Throttle;
 use cairn_trust::{Authority, Identity, Peer, Role, Roles, TrustError};
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
@@ -37,7 +38,7 @@ pub(crate) fn refusal_status(refusal: Refusal) -> Status {
 }
 
 /// RPCs that support a dry run, which only reports whether the request would succeed.
-const CHECKABLE: [Rpc; 17] = [
+const CHECKABLE: &[Rpc] = &[
     Rpc::AdmitPrincipal,
     Rpc::UnlockSnapshots,
     Rpc::FinishUpgrade,
@@ -49,6 +50,7 @@ const CHECKABLE: [Rpc; 17] = [
     Rpc::RollBack,
     Rpc::DrainNode,
     Rpc::DrainDevice,
+    Rpc::RemoveHost,
     Rpc::RemoveNode,
     Rpc::RemoveDevice,
     Rpc::RemoveMember,
@@ -91,6 +93,8 @@ pub(crate) struct ServiceContext {
     /// metadata from the nodes' reports).
     pub(super) overviews: Arc<Pool<Fingerprint>>,
     pub(super) dir: Arc<Path>,
+    /// The failed sign-ins that this server has seen as the leader.
+    pub(super) sign_ins: Arc<Mutex<Throttle>>,
     refusals: Arc<Mutex<RefusalLog>>,
 }
 
@@ -103,6 +107,7 @@ impl ServiceContext {
             identity,
             overviews: Arc::new(Pool::new(OVERVIEWS_MAX)),
             dir: dir.into(),
+            sign_ins: Arc::new(Mutex::new(Throttle::new(FAILED_SIGN_INS_PER_NAME))),
             refusals: Arc::default(),
         }
     }
@@ -135,6 +140,10 @@ impl ServiceContext {
     /// replicated list of principals decides later.
     fn admit<'a>(&self, visitor: &'a RemotePeer, rpc: Rpc) -> Result<&'a Peer, Status> {
         let peer = self.peer(visitor)?;
+        if peer.claims.is_session && rpc.outlasts_session() {
+            let message = format!("a session in the console can't call {rpc:?}: use a credential file");
+            return Err(self.log_if_denied(visitor, refusal_status(Refusal::new(Code::Denied, message))));
+        }
         let claimed = Access {
             name: peer.claims.name.clone(),
             roles: peer.claims.roles,
@@ -433,6 +442,10 @@ impl Call {
             claims,
             ..
         } = self.calls.peer(&self.remote)?.clone();
+        // The key of a session must not become the key of its person.
+        if claims.is_session {
+            return Ok(());
+        }
         let handle = &self.calls.handle;
         let name = claims.name.clone();
         if !handle

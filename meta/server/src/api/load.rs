@@ -17,8 +17,9 @@ service! {
 
 async fn get_load_history(mut call: Call, request: GetLoadHistoryRequest) -> Result<LoadHistory, Status> {
     let volume = request.volume.map(|it| call.target_volume(Some(it))).transpose()?;
-    let response =
-        call.read_local(move |cluster, access| queries::load::history(cluster, access, volume, &request.device));
+    let response = call.read_local(move |cluster, access| {
+        queries::load::history(cluster, access, volume, &request.device, request.span_ms)
+    });
     response.await
 }
 

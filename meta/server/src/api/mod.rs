@@ -23,8 +23,10 @@ pub(crate) mod call;
 mod cluster;
 
 mod exports;
+mod hosts;
 pub(crate) mod internal;
 mod load;
+mod logins;
 pub(crate) mod metered;
 mod nodes;
 
@@ -38,6 +40,7 @@ mod router;
 mod snapshots;
 mod space;
 
+mod split;
 mod tenants;
 mod upgrades;
 pub(crate) mod volumes;
@@ -60,6 +63,7 @@ fn services() -> Vec<(ServiceMethods, Rpc, usize)> {
         access::service(),
         cluster::service(),
         exports::service(),
+        hosts::service(),
         receivers::service(),
         upgrades::service(),
         internal::load::service(),

@@ -146,7 +146,7 @@ async fn drain_node(
     response.await
 }
 
-async fn drain_device(call: Call, request: DrainDeviceRequest) -> Result<DrainDeviceResponse, Status> {
+pub(super) async fn drain_device(call: Call, request: DrainDeviceRequest) -> Result<DrainDeviceResponse, Status> {
     let device = call
         .read(move |cluster, _| device_named(cluster.state, &request.device))
         .await?;
@@ -240,7 +240,7 @@ async fn remove_node(
     .await
 }
 
-async fn remove_device(call: Call, request: RemoveDeviceRequest) -> Result<RemoveDeviceResponse, Status> {
+pub(super) async fn remove_device(call: Call, request: RemoveDeviceRequest) -> Result<RemoveDeviceResponse, Status> {
     let device = call
         .read(move |cluster, _| device_named(cluster.state, &request.device))
         .await?;

@@ -168,7 +168,9 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
             new.profile.clone_from(&source.profile);
         }
         if new.profile.is_empty() && (new.replicas, new.write_quorum) == (0, 0) {
-            (new.replicas, new.write_quorum) = (source.replicas.into(), source.write_quorum.into());
+            let redundancy = source.target_redundancy();
+            new.replicas = redundancy.replicas.into();
+            new.write_quorum = redundancy.write_quorum.into();
         }
         if new.tenant.is_empty() && !new.name.contains('/') && access.permits(Rpc::CreateVolume, &source.tenant, false)
         {
@@ -377,6 +379,9 @@ fn page_of(cluster: &ClusterView<'_>, ids: impl Iterator<Item = VolumeId>, limit
 }
 
 async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<Volume, Status> {
+    if request.replicas.or(request.write_quorum).is_some() {
+        return set_replicas(call, request).await;
+    }
     if let Some(shared) = request.shared {
         return set_shared(call, request, shared).await;
     }
@@ -415,6 +420,31 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
         Ok(update.into())
     };
     call.propose(make, volume_with_profile).await
+}
+
+/// Starts a change of a volume's number of replicas and write quorum. Like `shared`, it has a Raft command of its own.
+async fn set_replicas(mut call: Call, request: UpdateVolumeRequest) -> Result<Volume, Status> {
+    let alone = UpdateVolumeRequest {
+        volume: request.volume.clone(),
+        replicas: request.replicas,
+        write_quorum: request.write_quorum,
+        force: request.force,
+        ..Default::default()
+    };
+    if request != alone {
+        return Err(refusal_status(invalid(
+            "`replicas` and `write_quorum` can't be changed together with other settings: send a separate request",
+        )));
+    }
+    let convert = |number: Option<u32>, what| number.map(|it| to_u8(it, what)).transpose().map_err(refusal_status);
+    let set = command::SetReplicas {
+        volume: call.target_volume(request.volume)?,
+        replicas: convert(request.replicas, "number of replicas")?,
+        write_quorum: convert(request.write_quorum, "write quorum")?,
+        force: request.force,
+        unresponsive: Vec::new(),
+    };
+    call.propose(|_, _| Ok(set.into()), volume_with_profile).await
 }
 
 /// Changes a volume's `shared` flag, which lets all guests of one export write to the volume. The flag has a Raft

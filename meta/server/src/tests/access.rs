@@ -114,7 +114,10 @@ async fn with_role(admin: &MetaClient, role: Role) -> MetaClient {
         name: role.to_string(),
         public_key: key.public().0.to_vec(),
         roles: vec![role.to_string()],
-        tenants: own_if(!matches!(role, Role::Operator | Role::Mover | Role::Guest)),
+        tenants: own_if(!matches!(
+            role,
+            Role::Operator | Role::Mover | Role::Console | Role::Guest
+        )),
         volumes: Vec::from_iter((role == Role::Guest).then(|| "own/v".to_string())),
         ..Default::default()
     };

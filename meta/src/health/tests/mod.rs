@@ -8,6 +8,7 @@ mod disk_space;
 mod disks;
 mod guest_errors;
 mod guests;
+mod hosts;
 mod nodes;
 mod paths;
 mod receivers;
@@ -50,6 +51,7 @@ scenarios! {
     HealthUnknown => servers::health_is_unknown_until_all_have_reported_to_a_new_leader,
     MetaDown => servers::a_silent_server_is_down_until_it_sends_again,
     MetaFew => servers::two_servers_are_too_few_until_a_third_joins,
+    RootExposed => hosts::the_key_of_a_removed_metadata_host_is_exposed_until_a_rotation_finishes,
     MetaSlow => servers::slow_commits_are_reported_until_one_is_fast,
     MetaDiskLow => disk_space::a_server_is_low_on_space_until_some_is_freed,
     MetaDiskFull => disk_space::a_file_system_without_free_inodes_is_full_until_files_are_deleted,
@@ -101,6 +103,7 @@ scenarios! {
     VolumeSlow => slow_volumes::a_volume_behind_a_slow_link_is_slow_until_its_latency_is_usual_again,
     OriginUnreachable => volumes::a_clone_is_blocked_while_no_replica_of_its_origin_is_reachable,
     ScheduleFailing => volumes::a_schedule_is_failing_until_a_retry_succeeds,
+    FewReplicas => volumes::a_volume_has_few_replicas_from_when_more_fit_until_it_has_them,
     VolumeUnfinished => volumes::an_abandoned_copy_is_unfinished_until_it_is_deleted,
 
     ExportDown => guests::a_silent_export_with_guests_is_down_until_it_reports_again,

@@ -9,6 +9,8 @@ use crate::leader::testing::Rig;
 use crate::limits::{COMMAND_SILENCE_MS, SCHEDULE_PAUSE_MS, SNAPSHOT_FREE_PERCENT_MIN};
 use crate::state::command::{Attach, ChangeSettings, DeleteVolume};
 use crate::state::history::tests::{V, clone};
+use crate::state::redundancy::REDUNDANCY_LEVEL;
+use crate::state::redundancy::tests::{create_with, set};
 use crate::state::tests::{GIB, attach, by_name, create};
 
 fn report_damage(rig: &mut Rig, is_damaged: bool) {
@@ -122,6 +124,26 @@ pub(super) fn an_abandoned_copy_is_unfinished_until_it_is_deleted(case: Case) ->
                 volume: by_name("v.copying"),
                 force: false,
             });
+        })
+}
+
+pub(super) fn a_volume_has_few_replicas_from_when_more_fit_until_it_has_them(case: Case) -> Cured {
+    let mut rig = Rig::new(1);
+    rig.apply(create_with(1));
+    case.given(rig)
+        .caused_by("v", |rig| {
+            // The nodes of the rig register with the first feature level.
+            rig.add_node(2);
+            rig.fixture.0.feature_level = REDUNDANCY_LEVEL;
+            rig.pass(2);
+        })
+        .mentions("cairn volume set v --replicas 2")
+        .cured_by(|rig| {
+            rig.apply(set(2));
+            rig.apply(attach("v", 1, false));
+            rig.pass(3);
+            assert_eq!(rig.fixture.configure(1, 3, &[1], &[2]), Ok(None));
+            assert_eq!(rig.fixture.configure(1, 4, &[1, 2], &[]), Ok(None));
         })
 }
 

@@ -105,6 +105,13 @@ impl Movers {
         self.all.values()
     }
 
+    /// Iterates over the movers, each with the name of its principal.
+    pub(crate) fn by_principal(&self) -> impl Iterator<Item = (&str, &Mover)> {
+        self.all
+            .iter()
+            .map(|((principal, _), mover)| (principal.as_str(), mover))
+    }
+
     pub(crate) fn reported(&self) -> impl Iterator<Item = ProcessVersion<'_>> {
         self.all.iter().map(|((_, run), it)| ProcessVersion {
             process: ProcessRef::Mover(&it.host, *run),

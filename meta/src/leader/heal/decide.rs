@@ -22,6 +22,7 @@ use crate::limits::{
     NODE_SILENCE_MS, REBUILD_AFTER_MS, REBUILDS_MAX, REPAIR_PAUSE_MS, REPAIR_STUCK_MS, SURVEY_VOLUMES_MAX, SWEEP_MAX,
     TASKS_PER_PLACE_MAX, UNEQUAL_REPLICAS_PAUSE_MS,
 };
+use crate::state::command::AddReplica;
 use crate::state::command::{Command, MoveMember, NoteDevices, ReplaceMember};
 use crate::state::model::{DeviceState, Group, MovePurpose, State, Volume};
 use crate::state::placement::SpareSelector;
@@ -186,6 +187,8 @@ pub(super) enum MembershipChange {
     Move(DeviceId),
     /// Remove this member, because the group has enough replicas without it.
     Remove(DeviceId),
+    /// Add a spare device, because the volume gets more replicas.
+    Add,
 }
 
 /// Returns the next membership change that the group needs, if any. Changes are made one at a time, because each raises
@@ -202,7 +205,7 @@ fn needed_change(
         return Some(MembershipChange::Move(lost));
     }
     // During a move the group has one extra replica.
-    let replicas = usize::from(volume.replicas) + usize::from(group.moving.is_some());
+    let replicas = usize::from(volume.desired_replicas()) + usize::from(group.moving.is_some());
     let others = group.joining.iter().chain(&group.stale);
     // Draining and full devices count as lost, because filling them is pointless. So does an absent placeholder, which
     // has no data worth waiting for.
@@ -228,6 +231,9 @@ fn needed_change(
             .find(can_go)
             .copied()
             .map(MembershipChange::Remove);
+    }
+    if lost.is_empty() && group.lacks_member(volume) {
+        return Some(MembershipChange::Add);
     }
     // Members of the rescue set keep their replicas, and a spare is added alongside them.
     let lost = *lost.iter().min_by_key(|device| is_full(state, standings, device))?;
@@ -317,7 +323,12 @@ impl<'a> ChangeQueue<'a> {
             }
             match (want, copies) {
                 // Too few members are reachable to copy data to a spare.
-                (None, _) | (Some(MembershipChange::Replace(_) | MembershipChange::Move(_)), None) => {}
+                (None, _)
+                | (Some(MembershipChange::Replace(_) | MembershipChange::Move(_) | MembershipChange::Add), None) => {}
+                // No replica is missing, so all repairs come first.
+                (Some(MembershipChange::Add), Some(_)) => {
+                    wanted.push((usize::MAX, id, volume, group, MembershipChange::Add))
+                }
                 (Some(MembershipChange::Move(_)), _) if view.planted.is(Planted::LeftLost) => {}
                 // One spare would not make this group writable again, so other groups need it more.
                 (Some(MembershipChange::Move(_)), Some(copies)) if copies + 1 < volume.quorums().in_sync_min() => {}
@@ -337,6 +348,26 @@ impl<'a> ChangeQueue<'a> {
         }
     }
 
+    /// Returns the command that gives `group` an additional replica, if there is a device for it. Half of the slots for
+    /// rebuilds stay free for repairs.
+    fn add_replica(&mut self, spares: &mut SpareSelector<'_>, id: GroupId, group: &Group) -> Option<Command> {
+        if self.in_progress >= REBUILDS_MAX.0 / 2 {
+            return None;
+        }
+        let has_turn = |device: &DeviceId| self.filling.get(device).is_none_or(|count| *count < REBUILDS_MAX.1 / 2);
+        let spare = spares.choose_uncached(&spares.addition(id), has_turn)?;
+        *self.filling.entry(spare).or_default() += 1;
+        self.in_progress += 1;
+        Some(
+            AddReplica {
+                group: id,
+                epoch: group.epoch,
+                spare,
+            }
+            .into(),
+        )
+    }
+
     /// Whether the per-device limit allows one more rebuild onto `device`.
     pub(super) fn has_free_slot(&self, device: &DeviceId) -> bool {
         self.filling.get(device).is_none_or(|count| *count < REBUILDS_MAX.1)
@@ -349,12 +380,19 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
     let mut queue = ChangeQueue::new(state, view, standings, standings.troubled(state));
     let mut spares: Option<SpareSelector<'_>> = None;
     let mut replacements = Vec::new();
+    let mut searches = 0..crate::limits::SPARE_SEARCHES_MAX;
     for (_, id, volume, group, want) in std::mem::take(&mut queue.pending) {
         if replacements.len() >= REBUILDS_MAX.0 {
             break;
         }
         let is_move = matches!(want, MembershipChange::Move(_));
         let (lost, spare) = match want {
+            MembershipChange::Add if searches.next().is_none() => break,
+            MembershipChange::Add => {
+                let spares = spares.get_or_insert_with(|| usable(state, view, now));
+                replacements.extend(queue.add_replica(spares, id, group));
+                continue;
+            }
             MembershipChange::Remove(lost) => (lost, None),
             MembershipChange::Replace(_) | MembershipChange::Move(_) if queue.in_progress >= REBUILDS_MAX.0 => continue,
             MembershipChange::Replace(lost) | MembershipChange::Move(lost) => {
@@ -451,7 +489,7 @@ pub(super) fn loss_reason(
 /// by ejecting a lost or surplus member.
 fn is_actionable(volume: &Volume, group: &Group, standings: &AvailabilityMap) -> bool {
     let fill = group.joining.iter().chain(&group.stale);
-    let replicas = usize::from(volume.replicas);
+    let replicas = usize::from(volume.desired_replicas());
     let missing = group.in_sync.len() < replicas || !group.joining.is_empty() || group.moving.is_some();
     if missing && fill.clone().any(|device| standings.is_up(device)) {
         return true;

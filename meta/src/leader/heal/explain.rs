@@ -15,7 +15,7 @@ use super::moves::{healthy_groups, usable};
 use super::observations::Observations;
 use crate::limits::{DRAINS_MAX, EXPLAIN_LOOKS_MAX, REBUILDS_MAX, REPAIRS_PER_NODE_MAX, UNHEALTHY_MAX};
 use crate::state::model::State;
-use crate::state::placement::{Obstacle, Obstacles, SpareSelector};
+use crate::state::placement::{Obstacle, Obstacles, SpareSelector, Vacancy};
 use crate::state::space::Fullness;
 
 /// One entry in the output of `cairn explain heal`: why a replica is still unhealthy, or is still on a device that it
@@ -63,6 +63,8 @@ enum ReplicaProblem {
     /// the progress in percent.
     Uncompared(u8),
     Damaged,
+    /// The group does not have the volume's new number of replicas yet.
+    Changing,
 }
 
 struct Explainer<'a> {
@@ -96,7 +98,8 @@ pub(crate) fn explain(
     let to_move = drained
         .take(UNHEALTHY_MAX + 1)
         .chain(&view.balancing.misplaced.known)
-        .map(|id| id.volume);
+        .map(|id| id.volume)
+        .chain(state.changing_volumes().take(UNHEALTHY_MAX + 1));
     let volumes = BTreeSet::from_iter(unhealthy.iter().map(|it| it.volume).chain(to_move).chain(only));
     let mut cases = Vec::new();
     for id in volumes
@@ -181,6 +184,11 @@ fn cases_of(
     );
     // A move is explained once, under its target replica.
     cases.retain(|device, _| group.moving.as_ref().is_none_or(|moving| moving.from != *device));
+    let volume = &state.volumes()[&id.volume];
+    let is_unfinished = volume.replica_policy().needs_confirmation || !volume.has_target_members(group);
+    if volume.replica_change.is_some() && is_unfinished && cases.is_empty() {
+        cases.insert(group.in_sync[0], ReplicaProblem::Changing);
+    }
     cases
 }
 
@@ -194,7 +202,7 @@ fn damaged_replica(state: &State, view: &Observations, volume: VolumeId) -> Opti
     })
 }
 
-impl Explainer<'_> {
+impl<'a> Explainer<'a> {
     fn diagnose(&mut self, id: GroupId, device: DeviceId, case: &ReplicaProblem) -> Diagnosis {
         let state = self.state;
         if reachable_replicas(&state.volumes()[&id.volume], &state.groups()[&id], self.availability).is_none() {
@@ -234,6 +242,7 @@ impl Explainer<'_> {
                 "comparing",
                 format!("the volume's client is comparing the replicas ({percent} % done)"),
             ),
+            ReplicaProblem::Changing => self.explain_change(id),
             ReplicaProblem::Damaged => self.explain_no_client(id.volume).unwrap_or_else(|| {
                 diagnosis(
                     "damaged",
@@ -276,6 +285,28 @@ impl Explainer<'_> {
         }
     }
 
+    /// Explains what group `id` waits for while its volume's number of replicas changes.
+    fn explain_change(&mut self, id: GroupId) -> Diagnosis {
+        let volume = &self.state.volumes()[&id.volume];
+        let cause = format!(
+            "the volume's replicas are changing to {}",
+            volume.target_redundancy().replicas
+        );
+        if self.state.groups()[&id].lacks_member(volume) {
+            let turn = diagnosis(
+                "queued",
+                "the new replica is queued behind repairs and other new replicas",
+            );
+            return self.explain_vacancy(id, &self.spares.addition(id), &cause, turn);
+        }
+        let step = match volume.replica_policy().needs_confirmation {
+            true => "the volume's client confirms that once all replicas are reachable and equal",
+            false => "the volume's client removes a replica once all are reachable and equal",
+        };
+        let waiting = self.explain_no_client(id.volume);
+        waiting.unwrap_or_else(|| diagnosis("awaits-client", format!("{cause}; {step}")))
+    }
+
     fn explain_move(&mut self, id: GroupId, device: DeviceId, cause: &str, turn: Diagnosis) -> Diagnosis {
         match healthy_groups(self.state, self.availability, [&id]).next() {
             Some(_) => self.explain_search(id, device, cause, turn),
@@ -290,9 +321,12 @@ impl Explainer<'_> {
     /// diagnosis `turn` (waiting in a queue) if a suitable target device exists, and otherwise lists the reasons why no
     /// device qualifies.
     fn explain_search(&mut self, id: GroupId, device: DeviceId, cause: &str, turn: Diagnosis) -> Diagnosis {
+        self.explain_vacancy(id, &self.spares.vacancy(id, device), cause, turn)
+    }
+
+    fn explain_vacancy(&mut self, id: GroupId, vacancy: &Vacancy<'a>, cause: &str, turn: Diagnosis) -> Diagnosis {
         self.candidates_checked += self.state.devices().len();
-        let vacancy = self.spares.vacancy(id, device);
-        let (obstacles, examples) = self.spares.obstacles(&vacancy, |it| self.queue.has_free_slot(it));
+        let (obstacles, examples) = self.spares.obstacles(vacancy, |it| self.queue.has_free_slot(it));
         let found = match obstacles.fitting > 0 || examples.contains_key(&Obstacle::Busy) {
             true => turn,
             false => diagnosis("no-place", format!("no device can hold the replica: {obstacles}"))

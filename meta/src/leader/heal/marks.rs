@@ -118,7 +118,7 @@ impl Observations {
         let quorum = if self.planted.is(Planted::ConfirmedByOne) {
             1
         } else {
-            usize::from(volume.write_quorum)
+            usize::from(volume.quorums().write_quorum)
         };
         let cuts = state.groups_of(id).map(|(index, group)| {
             let response = |device| {

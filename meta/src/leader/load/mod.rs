@@ -1,9 +1,10 @@
 //! I/O statistics of volumes and devices, as reported to the leader. This module does no I/O, and its data is only for
 //! operators: placement and healing do not use it.
 //!
-//! Reading order: this file (stored samples), `history` (the last hour), `speed` (detecting slow devices), `diagnose`
-//! (diagnosing slow volumes), `latency` (detecting them).
+//! Reading order: this file (stored samples), `history` (the last hour), `archive` (the last week), `speed`
+//! (detecting slow devices), `diagnose` (diagnosing slow volumes), `latency` (detecting them).
 
+pub(crate) mod archive;
 pub(crate) mod diagnose;
 pub(crate) mod history;
 pub(crate) mod latency;
@@ -42,6 +43,7 @@ pub(crate) struct Load {
     pub(crate) cluster: History,
     pub(crate) volume_histories: BTreeMap<VolumeId, History>,
     pub(crate) device_histories: BTreeMap<DeviceId, History>,
+    pub(super) pending: archive::PendingLoad,
     /// Number of volumes and devices that may send load reports.
     sources: usize,
     next_sweep: Time,
@@ -89,6 +91,8 @@ impl Load {
         // Copy instead of truncating, so that the stored vector has no spare capacity.
         sample.paths = sample.paths.iter().take(LOAD_PATHS_MAX).cloned().collect();
         self.track_latency(now, &sample);
+        self.pending
+            .add_volume(now, id, sample.span_ms, [sample.read, sample.write]);
         self.cluster.add(now, sample.span_ms, [sample.read, sample.write]);
         if self.volume_histories.len() < LOAD_VOLUME_HISTORIES_MAX || self.volume_histories.contains_key(&id) {
             self.volume_histories
@@ -135,6 +139,8 @@ impl Load {
             .entry(id)
             .or_default()
             .record(now, medium, &sample, &self.peers, slow_after);
+        self.pending
+            .add_device(now, id, sample.span_ms, [sample.read, sample.write]);
         if self.device_histories.len() < LOAD_DEVICE_HISTORIES_MAX || self.device_histories.contains_key(&id) {
             self.device_histories
                 .entry(id)

@@ -34,6 +34,7 @@ impl Volume {
             && self.qos.own == other.qos.own
             && self.on_full == other.on_full
             && self.profile == other.profile
+            && self.target_redundancy() == other.target_redundancy()
             && self.guests.shared == other.guests.shared
             && self.key.as_ref().map(|it| &it.kek) == other.key.as_ref().map(|it| &it.kek)
     }

@@ -67,6 +67,8 @@ variants! {
         VolumeProfileSet { profile: String } = 5,
         VolumeProfileCleared = 6,
         VolumeOnFullSet { value: String } = 7,
+        VolumeReplicasSet { replicas: u8, write_quorum: u8 } = 190,
+        VolumeReplicasChanged { replicas: u8, write_quorum: u8 } = 191,
         VolumeLabelsSet = 8,
         VolumeDescriptionSet = 9,
         VolumeSchedulesSet = 10,
@@ -131,6 +133,12 @@ variants! {
         NodeLabelsSet { node: String } = 61,
         MaintenanceBegan { node: String, duration_ms: u64 } = 62,
         MaintenanceEnded { node: String } = 63,
+        HostMaintenanceBegan { host: String, duration_ms: u64 } = 210,
+        HostMaintenanceEnded { host: String } = 211,
+        HostRemovalBegan { host: String } = 212,
+        HostRemovalCancelled { host: String } = 213,
+        HostRemoved { host: String } = 214,
+        HostAssigned { host: String, credential: String } = 209,
         MemberAdded { id: u64, address: String } = 64,
         MemberRemoved { id: u64, address: String } = 65,
         ExportRegistered { export: String, version: String } = 66,
@@ -165,6 +173,11 @@ variants! {
         PrincipalCreated { credential: String, key: Fingerprint, roles: Roles } = 85,
         PrincipalReadmitted { credential: String, key: Fingerprint } = 86,
         PrincipalConfirmed { credential: String, key: Fingerprint } = 87,
+        PasswordSet { credential: String, is_removed: bool } = 219,
+        /// `key` is the key of the session, which the audit log shows for each of its commands.
+        SignedIn { credential: String, address: String, key: Fingerprint, used_code: bool } = 216,
+        SignedOut { credential: String, key: Fingerprint } = 217,
+        SignInFailed { credential: String, address: String } = 218,
         PrincipalRotated { credential: String, key: Fingerprint } = 88,
         RotationFinished { credential: String, old_key: Fingerprint } = 89,
         PrincipalRevoked { credential: String, key: Fingerprint, detached: u64 } = 90,
@@ -231,6 +244,7 @@ variants! {
         JobEnded { job: u64 } = 23,
         TakenForClone = 24,
         AdmissionEnded = 50,
+        HostBack = 70,
     }
 }
 
@@ -288,6 +302,8 @@ impl EventDetails {
             Self::VolumeProfileSet { .. }
             | Self::VolumeProfileCleared
             | Self::VolumeOnFullSet { .. }
+            | Self::VolumeReplicasSet { .. }
+            | Self::VolumeReplicasChanged { .. }
             | Self::VolumeLabelsSet
             | Self::VolumeDescriptionSet
             | Self::VolumeSchedulesSet
@@ -342,6 +358,12 @@ impl EventDetails {
             Self::NodeLabelsSet { .. } => EventKind::NodeSet,
             Self::MaintenanceBegan { .. } => EventKind::MaintenanceBegan,
             Self::MaintenanceEnded { .. } => EventKind::MaintenanceEnded,
+            Self::HostMaintenanceBegan { .. } => EventKind::MaintenanceBegan,
+            Self::HostMaintenanceEnded { .. } => EventKind::MaintenanceEnded,
+            Self::HostRemovalBegan { .. } => EventKind::HostRemovalBegan,
+            Self::HostRemovalCancelled { .. } => EventKind::HostRemovalCancelled,
+            Self::HostRemoved { .. } => EventKind::HostRemoved,
+            Self::HostAssigned { .. } => EventKind::HostAssigned,
             Self::MemberAdded { .. } => EventKind::MemberAdded,
             Self::MemberRemoved { .. } => EventKind::MemberRemoved,
             Self::ExportRegistered { .. } => EventKind::ExportRegistered,
@@ -370,6 +392,10 @@ impl EventDetails {
             Self::TenantHasRoom { .. } => EventKind::TenantHasRoom,
             Self::PrincipalCreated { .. } | Self::PrincipalReadmitted { .. } => EventKind::PrincipalCreated,
             Self::PrincipalConfirmed { .. } => EventKind::PrincipalConfirmed,
+            Self::PasswordSet { .. } => EventKind::PasswordSet,
+            Self::SignedIn { .. } => EventKind::SignedIn,
+            Self::SignedOut { .. } => EventKind::SignedOut,
+            Self::SignInFailed { .. } => EventKind::SignInFailed,
             Self::PrincipalRotated { .. } => EventKind::PrincipalRotated,
             Self::RotationFinished { .. } => EventKind::RotationFinished,
             Self::PrincipalRevoked { .. } => EventKind::PrincipalRevoked,

@@ -61,6 +61,14 @@ impl fmt::Display for Message<'_> {
             VolumeProfileSet { profile } => write!(f, "volume `{volume}` now uses profile `{profile}`"),
             VolumeProfileCleared => write!(f, "volume `{volume}` no longer has a profile"),
             VolumeOnFullSet { value } => write!(f, "volume `{volume}` now has `on_full = {value}`"),
+            VolumeReplicasSet { replicas, write_quorum } => write!(
+                f,
+                "replicas of volume `{volume}` are changing to {replicas} (write quorum {write_quorum})"
+            ),
+            VolumeReplicasChanged { replicas, write_quorum } => write!(
+                f,
+                "replicas of volume `{volume}` have changed to {replicas} (write quorum {write_quorum})"
+            ),
             VolumeLabelsSet => write!(f, "labels of volume `{volume}` changed"),
             VolumeDescriptionSet => write!(f, "description of volume `{volume}` changed"),
             VolumeSchedulesSet => write!(f, "schedules of volume `{volume}` changed"),
@@ -205,6 +213,14 @@ impl fmt::Display for Message<'_> {
             ),
             NodeRemoved { node } => write!(f, "storage node `{node}` and its devices removed from the cluster"),
             NodeLabelsSet { node } => write!(f, "labels of storage node `{node}` changed"),
+            HostMaintenanceBegan { host, duration_ms } => {
+                write!(f, "host `{host}` entered maintenance for {} s", duration_ms / 1000)
+            }
+            HostMaintenanceEnded { host } => write!(f, "host `{host}` left maintenance"),
+            HostRemovalBegan { host } => write!(f, "host `{host}` is being drained for its removal"),
+            HostRemovalCancelled { host } => write!(f, "removal of host `{host}` cancelled"),
+            HostRemoved { host } => write!(f, "host `{host}` removed from the cluster"),
+            HostAssigned { host, credential } => write!(f, "credential `{credential}` assigned to host `{host}`"),
             MaintenanceBegan { node, duration_ms } => write!(
                 f,
                 "storage node `{node}` entered maintenance for {} s",
@@ -290,6 +306,24 @@ impl fmt::Display for Message<'_> {
                 write!(f, "credential `{credential}` ({key}) created with role {roles}")
             }
             PrincipalReadmitted { credential, key } => write!(f, "credential `{credential}` ({key}) registered again"),
+            PasswordSet { credential, is_removed } => {
+                let verb = if *is_removed { "removed" } else { "set" };
+                write!(f, "password of `{credential}` {verb}")
+            }
+            SignedIn {
+                credential,
+                address,
+                key,
+                used_code,
+            } => {
+                let secret = if *used_code { "code" } else { "password" };
+                write!(
+                    f,
+                    "`{credential}` signed in from {address} with a {secret} (session {key})"
+                )
+            }
+            SignedOut { credential, key } => write!(f, "`{credential}` signed out (session {key})"),
+            SignInFailed { credential, address } => write!(f, "wrong password for `{credential}` from {address}"),
             PrincipalConfirmed { credential, key } => write!(
                 f,
                 "credential `{credential}` ({key}) confirmed after the metadata recovery"
@@ -433,6 +467,7 @@ impl fmt::Display for EventCause {
             Operator => write!(f, "requested by an operator"),
             NodeRestarted => write!(f, "the storage node was restarted"),
             NodeBack => write!(f, "the node restarted and is back online"),
+            HostBack => write!(f, "the host has restarted and caught up"),
             MaintenanceExpired => write!(f, "the maintenance period expired"),
             RestartCancelled => write!(f, "the planned restart was cancelled"),
             CommitLost { commit } => write!(

@@ -31,6 +31,7 @@ impl Event {
             }
             DeviceDown | DeviceFailed | DeviceReformatted | Replaced | RecoveryBegan => Severity::Warning,
             SnapshotUnlocked => Severity::Warning,
+            SignInFailed => Severity::Warning,
             DeviceLostWrites | GuestErrors => Severity::Critical,
             _ => Severity::Notice,
         }

@@ -378,7 +378,11 @@ impl Volume {
 impl State {
     /// Returns the volume mutably, after checking that the client with the fencing number `grant` still has it
     /// attached.
-    fn held_mut(&mut self, selector: &VolumeRef, grant: Generation) -> Result<(VolumeId, &mut Volume), Refusal> {
+    pub(super) fn held_mut(
+        &mut self,
+        selector: &VolumeRef,
+        grant: Generation,
+    ) -> Result<(VolumeId, &mut Volume), Refusal> {
         self.find_for_holder(selector, grant)?.1.check_held_under(grant)?;
         self.find_mut(selector)
     }

@@ -119,13 +119,23 @@ impl<'a> SpareSelector<'a> {
             // A device in the rescue set stays listed there.
             list.retain(|device| *device != leaving);
         }
-        let mut vacancy = Vacancy::between(self.state, id, &left, leaving).of_size((self.reported_bytes)(id));
+        let mut vacancy = Vacancy::between(self.state, id, &left, Some(leaving)).of_size((self.reported_bytes)(id));
         // Only a missing replica justifies filling a device beyond `CLOSED_PERCENT`.
         let is_sound = !(self.is_down)(&leaving) && self.state.devices[&leaving].state == DeviceState::Active;
         if is_sound && group.in_sync.contains(&leaving) {
             vacancy.level = CLOSED_PERCENT;
         }
         vacancy
+    }
+
+    /// Returns the requirements for a device to hold an additional replica of group `id`. No replica is missing, so
+    /// they are those of a new volume.
+    pub(crate) fn addition(&self, id: GroupId) -> Vacancy<'a> {
+        let vacancy = Vacancy::between(self.state, id, &self.state.groups[&id], None);
+        vacancy
+            .of_size((self.reported_bytes)(id))
+            .below(CLOSED_PERCENT)
+            .keeping_floor(id.volume)
     }
 
     /// Checks whether device `id` can fill `vacancy`, that is, replace the member that is leaving a group. This
@@ -306,14 +316,14 @@ impl<'a> Vacancy<'a> {
     /// The replacement may share a failure domain with `lost` if the two can never be members at the same time, so a
     /// new disk may sit where the dead one was. That holds if `lost` is in sync, because it then leaves in the same
     /// change that admits its replacement, or if the volume has at most two replicas, because it never has a third.
-    fn between(state: &'a State, id: GroupId, without: &Group, lost: DeviceId) -> Vacancy<'a> {
+    fn between(state: &'a State, id: GroupId, without: &Group, lost: Option<DeviceId>) -> Vacancy<'a> {
         let volume = &state.volumes[&id.volume];
         let now = &state.groups[&id];
         let rule = PlacementRule::of(state, id.volume);
-        let leaves = now.in_sync.contains(&lost) || volume.replicas <= 2;
+        let leaves = lost.is_some_and(|it| now.in_sync.contains(&it)) || volume.desired_replicas() <= 2;
         let is_gone = |device: &Device| matches!(device.state, DeviceState::Replaced | DeviceState::Removed);
         let comes_back = |other: &DeviceId| without.has(other) || !state.devices.get(other).is_some_and(is_gone);
-        let counts = |other: &DeviceId| comes_back(other) && !(leaves && *other == lost);
+        let counts = |other: &DeviceId| comes_back(other) && !(leaves && Some(*other) == lost);
         let others: Vec<DeviceId> = without.listed_devices().copied().filter(counts).collect();
         let sites = others.iter().filter_map(|other| Site::of(state, other));
         let mut taken: Vec<Site<'a>> = sites.map(|site| site.domain(rule.spread)).collect();
@@ -393,7 +403,13 @@ impl<'a> Vacancy<'a> {
 /// 3. That host is lost, and the write with it.
 ///
 /// With one replica less, every write would have been on both hosts.
-pub(crate) fn is_apart(state: &State, id: GroupId, without: &Group, replaced: DeviceId, spare: DeviceId) -> bool {
+pub(crate) fn is_apart(
+    state: &State,
+    id: GroupId,
+    without: &Group,
+    replaced: Option<DeviceId>,
+    spare: DeviceId,
+) -> bool {
     let vacancy = Vacancy::between(state, id, without, replaced);
     let site = Site::of(state, &spare);
     vacancy.is_new(&spare) && site.is_some_and(|site| !vacancy.taken.contains(&site.domain(vacancy.rule.spread)))

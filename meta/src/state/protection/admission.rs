@@ -122,6 +122,11 @@ impl State {
             .by
             .as_ref()
             .is_none_or(|caller| caller.has_cluster_key() && !is_readmission);
+        // The services of a host inherit the admission of the credential that they have shared (rule SP2).
+        let is_inherited = matches!(
+            &logged.command,
+            Command::SplitPrincipal(split) if before.get(&split.name).is_some_and(|it| self.is_admitted(it))
+        );
         let after = self.principals.clone();
         for (name, old, new) in after.changes_since(before) {
             let was_admitted = old.is_some_and(|it| self.is_admitted(it));
@@ -130,7 +135,7 @@ impl State {
             for key in old_keys.difference(&new_keys) {
                 self.protection.unadmitted.remove(key);
             }
-            if has_cluster_key || !new.is_some_and(|it| it.profile.roles.has(Role::Node)) {
+            if has_cluster_key || is_inherited || !new.is_some_and(|it| it.profile.roles.has(Role::Node)) {
                 continue;
             }
             for key in new_keys.difference(&old_keys) {

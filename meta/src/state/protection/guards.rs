@@ -24,6 +24,12 @@ impl Caller {
     pub fn has_cluster_key(&self) -> bool {
         self.own_roles.is_some()
     }
+
+    /// Returns the name of the credential whose file the caller uses. The owner of the cluster key calls as
+    /// `NAME@cluster-key`.
+    pub fn credential(&self) -> &str {
+        self.name.split('@').next().unwrap_or_default()
+    }
 }
 
 impl State {
@@ -161,7 +167,7 @@ impl State {
         Err(Refusal::new(Code::SnapshotInUse, message))
     }
 
-    fn check_may_create(&self, create: &CreatePrincipal) -> Result<(), Refusal> {
+    pub(in crate::state) fn check_may_create(&self, create: &CreatePrincipal) -> Result<(), Refusal> {
         match self.principals.get(&create.name) {
             Some(known) if create.replace && known.key != create.key => self.check_may_exclude(&create.name),
             Some(_) => Ok(()),
@@ -195,7 +201,7 @@ impl State {
         self.check_unlisted(&moved.filter(|id| !self.is_device_admitted(id)).collect())
     }
 
-    fn check_may_remove(&self, devices: impl Iterator<Item = DeviceId>) -> Result<(), Refusal> {
+    pub(in crate::state) fn check_may_remove(&self, devices: impl Iterator<Item = DeviceId>) -> Result<(), Refusal> {
         let is_active = |id: &DeviceId| self.devices.get(id).is_some_and(|it| it.state == DeviceState::Active);
         self.check_dispensable_devices(devices.filter(is_active))
     }

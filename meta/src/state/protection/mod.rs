@@ -104,7 +104,7 @@ impl State {
     }
 
     /// Fails with `snapshot-locked` if volume `id` is protected. `effect` says what the lock forbids.
-    fn check_unprotected(&self, id: VolumeId, effect: &str) -> Result<(), Refusal> {
+    pub(in crate::state) fn check_unprotected(&self, id: VolumeId, effect: &str) -> Result<(), Refusal> {
         if let Some(volume) = self.volumes.get(&id) {
             volume.check_unlocked(effect)?;
         }

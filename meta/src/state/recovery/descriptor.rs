@@ -94,7 +94,7 @@ impl Volume {
             unclaimed: false,
             guests: Guests::default(),
             history: self.history.for_descriptor(),
-            ..self.clone()
+            ..self.for_recovery()
         };
         let mut content = (lasting, self.guests.for_descriptor());
         content.encode(&mut body);
@@ -109,7 +109,7 @@ impl Volume {
 
     /// Decodes the volume record from `descriptor`, the copy that a device stored for metadata recovery. Returns `None`
     /// if it is malformed or has invalid values. Does not check the signature, which may be from a lost root key.
-    pub(super) fn from_descriptor(descriptor: &Descriptor) -> Option<Volume> {
+    pub(in crate::state) fn from_descriptor(descriptor: &Descriptor) -> Option<Volume> {
         let mut reader = Reader::new(descriptor.body());
         let (volume, guests) = <(Volume, DescriptorGuests)>::decode(&mut reader).ok()?;
         let volume = Volume {

@@ -124,9 +124,11 @@ impl State {
             self.feature_level = FEATURE_LEVEL.previous();
         }
         self.upgrade = Default::default();
+        self.hosts.reset_for_recovery();
         self.recovery.last_grants = self.last_grants();
         self.abandon_jobs(restart.time_ms, restart.incarnation.0);
         self.unserve_all();
+        self.forget_all_logins();
         (self.incarnation, self.members, self.former_members) = (restart.incarnation, restart.members, Vec::new());
         self.nodes.change_range(.., |_, node| node.run = NO_RUN);
         let first = restart.incarnation.0;
@@ -190,7 +192,7 @@ impl State {
             found.groups.values_mut().for_each(|group| group.copies.clear());
         });
         for (&id, volume) in std::mem::take(&mut self.volumes).iter() {
-            let mut volume = volume.clone();
+            let mut volume = volume.for_recovery();
             let mut found = DiscoveredVolume {
                 generation: volume.generation,
                 described_by: self.incarnation,
@@ -205,6 +207,7 @@ impl State {
             self.recovery.discovered.insert(id, found);
         }
         self.groups = Default::default();
+        self.replica_changes = Default::default();
         self.reindex();
     }
 

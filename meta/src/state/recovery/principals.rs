@@ -44,6 +44,8 @@ impl State {
     pub fn forget_principals(&mut self) {
         self.principals.clear();
         self.protection.unadmitted.clear();
+        self.hosts.credentials.clear();
+        self.hosts.exposures.clear();
         self.revoked.clear();
         self.root.change = None;
         self.recovery.has_new_root = true;
@@ -84,7 +86,10 @@ impl State {
             };
             match principal.keys().find(|other| *other != key) {
                 Some(other) => (principal.key, principal.old_key) = (other, None),
-                None => self.remove_principal(time_ms, &name, key),
+                None => {
+                    self.remove_principal(time_ms, &name, key);
+                    self.hosts.credentials.remove(&name);
+                }
             }
         }
         Ok(Outcome::Done)
@@ -109,13 +114,17 @@ impl State {
         Ok(Outcome::Principal(principal))
     }
 
-    /// Returns the subset of `roles` in effect for `caller`. A caller that a metadata recovery has registered again
+    /// Returns the subset of `roles` in effect for `key`. A principal that a metadata recovery has registered again
     /// from its certificate keeps only its node and hypervisor roles until an operator confirms it.
-    pub(in crate::state) fn confirmed_roles(&self, caller: &Caller, roles: Roles) -> Result<Roles, Refusal> {
-        if !self.recovery.unconfirmed.contains_key(&caller.key) {
+    pub(in crate::state) fn confirmed_roles(
+        &self,
+        name: &str,
+        key: Fingerprint,
+        roles: Roles,
+    ) -> Result<Roles, Refusal> {
+        if !self.recovery.unconfirmed.contains_key(&key) {
             return Ok(roles);
         }
-        let name = &caller.name;
         let message = format!(
             "credential `{name}` is suspended since the metadata recovery: run `cairn access confirm {name}` on a \
              metadata host"

@@ -102,6 +102,7 @@ impl ReadmitPrincipal {
             tenants,
             volumes,
             expires_unix_s,
+            ..
         } = claims;
         let profile = PrincipalProfile {
             roles,

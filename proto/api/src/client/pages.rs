@@ -51,6 +51,13 @@ impl MetaClient {
     }
 
     all_pages! {
+        /// Lists all hosts.
+        all_hosts() -> ListHostsResponse = list_hosts.hosts, |last| ListHostsRequest {
+            after: last.map_or(String::new(), |it: &Host| it.name.clone()),
+        }
+    }
+
+    all_pages! {
         /// Lists all volumes in the trash.
         all_trash() -> ListTrashResponse = list_trash.volumes, |last| ListTrashRequest {
             after: last.map_or(0, |it: &Volume| it.id),

@@ -57,6 +57,7 @@ impl MetaClient {
             &Roots::from_bytes(&response.roots),
             response.certificate.map(Certificate).as_ref(),
         );
+        self.set_endpoints(response.members);
         Ok(())
     }
 

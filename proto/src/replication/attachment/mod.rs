@@ -17,6 +17,7 @@ pub(crate) mod members;
 mod meta;
 pub(crate) mod pace;
 mod pauses;
+mod policy;
 mod release;
 pub(crate) mod requests;
 mod views;
@@ -77,6 +78,7 @@ pub struct Coordinator {
     meta_requests: MetaRequests,
     attempts: Attempts,
     growth: Growth,
+    policy: policy::PolicyState,
     /// Group whose invariants were most recently checked in the round-robin rotation.
     checked: GroupIndex,
 }
@@ -107,6 +109,8 @@ pub(crate) enum Timer {
     Views,
     /// The current stage of the snapshot in progress has timed out.
     Attempt,
+    /// Check whether a change of the number of replicas can be confirmed.
+    Policy,
 }
 
 impl Key for GroupIndex {
@@ -149,6 +153,7 @@ impl Coordinator {
                 open: stripes,
                 ..Growth::default()
             },
+            policy: Default::default(),
             checked: GroupIndex(0),
         };
         for (config, index) in groups.into_iter().zip(0..) {
@@ -250,7 +255,7 @@ impl Coordinator {
                 Timer::Timeout(g) => self.groups[g].handle_member_timeout(&mut self.cx),
                 Timer::Early(g) => self.groups[g].handle_early_timer(&mut self.cx),
                 Timer::Health => self.check_member_health(),
-                Timer::Meta => {}
+                Timer::Meta | Timer::Policy => {}
                 Timer::Views => self.check_views(),
                 Timer::Attempt => self.attempt_timeout(),
                 Timer::Pace => self.pace_changed(),
@@ -282,6 +287,7 @@ impl Coordinator {
     /// a detach, and invariant checks. `about` is the event's replica group, if it affected only one.
     fn follow_up(&mut self, about: Option<GroupIndex>) {
         self.open_groups();
+        self.follow_policy();
         while let Some(g) = self.cx.touched.pop_first() {
             self.groups[g].catch_up(&mut self.cx);
         }

@@ -128,6 +128,9 @@ impl Coordinator {
     #[must_use]
     pub fn with_lineage(mut self, lineage: Lineage) -> Coordinator {
         assert!(self.cx.began.is_none(), "the lineage comes before the first event");
+        if let Some(policy) = lineage.policy {
+            self.start_with_policy(policy);
+        }
         let table = lineage.views.table.clone();
         if !self.cx.limits.reused_number() {
             self.attempts.forbid(lineage.views.last_number);
@@ -162,9 +165,9 @@ impl Coordinator {
     }
 
     /// Returns true if the volume must stay attached for background work: taking a snapshot, applying snapshot changes
-    /// on the devices, or copying a clone's parent snapshot into it.
+    /// on the devices, copying a clone's parent snapshot into it, or confirming a change of the number of replicas.
     pub fn has_background_work(&self) -> bool {
-        self.applied_revision().is_none() || self.cx.views.closes_spans || self.cx.flattens()
+        self.applied_revision().is_none() || self.cx.views.closes_spans || self.cx.flattens() || !self.policy.is_idle()
     }
 
     /// Returns the progress of making a clone independent by copying its parent snapshot into it: the number of the
@@ -181,6 +184,9 @@ impl Coordinator {
         let is_recovered = incarnation > std::mem::replace(&mut self.cx.views.incarnation, incarnation);
         if is_recovered && self.is_outdated(&lineage.views) {
             return self.leave_to_next_attachment();
+        }
+        if let Some(policy) = lineage.policy {
+            self.receive_policy(policy, is_recovered);
         }
         self.adopt_views(lineage.views);
         let views = &mut self.cx.views;

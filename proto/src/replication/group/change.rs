@@ -121,7 +121,15 @@ impl Group {
             return informed > 0;
         }
         let needed = cx.settings.quorums.propose(change.in_sync.len());
-        if informed < needed || !self.are_remaining_alive(cx, change) {
+        // While the quorum changes, a group of the lowest size has every write on all members, so a missing one need
+        // not respond for its replacement to be admitted.
+        let present = match self.in_sync.len() {
+            members if cx.settings.quorums.change.is_some() && members <= cx.settings.quorums.in_sync_min() => {
+                needed.min(members.max(2))
+            }
+            _ => needed,
+        };
+        if informed < present || !self.are_remaining_alive(cx, change) {
             return false;
         }
         if !self.recovery_candidates(cx).minus(change.in_sync).is_empty() {
@@ -130,7 +138,7 @@ impl Group {
         if self.phase.is_comparing() {
             let stands_in = self.equal_minority(cx).is_some_and(|level| {
                 let joiners = change.in_sync.minus(self.in_sync);
-                level.len() + joiners.iter().filter(|slot| self.is_equal_joiner(cx, *slot)).count() >= needed
+                level.len() + joiners.iter().filter(|slot| self.is_equal_joiner(cx, *slot)).count() >= present
             });
             // These members have all compared blocks, but writes made during the comparison may still be in flight to
             // them.
@@ -138,8 +146,13 @@ impl Group {
             let has_writes = acknowledged.all(|write| change.in_sync.minus(write.pending).len() >= needed);
             return has_writes && (stands_in || self.reconciled_in_sync(cx) == Some(change.in_sync));
         }
-        let sound: SlotMask = change
-            .in_sync
+        self.has_acknowledged_writes(change.in_sync, needed)
+    }
+
+    /// Returns true if every acknowledged write is known to be durable on `needed` of `members` (rule 19). Valid only
+    /// while the group is served.
+    pub(super) fn has_acknowledged_writes(&self, members: SlotMask, needed: usize) -> bool {
+        let sound: SlotMask = members
             .iter()
             .filter(|slot| self.replicas[*slot].is_complete())
             .collect();

@@ -10,6 +10,7 @@
 //! - `write`: when a write is acknowledged (`acknowledge`); `undo`: when it fails
 //! - `read`: which member is read, and when no replica can be read (`read_out_of_members`); `confirm`: whether the
 //!   result may be returned; `blank`: whether zeroes must be written
+//! - `policy`: the effects of another number of replicas or write quorum
 //! - `inform`: which members count towards quorums
 //! - `copy`: which blocks are copied to a member, and from which source
 //! - `views`: the effects of snapshots; `flatten`: copying a clone's origin
@@ -30,6 +31,7 @@ mod listing;
 mod lost;
 mod mask;
 mod phase;
+mod policy;
 mod read;
 mod repairs;
 mod replica;

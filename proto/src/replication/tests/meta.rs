@@ -33,6 +33,7 @@ impl Meta {
             quorums: Quorums {
                 write_quorum: 2,
                 allow_single_replica: false,
+                change: None,
             },
             copies: 3,
         }
@@ -71,6 +72,11 @@ impl Meta {
             Amendment::EndOrigin(epochs) if self.configs.iter().map(|config| &config.epoch).eq(epochs) => {
                 self.lineage.origin_size = None
             }
+            Amendment::ConfirmQuorum(_) => self
+                .lineage
+                .policy
+                .iter_mut()
+                .for_each(|it| it.needs_confirmation = false),
             _ => {}
         }
     }

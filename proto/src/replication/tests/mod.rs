@@ -12,6 +12,7 @@ mod hung;
 mod late_repairs;
 mod meta;
 mod model;
+mod policy;
 mod random;
 mod readers;
 mod replacement;

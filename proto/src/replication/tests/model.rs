@@ -91,6 +91,7 @@ impl Device {
             Message::Seal(seal) => seal.capability.generation,
             Message::Join(m) => m.holder.generation,
             Message::Views(m) => m.holder.generation,
+            Message::Describe(m) => m.holder.generation,
             Message::Confirm(m) => m.holder.generation,
             Message::Release(m) => m.holder.generation,
             Message::Write(m) => m.holder.generation,
@@ -171,7 +172,7 @@ impl Device {
         };
         match message {
             Message::Views(views) => Some(views.stamp()) >= self.stamp,
-            Message::Confirm(_) | Message::Release(_) => true,
+            Message::Describe(_) | Message::Confirm(_) | Message::Release(_) => true,
             _ if self.stamp.is_some_and(|stamp| stamp.generation < self.seal) => false,
             Message::Write(write) => self.table.view_of_version(write.version) == Some(write.layer),
             Message::Copy(copy) => copy.table == number,
@@ -228,6 +229,7 @@ impl Device {
                     stable: self.stables.get(&join.group).copied().unwrap_or_default(),
                 }))
             }
+            Message::Describe(_) => Ok(Message::Described(crate::message::Empty)),
             Message::Confirm(confirm) => Ok(Message::Confirmed(*confirm)),
             Message::Release(release) => {
                 for (group, stable) in &release.stable {

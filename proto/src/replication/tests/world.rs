@@ -515,6 +515,25 @@ impl World {
         (0..self.devices.len()).for_each(|d| self.disconnect(h, d));
     }
 
+    /// Returns the settings that a holder has in effect.
+    pub(super) fn settings(&self, h: usize) -> VolumeSettings {
+        self.holders[h].coordinator.settings()
+    }
+
+    /// Gives the volume another replica policy, and notifies a holder of it.
+    pub(super) fn send_policy(&mut self, h: usize, policy: crate::replication::ReplicaPolicy) {
+        self.meta.lineage.policy = Some(policy);
+        self.tell(h, Event::Lineage(ClusterIncarnation(0), self.meta.lineage.clone()));
+    }
+
+    /// Gives a holder the volume's descriptor of this revision.
+    pub(super) fn send_descriptor(&mut self, h: usize, revision: crate::ids::Revision) {
+        let root = ClusterKey([1; 32]).root();
+        let order = (ClusterIncarnation(0), revision);
+        let descriptor = crate::descriptor::Descriptor::sign(&root, ClusterId([2; 16]), VOLUME, order, b"");
+        self.tell(h, Event::Descriptor(Box::new(descriptor)));
+    }
+
     /// Sets the pace of a holder's copies.
     pub(super) fn pace(&mut self, h: usize, pace: Pace) {
         self.tell(h, Event::Pace(pace));

@@ -173,6 +173,12 @@ impl Scrub {
         };
     }
 
+    /// Whether a request is verifying superblocks or the free-space map, whose places and numbers depend on the size.
+    pub(crate) fn is_checking_metadata(&self) -> bool {
+        let current = self.active.as_ref().and_then(|active| active.current.as_ref());
+        matches!(current, Some(ScrubItem::Metadata(_)))
+    }
+
     /// Handles the completion of a disk read issued by the scrub.
     pub(crate) fn read_done(
         &mut self,
@@ -429,8 +435,11 @@ impl ExpectedBlock {
     fn matches(self, block: &[u8], cx: &Context) -> bool {
         let header = |slot| CheckpointHeader::decode(block, slot, cx.identity.device, cx.space.end()).is_some();
         match self {
-            ExpectedBlock::Superblock(copy) => Superblock::decode(block)
-                .is_ok_and(|superblock| superblock.identity == cx.identity && superblock.copy == copy),
+            ExpectedBlock::Superblock(copy) => Superblock::decode(block).is_ok_and(|superblock| {
+                // During a growth, a copy has the new size before the store uses it.
+                let is_current = superblock.identity.blocks >= cx.identity.blocks;
+                superblock.identity.is_same_device(&cx.identity) && is_current && superblock.copy == copy
+            }),
             ExpectedBlock::Header(slot) => header(slot),
             ExpectedBlock::OtherHeader(slot) => header(slot) || block.iter().all(|byte| *byte == 0),
             ExpectedBlock::Map(_, crc) => crc32fast::hash(block) == crc,

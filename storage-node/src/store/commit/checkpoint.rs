@@ -592,7 +592,7 @@ impl Checkpoint {
                     self.stage = Stage::Map;
                 }
             },
-            Stage::Map | Stage::Rejournal => self.encode_map(&mut cx.space),
+            Stage::Map | Stage::Rejournal => self.encode_map(&mut cx.space, cx.limits.map_restate_bytes),
             Stage::ListLeaves(from) => self.list_leaves(cx, from),
             Stage::ListMap(from) => {
                 let journal = cx.space.map().journal.blocks();
@@ -631,10 +631,10 @@ impl Checkpoint {
 
     /// Encodes about one block of the free-space map for the checkpoint: first the changed pages, then the journal
     /// entries that repeat the full state of some pages so that old journal blocks can be dropped.
-    fn encode_map(&mut self, space: &mut SpaceMap) {
+    fn encode_map(&mut self, space: &mut SpaceMap, restate_bytes: u64) {
         let goes_on = match self.stage {
             Stage::Map => space.map_mut().encode_next(),
-            _ => space.map_mut().rejournal_next(),
+            _ => space.map_mut().rejournal_next(restate_bytes),
         };
         if let Some((page, content)) = space.map_mut().take_encoded() {
             match content {

@@ -39,8 +39,13 @@ const MARK_BYTES: usize = 512;
 const _: () = assert!(FEATURE_LEVEL.0 <= u64::BITS, "each level has a feature bit");
 /// Bitmask of the read-only-compatible features that this program supports: none yet.
 const RO_COMPAT_KNOWN: u64 = 0;
+/// Compatible feature of a store that has grown since it was formatted.
+const COMPAT_GROWN: u64 = 1;
+/// Feature level from which a store grows. Older programs do not follow rules DG3 and DG4.
+pub const GROWTH_LEVEL: Level = Level(2);
 
-/// Identity of a device. It is written by formatting and stays the same until the device is formatted again.
+/// Identity of a device. It is written by formatting and stays the same until the device is formatted again,
+/// except that `blocks` can rise.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
     /// Cluster that the device belongs to.
@@ -53,6 +58,14 @@ pub struct Identity {
     pub blocks: u64,
     /// Random single-block writes per second, measured during formatting, or 0 if not measured.
     pub iops: u32,
+}
+
+impl Identity {
+    /// Whether `other` describes the same formatting of the same device, at any size.
+    pub fn is_same_device(&self, other: &Identity) -> bool {
+        let blocks = other.blocks;
+        Identity { blocks, ..*self } == *other
+    }
 }
 
 /// Space at the end of a device that the store does not use. Its `Display` output explains the cause and the remedy.
@@ -82,11 +95,13 @@ impl UnusedSpace {
 impl fmt::Display for UnusedSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let why = match self.used {
-            DEVICE_BLOCKS_MAX => "the maximum device size is just under 256 TiB. Split the disk into partitions",
-            _ => "the device has grown since it was formatted. Drain and reformat it",
+            DEVICE_BLOCKS_MAX => {
+                "the maximum device size is just under 256 TiB. Split the disk into partitions to use all of it"
+            }
+            _ => "the device has grown. A node that serves it adds 1 MiB or more, from feature level 2 on",
         };
         let size = cairn_proto::units::ByteSize(self.bytes());
-        write!(f, "the last {size} of the device are not used: {why} to use all of it")
+        write!(f, "the last {size} of the device are not used: {why}")
     }
 }
 
@@ -127,6 +142,25 @@ impl Superblock {
             incompat: self.incompat | ((1 << (level.0 - 1)) - 1),
             ..self
         }
+    }
+
+    /// Returns this superblock with the next sequence number, for a store of `blocks` blocks.
+    #[must_use]
+    pub fn grown_to(self, blocks: u64) -> Superblock {
+        Superblock {
+            identity: Identity {
+                blocks,
+                ..self.identity
+            },
+            sequence: self.sequence.saturating_add(1),
+            compat: self.compat | COMPAT_GROWN,
+            ..self
+        }
+    }
+
+    /// Whether the store has grown since it was formatted.
+    pub fn has_grown(&self) -> bool {
+        self.compat & COMPAT_GROWN != 0
     }
 
     /// Fails if this program is too old or too new for the device.
@@ -303,9 +337,9 @@ pub enum Probe {
         /// Human-readable description of the detected content, such as "an XFS file system".
         description: String,
     },
-    /// A Cairn device that is now smaller than when it was formatted.
+    /// A Cairn device that is now smaller than its store.
     Truncated {
-        /// Size of the device in blocks when it was formatted.
+        /// Size of the store in blocks.
         expected: u64,
         /// Current size of the device in blocks.
         found: u64,

@@ -216,7 +216,7 @@ impl FixedBlocks {
             .iter()
             .map(|at| (places[*at], blocks[*at].clone()))
             .collect();
-        // If the device was copied to a larger one, the last superblock copy is still at the original end.
+        // If the device is larger than its store, the last superblock copy is at the end of the store.
         if let Some(best) = best {
             let expected = Superblock::copies(best.identity.blocks)[2];
             if expected.0 < last.0 {
@@ -245,7 +245,8 @@ impl FixedBlocks {
                 Ok(block) => Superblock::decode(block).map_err(|error: SuperblockError| error.to_string()),
             };
             let content = content.and_then(|superblock| match self.identity {
-                Some(identity) if superblock.identity != identity => Err(format!(
+                // After an interrupted growth a copy has the old size, which the next opening corrects.
+                Some(identity) if !superblock.identity.is_same_device(&identity) => Err(format!(
                     "the superblock belongs to a different device ({})",
                     superblock.identity.device
                 )),

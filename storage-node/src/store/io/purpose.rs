@@ -29,7 +29,7 @@ pub(crate) enum Purpose {
     ZeroAhead,
     /// Flush that makes the state accepted by recovery durable, before anything new is written.
     RecoveryFlush,
-    /// Rewrite of a superblock copy, to repair it or to raise the feature level.
+    /// Rewrite of a superblock copy, to repair it, to raise the feature level, or to grow.
     SuperblockWrite,
     SuperblockFlush,
     /// Read issued by the scrub or by compaction. The number identifies the read among that task's reads in flight.

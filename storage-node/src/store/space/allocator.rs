@@ -127,6 +127,31 @@ impl Allocator {
         allocator
     }
 
+    /// Extends the allocatable area to the blocks before `end`. The new blocks are free, and lie beyond the allocation
+    /// limit until [`Allocator::set_end`] raises it. The last map page must be in memory.
+    pub(super) fn grow(&mut self, end: u64) {
+        let old_end = std::mem::replace(&mut self.space.end, end);
+        assert!(self.allocated.has(old_end - 1), "the last page is in memory");
+        let regions = self.regions_end().0;
+        let pages = end.div_ceil(self.page_blocks) as u32;
+        self.allocated.grow(end);
+        self.non_resident.grow(pages as usize);
+        self.longest.grow(regions);
+        self.is_stale.grow(regions.into());
+        self.closed.grow(regions.into());
+        self.free += end - old_end;
+        self.beyond += end - old_end;
+
+        let old_last = self.page_of(old_end - 1);
+        for page in (old_last.0 + 1..pages).map(MapPage) {
+            let blocks = self.page(page);
+            let free = (blocks.end - blocks.start) as u16;
+            self.non_resident.set(page, PageSummary { free, long: free }, true);
+        }
+        self.regions_of(old_last).for_each(|region| self.touch(region));
+        self.refresh();
+    }
+
     /// Returns the blocks of map page `page` that lie in the allocatable area.
     fn page(&self, page: MapPage) -> Range<u64> {
         let start = u64::from(page.0) * self.page_blocks;

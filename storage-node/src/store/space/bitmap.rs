@@ -39,6 +39,19 @@ impl Bitmap {
         }
     }
 
+    /// Extends the bitmap to `blocks` bits. The new bits of the former last page are clear, and new pages are not in
+    /// memory.
+    pub(crate) fn grow(&mut self, blocks: u64) {
+        let last = self.pages.len() - 1;
+        self.word_count = blocks.div_ceil(64);
+        self.pages.resize(blocks.div_ceil(64 << self.shift) as usize, None);
+        if let Some(old) = self.pages[last].take() {
+            let mut page_bits = self.clear_page(last as u32);
+            page_bits[..old.len()].copy_from_slice(&old);
+            self.pages[last] = Some(page_bits);
+        }
+    }
+
     pub(crate) fn page(&self, page: u32) -> Option<&[u64]> {
         self.pages[page as usize].as_deref()
     }

@@ -34,6 +34,13 @@ impl LongestRuns {
         }
     }
 
+    /// Extends the table to `regions` regions. The new ones have no free blocks yet.
+    pub(super) fn grow(&mut self, regions: u32) {
+        let groups = regions.div_ceil(GROUP) as usize;
+        self.groups.resize(groups, None);
+        self.trees.iter_mut().for_each(|tree| tree.grow(groups));
+    }
+
     pub(super) fn long_blocks(&self) -> u64 {
         self.long_blocks
     }

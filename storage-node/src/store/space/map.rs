@@ -92,8 +92,8 @@ pub(crate) struct FreeSpaceMap {
     stored: u32,
     pub(crate) journal: Journal,
     /// Whether the next checkpoint must rewrite the map's entire journal, because a journal block is damaged or lies in
-    /// a region that compaction is emptying.
-    is_journal_damaged: bool,
+    /// a region that compaction is emptying, or because the device has grown.
+    must_restate_all: bool,
     /// Progress of the current checkpoint in repeating page states in the journal, so that old journal blocks can be
     /// dropped.
     rejournal: Option<RejournalProgress>,
@@ -132,10 +132,24 @@ impl FreeSpaceMap {
             next: 1,
             stored: 0,
             journal: Journal::default(),
-            is_journal_damaged: false,
+            must_restate_all: false,
             rejournal: None,
             planted,
         }
+    }
+
+    /// Extends the map to the blocks before `end`, which are not marked. No checkpoint may be in progress.
+    pub(crate) fn grow(&mut self, end: u64) {
+        assert!(self.rejournal.is_none(), "the map grows between checkpoints");
+        self.marked.grow(end);
+        self.end = end;
+        self.restart_round();
+    }
+
+    /// Makes the next checkpoint restate all pages, because the journal may have been written for a smaller map (rule
+    /// DG4). A turn names a page modulo the number of pages, so a round that continued would skip pages.
+    pub(crate) fn restart_round(&mut self) {
+        self.must_restate_all |= !self.planted.is(Planted::GrowthKeepsJournal);
     }
 
     /// Returns the bitmap of blocks that hold data or index pages. All blocks of a page that is not in memory read as
@@ -291,7 +305,7 @@ impl FreeSpaceMap {
     /// compaction is emptying.
     pub(crate) fn rewrite(&mut self, number: MapPage) {
         if number.0 as usize >= self.pages() {
-            self.is_journal_damaged = true;
+            self.must_restate_all = true;
         } else if self.pages.contains_key(&number) {
             self.schedule_full_write(number);
         }
@@ -472,11 +486,11 @@ impl FreeSpaceMap {
         self.frozen = std::mem::take(&mut self.dirty);
         self.next += 1;
         let turn = self.journal.rejournaled();
-        let is_damaged = std::mem::take(&mut self.is_journal_damaged);
-        self.rejournal = (is_damaged || !self.frozen.is_empty()).then(|| RejournalProgress {
+        let restates_all = std::mem::take(&mut self.must_restate_all);
+        self.rejournal = (restates_all || !self.frozen.is_empty()).then(|| RejournalProgress {
             pages_left: turn..turn + self.pages() as u64,
             start_bytes: self.journal.bytes(),
-            end_bytes: is_damaged.then_some(u64::MAX),
+            end_bytes: restates_all.then_some(u64::MAX),
         });
     }
 
@@ -558,14 +572,14 @@ impl FreeSpaceMap {
 
     /// Repeats the full state of further map pages in the journal, about one block's worth, so that old journal blocks
     /// become obsolete. All changed pages must already be encoded and have locations. Returns `false` once this
-    /// checkpoint has repeated enough.
-    pub(crate) fn rejournal_next(&mut self) -> bool {
+    /// checkpoint has repeated enough, which is at least `bytes_min` bytes or one round.
+    pub(crate) fn rejournal_next(&mut self, bytes_min: u64) -> bool {
         let pages = self.pages() as u64;
         let bytes = self.journal.bytes();
         let Some(mut state) = self.rejournal.take() else {
             return false;
         };
-        let enough = *(state.end_bytes).get_or_insert(bytes + (bytes - state.start_bytes).max(BLOCK_BYTES as u64 / 2));
+        let enough = *(state.end_bytes).get_or_insert(bytes + (bytes - state.start_bytes).max(bytes_min));
         while !state.pages_left.is_empty() && self.journal.bytes() < enough.min(bytes + BLOCK_BYTES as u64) {
             let from = state.pages_left.start % pages;
             let next = self.pages.range(MapPage(from as u32)..).next().map(|(at, _)| *at);

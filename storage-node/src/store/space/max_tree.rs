@@ -17,6 +17,18 @@ impl MaxTree {
         }
     }
 
+    /// Extends the tree to `length` elements. The new ones are zero.
+    pub(super) fn grow(&mut self, length: usize) {
+        if length <= self.leaves {
+            return;
+        }
+        let old = std::mem::replace(self, MaxTree::new(length));
+        self.nodes[self.leaves..self.leaves + old.leaves].copy_from_slice(&old.nodes[old.leaves..]);
+        for node in (1..self.leaves).rev() {
+            self.nodes[node] = self.nodes[2 * node].max(self.nodes[2 * node + 1]);
+        }
+    }
+
     pub(super) fn set(&mut self, at: u32, value: u16) {
         let mut node = self.leaves + at as usize;
         self.nodes[node] = value;

@@ -60,6 +60,12 @@ impl NonResidentPages {
         }
     }
 
+    /// Extends the table to `pages` pages. The new ones have no free blocks yet.
+    pub(super) fn grow(&mut self, pages: usize) {
+        self.pages.resize(pages, PageSummary::default());
+        self.offered.iter_mut().for_each(|tree| tree.grow(pages));
+    }
+
     pub(super) fn get(&self, page: MapPage) -> PageSummary {
         self.pages[page.0 as usize]
     }

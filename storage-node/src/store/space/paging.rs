@@ -32,6 +32,8 @@ pub(super) struct Paging {
     /// selected to be written in full.
     hand: MapPage,
     edits_hand: MapPage,
+    /// The last page, while a growth needs it in memory.
+    pinned: Option<MapPage>,
 }
 
 /// Result of handling a completed read of a free-space map page.
@@ -214,9 +216,12 @@ impl SpaceMap {
     fn evict(&mut self, want: u64, long: u64) -> bool {
         let resident = self.map.resident();
         let hand = self.paging.hand;
+        let pinned = self.paging.pinned;
         let next = resident.range(MapPage(hand.0 + 1)..).chain(resident.range(..=hand));
         let next = next.take(MAP_LOOKS_MAX).inspect(|page| self.paging.hand = **page);
-        let may_leave = next.filter(|page| self.map.can_evict(**page) && self.allocator.can_evict(**page));
+
+        let unpinned = next.filter(|page| Some(**page) != pinned);
+        let may_leave = unpinned.filter(|page| self.map.can_evict(**page) && self.allocator.can_evict(**page));
         let Some(page) = may_leave.copied().max_by_key(|page| self.map.marked_in(*page)) else {
             return false;
         };
@@ -267,6 +272,33 @@ impl SpaceMap {
     fn give_to_allocator(&mut self, page: MapPage) {
         let marked = self.map.marked().page(page.0).expect("it is in memory");
         self.allocator.page_in(page, marked);
+    }
+
+    /// Brings the last map page into memory, and keeps it there until [`SpaceMap::grow`]. Returns whether it is there.
+    pub(crate) fn pin_last_page(&mut self, io: &mut Io) -> bool {
+        let page = self.map.page_of(self.end() - 1);
+        self.paging.pinned = Some(page);
+        if !self.map.resident().contains(&page) && !self.paging.loading.contains_key(&page) {
+            match self.map.pointer(page) {
+                Some(_) => self.read_page(page, 0, io),
+                None => self.page_in(page, None),
+            }
+        }
+        self.map.resident().contains(&page)
+    }
+
+    /// Extends the allocatable area to the blocks before `end`. The last map page must be in memory, and no checkpoint
+    /// may be in progress. In a sparse file, the new blocks are allocated only once they are preallocated.
+    pub(crate) fn grow(&mut self, end: u64, limits: &StoreLimits) {
+        self.paging.pinned = None;
+        self.map.grow(end);
+        self.allocator.grow(end);
+        if !limits.zero_ahead {
+            self.allocator.frontier = end;
+        }
+        if !limits.preallocates {
+            self.set_end(end);
+        }
     }
 
     /// Schedules a rewrite of the map blocks stored in regions that compaction is clearing. Otherwise they might stay

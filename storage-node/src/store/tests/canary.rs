@@ -150,3 +150,20 @@ fn a_page_of_the_map_that_leaves_memory_early_and_a_journal_that_is_cut_short_ar
         assert!(catch_unwind(|| super::paging::churn(limits)).is_err(), "{planted:?}");
     }
 }
+
+#[test]
+fn each_broken_rule_of_growth_is_caught() {
+    use super::growth::{crash_run, grow_during_a_round};
+    for planted in [
+        Planted::GrowthEndLast,
+        Planted::GrowthUsedEarly,
+        Planted::GrowthLeftUnfinished,
+    ] {
+        assert!(crash_run(planted).run().is_err(), "{planted} is not caught");
+    }
+    for restarts in [false, true] {
+        let is_caught =
+            |added| catch_unwind(|| grow_during_a_round(Planted::GrowthKeepsJournal, added, restarts)).is_err();
+        assert!([5000, 1000, 16_000].into_iter().any(is_caught));
+    }
+}

@@ -12,6 +12,7 @@ mod crash;
 mod exhaustive;
 mod faults;
 mod full;
+mod growth;
 mod index;
 mod large;
 mod layers;

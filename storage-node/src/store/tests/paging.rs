@@ -25,7 +25,7 @@ pub(super) fn limits() -> StoreLimits {
     }
 }
 
-fn filled(limits: StoreLimits) -> Rig {
+pub(super) fn filled(limits: StoreLimits) -> Rig {
     let mut rig = Rig::new(BLOCKS, limits, 1);
     rig.create();
     for start in (0..DATA).step_by(64) {
@@ -36,7 +36,7 @@ fn filled(limits: StoreLimits) -> Rig {
 
 /// Overwrites blocks at random, eight for each number, without a pause. Returns the most pages of the map that were in
 /// memory.
-fn overwrite(rig: &mut Rig, seqs: std::ops::Range<u64>) -> usize {
+pub(super) fn overwrite(rig: &mut Rig, seqs: std::ops::Range<u64>) -> usize {
     let first = rig.next_ticket;
     let mut most = 0;
     for seq in seqs {
@@ -56,7 +56,7 @@ fn overwrite(rig: &mut Rig, seqs: std::ops::Range<u64>) -> usize {
     most
 }
 
-fn reopened(rig: Rig) -> Rig {
+pub(super) fn reopened(rig: Rig) -> Rig {
     let mut rig = rig.reopen(true);
     rig.settle();
     assert_eq!(rig.store.state(), StoreState::Open);
@@ -64,7 +64,7 @@ fn reopened(rig: Rig) -> Rig {
     rig
 }
 
-fn damage(rig: &mut Rig) -> Vec<DamageKind> {
+pub(super) fn damage(rig: &mut Rig) -> Vec<DamageKind> {
     let options = InspectOptions {
         verify: true,
         volume: None,

@@ -15,6 +15,7 @@ use cairn_proto::ids::Epoch;
 
 use super::content::{GROUP, range};
 use super::crash_format::{InitialContent, cut_formatting};
+use super::crash_growth::{PlannedGrowth, check_size, is_interrupted};
 use super::model::{Model, difference};
 use super::rig::{CrashPoint, Rig, formatted};
 use super::workload::Workload;
@@ -35,6 +36,8 @@ pub struct CrashRun {
     pub limits: StoreLimits,
     /// Whether the workload has snapshots, deletions and rollbacks.
     pub has_views: bool,
+    /// Growths of the device during the workload.
+    pub growths: Vec<PlannedGrowth>,
     /// Number of requests in the workload.
     pub requests: u64,
     /// Number of blocks at the start of each chunk to which the workload writes data.
@@ -89,6 +92,8 @@ pub struct CrashTotals {
     pub buffered: u64,
     /// Number of times that the store applied buffered index changes to their index pages in the background.
     pub merges: u64,
+    /// Number of times that a device grew.
+    pub growths: u64,
 }
 
 impl std::ops::AddAssign for CrashTotals {
@@ -106,6 +111,7 @@ impl std::ops::AddAssign for CrashTotals {
         self.moved_for_room += other.moved_for_room;
         self.buffered += other.buffered;
         self.merges += other.merges;
+        self.growths += other.growths;
     }
 }
 
@@ -169,6 +175,7 @@ impl CrashRun {
                 ..StoreLimits::tiny()
             },
             has_views: seed % 5 >= 3,
+            growths: Vec::new(),
             requests: 60,
             span: if full { 280 } else { prng.between(64, 300) as u32 },
             largest: if full { 64 } else { prng.between(8, 40) },
@@ -194,7 +201,20 @@ impl CrashRun {
         }
         run.limits.block_pages_max = prng.between(1, 3) as u32;
         run.limits.chunk_changes_max = prng.between(0, 16) as usize;
+        if seed % 11 >= 7 {
+            run.growths = PlannedGrowth::draw(&mut prng, run.requests);
+            // A round of the map's journal then takes several checkpoints, as on a large device.
+            run.limits.map_restate_bytes = 1;
+        }
         run
+    }
+
+    /// Applies the growths that are due after `submitted` requests.
+    fn grow_device(&self, rig: &mut Rig, submitted: u64, totals: &mut CrashTotals) {
+        for growth in self.growths.iter().filter(|growth| growth.after_requests == submitted) {
+            rig.device.grow(growth.blocks);
+            totals.growths += 1;
+        }
     }
 
     /// Generates the workload's next request, given the requests in flight in `open`.
@@ -274,6 +294,7 @@ impl CrashRun {
         let mut left = self.requests;
         while left > 0 || !learned.open.is_empty() {
             if left > 0 && (learned.open.len() as u64) < in_flight_max && prng.chance(2, 3) {
+                self.grow_device(&mut rig, self.requests - left, &mut learned.totals);
                 left -= 1;
                 let request = if prng.chance(1, 10) {
                     learned.housekeeping(&mut prng)
@@ -284,11 +305,16 @@ impl CrashRun {
             } else if !rig.step() {
                 rig.advance_time();
             }
+            rig.report_size();
             learned.take_replies(&mut rig)?;
             rig.take_crash_points().into_iter().try_for_each(&mut *visit)?;
             if learned.open.is_empty() && prng.chance(1, 24) {
                 rig = self.reopen(rig, &mut prng, learned, visit)?;
             }
+        }
+        if !self.growths.is_empty() {
+            rig.finish_growth()?;
+            settle(&mut rig, visit)?;
         }
         learned.add_counters(&rig);
         let found = Model::observe(&mut rig)?;
@@ -348,6 +374,14 @@ impl CrashRun {
         match inspection.damage.listed.first() {
             Some(found) => Err(format!("inspection finds: {found:?}")),
             None => Ok(()),
+        }
+    }
+
+    /// Checks the size with which `device` opens after a power cut at the crash point `at`, if the device grows.
+    fn check_size(&self, device: &MemoryDevice, at: &CrashPoint) -> Result<(), String> {
+        match self.growths.is_empty() {
+            true => Ok(()),
+            false => check_size(device, at.used_blocks),
         }
     }
 
@@ -516,7 +550,7 @@ impl Checker<'_> {
             let mut device = at.device.clone();
             device.power_cut_as(cut, &mut prng);
             let turn = number + i;
-            self.after_cut(device, at.acknowledged, turn, &mut prng)
+            self.after_cut(device, &at, turn, &mut prng)
                 .map_err(|message| format!("{cut:?}: {message}"))?;
         }
         if self.run.volatile_cache {
@@ -527,7 +561,9 @@ impl Checker<'_> {
         Ok(())
     }
 
-    fn after_cut(&mut self, device: MemoryDevice, acknowledged: u64, turn: u64, prng: &mut Prng) -> Result<(), String> {
+    fn after_cut(&mut self, device: MemoryDevice, at: &CrashPoint, turn: u64, prng: &mut Prng) -> Result<(), String> {
+        let acknowledged = at.acknowledged;
+        self.run.check_size(&device, at)?;
         self.totals.recoveries += 1;
         self.run.audit(&device, self.totals.recoveries)?;
         let mut rig = self.run.recovered(device.clone(), prng.next_u64())?;
@@ -540,7 +576,7 @@ impl Checker<'_> {
             self.check_content(&mut rig, &self.expected.after(commit))
                 .map_err(|message| format!("after a merge: {message}"))?;
         }
-        if turn.is_multiple_of(self.run.nested_every) {
+        if turn.is_multiple_of(self.run.nested_every) || is_interrupted(&device) {
             self.cut_recovery(device, acknowledged, commit, prng)?;
         }
         Ok(())
@@ -594,6 +630,9 @@ impl Checker<'_> {
             // A snapshot's cut must be above all versions written earlier.
             workload.generation = 1000;
         }
+        if !self.run.growths.is_empty() {
+            rig.finish_growth()?;
+        }
         let mut done = Vec::new();
         for _ in 0..4 {
             let request = self.run.request(&mut workload, prng, &rig, &[]);
@@ -630,6 +669,7 @@ impl Checker<'_> {
                     let mut device = moment.device.clone();
                     device.power_cut_as(cut, prng);
                     self.totals.nested += 1;
+                    self.run.check_size(&device, &moment)?;
                     self.run.audit(&device, self.totals.nested)?;
                     let mut again = self.run.recovered(device, prng.next_u64())?;
                     self.check_again(&mut again, acknowledged, commit, moment.is_open)

@@ -7,6 +7,7 @@ pub mod blocks;
 pub mod content;
 pub mod crash;
 pub mod crash_format;
+pub mod crash_growth;
 pub mod dense;
 pub mod formats;
 pub mod image;

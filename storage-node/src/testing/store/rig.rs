@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_proto::disk::{DiskGeometry, DiskOp, DiskToken};
+use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::time::Time;
 
 use super::content::{GROUP, params};
@@ -46,13 +47,15 @@ pub struct CrashPoint {
     pub acknowledged: u64,
     /// Whether the store had finished opening.
     pub is_open: bool,
+    /// Number of device blocks that the store was using, or zero if it was not open.
+    pub used_blocks: u64,
 }
 
 #[derive(Debug, Default)]
 struct CrashPoints {
     seen: Vec<CrashPoint>,
     acknowledged: u64,
-    last: Option<(u64, u64, bool)>,
+    last: Option<(u64, u64, u64)>,
 }
 
 /// Returns a freshly formatted in-memory device.
@@ -143,6 +146,32 @@ impl Rig {
         Rig::begin(self.device, limits, seed, moments, self.room)
     }
 
+    /// Passes the cluster's feature level and the device's size to the store, as a node does periodically, if the
+    /// device is larger than the store.
+    pub fn report_size(&mut self) {
+        let blocks = self.device.geometry().blocks;
+        if self.store.blocks() < blocks {
+            self.store.raise_level(self.now, FEATURE_LEVEL);
+            self.store.grow(self.now, blocks);
+            self.take_actions();
+            self.capture_crash_point();
+        }
+    }
+
+    /// Runs the store until it is idle and uses the entire device. Fails if it does not grow.
+    pub fn finish_growth(&mut self) -> Result<(), String> {
+        let blocks = self.device.geometry().blocks;
+        // The level may have to rise first, and then a growth to an earlier size may have to end.
+        for _ in 0..3 {
+            self.report_size();
+            self.settle();
+        }
+        match self.store.blocks() {
+            used if used == blocks => Ok(()),
+            used => Err(format!("the store uses {used} of {blocks} blocks")),
+        }
+    }
+
     /// Submits a request to the store, and returns its ticket.
     pub fn submit(&mut self, request: StoreRequest) -> u64 {
         self.next_ticket += 1;
@@ -189,12 +218,14 @@ impl Rig {
     fn capture_crash_point(&mut self) {
         let Some(moments) = &mut self.crash_points else { return };
         let is_open = self.store.state() == StoreState::Open;
-        let now = (self.device.changes(), moments.acknowledged, is_open);
+        let used_blocks = if is_open { self.store.blocks() } else { 0 };
+        let now = (self.device.changes(), moments.acknowledged, used_blocks);
         if moments.last.replace(now) != Some(now) {
             moments.seen.push(CrashPoint {
                 device: self.device.clone(),
                 acknowledged: moments.acknowledged,
                 is_open,
+                used_blocks,
             });
         }
     }

@@ -179,6 +179,7 @@ impl ClientActor {
         guest_of(volume).filter(|holder| *holder != self.client)?;
         Some(HeldVolume {
             head: volume.layer,
+            quorums: volume.quorums(),
             generation: volume.generation,
             capability: self.signer.right_to_probe(id, volume, ctx.me, ctx.following.sender),
             groups: self.signer.configs(id, volume, &placed.groups),

@@ -2,7 +2,7 @@
 //! and lookups of the snapshots that the client reads.
 
 use cairn_client::core::api::{Amendment, ChainEnd, Event, Lineage, MetaReply, Source};
-use cairn_meta::state::command::{CloseSpans, Command, EndAttempt, EndOrigin, VolumeRef};
+use cairn_meta::state::command::{CloseSpans, Command, ConfirmQuorum, EndAttempt, EndOrigin, VolumeRef};
 use cairn_meta::state::model::{Group, Volume};
 use cairn_proto::ids::{ClientId, Generation, Layer, VolumeId};
 use cairn_proto::tasks::{Reply, Step, Task, TaskResponse};
@@ -73,6 +73,7 @@ pub(super) fn lineage(signer: &Signer, id: VolumeId, volume: &Volume, ignores_li
         flattens: volume.history.flatten,
         on_full: volume.on_full,
         room: Vec::new(),
+        policy: Some(volume.replica_policy()),
         rates: if ignores_limits {
             Default::default()
         } else {
@@ -93,6 +94,12 @@ pub(super) fn amend(volume: VolumeRef, generation: Generation, amendment: &Amend
             volume,
             generation,
             table_revision,
+        }
+        .into(),
+        Amendment::ConfirmQuorum(revision) => ConfirmQuorum {
+            volume,
+            generation,
+            revision,
         }
         .into(),
         Amendment::EndOrigin(epochs) => EndOrigin {

@@ -10,7 +10,7 @@ use crate::limits::{IN_USE_TIMEOUT, POLL_INTERVAL};
 
 /// Calls `open`, retrying for up to `IN_USE_TIMEOUT` while the device is in use. A storage node that was just stopped
 /// or killed may still hold the device briefly.
-pub(super) fn retry_while_in_use<T, E>(
+pub(crate) fn retry_while_in_use<T, E>(
     mut open: impl FnMut() -> Result<T, E>,
     in_use: impl Fn(&E) -> bool,
 ) -> Result<T, E> {

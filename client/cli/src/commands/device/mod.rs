@@ -1,9 +1,10 @@
 //! `cairn device`: manages storage devices. [`inspect`] and [`format`](mod@format) operate directly on a local disk;
-//! the other subcommands call the metadata servers.
+//! `add` and `replace` change this host's node, and are in `setup::devices`; the other subcommands call the metadata
+//! servers.
 
 mod format;
 mod inspect;
-mod local;
+pub(crate) mod local;
 mod record;
 mod text;
 
@@ -22,6 +23,7 @@ use super::{call, call_confirmed, explain, or_dash, percent};
 use crate::args::Global;
 use crate::limits::{CLUSTER_POLL_INTERVAL, LOCATE_BOUND};
 use crate::output::{self, Table, count};
+use crate::setup::devices::{self, AddDevice, ReplaceDevice};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum DeviceCommand {
@@ -34,6 +36,10 @@ pub(crate) enum DeviceCommand {
         /// Device UUID (or a prefix of it), or the disk's serial number
         device: String,
     },
+    /// Add an empty disk to this host's storage node
+    Add(AddDevice),
+    /// Replace a device of this host's storage node by an empty disk
+    Replace(ReplaceDevice),
     /// Change a device's weight, medium or IOPS capacity; replicas are rebalanced in the background
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
     #[command(
@@ -86,7 +92,10 @@ pub(crate) enum DeviceCommand {
         device: String,
     },
     /// Remove an empty device from the cluster; it must be reformatted before reuse
-    #[command(after_help = "Example:\n  cairn device remove bd5cf62d --yes")]
+    #[command(
+        after_help = "On the device's host, this also deletes the disk from the node's configuration, even if the \
+            device was removed before.\n\nExample:\n  cairn device remove bd5cf62d --yes"
+    )]
     Remove {
         /// Device UUID (or a prefix of it), or the disk's serial number
         device: String,
@@ -132,7 +141,13 @@ pub(crate) fn run(global: &Global, command: &DeviceCommand) -> Result<(), Failur
         DeviceCommand::Locate { device, off } => locate(global, &named(device)?, !off),
         DeviceCommand::Drain { device, yes } => drain(global, &named(device)?, true, *yes),
         DeviceCommand::Undrain { device } => drain(global, &named(device)?, false, true),
-        DeviceCommand::Remove { device, yes } => remove(global, &named(device)?, *yes),
+        DeviceCommand::Remove { device, yes } => match named(device) {
+            Ok(found) => remove(global, &found, *yes),
+            Err(failure) if failure.kind == FailureKind::Unreachable => Err(failure),
+            Err(failure) => finish_removal(global, device).ok_or(failure)?,
+        },
+        DeviceCommand::Add(args) => devices::add(global, args),
+        DeviceCommand::Replace(args) => devices::replace(global, args),
         DeviceCommand::Inspect(args) => inspect::run(global, args),
         DeviceCommand::Format(args) => format::run(global, args),
     }
@@ -201,7 +216,32 @@ fn remove(global: &Global, device: &Device, yes: bool) -> Result<(), Failure> {
         })
         .await
     })?;
-    output::show(global.json, &Json(&removed), || format!("removed {name}\n"))
+    let message = release(global, &device.uuid)
+        .map(|(_, message)| message)
+        .unwrap_or_default();
+    output::show(global.json, &Json(&removed), || format!("removed {name}\n{message}"))
+}
+
+/// Completes the removal of a device that the cluster has removed already. Returns `None` if this host's node does not
+/// list such a device.
+fn finish_removal(global: &Global, wanted: &str) -> Option<Result<(), Failure>> {
+    let (device, message) = release(global, wanted)?;
+    Some(output::show(
+        global.json,
+        &Json(&RemoveDeviceResponse { device }),
+        || message,
+    ))
+}
+
+/// Like [`devices::release_removed`], but a failure is only a warning, since the cluster does not depend on the entry.
+fn release(global: &Global, wanted: &str) -> Option<(String, String)> {
+    let warn = |failure: &Failure| {
+        output::print_stderr(format!(
+            "warning: can't update this host's list of disks: {}",
+            failure.message
+        ));
+    };
+    devices::release_removed(global, wanted).inspect_err(warn).ok()?
 }
 
 fn locate(global: &Global, device: &Device, on: bool) -> Result<(), Failure> {

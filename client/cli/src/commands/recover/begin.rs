@@ -116,6 +116,7 @@ fn with_old_key(args: &RecoverMeta, server: &Server, old: Backup, found: LoadedC
         path,
         mut credential,
         has_own_addresses,
+        ..
     } = found;
     if !args.force {
         check_no_leader(&credential)?;

@@ -105,17 +105,21 @@ impl Browser {
 
     #[track_caller]
     fn on(&self, xpath: &str, verb: &str, body: Value) {
-        let find = || {
-            self.try_call("/element", json!({ "using": "xpath", "value": xpath }))
-                .ok()
+        let attempt = || {
+            let found = self
+                .try_call("/element", json!({ "using": "xpath", "value": xpath }))
+                .ok()?;
+            let id = found.as_object()?.values().next()?.as_str()?;
+            match self.try_call(&format!("/element/{id}/{verb}"), body.clone()) {
+                // The page has refreshed itself between the two calls, so the second one did nothing.
+                Err(error) if error["error"] == "stale element reference" => None,
+                result => Some(result),
+            }
         };
-        let Some(Value::Object(found)) = wait_for(BOUND, find) else {
+        let Some(result) = wait_for(BOUND, attempt) else {
             panic!("no {xpath}:\n{}", self.text("body"));
         };
-        self.call(
-            &format!("/element/{}/{verb}", found.values().next().unwrap().as_str().unwrap()),
-            body,
-        );
+        result.unwrap();
     }
 
     /// Clicks the first link with this text, or with this in its address.
@@ -132,9 +136,40 @@ impl Browser {
     #[track_caller]
     pub(super) fn submit(&self, fields: &[(&str, &str)]) {
         for (name, text) in fields {
-            self.on(&format!("//input[@name='{name}']"), "value", json!({ "text": text }));
+            self.fill(name, text);
         }
         self.on("//main//button", "click", json!({}));
+    }
+
+    /// Types into a field of the form, or chooses from its menu.
+    #[track_caller]
+    fn fill(&self, name: &str, text: &str) {
+        let tag = || self.eval(&format!("document.querySelector('form [name={name}]').tagName"));
+        match wait_for(BOUND, || tag().as_str().map(str::to_string)).as_deref() {
+            Some("SELECT") => self.click_at(&format!("//select[@name='{name}']/option[@value='{text}']")),
+            _ => self.on(&format!("//input[@name='{name}']"), "value", json!({ "text": text })),
+        }
+    }
+
+    /// Clicks the first element that matches `xpath`.
+    #[track_caller]
+    pub(super) fn click_at(&self, xpath: &str) {
+        self.on(xpath, "click", json!({}));
+    }
+
+    /// Returns the property `name` of each element that matches `selector`.
+    pub(super) fn each(&self, selector: &str, name: &str) -> Value {
+        self.eval(&format!(
+            "[...document.querySelectorAll({selector:?})].map((it) => it.{name})"
+        ))
+    }
+
+    /// Moves the pointer to the middle of the first element that matches `selector`.
+    pub(super) fn hover(&self, selector: &str) {
+        let area = self.eval(&format!("document.querySelector({selector:?}).getBoundingClientRect()"));
+        let middle = |start: &str, size: &str| area[start].as_f64().unwrap() + area[size].as_f64().unwrap() / 2.0;
+        let event = json!({ "type": "mouseMoved", "x": middle("x", "width"), "y": middle("y", "height") });
+        self.devtools("Input.dispatchMouseEvent", event);
     }
 
     /// Empties a field of the form.

@@ -2,7 +2,12 @@
 
 mod backups;
 mod browser;
+mod charts;
+mod hosts;
+mod logins;
+mod people;
 mod refusals;
+mod selection;
 mod size;
 mod stories;
 
@@ -71,7 +76,7 @@ fn fetch(command: &mut Command) -> (u16, String) {
     (answer.split(' ').nth(1).unwrap().parse().unwrap(), answer)
 }
 
-/// curl, signed in by a one-time address.
+/// curl, signed in.
 struct Session {
     origin: String,
     base: String,
@@ -81,11 +86,16 @@ struct Session {
 
 impl Session {
     fn open(url: &str) -> Session {
-        let (code, answer) = fetch(&mut curl(url));
+        Session::of(url.split_once("/?").unwrap().0, fetch(&mut curl(url)))
+    }
+
+    /// Takes the session from the response to a sign-in.
+    #[track_caller]
+    fn of(origin: &str, (code, answer): (u16, String)) -> Session {
         assert_eq!(code, 303, "{answer}");
         let header = |name: &str| answer.lines().find_map(|it| it.strip_prefix(name)).unwrap().to_string();
         Session {
-            origin: url.split_once("/?").unwrap().0.to_string(),
+            origin: origin.to_string(),
             base: header("location: "),
             cookie: header("set-cookie: "),
         }
@@ -93,7 +103,7 @@ impl Session {
 
     fn request(&self, page: &str) -> Command {
         let mut command = curl(&format!("{}{}{page}", self.origin, self.base));
-        command.args(["--cookie", self.cookie.split(';').next().unwrap()]);
+        command.args(["--insecure", "--cookie", self.cookie.split(';').next().unwrap()]);
         command
     }
 

@@ -4,14 +4,13 @@ use std::process::Command;
 
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::process::run;
-use cairn_trust::atomic_file;
 
 use super::browser::Browser;
+use super::logins::{PASSWORD, add_person};
 use super::{Server, Session, curl, fetch, has_tools};
 use crate::support::cluster::{ends, says};
 use crate::support::{cairn, start_with};
 
-const TOKEN: &str = "bm9ib2R5IGd1ZXNzZXMgdGhpcw";
 const CREATE: &str = "what=create&name=forged&size=1M";
 
 #[test]
@@ -140,12 +139,12 @@ fn observe(dev: &Dev, browser: &Browser) {
 /// A team's console, over TLS and without JavaScript.
 fn serve_a_tenant(dev: &Dev, browser: &Browser) {
     ends(dev, 0, "tenant create alpha --volumes 5");
-    let file = credential(dev, "team", "--role provisioner --tenant alpha");
-    atomic_file::write(&dev.path().join("token"), 0o600, TOKEN).unwrap();
+    add_person(dev, "tina", "--role provisioner --tenant alpha");
+    let file = credential(dev, "team", "--role console");
     let certify = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=console \
                    -addext subjectAltName=DNS:localhost -keyout key.pem -out cert.pem";
     run(Command::new("openssl").args(certify.split(' ')).current_dir(dev.path())).expect_success();
-    let serve = "serve console --listen 127.0.0.1:0 --token-file token --tls-cert cert.pem --tls-key key.pem";
+    let serve = "serve console --listen 127.0.0.1:0 --tls-cert cert.pem --tls-key key.pem";
     let with_key = credential(dev, "keeper", "--role meta,operator");
     says(
         dev,
@@ -153,9 +152,17 @@ fn serve_a_tenant(dev: &Dev, browser: &Browser) {
         &format!("{serve} --credential {with_key}"),
         "contains the cluster key",
     );
+    let operator = credential(dev, "boss", "--role operator");
+    says(
+        dev,
+        10,
+        &format!("{serve} --credential {operator}"),
+        "does not have role console",
+    );
     let console = Server::start(
         dev.cairn(&["--credential", &file])
             .args(serve.split(' '))
+            .env("TMPDIR", dev.path())
             .current_dir(dev.path()),
     );
     let by_address = console.word_after("serving the console on ");
@@ -163,10 +170,10 @@ fn serve_a_tenant(dev: &Dev, browser: &Browser) {
     assert_answer(fetch(&mut curl(&url.replace("https", "http"))), 400, "requires TLS");
     assert_answer(fetch(curl(&by_address).arg("--insecure")), 403, "invalid host name");
 
-    browser.open(&format!("{url}?token={TOKEN}"));
-    browser.submit(&[("token", &TOKEN[1..])]);
-    browser.sees("main", "not valid");
-    browser.submit(&[("token", TOKEN)]);
+    browser.open(&url);
+    browser.submit(&[("name", "tina"), ("password", &PASSWORD[1..])]);
+    browser.sees("main", "The name or the password is wrong");
+    browser.submit(&[("password", PASSWORD)]);
     browser.click("Volumes");
     browser.click("Create volume");
     browser.submit(&[("name", "db"), ("size", "1M")]);

@@ -114,6 +114,7 @@ fn lose_a_node(dev: &mut Dev, browser: &Browser) {
     browser.sees(".findings", "node-down");
     println!("the killed node appeared after {:.1?}", killed.elapsed());
     browser.screenshots("overview");
+    show_a_cause(browser);
     browser.click("Devices");
     browser.sees(".tile.bad", "down");
     browser.screenshots("devices");
@@ -146,6 +147,18 @@ fn lose_a_node(dev: &mut Dev, browser: &Browser) {
     browser.sees("main", "This problem is not currently reported");
     browser.click("Overview");
     browser.sees("h1", ALL_WELL);
+}
+
+/// The details of a cause are hidden until they are opened, and stay open when the page refreshes.
+fn show_a_cause(browser: &Browser) {
+    let is_shown = || browser.eval("document.querySelector('.cause > p').checkVisibility()");
+    browser.sees(".cause summary", " ");
+    assert_eq!(is_shown(), false);
+    browser.click_at("//details/summary");
+    browser.eval("document.querySelector('h1').textContent = 'outdated'");
+    browser.sees("h1", "attention");
+    assert_eq!(is_shown(), true);
+    browser.screenshots("cause");
 }
 
 fn maintain_a_node(dev: &Dev, browser: &Browser) {

@@ -162,7 +162,8 @@ fn a_verification_outlasts_a_restart_and_an_outage_with_its_findings() {
         "{failed}"
     );
     assert!(fetched_bytes(dev) < 72 * MIB, "{}", fetched_bytes(dev));
-    assert!(wait_until(WHOLE_BOUND, || ends(dev, 0, "status").contains("`first`")));
+    let problems = || json(dev, &["status"])["problems"].to_string();
+    assert!(wait_until(WHOLE_BOUND, || problems().contains("`first`")));
 }
 
 /// Runs a command in short slices, kills it when `has_checkpoint`, and runs it again. Returns the second output.

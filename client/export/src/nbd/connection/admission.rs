@@ -4,6 +4,7 @@
 //! A connection without an authorization is an *unauthenticated peer*. Such peers are subject to
 //! [`cairn_trust::limits`] and do not count against the limit for authorized connections.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::{fmt, io};
 
@@ -16,7 +17,8 @@ use cairn_trust::tls::server_config;
 use cairn_wire::tls::Tls;
 
 use super::{Connection, EndReason};
-use crate::access::{Access, Authorization};
+use crate::access::{Access, Authorization, no_domain_message};
+use crate::guests::{DomainCheck, DomainVerdict, LocalPeer};
 use crate::limits::{HANDSHAKE_IDLE, HANDSHAKE_READ_BYTES, NBD_CONNECTIONS_DEFAULT, TLS_STEPS_MAX};
 use crate::nbd::protocol::TlsMode;
 use crate::nbd::slots::{Client, ConnectionSlots};
@@ -134,16 +136,60 @@ impl Connection {
     pub(super) fn begin_admission(&mut self, cx: &mut Context<'_>) {
         let access = &self.export.config.access;
         match self.caller {
-            PeerOrigin::User(user) => self.admit(
-                cx,
-                Authorization::for_user(access, rustix::process::geteuid().as_raw(), user),
-            ),
+            PeerOrigin::User(user) => {
+                self.admit(cx, self.export.authorize_user(user));
+                self.start_domain_check(user);
+            }
             PeerOrigin::Tcp(_) if access.plain_tcp => self.admit(cx, Ok(Authorization::AllVolumes)),
             PeerOrigin::Tcp(_) => {}
         }
         if self.is_unauthenticated() {
             self.enter_pending(cx);
         }
+    }
+
+    fn start_domain_check(&mut self, user: u32) {
+        if !self.authorization.depends_on_domain() {
+            return;
+        }
+        let process = cairn_wire::local::peer_process(&self.channel.stream);
+        self.domain_check = Some(DomainCheck::start(&self.export.domains, LocalPeer { user, process }));
+        // An inherited connection keeps its disk until the verdict, so that a take-over does not wait for it.
+        if self.adopted.is_some() {
+            self.authorization.set_domain_disks(BTreeSet::from([self.name.clone()]));
+        }
+    }
+
+    /// Completes the authorization once the libvirt domain of the client's process is known.
+    pub(super) fn poll_domain(&mut self, cx: &mut Context<'_>) -> Result<(), EndReason> {
+        let (Some(check), PeerOrigin::User(user)) = (&self.domain_check, self.caller) else {
+            return Ok(());
+        };
+        let is_inherited = self.description.is_some();
+        let has_patterns = self.authorization.has_patterns();
+        let disks = match check.verdict() {
+            DomainVerdict::Domain(disks) => Some(disks.nbd_disks.clone()),
+            DomainVerdict::NoDomain => None,
+            DomainVerdict::Unavailable if has_patterns && !is_inherited => None,
+            // QEMU does not retry after a rejection, so it waits.
+            DomainVerdict::Pending | DomainVerdict::Unavailable => {
+                if !self.readiness.closed {
+                    self.deadline = cx.now() + HANDSHAKE_IDLE;
+                }
+                return Ok(());
+            }
+        };
+        self.domain_check = None;
+        let has_nothing = disks.is_none() && !has_patterns;
+        self.authorization.set_domain_disks(disks.unwrap_or_default());
+        if is_inherited && !self.authorization.may_open(&self.name, None) {
+            return Err(EndReason::Denied(self.authorization.denial_message(&self.name)));
+        }
+        if has_nothing {
+            self.enter_pending(cx);
+            self.admit(cx, Err(no_domain_message(user)));
+        }
+        Ok(())
     }
 
     fn enter_pending(&mut self, cx: &Context<'_>) {

@@ -88,6 +88,13 @@ impl Connection {
     }
 
     fn open_volume(&mut self, cx: &mut Context<'_>, volume: Box<VolumeDescription>) -> Result<(), EndReason> {
+        if self.unconfirmed.is_some() {
+            self.disk = DiskState::Closed;
+            if self.device.awaits_size() {
+                self.device.guess_size(volume.size.0);
+            }
+            return self.drive(cx, false);
+        }
         let is_read_only = self.export.is_read_only(&self.disk_name);
         let disk = takeover::Disk::new(disk_id(&volume), &self.disk_name, is_read_only);
         self.registration
@@ -230,7 +237,7 @@ impl Connection {
         // A guest without an ID is identified by its process, whose exit is detected anyway. That process may also be
         // using the volume over another socket.
         let absent = absent.filter(|_| self.name != self.disk_name);
-        if let Some((volume, guest)) = self.slot_guard.release(absent) {
+        if let Some((volume, guest)) = self.slot_guard.as_ref().and_then(|guard| guard.release(absent)) {
             cx.guest_ended(volume, guest);
         }
     }

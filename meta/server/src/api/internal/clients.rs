@@ -28,7 +28,7 @@ use tonic::Status;
 
 use crate::api::call::{Call, ServiceContext, refusal_status};
 use crate::api::internal::guests::report_guests;
-use crate::api::internal::readers::{audit_read, end_origin, open_snapshot, report_reading};
+use crate::api::internal::readers::{audit_read, confirm_quorum, end_origin, open_snapshot, report_reading};
 use crate::api::internal::tasks::{close_spans, end_attempt, handle_task_response, watch};
 use crate::api::volumes::change_volume;
 
@@ -49,6 +49,7 @@ service! {
         EndAttempt: unary(end_attempt),
         CloseSpans: unary(close_spans),
         EndOrigin: unary(end_origin),
+        ConfirmQuorum: unary(confirm_quorum),
         GetIncarnation: unary(get_incarnation),
         ReportHolding: unary(report_holding),
     }

@@ -155,6 +155,7 @@ async fn deliver(call: Call, mut stream: RequestStream<RaftPiece>) -> Result<Del
                     },
                     root_step: cairn_trust::RootStep(piece.root_step),
                     instance_id: piece.instance_id,
+                    credential: call.caller.credential().to_string(),
                 },
             }) {
                 // The driver is overloaded. Drop the message; Raft retransmits.

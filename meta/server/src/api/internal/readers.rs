@@ -10,7 +10,7 @@ use cairn_meta::state::access::Rpc;
 use cairn_meta::state::command::VolumeRef;
 use cairn_meta::state::{command, model};
 use cairn_proto::capability::{Grant, Rights};
-use cairn_proto::ids::{Epoch, Generation, Layer, VolumeId};
+use cairn_proto::ids::{Epoch, Generation, Layer, Revision, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use tonic::Status;
 
@@ -145,6 +145,15 @@ pub(crate) async fn end_origin(mut call: Call, request: EndOriginRequest) -> Res
         volume: call.target_volume(request.volume)?,
         generation: generation(request.generation).map_err(refusal_status)?,
         epochs: request.epochs.into_iter().map(Epoch).collect(),
+    };
+    change_volume(&call, command).await
+}
+
+pub(crate) async fn confirm_quorum(mut call: Call, request: ConfirmQuorumRequest) -> Result<admin::Volume, Status> {
+    let command = command::ConfirmQuorum {
+        volume: call.target_volume(request.volume)?,
+        generation: generation(request.generation).map_err(refusal_status)?,
+        revision: Revision(request.revision),
     };
     change_volume(&call, command).await
 }

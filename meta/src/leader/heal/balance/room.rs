@@ -120,7 +120,11 @@ impl Observations {
         {
             return Room::Expected;
         }
-        match group.in_sync.iter().filter(|it| !is_stuck(it)).count() < volume.write_quorum.into() {
+        let quorum = volume
+            .quorums()
+            .write(group.in_sync.len())
+            .max(volume.write_quorum.into());
+        match group.in_sync.iter().filter(|it| !is_stuck(it)).count() < quorum {
             true => Room::Exhausted,
             false => Room::Unknown,
         }

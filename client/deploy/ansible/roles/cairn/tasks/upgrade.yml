@@ -6,7 +6,7 @@
 # Independent of the installation result, so that a failed run resumes where it stopped.
 - name: Find the services that still run the old binary
   ansible.builtin.shell: |
-    for unit in cairn-meta cairn-node cairn-mover cairn-export cairn-block; do
+    for unit in cairn-meta cairn-node cairn-mover cairn-console cairn-export cairn-block; do
       process=$(systemctl show --property MainPID --value $unit)
       [ "$process" = 0 ] || [ "/proc/$process/exe" -ef /usr/bin/cairn ] || echo $unit
     done
@@ -34,6 +34,6 @@
     # The reservation ends only when both the node and the metadata server have restarted.
     - name: Restart the servers
       ansible.builtin.command:
-        argv: "{{ ['systemctl', 'try-restart', 'cairn-mover']
+        argv: "{{ ['systemctl', 'try-restart', 'cairn-mover', 'cairn-console']
           + (['cairn-meta', 'cairn-node'] if cairn_is_needed else []) }}"
       when: cairn_others | length > 0

@@ -1,0 +1,238 @@
+//! Seeds in which the operator changes the number of replicas of volumes, beside the seed's other faults (rules RC1 to
+//! RC5).
+//!
+//! The checkers judge such a volume by the lowest values that were ever requested for it. The durability probe also
+//! uses the quorum that the metadata servers rely on at that moment.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_meta::state::State;
+use cairn_meta::state::command::VolumeRef;
+use cairn_meta::state::model::{DeviceState, Group};
+use cairn_meta::state::redundancy::{Redundancy, SetReplicas};
+use cairn_proto::ids::{GroupId, VolumeId};
+use cairn_testkit::rng::Rng;
+
+use super::actors::{Input, operator};
+use super::faulting::Strike;
+use super::nemesis::FaultKind;
+use super::options::Options;
+use super::process::Process;
+use super::world::World;
+use crate::checker::history::Broken;
+
+/// The first ordinary seed that may change the number of replicas. Lower seeds keep their draws, because the known
+/// seeds of planted bugs and of tests depend on them.
+const FIRST_SEED: u64 = 90_000_001;
+/// Share of the ordinary seeds that change it, of those that can.
+const PERMILLE: u32 = 500;
+/// Virtual time in which a change must finish once everything has healed. A dead holder is given a minute first.
+const FINISH_BOUND: Duration = Duration::from_secs(480);
+/// Virtual time after which no request of the operator is in flight any more.
+const REQUEST_LIFETIME: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_secs(1);
+
+/// The changes of redundancy that the operator of one simulation has requested.
+pub(super) struct Changes {
+    rng: Rng,
+    /// The highest write quorum that each changed volume may have had.
+    highest_quorum: BTreeMap<VolumeId, u8>,
+}
+
+impl Changes {
+    pub(super) fn new(options: &Options) -> Changes {
+        Changes {
+            rng: Rng::stream(options.seed, "replica-changes"),
+            highest_quorum: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the highest write quorum of volume `id`, or `None` if no change of it was requested.
+    pub(super) fn highest_quorum(&self, id: VolumeId) -> Option<u8> {
+        self.highest_quorum.get(&id).copied()
+    }
+}
+
+impl Options {
+    /// Whether this is one of the ordinary seeds that [`change_replicas`](Self::change_replicas).
+    pub(super) fn draws_replica_changes(&self) -> bool {
+        self.seed >= FIRST_SEED && Rng::stream(self.seed, "with-replica-changes").permille(PERMILLE)
+    }
+
+    /// Whether the leader omits the notice `few-replicas`. Its log entry would shift the draws of the lower seeds.
+    pub(super) fn omits_few_replicas(&self) -> bool {
+        self.seed < FIRST_SEED && !self.changes_replicas
+    }
+
+    /// Lets the operator change the number of replicas. A seed that bounds the time of each operation stays as it is,
+    /// because a group may need all its members during a change.
+    pub fn change_replicas(&mut self) {
+        if self.lonely {
+            return;
+        }
+        self.changes_replicas = true;
+        // A holder learns of each step of a change with its next report, so a change takes seconds.
+        let longer = Duration::from_secs(20);
+        if self.faulty < longer && self.recoveries == 0 {
+            self.faulty = longer;
+            self.faults.interval *= 2;
+            self.pace();
+        }
+    }
+
+    /// Returns the lowest number of replicas that the operator requests. Nothing is promised about the only replica on
+    /// a device that fails to read.
+    fn requested_replicas_min(&self) -> u8 {
+        let has_read_errors = self.faults.weights[FaultKind::ReadError as usize] > 0;
+        self.copies_min().max(1 + u8::from(has_read_errors))
+    }
+}
+
+impl World {
+    pub(super) fn begin_replica_changes(&mut self) {
+        if self.options.changes_replicas {
+            let pause = self.changes.rng.span(Duration::ZERO, Duration::from_secs(2));
+            self.later(pause, Strike::ChangeReplicas);
+        }
+    }
+
+    /// Requests another redundancy for some volume, and schedules the next request. Some requests come before the
+    /// previous change has finished.
+    pub(super) fn change_replicas(&mut self) -> Result<(), Broken> {
+        let rng = &mut self.changes.rng;
+        let pause_ms = *rng.pick(&[500, 3000, 8000, 12_000]);
+        let pause = rng.spread(Duration::from_millis(pause_ms));
+        let volume = rng.index(self.volumes.len());
+        let least = self.options.requested_replicas_min();
+        let most = self.options.nodes.clamp(least, 5);
+        let replicas = rng.within(least.into(), most.into()) as u8;
+        let mut target = Redundancy::majority(replicas);
+        // A group that needs all its members can't go on after a loss, unless there is a spare.
+        if !self.options.loss && rng.permille(100) {
+            target.write_quorum = replicas;
+        }
+        self.later(pause, Strike::ChangeReplicas);
+        let created = &self.volumes[volume].created.volume;
+        let may_have_only_copy = created.replicas == 1 || created.allow_single_replica;
+        if may_have_only_copy && self.options.faults.weights[FaultKind::ReadError as usize] > 0 {
+            return Ok(());
+        }
+        *self.faulting.counts.entry("set-replicas").or_default() += 1;
+        self.request_redundancy(volume, target)
+    }
+
+    fn request_redundancy(&mut self, volume: usize, target: Redundancy) -> Result<(), Broken> {
+        let created = &mut self.volumes[volume].created;
+        let id = created.id;
+        let highest = self
+            .changes
+            .highest_quorum
+            .entry(id)
+            .or_insert(created.volume.write_quorum);
+        *highest = target.write_quorum.max(*highest);
+        let lowest = created.volume.redundancy().lower_bound(target);
+        created.volume.replicas = lowest.replicas;
+        created.volume.write_quorum = lowest.write_quorum;
+        self.note(format_args!("volume {id} is to have {target:?}"));
+        let command = SetReplicas {
+            volume: VolumeRef::Id(id),
+            replicas: Some(target.replicas),
+            write_quorum: Some(target.write_quorum),
+            force: true,
+            unresponsive: self.gone_devices(),
+        };
+        let request = operator::Wish::Try(Box::new(command.into()));
+        self.deliver(Process::Operator, Input::Operator(request))?;
+        self.collect_network();
+        Ok(())
+    }
+
+    /// Waits until all changes have finished. The operator takes back those for which the cluster has no place.
+    pub(super) fn finish_replica_changes(&mut self) -> Result<(), Broken> {
+        if self.changes.highest_quorum.is_empty() {
+            return Ok(());
+        }
+        let end = self.now() + FINISH_BOUND;
+        self.pass(REQUEST_LIFETIME)?;
+        loop {
+            let state = self.newest_state().filter(|_| self.has_leader()).cloned();
+            let beyond = self.beyond_help();
+            let changing = state
+                .iter()
+                .flat_map(|state| state.changing_volumes().map(move |id| (state, id)));
+            let open = Vec::from_iter(changing.filter(|(_, id)| beyond.keys().all(|group| group.volume != *id)));
+            if state.is_some() && open.is_empty() {
+                return Ok(());
+            }
+            if self.now() >= end {
+                let describe = |(state, id): &(&State, VolumeId)| {
+                    let groups = Vec::from_iter(state.groups_of(*id));
+                    format!("volume {id} is at {:?}: {groups:?}", state.volumes()[id].replica_change)
+                };
+                let message = Vec::from_iter(open.iter().map(describe)).join("; ");
+                return Err(self.broken("a change of the number of replicas finishes", message));
+            }
+            let mut pause = POLL;
+            for (state, id) in open {
+                if !self.has_places_for_target(state, id) {
+                    *self.faulting.counts.entry("replicas-taken-back").or_default() += 1;
+                    self.request_redundancy(self.index_of(id), state.volumes()[&id].redundancy())?;
+                    pause = REQUEST_LIFETIME;
+                }
+            }
+            self.pass(pause)?;
+        }
+    }
+
+    /// Whether each group of volume `id` could have the members that its change needs.
+    fn has_places_for_target(&self, state: &State, id: VolumeId) -> bool {
+        let volume = &state.volumes()[&id];
+        let target = volume.target_redundancy();
+        let is_usable = |group: &Group, node: u8| {
+            let device = self.setup.device(node);
+            let record = state.devices().get(&device);
+            let is_sound = record.is_some_and(|it| it.state == DeviceState::Active && !it.lost_writes);
+            let is_member = group.in_sync.contains(&device) && !self.losses.holds(Process::Node(node));
+            is_member || (is_sound && self.may_hold(state, node) && state.kept_copies().all(|it| *it != device))
+        };
+        let has_places = |group: &Group| {
+            let nodes = (0..self.options.nodes).filter(|node| is_usable(group, *node));
+            BTreeSet::from_iter(nodes.map(|node| self.domain(node))).len() >= target.replicas.into()
+        };
+        volume.redundancy().lower_bound(target) == target || state.groups_of(id).all(|(_, group)| has_places(group))
+    }
+
+    /// Returns the in-sync nodes of `group`, and the number of them on which the metadata servers expect each
+    /// acknowledged write. `None` if the running servers may not have applied the newest state.
+    pub(super) fn guaranteed_quorum(&self, group: GroupId) -> Option<(Vec<u8>, usize)> {
+        let nodes = self.in_sync_nodes(group)?;
+        let age = |state: &State| {
+            let revision = state.volumes().get(&group.volume)?.revision;
+            Some((state.incarnation(), state.groups().get(&group)?.epoch, revision))
+        };
+        let state = self.newest_state()?;
+        if self.states_at_death.values().any(|dead| age(dead) > age(state)) {
+            return None;
+        }
+        let quorum = usize::from(state.volumes().get(&group.volume)?.quorums().write_quorum);
+        Some((nodes.clone(), quorum.min(nodes.len())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_new_seeds_change_the_number_of_replicas_by_themselves() {
+        let count = |first: u64| {
+            let seeds = first..first + 200;
+            seeds
+                .filter(|seed| Options::of_seed(*seed).draws_replica_changes())
+                .count()
+        };
+        assert_eq!(count(FIRST_SEED - 200), 0);
+        assert!((70..130).contains(&count(FIRST_SEED)));
+    }
+}

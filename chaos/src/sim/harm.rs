@@ -95,10 +95,9 @@ impl World {
         !disk.has_lied() && disk.harmed.iter().any(is_of_op)
     }
 
-    /// Whether an operation may be told that a block is damaged. Only where all that is left of the newest content may
-    /// be on the device that lies: a write that nobody was ever told of may have reached that device and no other.
-    /// Whether anybody was told is not known there, so an older copy must not take its place. And where one replica is
-    /// enough, and there is one: it can't be read on a device that fails, or lies.
+    /// Whether an operation may be told that a block is damaged. That is allowed only if the newest content may be
+    /// on a single device that corrupts data or fails to read. A write that was never acknowledged may have reached no
+    /// other device, and an older copy must not take its place (rule 37). A volume may also have only one replica.
     pub(super) fn may_be_damaged(&self, number: OpNumber) -> bool {
         let op = self.history.op(number);
         let blocks = op.blocks();
@@ -109,8 +108,29 @@ impl World {
             writers.any(|writer| self.history.is_open_and_newest(writer, content.block, number))
         });
         (self.options.rot && is_open)
+            || self.has_unreadable_open_write(number)
             || self.has_one_bad_copy(op.volume, &blocks)
             || (self.history.was_restored(op.volume) && self.may_inherit_damage(op.volume, &blocks))
+    }
+
+    /// Whether a member of the group fails to read now, and the newest write to a block of operation `number` may be an
+    /// unacknowledged one of an earlier attachment, which only that member has.
+    fn has_unreadable_open_write(&self, number: OpNumber) -> bool {
+        let op = self.history.op(number);
+        let volume = self.index_of(op.volume);
+        let fails_to_read = |node: &u8| {
+            let disk = &self.disks[usize::from(*node)];
+            disk.had_read_errors && (disk.has_errors() || disk.is_hurt())
+        };
+        op.blocks().any(|block| {
+            let members = self.in_sync_nodes(self.group_at(volume, block));
+            let is_open_write = |write: &Op| {
+                (write.volume, write.kind) == (op.volume, OpKind::Write)
+                    && write.blocks().contains(&block)
+                    && self.history.is_open_and_newest(write.number, block, number)
+            };
+            members.iter().flatten().any(fails_to_read) && self.history.ops().iter().any(is_open_write)
+        })
     }
 
     /// The same for blocks that come from a snapshot. A later write to the head mends no damage there.

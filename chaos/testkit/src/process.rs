@@ -135,6 +135,8 @@ pub struct Resident {
     pub now: u64,
     /// At the most since its start.
     pub peak: u64,
+    /// The part of `now` that is mapped from files, mostly the program's code, which all its processes share.
+    pub files: u64,
 }
 
 /// Resident memory, from `/proc/PID/status`; `None` when it has ended.
@@ -147,6 +149,7 @@ pub fn resident(pid: i32) -> Option<Resident> {
     Some(Resident {
         now: field("VmRSS:")?,
         peak: field("VmHWM:")?,
+        files: field("RssFile:")?,
     })
 }
 

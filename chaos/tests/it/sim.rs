@@ -755,3 +755,40 @@ fn disks_grow_among_the_other_faults() {
     }
     assert!(growths > 0);
 }
+
+#[test]
+fn a_recovery_does_not_lower_the_quorum_of_a_holder_at_once() {
+    let given = Given {
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(90_086_301, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_089_572, given, Keep::Hash).0);
+}
+
+#[test]
+fn an_unacknowledged_write_on_a_device_that_fails_to_read_is_lost() {
+    let given = Given {
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(90_086_318, given, Keep::Hash).0);
+}
+
+#[test]
+fn a_flattened_clone_keeps_its_members_at_each_attachment() {
+    let given = Given {
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(90_088_978, given, Keep::Hash).0);
+}
+
+#[test]
+fn two_members_of_a_group_are_drained_and_only_the_second_has_a_target() {
+    let given = Given {
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(90_089_723, given, Keep::Hash).0);
+}

@@ -2,6 +2,7 @@
 
 use cairn_api::Code;
 use cairn_proto::ids::*;
+use cairn_proto::level::Level;
 
 use crate::limits::{
     ADDRESSES_MAX, DEVICES_MAX, DEVICES_PER_NODE_MAX, DEVICES_PER_PRINCIPAL_MAX, NAME_BYTES_MAX, NODES_MAX,
@@ -14,6 +15,9 @@ use crate::state::nodes::DeviceAttributes;
 use crate::state::recovery::{NO_NODE, NO_RUN};
 use crate::state::upgrade::ProcessRef;
 use crate::state::{DeviceOutcome, Outcome, Refusal, is_name};
+
+/// Lowest feature level that has the event `device-grown`.
+const GROWTH_EVENT_LEVEL: Level = Level(2);
 
 impl DeviceReport {
     /// Returns the beginning of the device's error, which is all that the replicated state keeps of it. The leader
@@ -288,7 +292,7 @@ impl State {
             let Some(device) = self.devices.get_mut(&report.id).filter(|_| !is_shut_out) else {
                 continue;
             };
-            device.capacity_bytes = report.capacity_bytes;
+            let old_bytes = std::mem::replace(&mut device.capacity_bytes, report.capacity_bytes);
             device.used_bytes = report.used_bytes;
             device.commit_seq = device.commit_seq.max(report.commit_seq);
             if !device.lost_writes {
@@ -309,9 +313,24 @@ impl State {
                 };
                 self.log_device_event(Event::new(time_ms, details).with_cause(cause), report.id);
             }
+            self.log_growth(time_ms, report, old_bytes);
         }
         self.sample_usage(time_ms);
         Ok(Outcome::Done)
+    }
+
+    /// Logs an event if `report` shows that the device's disk has grown. Smaller changes of the capacity come from the
+    /// size of the device's index.
+    fn log_growth(&mut self, time_ms: u64, report: &DeviceReport, old_bytes: u64) {
+        let has_grown = old_bytes > 0 && report.capacity_bytes.saturating_sub(old_bytes) >= old_bytes.div_ceil(20);
+        if has_grown && self.feature_level >= GROWTH_EVENT_LEVEL {
+            let details = EventDetails::DeviceGrown {
+                device: self.device_name(&report.id),
+                old_bytes,
+                new_bytes: report.capacity_bytes,
+            };
+            self.log_device_event(Event::new(time_ms, details), report.id);
+        }
     }
 
     /// Iterates over the records of the device `uuid`: one for each time that it was formatted.

@@ -119,6 +119,8 @@ numbered! {
         DeviceDraining = 100,
         /// The drain of a device was cancelled.
         DeviceUndrained = 101,
+        /// The capacity of a device has risen by at least 5 %, because its disk has grown.
+        DeviceGrown = 107,
         /// A device was removed.
         DeviceRemoved = 102,
         /// A storage node was removed.
@@ -358,6 +360,7 @@ impl EventKind {
             EventKind::DeviceMoved => "device-moved",
             EventKind::DeviceDraining => "device-draining",
             EventKind::DeviceUndrained => "device-undrained",
+            EventKind::DeviceGrown => "device-grown",
             EventKind::DeviceRemoved => "device-removed",
             EventKind::HostRemovalBegan => "host-removal-began",
             EventKind::HostRemovalCancelled => "host-removal-cancelled",

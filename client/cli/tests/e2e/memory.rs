@@ -12,8 +12,8 @@ use crate::support::start;
 
 const BOUND: Duration = Duration::from_secs(120);
 const MIB: u64 = 1 << 20;
-/// A fresh node has less.
-const FRESH_NODE_BYTES_MAX: u64 = 64 * MIB;
+/// Bound on the memory that a fresh node has allocated. The program's code is not counted: its size depends on the build.
+const FRESH_NODE_BYTES_MAX: u64 = 32 * MIB;
 /// No process ever has more, whatever is asked of it: a connection's requests in flight, and caches.
 const BUSY_BYTES_MAX: u64 = 256 * MIB;
 
@@ -38,7 +38,8 @@ fn memory_stays_bounded_under_long_io() {
     let dev = start(&["demo:512M"]);
     for (part, resident) in residents(&dev, "fresh") {
         if part.starts_with("node-") {
-            assert!(resident.peak < FRESH_NODE_BYTES_MAX, "a fresh {part} has {resident:?}");
+            let allocated = resident.peak - resident.files;
+            assert!(allocated < FRESH_NODE_BYTES_MAX, "a fresh {part} has {resident:?}");
         }
     }
     if !tools::available(&[("fio", "fio")]) {

@@ -139,17 +139,20 @@ fn drains(
     let mut commands = Vec::new();
     let draining = state.devices().keys().filter(|device| state.is_draining(device));
     let ids: BTreeSet<&GroupId> = draining.flat_map(|device| state.groups_on(device)).collect();
-    let wanted = healthy_groups(state, standings, ids).filter_map(|(id, _, group)| {
-        let from = group.in_sync.iter().find(|device| state.is_draining(device))?;
-        Some((id, group, *from))
-    });
-    for (id, group, from) in wanted.take(SPARE_SEARCHES_MAX) {
+    let is_draining = |device: &&DeviceId| state.is_draining(device);
+    let wanted =
+        healthy_groups(state, standings, ids).filter(|(.., group)| group.in_sync.iter().any(|it| is_draining(&it)));
+    for (id, _, group) in wanted.take(SPARE_SEARCHES_MAX) {
         if load.moving >= DRAINS_MAX || load.moving + load.rebuilding >= REBUILDS_MAX.0 {
             break;
         }
         let spares = spares.get_or_insert_with(|| usable(state, view, now));
-        let chosen = spares.choose(&spares.vacancy(id, from), |device| has_free_slot(load, device));
-        commands.extend(chosen.map(|to| begin(load, id, group, (from, to), "the device is being drained")));
+        // A member that has no target must not hold up another draining member of the group.
+        let chosen = group.in_sync.iter().filter(is_draining).find_map(|from| {
+            let to = spares.choose(&spares.vacancy(id, *from), |device| has_free_slot(load, device))?;
+            Some((*from, to))
+        });
+        commands.extend(chosen.map(|places| begin(load, id, group, places, "the device is being drained")));
     }
     commands
 }

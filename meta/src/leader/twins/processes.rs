@@ -76,6 +76,17 @@ impl Leader {
         Ok(())
     }
 
+    /// Handles a report whose `export` has just been committed, and returns the export's name. The sender becomes the
+    /// incumbent at once, or a twin could take the name before the next report.
+    pub fn handle_export_registration(&mut self, cx: &Context<'_>, sender: &Sender, export: &Export) -> Option<String> {
+        let name = self.handle_export_report(cx, export, false)?;
+        if cx.state.export(&name).is_ok_and(|known| known.ids == export.ids) {
+            let claim = claim_by_name(IdentityKind::Export, "export", &name, &export.principal, sender);
+            self.twins.admit(claim, cx.now);
+        }
+        Some(name)
+    }
+
     /// Checks that the sender of `report` may have its mover name (rules W1 and W4). Call it before
     /// [`handle_mover_report`](Self::handle_mover_report).
     ///

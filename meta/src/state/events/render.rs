@@ -190,6 +190,16 @@ impl fmt::Display for Message<'_> {
                 write!(f, "{device} is draining: its replicas are being moved to other devices")
             }
             DeviceUndrained { device } => write!(f, "{device} is no longer draining and accepts replicas again"),
+            DeviceGrown {
+                device,
+                old_bytes,
+                new_bytes,
+            } => write!(
+                f,
+                "{device} has grown from {} to {}",
+                ByteSize(*old_bytes),
+                ByteSize(*new_bytes)
+            ),
             DeviceRemoved { device } => write!(f, "{device} removed from the cluster"),
             DeviceAssigned { device, credential } => write!(f, "{device} assigned to credential `{credential}`"),
             DeviceSet {

@@ -2,7 +2,7 @@
 
 use super::{Coordinator, Timer};
 use crate::ids::Revision;
-use crate::replication::group::Step;
+use crate::replication::group::{Group, Step};
 use crate::replication::limits::QUORUM_CHECK_INTERVAL;
 use crate::replication::{Amendment, ReplicaPolicy, VolumeSettings};
 use crate::time::Time;
@@ -14,6 +14,8 @@ pub(super) struct PolicyState {
     revision: Revision,
     /// A policy that was received and can't be adopted yet.
     pending: Option<ReplicaPolicy>,
+    /// True from a recovery of the metadata until the first policy after it is adopted.
+    is_recovered: bool,
     /// Revision of the adopted policy, while the metadata service waits for its confirmation.
     unconfirmed: Option<Revision>,
     /// Earliest time of the next attempt to confirm it.
@@ -46,6 +48,7 @@ impl Coordinator {
         if is_recovered || policy.revision >= self.policy.revision {
             self.policy.revision = policy.revision;
             self.policy.pending = Some(policy);
+            self.policy.is_recovered |= is_recovered;
         }
     }
 
@@ -76,14 +79,27 @@ impl Coordinator {
                 self.policy.unconfirmed = None;
                 return self.leave_to_next_attachment();
             }
+            // Rule RC4: a recovery lowers the quorum without a confirmation, so the devices may not know it yet.
+            if self.policy.is_recovered && !self.is_described_since_recovery() {
+                return;
+            }
         }
         self.policy.pending = None;
+        self.policy.is_recovered = false;
         self.install_policy(policy);
         if self.cx.settings != before {
             for g in self.groups.keys() {
                 self.groups[g].handle_new_settings(&mut self.cx);
             }
         }
+    }
+
+    /// Returns true if a quorum of each group has a descriptor and a configuration from the recovered metadata.
+    fn is_described_since_recovery(&self) -> bool {
+        let cx = &self.cx;
+        let incarnation = cx.views.incarnation;
+        let is_current = |group: &Group| group.config().origin.incarnation >= incarnation && group.is_described(cx);
+        self.descriptor().is_some_and(|it| it.order_key().0 >= incarnation) && self.groups.values().all(is_current)
     }
 
     fn install_policy(&mut self, policy: ReplicaPolicy) {

@@ -17,6 +17,7 @@ use crate::replication::group::ReadFailure;
 use crate::replication::limits::{VIEWS_OPEN_MAX, VIEWS_PAUSE_MAX, VIEWS_PAUSE_MIN};
 use crate::replication::lineage::{Amendment, Lineage};
 use crate::tasks::VolumeViews;
+use crate::time::Time;
 use crate::views::{View, ViewTable};
 
 /// The client's state concerning the snapshots and clone parent of an attached volume, shared with its replica groups.
@@ -26,7 +27,7 @@ pub(crate) struct ViewState {
     pub(crate) lineage: Lineage,
     /// Cluster incarnation (a number that increases with each metadata recovery) in which the metadata service reported
     /// the snapshot and clone state in `lineage`.
-    incarnation: ClusterIncarnation,
+    pub(super) incarnation: ClusterIncarnation,
     /// The table of the volume's snapshots that is in use: the one committed by the metadata service, plus any snapshot
     /// in progress.
     pub(crate) table: ViewTable,
@@ -35,6 +36,9 @@ pub(crate) struct ViewState {
     /// True if some device may have a table of snapshots other than the empty one of a new volume. If false, the client
     /// need not send its table to the devices.
     is_needed: bool,
+    /// Until this time, a device may reject requests that were sent before the client learned that it must send its
+    /// table. That is not the device's fault, and the requests are retried at once.
+    omitted_until: Time,
     /// True while the metadata service may at any moment drop the snapshot table's record of which writes were rolled
     /// back, and treat that part of the history as current again. No device may start joining a replica group
     /// meanwhile, because it could still hold rolled-back blocks, which would then reappear (rule V15).
@@ -367,8 +371,18 @@ impl Coordinator {
     /// Handles a device's rejection of a request that did not match the device's table of snapshots. Returns true if
     /// the device lacks the current table.
     pub(super) fn handle_table_mismatch(&mut self, m: MemberId) -> bool {
-        // After a metadata recovery, meta may not know that an earlier holder sent tables.
-        self.cx.views.is_needed = true;
+        // Meta does not know that an earlier holder sent tables if that holder has flattened a clone without snapshots,
+        // or if the metadata was recovered.
+        if !std::mem::replace(&mut self.cx.views.is_needed, true) {
+            self.cx.views.omitted_until = self.cx.now + self.cx.limits.retry_pause;
+            for member in self.cx.members.keys() {
+                self.ensure_table_sent(member);
+            }
+        }
+        if self.cx.now < self.cx.views.omitted_until {
+            let at = self.cx.now + VIEWS_PAUSE_MIN;
+            self.cx.timers.set_if_earlier(Timer::Member(m), at);
+        }
         self.cx.arm_member(m);
         !self.cx.members[m].view_sync.is_sent
     }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use super::stories::{attached, is_served, range};
 use super::world::{Faults, World};
-use crate::ids::Revision;
+use crate::ids::{ClusterIncarnation, Revision};
 use crate::planted::{BUILT_IN, Planted};
 use crate::quorum::Quorums;
-use crate::replication::{ReplicaPolicy, ReplicationLimits};
+use crate::replication::{Event, ReplicaPolicy, ReplicationLimits};
 
 const MAJORITY: Quorums = Quorums {
     write_quorum: 2,
@@ -110,6 +110,25 @@ fn a_lower_quorum_is_confirmed_only_when_the_devices_have_its_descriptor() {
         world.run_until("the change is confirmed", is_confirmed);
         has_waited
     });
+}
+
+#[test]
+fn the_lower_quorum_of_a_recovery_is_not_used_before_the_devices_know_it() {
+    let mut world = attached(limits(Planted::Nothing));
+    world.send_descriptor(0, Revision(1));
+    settle(&mut world);
+    world.meta.lineage.policy = Some(ReplicaPolicy {
+        revision: Revision(1),
+        replicas: 1,
+        quorums: Quorums {
+            write_quorum: 1,
+            ..MAJORITY
+        },
+        needs_confirmation: false,
+    });
+    world.tell(0, Event::Lineage(ClusterIncarnation(7), world.meta.lineage.clone()));
+    assert_eq!(world.renewals, 0);
+    assert_eq!(world.settings(0).quorums, MAJORITY);
 }
 
 #[test]

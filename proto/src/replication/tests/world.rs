@@ -190,7 +190,7 @@ impl World {
         self.holders[h].in_flight.is_empty()
     }
 
-    fn tell(&mut self, h: usize, event: Event) {
+    pub(super) fn tell(&mut self, h: usize, event: Event) {
         let now = self.now;
         self.holders[h].coordinator.handle(now, event);
         self.drain(h);

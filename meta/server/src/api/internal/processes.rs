@@ -57,6 +57,7 @@ async fn report_export(call: Call, request: ReportExportRequest) -> Result<Repor
     })?;
     let reported = export.clone();
     let sender = call.sender(request.instance_id);
+    let registrant = call.sender(request.instance_id);
     let recorded = call.update_leader(move |leader, cx, _| {
         leader.screen_export(cx, &sender, &reported)?;
         let name = leader.handle_export_report(cx, &reported, request.first);
@@ -72,7 +73,9 @@ async fn report_export(call: Call, request: ReportExportRequest) -> Result<Repor
     let registered = call.propose_and_update(
         move |cluster, _| Ok(registration(cluster, reported)?.into()),
         move |_, leader, cx| ReportExportResponse {
-            name: leader.handle_export_report(cx, &export, false).unwrap_or_default(),
+            name: leader
+                .handle_export_registration(cx, &registrant, &export)
+                .unwrap_or_default(),
         },
     );
     registered.await

@@ -185,6 +185,17 @@ fn balancing_keeps_the_racks_apart_and_says_so() {
 }
 
 #[test]
+fn only_a_clear_rise_of_the_capacity_is_logged_as_growth() {
+    let mut story = Story::filled(&["a", "b", "c"], 1);
+    for (capacity_bytes, events) in [(TIB + GIB, 0), (2 * TIB, 1), (2 * TIB, 1), (TIB, 1)] {
+        let mut report = Story::uses(1, 0);
+        report.devices[0].capacity_bytes = capacity_bytes;
+        story.fixture.apply(report).unwrap();
+        assert_eq!(story.count(EventKind::DeviceGrown), events, "at {capacity_bytes}");
+    }
+}
+
+#[test]
 fn replicas_that_have_moved_away_count_as_writable_until_they_are_freed() {
     let mut story = Story::filled(&["a", "b", "c"], 20);
     story.add("a");

@@ -3,14 +3,19 @@
 //! The state machine is deterministic, so it can't look at heartbeats. Such facts become arguments of the command
 //! before it is proposed.
 
+use cairn_proto::ids::VolumeId;
 use cairn_proto::ids::{DeviceUuid, GroupId};
 
 use crate::leader::{ClusterView, Context, Leader};
+use crate::state::State;
 use crate::state::access::Access;
 use crate::state::command::Command;
 use crate::state::exports::{RegisterExport, RemoveExport};
 use crate::state::guests::{ARBITRATION_LEVEL, ArbitrateClaim, ClaimVolume};
+use crate::state::model::Volume;
+use crate::state::profiles::Profile;
 use crate::state::recovery::holder_unknown;
+use crate::state::redundancy::Redundancy;
 use crate::state::{Refusal, command};
 
 impl Leader {
@@ -55,6 +60,10 @@ impl Leader {
                 unresponsive.extend(self.known_unresponsive(state, cx.now)?);
             }
             Command::SetReplicas(set) => self.prepare_replicas(cx, set)?,
+            Command::SetProfile(set) | Command::SetProfileOnFull(command::SetProfileOnFull { set, .. }) => {
+                self.check_profile_change(state, set)?;
+            }
+            Command::UpdateVolume(update) => self.check_profile_assignment(state, update)?,
             Command::AssignDevice(assign) => self.twins.forget(&state.identities_of_device(assign.device)),
             Command::RegisterNode(register) => {
                 for device in &mut register.devices {
@@ -73,16 +82,50 @@ impl Leader {
     fn prepare_replicas(&self, cx: &Context<'_>, set: &mut command::SetReplicas) -> Result<(), Refusal> {
         set.unresponsive.extend(self.known_unresponsive(cx.state, cx.now)?);
         match cx.state.find(&set.volume) {
-            Ok((id, volume)) if set.lowers(volume) && self.observations.is_damaged(id) => {
-                let message = format!(
-                    "volume `{}` can't spare a replica now, because some of its blocks are corrupt on a device: try \
-                     again when `cairn status` no longer reports that",
-                    volume.name
-                );
-                Err(Refusal::new(cairn_api::Code::NotEnoughDevices, message))
-            }
-            _ => Ok(()),
+            Ok((id, volume)) => self.check_intact_if_lowered(id, volume, set.target_for(volume)),
+            Err(_) => Ok(()),
         }
+    }
+
+    fn check_profile_change(&self, state: &State, set: &command::SetProfile) -> Result<(), Refusal> {
+        let old = state.settings.profiles.get(&set.name).map(Profile::redundancy);
+        let Some(target) = set
+            .profile
+            .as_ref()
+            .map(Profile::redundancy)
+            .filter(|it| Some(*it) != old)
+        else {
+            return Ok(());
+        };
+        let mut volumes = state
+            .volumes()
+            .iter()
+            .filter(|(_, it)| it.profile == set.name && it.trash.is_none());
+        volumes.try_for_each(|(id, volume)| self.check_intact_if_lowered(*id, volume, target))
+    }
+
+    fn check_profile_assignment(&self, state: &State, update: &command::UpdateVolume) -> Result<(), Refusal> {
+        let Ok((id, volume)) = state.find(&update.volume) else {
+            return Ok(());
+        };
+        let name = update.profile.as_ref().filter(|name| **name != volume.profile);
+        match name.and_then(|name| state.settings.profiles.get(name)) {
+            Some(profile) => self.check_intact_if_lowered(id, volume, profile.redundancy()),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses a `target` that takes a replica from a volume with corrupt blocks: it may be the only intact one.
+    fn check_intact_if_lowered(&self, id: VolumeId, volume: &Volume, target: Redundancy) -> Result<(), Refusal> {
+        if target.is_at_least(volume.redundancy()) || !self.observations.is_damaged(id) {
+            return Ok(());
+        }
+        let message = format!(
+            "volume `{}` can't spare a replica now, because some of its blocks are corrupt on a device: try again when \
+             `cairn status` no longer reports that",
+            volume.name
+        );
+        Err(Refusal::new(cairn_api::Code::NotEnoughDevices, message))
     }
 
     fn prepare_attach(&self, cx: &Context<'_>, access: &Access, attach: &mut command::Attach) -> Result<(), Refusal> {
@@ -154,5 +197,38 @@ fn fill_causes(cluster: &ClusterView<'_>, configure: &mut command::ConfigureGrou
             Some(device) if !cluster.leader.is_served(device, cluster.now) => "the device is down".to_string(),
             Some(_) => "the client reports the device as unreachable, slow or lagging".to_string(),
         };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::NodeId;
+
+    use super::*;
+    use crate::leader::testing::Rig;
+    use crate::state::labels::tests::update;
+    use crate::state::redundancy::REDUNDANCY_LEVEL;
+    use crate::state::redundancy::tests::{create_with, profile, set};
+
+    #[test]
+    fn known_corruption_refuses_fewer_replicas_by_each_way() {
+        let mut rig = Rig::new(3);
+        rig.fixture.0.feature_level = REDUNDANCY_LEVEL;
+        rig.apply(create_with(3));
+        rig.apply(profile(3));
+        rig.apply(command::SetProfile {
+            name: "small".into(),
+            ..profile(1)
+        });
+        rig.apply(update("v", |it| it.profile = Some("p".into())));
+        rig.pass(10);
+        let assignment = update("v", |it| it.profile = Some("small".into()));
+        for mut command in [Command::from(set(1)), profile(1).into(), assignment.into()] {
+            let refusal = rig.call(|leader, cx| {
+                leader.observations.record_damaged(NodeId(1), [VolumeId(1)], cx.state);
+                leader.prepare_command(cx, &crate::health::operator(), &mut command)
+            });
+            assert!(refusal.unwrap_err().message.contains("corrupt"), "{command:?}");
+        }
     }
 }

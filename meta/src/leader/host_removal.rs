@@ -107,10 +107,18 @@ impl ClusterView<'_> {
         check_quorum_without(self, &parts.members)?;
         let is_up = combined_state(&self.services_of(&inventory, host, parts)) == admin::State::Up;
         if is_up && !is_forced {
-            self.check_enough_members(&drain(true))?;
+            self.check_enough_members(&inventory, &drain(true))?;
             if self.state.replicas_on_nodes(&parts.nodes) > 0 {
                 return Ok(Some(drain(true).into()));
             }
+        }
+        if !is_forced && self.state.hosts.drains.contains_key(host) && self.state.replicas_on_nodes(&parts.nodes) > 0 {
+            // Rule HO4: the operator repeats the command to wait for the drain, while the host reboots.
+            let message = format!(
+                "host `{host}` is being drained, but is not up now: repeat this command when it is back, or use \
+                 --force to give up its replicas"
+            );
+            return Err(Refusal::new(Code::HoldsReplicas, message));
         }
         if !request.accept_loss {
             // Only the leader knows which replicas lack blocks.
@@ -125,9 +133,14 @@ impl ClusterView<'_> {
 
     /// Refuses to remove a running host without which the metadata service would no longer tolerate a failure. The
     /// message also says if the replicas have no place, so that the operator learns all that is missing at once.
-    fn check_enough_members(&self, drain: &DrainHost) -> Result<(), Refusal> {
-        let all = self.state.members.len() - self.state.hosts.retired_members.len();
-        let left = all - drain.parts.members.len();
+    fn check_enough_members(&self, inventory: &Inventory, drain: &DrainHost) -> Result<(), Refusal> {
+        let others = self.state.hosts.drains.keys().filter(|host| **host != drain.host);
+        let leaving: usize = others
+            .filter_map(|host| inventory.hosts.get(host))
+            .map(|it| it.members.len())
+            .sum();
+        let all = (self.state.members.len() - self.state.hosts.retired_members.len()).saturating_sub(leaving);
+        let left = all.saturating_sub(drain.parts.members.len());
         let Some(id) = drain
             .parts
             .members

@@ -193,3 +193,18 @@ fn a_root_rotation_does_not_wait_for_a_person_without_a_file() {
     assert!(state.is_refreshed(state.principal("ben").unwrap()));
     assert!(!state.is_refreshed(state.principal("anna").unwrap()));
 }
+
+#[test]
+fn a_password_that_a_stolen_key_has_set_ends_with_that_key() {
+    let state = &mut team();
+    apply(state, ANNA, set_password("anna", Some(9))).unwrap();
+    apply(state, CONSOLE, open(9, 20)).unwrap();
+    apply(state, None, rotate("anna", 12)).unwrap();
+    let finish = FinishRotation {
+        name: "anna".into(),
+        key: Fingerprint([12; 32]),
+    };
+    apply(state, None, finish).unwrap();
+    assert!(!is_signed_in(state, 20));
+    assert_eq!(apply(state, CONSOLE, open(9, 21)), Err(Code::PrincipalNotFound));
+}

@@ -277,6 +277,8 @@ impl State {
         if let Some(old) = principal.old_key.take_if(|_| principal.key == command.key) {
             self.check_room_to_revoke(1)?;
             self.revoked.push(old);
+            // A thief of the old key may have set a password with it (rule SI4).
+            self.forget_logins(name);
             self.principals.insert(name.clone(), principal.clone());
             let details = EventDetails::RotationFinished {
                 credential: name.clone(),

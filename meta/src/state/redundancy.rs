@@ -117,7 +117,8 @@ impl Redundancy {
         }
     }
 
-    fn is_at_least(self, other: Redundancy) -> bool {
+    /// Returns true if neither the number of replicas nor the write quorum is below that of `other`.
+    pub(crate) fn is_at_least(self, other: Redundancy) -> bool {
         self.lower_bound(other) == other
     }
 }
@@ -194,11 +195,6 @@ impl SetReplicas {
             replicas,
             write_quorum: self.write_quorum.unwrap_or(default.write_quorum),
         }
-    }
-
-    /// Returns true if the command takes a replica from `volume`, or lowers its write quorum.
-    pub fn lowers(&self, volume: &Volume) -> bool {
-        !self.target_for(volume).is_at_least(volume.redundancy())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Erases all data of a device for `cairn setup leave --erase`.
+//! Erases all data of a device for `cairn setup leave --erase` and `cairn device format --zero`.
 //!
 //! The superblocks at both ends are cleared last, so that an interrupted run still recognises the device.
 
@@ -55,7 +55,8 @@ pub(super) fn erase(path: &Path, cluster: Option<&str>) -> Result<(), Failure> {
     open()?.clear().map(drop).map_err(|error| failed(error.to_string()))
 }
 
-fn zero_between_edges(path: &Path) -> io::Result<()> {
+/// Zeroes the device at `path`, except for the first and the last MiB, which `FormatPlan::clear` zeroes.
+pub(crate) fn zero_between_edges(path: &Path) -> io::Result<()> {
     let exclusive = OFlags::EXCL.bits().cast_signed();
     let mut file = OpenOptions::new()
         .read(true)

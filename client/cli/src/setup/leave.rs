@@ -213,8 +213,13 @@ async fn check_removed(credential: &Credential) -> Result<(), Failure> {
         Err(error) => Err(unknown(&error.message)),
         Ok(true) => {
             let what = format!("this host still belongs to its cluster, with the credential `{name}`");
+            // `setup` names a service's credential after its host.
+            let mut stripped = Service::ALL
+                .into_iter()
+                .filter_map(|it| name.strip_suffix(&format!("-{it}")));
+            let host = stripped.find(|_| credential.cluster_key.is_none()).unwrap_or(name);
             Err(Failure::new(FailureKind::Refused, what).hint(format!(
-                "Run `cairn host remove {name}` on another host first. If this is the only host, --force destroys the \
+                "Run `cairn host remove {host}` on another host first. If this is the only host, --force destroys the \
                  cluster and its volumes."
             )))
         }

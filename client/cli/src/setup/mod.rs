@@ -12,7 +12,7 @@ mod checks;
 mod cluster;
 mod console;
 pub(crate) mod devices;
-mod erase;
+pub(crate) mod erase;
 mod host;
 mod leave;
 mod paths;

@@ -190,6 +190,22 @@ fn the_leader_revokes_all_credentials_once_the_drain_is_complete_and_not_after_a
 }
 
 #[test]
+fn a_repeated_request_does_not_give_up_a_host_that_reboots_during_its_drain() {
+    let mut rig = cluster(4);
+    request_removal(&mut rig, remove("n1")).unwrap();
+    rig.stop_node(1);
+    rig.pass(10);
+    let refusal = request_removal(&mut rig, remove("n1")).unwrap_err();
+    assert_eq!(refusal.code, Code::HoldsReplicas, "{refusal}");
+    let forced = RemoveHostRequest {
+        force: true,
+        ..remove("n1")
+    };
+    request_removal(&mut rig, forced).unwrap();
+    assert!(!rig.state().principals.contains_key("n1"));
+}
+
+#[test]
 fn a_drain_that_was_cancelled_meanwhile_is_not_finished() {
     let mut rig = cluster(4);
     let Ok(Some(Command::RemoveHost(removal))) = plan_removal(&mut rig, &key_owner(), &remove("n4")) else {

@@ -32,7 +32,7 @@ pub(crate) fn create_with(replicas: u8) -> CreateVolume {
     }
 }
 
-fn profile(replicas: u8) -> SetProfile {
+pub(crate) fn profile(replicas: u8) -> SetProfile {
     let profile = Profile {
         medium: None,
         labels: Default::default(),

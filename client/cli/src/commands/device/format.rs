@@ -29,7 +29,9 @@ Examples:
 A device that contains data is rejected unless you confirm with --wipe or --wipe-foreign. A blank device needs no
 formatting: a storage node formats it for its cluster at startup. A Cairn device is reformatted for its previous
 cluster and keeps its UUID, but gets a new incarnation number, which tells the cluster that its data was erased. Any
-other device is left blank. Use --cluster or --blank to override this.")]
+other device is left blank. Use --cluster or --blank to override this.
+
+Without --zero, the old data is unusable for Cairn, but most of its blocks can still be read from the disk.")]
 pub(crate) struct FormatDevice {
     /// Path of a block device or file
     #[arg(value_name = "DEVICE")]
@@ -43,6 +45,9 @@ pub(crate) struct FormatDevice {
     /// Only erase the device; it joins as a new device when a node is started with it
     #[arg(long)]
     pub(crate) blank: bool,
+    /// Make every block read as zero, for a disk that you dispose of. Takes hours on a large disk that can't discard
+    #[arg(long, requires = "blank")]
+    pub(crate) zero: bool,
     /// Confirm erasing a Cairn device and all its data, by giving its UUID
     #[arg(long, value_name = "UUID", conflicts_with = "wipe_foreign")]
     pub(crate) wipe: Option<DeviceUuid>,
@@ -65,7 +70,8 @@ pub(crate) fn run(global: &Global, args: &FormatDevice) -> Result<(), Failure> {
             }
         )
     };
-    let plan = retry_while_in_use(|| FormatPlan::open(&args.path, args.size), in_use).map_err(failure)?;
+    let open = || retry_while_in_use(|| FormatPlan::open(&args.path, args.size), in_use).map_err(failure);
+    let mut plan = open()?;
     let bytes = plan.geometry().blocks * BLOCK_BYTES as u64;
     if let Some(size) = args
         .size
@@ -81,6 +87,12 @@ pub(crate) fn run(global: &Global, args: &FormatDevice) -> Result<(), Failure> {
     check_consent(args, plan.loss(), |prompt| {
         (!args.yes).then(|| prompt_user(prompt)).flatten()
     })?;
+    if args.zero {
+        drop(plan);
+        let failed = |error| Failure::failed(format!("can't zero {}: {error}", args.path.display()));
+        crate::setup::erase::zero_between_edges(&args.path).map_err(failed)?;
+        plan = open()?;
+    }
     let unused = UnusedSpace::of(plan.geometry(), None);
     let cluster = match plan.loss() {
         _ if args.blank => None,

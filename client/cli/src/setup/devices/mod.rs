@@ -147,5 +147,9 @@ pub(crate) fn release_removed(global: &Global, wanted: &str) -> Result<Option<(S
 }
 
 fn release_message(path: &str) -> String {
-    format!("The node no longer uses {path}. If that disk is still in the host, erase it before you dispose of it.\n")
+    format!(
+        "The node no longer uses {path}. If that disk is still in the host, erase it before you dispose of it: \
+         `cairn device format {} --blank --zero`.\n",
+        cairn_proto::shell::quote_path(std::path::Path::new(path))
+    )
 }

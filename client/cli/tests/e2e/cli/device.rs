@@ -300,6 +300,11 @@ fn a_device_that_holds_something_is_formatted_only_by_its_name() {
     let (text, _) = ends(0, &["device", "format", path]);
     assert!(text.contains("is now blank"), "{text}");
 
+    let file = fs::File::options().write(true).open(path).unwrap();
+    file.write_all_at(b"data of a guest", 3 << 20).unwrap();
+    ends(0, &["device", "format", path, "--blank", "--zero"]);
+    assert!(fs::read(path).unwrap().iter().all(|byte| *byte == 0));
+
     // A mark that stands neither at the very start nor at the very end.
     let file = fs::File::options().write(true).open(path).unwrap();
     file.write_all_at(b"_BHRfS_M", 65_600).unwrap();

@@ -185,8 +185,32 @@ fn balancing_keeps_the_racks_apart_and_says_so() {
 }
 
 #[test]
+fn a_drained_member_without_a_target_does_not_hold_up_another() {
+    let volume = CreateVolume {
+        spread: Spread::Rack,
+        ..create("v", GIB)
+    };
+    let mut story = Story::filled_with(&["a", "b", "c"], volume);
+    story.add("c");
+    story.add("b");
+    for number in [2, 3] {
+        let drain = DrainNode {
+            node: NodeId(number),
+            drain: true,
+            silent: vec![],
+        };
+        story.fixture.apply(drain).unwrap();
+    }
+    story.dies(5);
+    story.pass_with(None, 10);
+    let moving = story.group().moving.expect("rack c has a target");
+    assert_eq!((moving.from, moving.to), (device(3), device(4)));
+}
+
+#[test]
 fn only_a_clear_rise_of_the_capacity_is_logged_as_growth() {
     let mut story = Story::filled(&["a", "b", "c"], 1);
+    story.fixture.0.feature_level = cairn_proto::level::Level(2);
     for (capacity_bytes, events) in [(TIB + GIB, 0), (2 * TIB, 1), (2 * TIB, 1), (TIB, 1)] {
         let mut report = Story::uses(1, 0);
         report.devices[0].capacity_bytes = capacity_bytes;

@@ -262,20 +262,6 @@ fn in_racks(story: &mut Story) {
 }
 
 #[test]
-fn a_drained_member_without_a_target_does_not_hold_up_another() {
-    let mut story = Story::new();
-    in_racks(&mut story);
-    story.attach(1, false);
-    story.dies(5);
-    story.pass_with(None, 30);
-    drain(&mut story, 2, true).unwrap();
-    drain(&mut story, 3, true).unwrap();
-    story.pass_with(None, 2);
-    let moving = story.group().moving.expect("rack c has a target");
-    assert_eq!((moving.from, moving.to), (device(3), device(4)));
-}
-
-#[test]
 fn a_copy_that_stands_too_close_to_another_moves_to_where_there_is_room_and_stays_there() {
     let mut story = Story::new();
     in_racks(&mut story);

@@ -195,9 +195,9 @@ fn a_root_rotation_does_not_wait_for_a_person_without_a_file() {
 }
 
 #[test]
-fn a_password_that_a_stolen_key_has_set_ends_with_that_key() {
+fn a_password_ends_with_the_rotated_key_of_its_person() {
     let state = &mut team();
-    apply(state, ANNA, set_password("anna", Some(9))).unwrap();
+    apply(state, None, set_password("anna", Some(9))).unwrap();
     apply(state, CONSOLE, open(9, 20)).unwrap();
     apply(state, None, rotate("anna", 12)).unwrap();
     let finish = FinishRotation {

@@ -12,7 +12,7 @@ use crate::support::start;
 
 const BOUND: Duration = Duration::from_secs(120);
 const MIB: u64 = 1 << 20;
-/// Bound on the memory that a fresh node has allocated. The program's code is not counted: its size depends on the build.
+/// Bound on the memory that a fresh node has allocated, without the program's code, whose size depends on the build.
 const FRESH_NODE_BYTES_MAX: u64 = 32 * MIB;
 /// No process ever has more, whatever is asked of it: a connection's requests in flight, and caches.
 const BUSY_BYTES_MAX: u64 = 256 * MIB;

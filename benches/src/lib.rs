@@ -10,6 +10,7 @@
 //! - [`stall`] and [`rebuild`] measure how failures and their repair affect guests.
 //! - [`store`] compares the store of one device with the raw device.
 //! - [`path`] measures all computation for an I/O, in one process and without real I/O.
+//! - [`model`] runs the client, the hosts and the stores in virtual time, over models of devices and of a network.
 //! - [`size`] measures a cluster with a terabyte on each device.
 
 #![allow(clippy::disallowed_methods, reason = "this crate measures real time")]
@@ -26,6 +27,7 @@ pub mod limits;
 pub mod matrix;
 pub mod meta;
 pub mod migrate;
+pub mod model;
 pub mod neighbours;
 pub mod path;
 pub mod rebuild;

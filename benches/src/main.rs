@@ -10,6 +10,7 @@ use cairn_benches::limits::{self, LimitsOptions};
 use cairn_benches::matrix::{self, MatrixOptions};
 use cairn_benches::meta::{self, MetaOptions};
 use cairn_benches::migrate::{self, MigrateOptions};
+use cairn_benches::model::{self, ModelOptions};
 use cairn_benches::neighbours::{self, NeighboursOptions};
 use cairn_benches::rebuild::{self, RebuildOptions};
 use cairn_benches::scale::{self, ScaleOptions};
@@ -44,6 +45,8 @@ enum Benches {
     Meta(MetaOptions),
     /// How guests and copies share a device. Example: cargo run --release -p cairn-benches -- neighbours
     Neighbours(NeighboursOptions),
+    /// Sharing and ageing on modelled devices, in virtual time. Example: cargo run --release -p cairn-benches -- model
+    Model(ModelOptions),
     /// How exact the limits of a volume are. Example: cargo run --release -p cairn-benches -- limits
     Limits(LimitsOptions),
     /// A full volume of 1 TiB on hollow devices; needs root. Example: cargo run --release -p cairn-benches -- size
@@ -278,6 +281,7 @@ fn main() -> ExitCode {
             cairn: arguments.cluster.cairn,
         }),
         Benches::Meta(options) => meta::run(&options),
+        Benches::Model(options) => model::run(&options),
         Benches::Limits(options) => limits::run(&options),
         Benches::Neighbours(options) => neighbours::run(&options),
         Benches::Backups(options) => backups::run(&options),

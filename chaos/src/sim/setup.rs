@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use cairn_client::core::api::CoreConfig;
 use cairn_client::core::limits::CoreLimits;
-use cairn_client::volume::limits::ReadAheadLimits;
+use cairn_client::volume::limits::{ReadAheadLimits, WindowLimits};
 use cairn_meta::state::command::RegisterNode;
 
 use cairn_meta::log::memory::MemoryLogStore;
@@ -498,6 +498,16 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
     if rng.permille(300) {
         // An attachment must outlast the writes that it repeats at its start, else it ends before any of them does.
         limits.replication.renew_after = rng.within(3, 150).max(9);
+    }
+    // Requests have few blocks, so the window must be tiny to cut and delay them. Exempt are the seeds that bound the
+    // time of each operation, and those whose attachments have fewer write numbers than the pieces would need.
+    if !options.lonely && limits.replication.renew_after == CoreLimits::DEFAULT.replication.renew_after {
+        let mut rng = Rng::stream(options.seed, "window");
+        limits.volume.window = WindowLimits {
+            loud_bytes: *rng.pick(&[16 << 10, 32 << 10, 64 << 10]),
+            bytes_min: *rng.pick(&[4 << 10, 32 << 10]),
+            piece_bytes_min: *rng.pick(&[4 << 10, 16 << 10]),
+        };
     }
     let mut rng = Rng::stream(options.seed, "snapshot-limits");
     if rng.permille(600) {

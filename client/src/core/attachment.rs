@@ -21,7 +21,7 @@ use super::space::Forecast;
 use super::volume::{CloseState, ClosingStep};
 use super::{ClientCore, Device};
 use crate::fencing::Gate;
-use crate::volume::api::VolumeError;
+use crate::volume::api::{VolumeError, Waiver};
 
 impl ClientCore {
     /// Changes the state of this client's access to a volume to `phase`, and closes the device connections that only
@@ -183,6 +183,7 @@ impl ClientCore {
         // grown.
         volume.layer.grow(described.size.0);
         volume.layer.attached();
+        volume.layer.join_window(&self.window, grant.capability.share);
         volume.space.on_full = lineage.on_full;
         volume.layer.limit(now, lineage.rates);
         let settings = volume.settings();
@@ -239,6 +240,9 @@ impl ClientCore {
                 attachment.refresh.recovery_report = RecoveryReport::NotRequested;
                 let requested_at = attachment.refresh.requested_at.unwrap_or(Time::ZERO);
                 volume.layer.grow(size.0);
+                if let Some(capability) = &capability {
+                    volume.layer.join_window(&self.window, capability.share);
+                }
                 if volume.closing.is_none() {
                     volume.layer.limit(now, lineage.rates);
                 }
@@ -492,8 +496,9 @@ impl ClientCore {
                 step: ClosingStep::FinishOperations,
             });
             if matches!(volume.phase, Phase::Attached(_)) {
-                // Lift the rate limits, or the remaining operations might not finish in time.
+                // Lift the rate limits and the window, or the remaining operations might not finish in time.
                 volume.layer.limit(self.now, Default::default());
+                volume.layer.waive_limits(self.now, Waiver::Free);
             }
             volume.layer.withdraw_parked(|_| true);
             let id = volume.description.id;

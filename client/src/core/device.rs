@@ -15,6 +15,7 @@ use super::api::{ConnId, DeviceEntry, VolumeHandle};
 use super::backoff::Backoff;
 use super::limits::CoreLimits;
 use super::paths::DevicePath;
+use super::window::PathBaseline;
 
 /// The state of the connection to a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -69,6 +70,7 @@ pub(super) struct Device {
     /// The last logged reason for a lost connection, kept to avoid duplicate log lines.
     pub(super) logged_reason: Option<String>,
     pub(super) path: DevicePath,
+    pub(super) baseline: PathBaseline,
 }
 
 impl Device {
@@ -96,6 +98,7 @@ impl Device {
             pinged: false,
             logged_reason: None,
             path: DevicePath::default(),
+            baseline: PathBaseline::default(),
         }
     }
 

@@ -14,6 +14,13 @@ pub const TRIPS_EXACT: u64 = 512;
 /// one in this many is timed. A prime, so that it rarely aligns with a periodic I/O pattern.
 pub const TRIPS_THINNING: u64 = 13;
 
+/// Ratio of elapsed time to the amount by which the lowest time of a network path may rise: about 250 µs per second.
+pub const BASELINE_DRIFT_DIVISOR: u32 = 4096;
+/// Number of responses over which the jitter of a network path is averaged.
+pub const BASELINE_JITTER_SAMPLES: u32 = 32;
+/// Maximum delay of a response that counts as jitter. Bounds the effect of a pause of the process.
+pub const BASELINE_JITTER_MAX: Duration = Duration::from_micros(500);
+
 /// Timeouts and resource limits of the client core. Tests can set them very low.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CoreLimits {

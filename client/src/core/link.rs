@@ -149,10 +149,13 @@ impl ClientCore {
             && let Some(Volume {
                 phase: Phase::Attached(attachment),
                 latency: trips,
+                layer,
+                round_trip,
                 ..
             }) = self.volumes.get_mut(&handle)
         {
             trips.record_response(now, sent, id, &envelope);
+            *round_trip = device.baseline.measure(now, sent, &envelope, layer.path_load(now));
             let event = replication::Event::Response {
                 device: id,
                 request,

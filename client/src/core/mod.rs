@@ -5,7 +5,7 @@
 //! (throttling of repair copies), `volume` and `device` (state), `keys` (capabilities and key rotation), `recovery`
 //! (lost metadata), `fencing` (selecting the guest that is served), `tasks` (snapshots of an attached volume), `waits`
 //! and `errors` (reports of stalled and failed guest I/O), `latency` (latency breakdown), `space` (full
-//! devices). `snapshot` reads snapshots and the origins of clones.
+//! devices), [`window`] (sharing an export). `snapshot` reads snapshots and the origins of clones.
 
 pub mod api;
 mod attachment;
@@ -30,6 +30,7 @@ mod space;
 mod tasks;
 mod volume;
 mod waits;
+pub mod window;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter;
@@ -108,6 +109,7 @@ pub struct ClientCore {
     timers: Timers<VolumeHandle>,
     actions: VecDeque<Action>,
     pacing: Pacing,
+    window: window::SharedWindow,
     gates: fencing::Gates,
     /// The guest sessions to which a lack of space would look like a generic I/O error.
     hiding_no_space: BTreeSet<(VolumeId, SessionId)>,
@@ -129,6 +131,7 @@ impl ClientCore {
     pub fn new(config: CoreConfig) -> ClientCore {
         ClientCore {
             pacing: Pacing::new(config.limits.pace),
+            window: window::SharedWindow::default(),
             gates: fencing::Gates::default(),
             hiding_no_space: BTreeSet::new(),
             rotation: keys::Rotation::default(),
@@ -407,6 +410,8 @@ impl ClientCore {
     fn set_timer(&mut self, handle: VolumeHandle) {
         let limits = &self.config.limits;
         let at = self.volumes.get_mut(&handle).and_then(|volume| {
+            // The volume has no work left, so the latest response has completed all that it could.
+            volume.round_trip = None;
             if volume.layer.has_parked() {
                 volume.schedule_retry(self.now);
             }
@@ -491,7 +496,10 @@ impl ClientCore {
             }
             replication::Action::Done { op, result } => {
                 volume.latency.record_completion(self.now);
-                volume.layer.set_time(self.now);
+                if let Some(trip) = volume.round_trip.take() {
+                    volume.layer.set_time(self.now);
+                    volume.layer.record_round_trip(trip);
+                }
                 self.complete_op(handle, op, result);
             }
             replication::Action::Notice(notice) => self.notice(handle, notice),

@@ -11,6 +11,7 @@ use super::snapshot::Resolver;
 use crate::fencing::api::SessionId;
 use crate::volume::VolumeLayer;
 use crate::volume::api::{OpId, VolumeOp};
+use crate::volume::window::RoundTrip;
 
 /// The client core's state for one open volume.
 pub(super) struct Volume {
@@ -20,6 +21,9 @@ pub(super) struct Volume {
     pub(super) resolver: Option<Box<Resolver>>,
     pub(super) phase: Phase,
     pub(super) latency: super::LatencyStats,
+    /// The timing of the response that is being handled. The window counts it only if it completes an operation, so
+    /// that a slow replica, for which no guest waits, does not slow the volume.
+    pub(super) round_trip: Option<RoundTrip>,
     /// Whether the volume was opened by a repair worker rather than for a guest.
     pub(super) is_repair: bool,
     /// Whether all operations so far were reads that must not take write access away from another client.
@@ -72,6 +76,7 @@ impl Volume {
             description,
             phase: Phase::Idle,
             latency: Default::default(),
+            round_trip: None,
             is_repair: false,
             only_probes: true,
             guest_writes: Map::default(),

@@ -9,7 +9,7 @@
 //! Reading order: `thread` (the loop), `frontends` and `context` (the guest side), `nodes` and `channels` (the device
 //! side), `volumes` (open volumes and their users), `meta`, `unlock` and `mailbox` (work on other threads), [`library`]
 //! (the frontend for programs). `sessions` and `host` identify guests. `running` starts the threads; `peers` and
-//! `directory` are their only shared state.
+//! `directory` are their only shared state, besides the counters of the [window](crate::core::window).
 
 pub mod library;
 pub mod limits;
@@ -107,6 +107,10 @@ pub trait Core: Send + 'static {
     fn take_written_back_blocks(&mut self) -> u64;
     /// Returns and resets the number of operations delayed by rate limits, for metrics.
     fn take_throttled(&mut self) -> u64;
+    /// Returns and resets the number of requests that have waited for the export's window, for metrics.
+    fn take_window_waits(&mut self) -> u64 {
+        0
+    }
 }
 
 impl Core for ClientCore {
@@ -182,6 +186,10 @@ impl Core for ClientCore {
 
     fn take_throttled(&mut self) -> u64 {
         self.take_throttled()
+    }
+
+    fn take_window_waits(&mut self) -> u64 {
+        self.take_window_waits()
     }
 }
 

@@ -25,6 +25,7 @@ use super::{Core, meta};
 use crate::core::ClientCore;
 use crate::core::api::{CoreConfig, VolumeDescription};
 use crate::core::limits::CoreLimits;
+use crate::core::window::SharedWindow;
 use crate::frontend::Frontend;
 use crate::keys::Keks;
 
@@ -233,12 +234,15 @@ impl DriverHandle {
         if let Some(size) = settings.snapshot_cache {
             limits.snapshots.cache_bytes = size.0;
         }
+        let window = SharedWindow::default();
         let cores = clients.iter().map(|&client| {
-            ClientCore::new(CoreConfig {
+            let mut core = ClientCore::new(CoreConfig {
                 cluster,
                 client,
                 limits,
-            })
+            });
+            core.share_window(window.clone());
+            core
         });
         let started = spawn(cores.collect(), meta.identity().clone(), &settings, frontends);
         let (mut running, endpoints) = started.map_err(StartError::System)?;

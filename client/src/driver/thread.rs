@@ -611,6 +611,7 @@ impl Driver {
         self.report_open_snapshots();
         self.metrics.read_ahead(self.core.take_read_ahead_bytes());
         self.metrics.throttled.increment(self.core.take_throttled());
+        self.metrics.window_waits.increment(self.core.take_window_waits());
         self.metrics.written_back(self.core.take_written_back_blocks());
         self.metrics.publish();
         self.metrics.in_flight.set(self.pending.len() as f64);

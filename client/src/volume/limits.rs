@@ -21,6 +21,21 @@ pub struct VolumeLimits {
     pub waiting_max: usize,
     /// Settings for read-ahead.
     pub ahead: ReadAheadLimits,
+    /// Sizes of the window that the loud volumes of an export share.
+    pub window: WindowLimits,
+}
+
+/// Sizes of the window that the loud volumes of an export share beside a quiet one (rule EW1).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WindowLimits {
+    /// Cost of a volume's open requests at which it is loud, in bytes. A request costs its size plus
+    /// [`REQUEST_COST_BYTES`].
+    pub loud_bytes: u64,
+    /// Minimum size of the window, for all loud volumes together, in bytes.
+    pub bytes_min: u64,
+    /// Minimum size of one volume's share, and of the pieces into which its requests are cut, in bytes. A power of two,
+    /// and at least one block.
+    pub piece_bytes_min: u64,
 }
 
 /// Settings for reading ahead of a guest that reads sequentially.
@@ -52,6 +67,11 @@ impl VolumeLimits {
             bytes_max: 1 << 20,
             ending_bytes: 64 << 10,
             timeout: Duration::from_secs(1),
+        },
+        window: WindowLimits {
+            loud_bytes: 192 << 10,
+            bytes_min: 256 << 10,
+            piece_bytes_min: 64 << 10,
         },
     };
 }
@@ -90,6 +110,28 @@ pub const OVERDRAFT_OPERATIONS_MAX: u64 = 4096;
 pub const OVERDRAFT_BYTES_MAX: u64 = 256 << 20;
 /// Granularity of the wake-up times of rate-limited volumes, so that one timeout serves many of them.
 pub const THROTTLE_TICK: Duration = Duration::from_millis(1);
+
+/// Number of bytes that a request costs in the export's window in addition to its size, for its time in the thread.
+pub const REQUEST_COST_BYTES: u64 = 8 << 10;
+/// Interval at which a loud volume adjusts its share of the export's window.
+pub const WINDOW_INTERVAL: Duration = Duration::from_millis(5);
+/// Number of pieces in a share of the window above which the pieces become larger. They then cost less CPU time.
+pub const PIECES_PER_SHARE: u64 = 16;
+/// Time for which a volume stays loud after its queue has become short, because deep queues run empty for moments.
+pub const LOUD_HOLD: Duration = Duration::from_millis(20);
+/// Time after a response to a quiet volume for which the loud volumes of its export are limited.
+pub const QUIET_HOLD: Duration = Duration::from_millis(250);
+/// Mean time that quiet requests may spend in queues of the network, in addition to a quarter of their time at the
+/// node.
+pub const QUIET_DELAY_TOLERATED: Duration = Duration::from_micros(50);
+/// Length of the periods in which the loud volumes of an export are counted.
+pub const CENSUS_PERIOD: Duration = Duration::from_millis(50);
+/// Time without a completed piece after which a volume's waiting operations bypass the window.
+pub const WINDOW_STALL_TIMEOUT: Duration = Duration::from_millis(50);
+/// Number of bytes that a request uses of its volume's floor in addition to its size, as on a flash device.
+pub const FLOOR_REQUEST_BYTES: u64 = 32 << 10;
+/// Time for which a volume can save up its floor in order to pass the window.
+pub const FLOOR_CREDIT: Duration = Duration::from_millis(20);
 
 /// Maximum number of read-ahead requests in flight per volume.
 pub const WINDOWS_READING_MAX: usize = 8;

@@ -6,7 +6,7 @@
 //!
 //! Reading order: [`api`] (the interface to exports), `piece` (splitting), `range_lock` (overlaps), this file,
 //! `assemble` (conversion between blocks and bytes), `read_ahead` (read-ahead), `no_space` (waiting for free space),
-//! `throttle` (rate limits), [`crypt`] (encryption).
+//! `throttle` (rate limits), `window` (sharing an export), [`crypt`] (encryption).
 
 pub mod api;
 mod assemble;
@@ -17,6 +17,7 @@ mod piece;
 mod range_lock;
 mod read_ahead;
 mod throttle;
+pub(crate) mod window;
 
 use std::collections::VecDeque;
 
@@ -41,6 +42,7 @@ pub use self::no_space::Patience;
 use self::piece::{AccessKind, Span};
 use self::range_lock::RangeLock;
 use self::read_ahead::{CacheLookup, ReadAhead};
+use self::window::{Charge, WindowState};
 
 /// An output of the state machine that turns a guest's byte-addressed I/O into block operations: a block operation to
 /// start, or a result to return.
@@ -60,7 +62,7 @@ pub enum Output {
 /// - Admission control. An operation waits in a FIFO queue until it gets a *permit*, within the limits on concurrent
 ///   operations and bytes and within the volume's rate limits.
 /// - The *pieces* of admitted operations. A piece lies in one chunk and fits in one message. Overlapping pieces run in
-///   order, unless both only read.
+///   order, unless both only read. Beside a quiet volume, pieces start only as the export's window allows.
 /// - The volume's encryption key, the read-ahead buffers, and the writes that wait for free space.
 ///
 /// Inputs are `submit` (a guest operation), `done` (a result from the coordinator), and changes of the volume such as
@@ -95,6 +97,7 @@ pub struct VolumeLayer {
     parked: no_space::ParkedWrites,
     /// The rate limiter; `None` if the volume has no rate limits.
     throttle: Option<Box<throttle::Throttle>>,
+    window: WindowState,
     /// Admitted operations that are not yet completely split into pieces (parts that lie in one chunk and fit in one
     /// message), in order.
     unsplit: VecDeque<OpKey>,
@@ -164,6 +167,7 @@ struct Piece {
     /// Position of this piece among its operation's pieces.
     index: usize,
     span: Span,
+    charge: Charge,
     /// Number of reads still in flight that fetch the old content of blocks which this write covers only partly
     /// (read-modify-write).
     reading: usize,
@@ -207,6 +211,7 @@ impl VolumeLayer {
             ops: Slab::new(),
             parked: no_space::ParkedWrites::default(),
             throttle: None,
+            window: WindowState::default(),
             unsplit: VecDeque::new(),
             pieces: Slab::new(),
             parts: Slab::new(),
@@ -450,6 +455,7 @@ impl VolumeLayer {
         self.closed = Some(error.clone());
         self.parts.clear();
         self.pieces.clear();
+        self.window.clear();
         self.keyless.clear();
         self.unsplit.clear();
         self.range_lock = RangeLock::default();
@@ -541,7 +547,9 @@ impl VolumeLayer {
 
     /// Starts read-ahead of the data that the sequential reader will need next.
     fn read_ahead(&mut self) {
-        while let Some(window) = self.ahead.next_window(self.size) {
+        while self.may_read_ahead()
+            && let Some(window) = self.ahead.next_window(self.size)
+        {
             let range = window.blocks();
             // Skip a window rather than wait for its blocks. That could deadlock: a read waits for the window, which
             // waits for a write, which waits for that read.
@@ -617,7 +625,7 @@ impl VolumeLayer {
     }
 
     /// Splits admitted operations into pieces (parts that lie in one chunk and fit in one message) and starts them, up
-    /// to the limits on concurrent pieces.
+    /// to the limits on concurrent pieces and the export's window.
     fn pump(&mut self) {
         let mut turns = self.unsplit.len();
         while turns > 0 && self.pieces.len() < self.limits.pieces_max {
@@ -640,8 +648,10 @@ impl VolumeLayer {
                 turns -= 1;
                 continue;
             }
-            let span = op.undone.pop().unwrap_or_else(|| op.work.next_span(op.at, op.end));
-            op.at = op.at.max(span.end());
+            let Some((span, charge)) = self.take_next_span(key) else {
+                return;
+            };
+            let op = &mut self.ops[key.0];
             let index = op.made;
             op.made += 1;
             op.active += 1;
@@ -658,6 +668,7 @@ impl VolumeLayer {
                 op: key,
                 index,
                 span,
+                charge,
                 reading: 0,
                 before: Vec::new(),
             };
@@ -824,6 +835,7 @@ impl VolumeLayer {
     /// Finishes a piece (a per-chunk part of a guest operation), and starts the overlapping pieces that waited for it.
     fn end_piece(&mut self, key: PieceKey, error: Option<OpError>) {
         let piece = self.pieces.remove(key.0);
+        self.window.release(piece.charge);
         let mut next = Vec::new();
         self.range_lock
             .release(Some(key), piece.span.blocks(), |piece| next.push(piece));

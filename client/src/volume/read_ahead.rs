@@ -85,6 +85,11 @@ impl ReadAhead {
         self.end_scan();
     }
 
+    /// Returns an upper bound on the bytes of the read-ahead requests in flight.
+    pub(super) fn bytes_in_flight(&self) -> u64 {
+        self.reading as u64 * self.limits.window_bytes
+    }
+
     pub(super) fn take_bytes(&mut self) -> ReadAheadBytes {
         std::mem::take(&mut self.bytes)
     }

@@ -13,6 +13,7 @@ use super::*;
 mod ahead;
 mod full;
 mod waivers;
+mod window;
 
 const SIZE: u64 = 2 * CHUNK_BYTES;
 

@@ -6,7 +6,7 @@
 
 use cairn_proto::planted::Planted;
 use cairn_proto::qos::{Rate, Rates};
-use cairn_proto::time::Time;
+use cairn_proto::time::{Time, earliest};
 
 use super::VolumeLayer;
 use super::api::{VolumeOp, Waiver};
@@ -132,10 +132,12 @@ impl VolumeLayer {
         self.resume(now);
     }
 
-    /// Lets the operations that are queued now exceed the rate limits (rule Q5). Returns whether there are any.
+    /// Lets the operations that are queued now exceed the rate limits (rule Q5), and with [`Waiver::Free`] also the
+    /// export's window (rule EW6). Returns whether there are any.
     pub fn waive_limits(&mut self, now: Time, waiver: Waiver) -> bool {
+        let has_bypassed = waiver == Waiver::Free && self.bypass_window(now);
         let Some(throttle) = self.throttle.as_mut().filter(|_| !self.waiting.is_empty()) else {
-            return false;
+            return has_bypassed;
         };
         match waiver {
             Waiver::Free => throttle.free_until = Some(now),
@@ -145,9 +147,10 @@ impl VolumeLayer {
         true
     }
 
-    /// Returns the time at which [`resume`](Self::resume) must be called; `None` if no operation is throttled.
+    /// Returns the time at which [`resume`](Self::resume) must be called. `None` implies that no operation
+    /// waits for a rate limit or for the export's window.
     pub fn throttled_until(&self) -> Option<Time> {
-        self.throttle.as_ref()?.wake
+        earliest([self.throttle.as_ref().and_then(|it| it.wake), self.window.check_at])
     }
 
     /// Returns and resets the microseconds that reads (index 0) and writes (index 1) have waited for rate limits.
@@ -157,12 +160,13 @@ impl VolumeLayer {
             .map_or([0; 2], |it| std::mem::take(&mut it.limited_us))
     }
 
-    /// Starts the throttled operations that the rate limits allow at `now`.
+    /// Starts the throttled operations that the rate limits and the export's window allow at `now`.
     pub fn resume(&mut self, now: Time) {
         if let Some(throttle) = &mut self.throttle {
             throttle.wake = None;
         }
         self.now = now;
+        self.check_window_stall();
         self.admit();
     }
 

@@ -224,6 +224,8 @@ pub const ALL: &[(&str, &[Metric])] = &[
         counter("cairn_client_device_wrong_key_total",
             "Connections on which the peer failed to authenticate as the expected device."),
         counter("cairn_client_throttled_operations_total", "Operations delayed by their volume's QoS limits."),
+        counter("cairn_client_window_waits_total",
+            "Requests of busy volumes that were delayed to keep the latency of the export's other volumes low."),
         counter("cairn_client_read_ahead_bytes_total", "Bytes prefetched by read-ahead for sequential reads."),
         counter("cairn_client_read_ahead_used_bytes_total", "Bytes prefetched by read-ahead that a guest later read."),
         counter("cairn_client_written_back_bytes_total",

@@ -27,6 +27,7 @@ mod edges;
 mod encrypt;
 mod example;
 mod export;
+mod export_window;
 mod faults;
 mod frontends;
 mod full_file_system;

@@ -84,6 +84,7 @@ impl ClientCore {
     /// request.
     pub(super) fn complete_op(&mut self, handle: VolumeHandle, token: OpToken, result: Result<Outcome, OpError>) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
+        volume.layer.set_time(self.now);
         match &mut volume.resolver {
             None => volume.layer.done(token, result),
             Some(it) => it.head_done(&mut self.snapshots.reader, token, volume.layer.decrypted(token, result)),
@@ -161,6 +162,7 @@ impl ClientCore {
             ResolverAction::Head(token, operation) => self.start(handle, token, operation),
             ResolverAction::Done(token, result) => {
                 let volume = self.volumes.get_mut(&handle).expect("the caller has it");
+                volume.layer.set_time(self.now);
                 volume.layer.done_in_plain(token, result);
             }
             ResolverAction::Origin(read, range, blocks) => self.deliver_origin(handle, read, range, blocks),

@@ -1,0 +1,117 @@
+//! Measures the round trips from which the volumes of an export derive their shares of its window, and connects the
+//! cores of its threads. See DESIGN.md, "Sharing an export".
+
+use std::time::Duration;
+
+use cairn_proto::frame::Class;
+use cairn_proto::message::{Envelope, Message};
+use cairn_proto::time::Time;
+
+use super::ClientCore;
+use super::limits::{BASELINE_DRIFT_DIVISOR, BASELINE_JITTER_MAX, BASELINE_JITTER_SAMPLES};
+pub use crate::volume::window::SharedWindow;
+use crate::volume::window::{PathLoad, RoundTrip};
+
+/// The time that a request to one device spends in the network if the export has built no queue (rule EW5).
+#[derive(Default)]
+pub(super) struct PathBaseline {
+    lowest: Option<Duration>,
+    /// Moving average of the time above `lowest`, measured while no volume is loud.
+    jitter: Duration,
+    measured_at: Time,
+}
+
+impl PathBaseline {
+    /// Updates the baseline with the response to a request that was sent at `sent`, and returns its timing. Returns
+    /// `None` unless the response is for a guest's read or write.
+    pub(super) fn measure(&mut self, now: Time, sent: Time, response: &Envelope, load: PathLoad) -> Option<RoundTrip> {
+        let stages_us = match (response.class, &response.message) {
+            (Class::Guest, Message::Durable(it)) => [it.queue_us, it.write_us, it.flush_us],
+            (Class::Guest, Message::ReadAnswer(it)) => [it.queue_us, it.read_us, 0],
+            _ => return None,
+        };
+        let total = now.saturating_since(sent);
+        let at_node = Duration::from_micros(stages_us.map(u64::from).iter().sum()).min(total);
+        let queued = self.update(now, total - at_node, load);
+        Some(RoundTrip { total, at_node, queued })
+    }
+
+    /// Adds one time in the network, and returns the part of it that exceeds the baseline.
+    fn update(&mut self, now: Time, network: Duration, load: PathLoad) -> Duration {
+        let elapsed = now.saturating_since(std::mem::replace(&mut self.measured_at, now));
+        // The lowest time may rise only while the export can't be the cause. Otherwise its own queue would become the
+        // baseline.
+        let drift = match load {
+            PathLoad::Light | PathLoad::Minimal => elapsed / BASELINE_DRIFT_DIVISOR,
+            PathLoad::Heavy => Duration::ZERO,
+        };
+        let lowest = self.lowest.map_or(network, |lowest| network.min(lowest + drift));
+        self.lowest = Some(lowest);
+        let excess = network - lowest;
+        if load == PathLoad::Light {
+            let kept = self.jitter * (BASELINE_JITTER_SAMPLES - 1);
+            self.jitter = (kept + excess.min(BASELINE_JITTER_MAX)) / BASELINE_JITTER_SAMPLES;
+        }
+        excess.saturating_sub(self.jitter)
+    }
+}
+
+impl ClientCore {
+    /// Makes this core's volumes share their window with those of all cores that get a clone of `window`. Meant for the
+    /// threads of one export, which share a network interface.
+    ///
+    /// # Panics
+    /// A volume is open already.
+    pub fn share_window(&mut self, window: SharedWindow) {
+        assert!(self.volumes.is_empty(), "open volumes would keep the former window");
+        self.window = window;
+    }
+
+    /// Returns and resets the number of requests that have waited for the export's window.
+    pub fn take_window_waits(&mut self) -> u64 {
+        self.volumes.values_mut().map(|it| it.layer.take_window_waits()).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Adds one response per millisecond, cycling through `network_us`. Returns the mean queue time of the last cycle,
+    /// in microseconds.
+    fn feed(baseline: &mut PathBaseline, cycles: u32, network_us: &[u64], load: PathLoad) -> u128 {
+        let mut queued = Duration::ZERO;
+        for _ in 0..cycles {
+            queued = Duration::ZERO;
+            for us in network_us {
+                let now = baseline.measured_at + Duration::from_millis(1);
+                queued += baseline.update(now, Duration::from_micros(*us), load);
+            }
+        }
+        queued.as_micros() / network_us.len() as u128
+    }
+
+    #[test]
+    fn a_lasting_queue_of_the_export_never_becomes_the_baseline() {
+        let baseline = &mut PathBaseline::default();
+        feed(baseline, 10, &[100], PathLoad::Light);
+        assert_eq!(feed(baseline, 100_000, &[7100], PathLoad::Heavy), 7000);
+    }
+
+    #[test]
+    fn a_longer_path_becomes_the_baseline_while_the_share_is_at_its_minimum() {
+        let baseline = &mut PathBaseline::default();
+        feed(baseline, 10, &[100], PathLoad::Light);
+        assert!(feed(baseline, 10, &[1100], PathLoad::Minimal) > 900);
+        assert_eq!(feed(baseline, 5000, &[1100], PathLoad::Minimal), 0);
+    }
+
+    #[test]
+    fn the_jitter_of_an_unloaded_path_is_not_taken_for_a_queue() {
+        let baseline = &mut PathBaseline::default();
+        let jittery = [200, 400, 450, 400, 450, 400, 450, 450];
+        feed(baseline, 100, &jittery, PathLoad::Light);
+        assert!(feed(baseline, 100, &jittery, PathLoad::Heavy) < 50);
+        assert!(feed(baseline, 1, &[1400], PathLoad::Heavy) > 900);
+    }
+}

@@ -90,9 +90,14 @@ impl End {
         let more: Vec<u8> = (self.sent.len()..).take(count).map(|at| (at % 251) as u8).collect();
         self.sent.extend(&more);
         self.plain.push(more.into());
-        self.wire.encrypt(&mut self.plain);
-        let ready = std::mem::take(self.wire.ready_mut(&mut self.plain));
-        ready.front(usize::MAX).concat()
+        let mut bytes = Vec::new();
+        while self.wire.has_output(&self.plain) {
+            let sent = self.wire.send(&mut self.plain, |slices| {
+                std::io::Write::write_vectored(&mut bytes, slices)
+            });
+            sent.expect("a session that has failed is not used again");
+        }
+        bytes
     }
 
     fn receive(&mut self, bytes: &[u8], piece_bytes: usize) -> Result<(), TlsError> {

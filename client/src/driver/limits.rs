@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use cairn_proto::limits::{
-    CHANNEL_WINDOW_BYTES, CHANNELS_MAX, FRAME_CONTROL_BYTES_MAX, FRAME_HEADER_BYTES, REQUEST_BYTES_IN_FLIGHT_MAX,
+    CHANNEL_WINDOW_BYTES, CHANNELS_MAX, FRAME_CONTROL_BYTES_MAX, FRAME_DATA_BYTES_MAX, FRAME_HEADER_BYTES,
+    REQUEST_BYTES_IN_FLIGHT_MAX,
 };
 
 use crate::core::limits::CoreLimits;
@@ -13,8 +14,6 @@ use crate::volume::api::OP_BYTES_MAX;
 pub const EVENTS_MAX: usize = 256;
 /// Maximum number of accepts or reads on one socket before other sockets are served.
 pub const ROUNDS_MAX: usize = 16;
-/// Maximum number of buffers in one vectored write.
-pub const SLICES_MAX: usize = 64;
 /// Interval at which connection deadlines are checked. Also the maximum delay of timers after the machine resumes from
 /// suspend.
 pub const DEADLINE_CHECK: Duration = Duration::from_millis(250);
@@ -70,6 +69,13 @@ pub const NAMED_VOLUMES_MAX: usize = 512;
 /// Size of the receive buffer of a connection to a storage node.
 pub const FRAME_READ_AHEAD_BYTES: usize = 128 << 10;
 const _: () = assert!(FRAME_READ_AHEAD_BYTES >= FRAME_HEADER_BYTES + FRAME_CONTROL_BYTES_MAX);
+/// Maximum number of helper threads of one driver thread: one for each of three replicas, and one for a read.
+pub const HELPERS_MAX: usize = 4;
+/// Number of plaintext bytes after which a helper takes no further buffer to send, and returns the connection.
+/// Responses on that connection wait meanwhile.
+pub const TRANSFER_SEND_BYTES: u64 = FRAME_DATA_BYTES_MAX as u64;
+/// Number of received bytes after which a helper returns the connection, even if the current frame is incomplete.
+pub const TRANSFER_RECEIVE_BYTES_MAX: usize = 2 * FRAME_DATA_BYTES_MAX;
 /// Maximum bytes queued for sending to one device; beyond this the connection is closed. The core's flow control stays
 /// well below it.
 pub const DEVICE_OUTBOX_BYTES_MAX: u64 = 2 * REQUEST_BYTES_IN_FLIGHT_MAX;

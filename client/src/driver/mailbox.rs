@@ -14,6 +14,7 @@ use cairn_proto::tasks::Task;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::frontends::{Entry, FrontendId};
+use super::helpers::Transfer;
 use super::meta::OpenError;
 use super::meta::snapshots::Bases;
 use crate::core::api::{Advice, ConnId, MetaError, MetaResponse, VolumeDescription, VolumeHandle};
@@ -138,6 +139,8 @@ pub(super) enum Command {
         description: VolumeDescription,
         reply: oneshot::Sender<RepairOutcome>,
     },
+    /// A connection that a helper thread returns, or the panic of that helper.
+    Transferred(std::thread::Result<Box<Transfer>>),
     /// Start a new frontend on this thread.
     Add(Box<dyn Frontend>),
     /// Adopt a frontend that has moved here to open one of this thread's volumes.

@@ -4,7 +4,8 @@
 //! All decisions are made in the core, without I/O. The driver performs the I/O: an epoll loop over non-blocking
 //! sockets, vectored reads directly into block-aligned memory, vectored writes of queued frames, and deadlines on a
 //! clock that keeps running during suspend. Work that may block (metadata requests, host name lookups) is sent to the
-//! tokio runtime through a bounded channel. Its results return through a mailbox that wakes the thread.
+//! tokio runtime through a bounded channel. Its results return through a mailbox that wakes the thread. With
+//! TLS, `helpers` borrow a connection's `transport` for long frames.
 //!
 //! Reading order: `thread` (the loop), `frontends` and `context` (the guest side), `nodes` and `channels` (the device
 //! side), `volumes` (open volumes and their users), `meta`, `unlock` and `mailbox` (work on other threads), [`library`]
@@ -21,6 +22,7 @@ mod channels;
 pub(crate) mod context;
 mod directory;
 mod frontends;
+mod helpers;
 mod host;
 mod keyring;
 mod load;
@@ -36,6 +38,7 @@ mod sessions;
 mod snapshots;
 mod stalls;
 mod thread;
+mod transport;
 mod unlock;
 mod volume_metrics;
 pub(crate) mod volumes;

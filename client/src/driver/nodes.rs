@@ -1,37 +1,33 @@
 //! The driver's connections to storage nodes. Each carries the core's sessions with one or more devices.
 
 use std::collections::VecDeque;
-use std::io::{self, IoSlice};
+use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 
 use cairn_api::internal::PathFault;
-use cairn_proto::buffer::BlockBuf;
-use cairn_proto::frame::{EncodedFrame, FrameError};
+use cairn_proto::frame::{ChannelId, EncodedFrame};
 use cairn_proto::ids::Correlation;
 use cairn_proto::keys::Fingerprint;
-use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::{Envelope, Hello, Message, Purpose, features};
 use cairn_proto::time::Time;
 use cairn_trust::TrustError;
-use cairn_wire::fan_out::{FAN_OUT_MAX, FAN_OUT_PIECES_MAX};
-use cairn_wire::frames::{FrameProgress, FrameReader};
-use cairn_wire::limits::RECEIVE_BYTES_MAX;
+use cairn_wire::fan_out::{FAN_OUT_MAX, Output};
 use cairn_wire::local::{check_same_user, prepare_local, socket_names};
 use cairn_wire::outbox::Outbox;
 use cairn_wire::tcp::disable_send_delay;
-use cairn_wire::tls::{Encryption, RecordBuffer, TlsError};
+use cairn_wire::tls::{Encryption, TlsError};
 use mio::Interest;
 use mio::net::{TcpStream, UnixStream};
 
 use super::channels::{Channels, Session, Sharing};
-use super::limits::{
-    ADDRESS_TIMEOUT, ADDRESSES_MAX, FRAME_READ_AHEAD_BYTES, LOST_LATELY, LOST_MAX, RECONNECT_JITTER_MAX, ROUNDS_MAX,
-};
+use super::helpers::Transfer;
+use super::limits::{ADDRESS_TIMEOUT, ADDRESSES_MAX, LOST_LATELY, LOST_MAX, RECONNECT_JITTER_MAX, ROUNDS_MAX};
 use super::loss::LossSampler;
 use super::meta::Job;
-use super::socket::{ReadOutcome, Readiness, Stream};
+use super::socket::{Readiness, Stream};
 use super::thread::{Driver, Source, token_of};
+use super::transport::{CloseReason, Transport};
 use crate::core::api::{ConnId, Event};
 
 enum Stage {
@@ -52,11 +48,21 @@ enum Stage {
     },
     /// The socket is connected. The addresses in `rest` are tried if the peer fails authentication.
     Up {
-        stream: Stream,
-        reader: FrameReader<BlockBuf>,
+        /// `None` while a helper thread has the transport.
+        transport: Option<Box<Transport>>,
         address: SocketAddr,
         rest: VecDeque<SocketAddr>,
     },
+}
+
+impl Stage {
+    /// Returns the transport, if the socket is connected and no helper has it.
+    fn transport(&mut self) -> Option<&mut Transport> {
+        match self {
+            Stage::Up { transport, .. } => transport.as_deref_mut(),
+            _ => None,
+        }
+    }
 }
 
 /// The parameters of a connection to a storage node. The client's sessions with several devices share one connection if
@@ -81,31 +87,11 @@ pub(super) struct Link {
     stage: Stage,
     /// The keys accepted for the node. After the TLS handshake, only the key with which it authenticated.
     keys: Vec<Fingerprint>,
-    wire: Encryption,
-    records: RecordBuffer,
     outbox: Outbox,
     /// The request whose round-trip time is being sampled, with its send time. Only one at a time, to keep the overhead
     /// low.
     measured: Option<(Correlation, Time)>,
     loss: LossSampler,
-}
-
-/// The reason why a connection to a node has ended.
-#[derive(Debug, thiserror::Error)]
-enum CloseReason {
-    #[error("the storage node closed the connection")]
-    Closed,
-    #[error("{0}")]
-    Lost(io::Error),
-    #[error("{0}")]
-    Frame(FrameError),
-    #[error("{0}")]
-    Tls(TlsError),
-    #[error("the storage node's credential was revoked")]
-    Revoked,
-    /// The node is not reading, and the send queue has exceeded its limit.
-    #[error("the send queue is over its limit: the storage node is not reading from the connection")]
-    Stuck,
 }
 
 impl Link {
@@ -117,9 +103,21 @@ impl Link {
         }
     }
 
-    /// Returns whether the socket is connected and writable.
-    fn is_writable(&self) -> bool {
-        matches!(self.stage, Stage::Up { .. }) && self.readiness.writable
+    /// Returns the parts that a send needs, if this thread can write to the socket now and there is output.
+    fn output(&mut self) -> Option<Output<'_>> {
+        let transport = self.stage.transport()?;
+        (self.readiness.writable && transport.wire.has_output(&self.outbox)).then_some(Output {
+            socket: transport.stream.as_fd(),
+            wire: &mut transport.wire,
+            plain: &mut self.outbox,
+        })
+    }
+
+    /// Whether the next send would encrypt a part of a long frame.
+    fn has_long_output(&mut self) -> bool {
+        self.outbox.has_long_frame()
+            && self.readiness.writable
+            && self.stage.transport().is_some_and(|it| it.is_encrypted())
     }
 
     pub(super) fn is_overdue(&self, now: Time) -> bool {
@@ -156,8 +154,6 @@ impl Driver {
             stage: Stage::Resolving,
             keys: target.keys.clone(),
             target,
-            wire: Encryption::Plain,
-            records: RecordBuffer::default(),
             outbox: Outbox::default(),
             measured: None,
             loss: LossSampler::default(),
@@ -264,7 +260,7 @@ impl Driver {
                 }
             }
         }
-        match self.receive(&mut link) {
+        match self.receive(key, &mut link) {
             Err(CloseReason::Tls(TlsError::Untrusted(why))) => self.handle_unauthenticated_peer(key, link, &why),
             result => self.put_back(key, link, result),
         }
@@ -288,7 +284,6 @@ impl Driver {
                 "the peer at {address} failed to authenticate as device {}: {advice}", link.first.device
             );
         }
-        link.wire = Encryption::Plain;
         self.try_addresses(key, link, rest);
     }
 
@@ -301,110 +296,131 @@ impl Driver {
         else {
             unreachable!("it was being connected")
         };
-        match stream {
-            Stream::Unix(_) => self.core.handle(self.now, Event::Connected { conn: link.first.conn }),
+        let wire = match stream {
+            Stream::Unix(_) => {
+                self.core.handle(self.now, Event::Connected { conn: link.first.conn });
+                Encryption::Plain
+            }
             Stream::Tcp(_) => {
-                link.wire = self.keyring.client_session(link.target.own_key, &link.keys);
-                link.records = RecordBuffer::new(RECEIVE_BYTES_MAX);
                 // The core forgets this cause when the hellos have been exchanged.
                 self.report_fault(link, PathFault::Handshake);
+                self.keyring.client_session(link.target.own_key, &link.keys)
             }
-        }
-        let reader = FrameReader::new(FRAME_READ_AHEAD_BYTES);
+        };
         link.stage = Stage::Up {
-            stream,
-            reader,
+            transport: Some(Box::new(Transport::new(stream, wire))),
             address,
             rest,
         };
     }
 
-    fn receive(&mut self, link: &mut Link) -> Result<(), CloseReason> {
+    fn receive(&mut self, key: usize, link: &mut Link) -> Result<(), CloseReason> {
         for _ in 0..ROUNDS_MAX {
-            let Stage::Up { stream, reader, .. } = &mut link.stage else {
+            let Some(transport) = link.stage.transport().filter(|_| link.readiness.readable) else {
                 return Ok(());
             };
-            if !link.readiness.readable {
+            let count = transport.read(&mut link.readiness, &mut self.calls)?;
+            if count == 0 {
                 return Ok(());
             }
-            let [data, ahead] = match link.wire {
-                Encryption::Plain => reader.spare_buffers(),
-                Encryption::Tls(_) => [&mut [], link.records.spare_buffer()],
-            };
-            let outcome = stream
-                .read_into(data, ahead, &mut self.calls)
-                .map_err(CloseReason::Lost)?;
-            link.readiness.after_read(outcome);
-            let count = match outcome {
-                ReadOutcome::End => return Err(CloseReason::Closed),
-                ReadOutcome::WouldBlock => return Ok(()),
-                ReadOutcome::Bytes(count) | ReadOutcome::Drained(count) => count,
-            };
             self.metrics.device_received_bytes.increment(count as u64);
-            let Encryption::Tls(tls) = &mut link.wire else {
-                reader.received(count);
-                self.deliver(link)?;
-                continue;
-            };
-            link.records.received(count);
-            if tls.is_handshaking() && tls.advance_handshake(&mut link.records).map_err(CloseReason::Tls)? {
-                let peer = self.keyring.identity.check(tls.peer_certificate());
+            if transport.advance_handshake()? {
+                let peer = self.keyring.identity.check(transport.peer_certificate());
                 link.keys = vec![peer.map_err(|_| CloseReason::Revoked)?.fingerprint];
                 self.keyring.impersonated.remove(&link.first.device);
                 self.metrics.device_handshakes.increment(1);
                 self.core.handle(self.now, Event::Connected { conn: link.first.conn });
             }
-            while let (Encryption::Tls(tls), Stage::Up { reader, .. }) = (&mut link.wire, &mut link.stage)
-                && let count @ 1.. = tls
-                    .read(&mut link.records, reader.spare_buffers())
-                    .map_err(CloseReason::Tls)?
-            {
-                reader.received(count);
-                self.deliver(link)?;
-            }
+            self.deliver(key, link)?;
         }
         Ok(())
     }
 
-    /// Passes all completely received frames to the core, except channel control frames, which are handled here.
-    fn deliver(&mut self, link: &mut Link) -> Result<(), CloseReason> {
-        while let Stage::Up { reader, .. } = &mut link.stage
-            && let Some(envelope) = next_frame(reader)?
-        {
-            let (channel, _) = reader.last_frame();
-            link.channels.is_suspect = false;
-            if link.channels.sharing == Sharing::Unknown {
-                for session in link.channels.detect_sharing(&envelope.message) {
-                    match link.channels.sharing {
-                        Sharing::Shared => self.core.handle(self.now, Event::Connected { conn: session.conn }),
-                        _ => self.connect(session, link.target.clone()),
-                    }
-                }
-            }
-            // The node may have sent the frame before it learned that the channel was closed.
-            let Some(Session { conn, device }) = link.channels.session(channel) else {
-                continue;
-            };
-            match &envelope.message {
-                Message::Credit(credit) => link.channels.credit(channel, credit.bytes, &mut link.outbox),
-                Message::Close(_) => {
-                    link.channels.closed(channel);
-                    link.measured = None;
-                    self.session_gone(conn, false);
-                }
-                message => {
-                    self.metrics.record_response(message);
-                    if let Message::Durable(done) = message {
-                        self.busy_poll.record_write(self.now, done.device_time());
-                    }
-                    if let Some((_, since)) = link.measured.take_if(|(sent, _)| *sent == envelope.correlation) {
-                        self.metrics.round_trip(device.uuid, self.now.saturating_since(since));
-                    }
-                    self.core.handle(self.now, Event::Frame { conn, envelope });
+    /// Handles all completely received frames. If a long frame follows them, a helper decrypts it meanwhile.
+    fn deliver(&mut self, key: usize, link: &mut Link) -> Result<(), CloseReason> {
+        let transport = link.stage.transport().expect("this thread has the transport");
+        let mut frames = std::mem::take(&mut self.frames);
+        let parsed = transport.parse_frames(&mut frames);
+        if parsed.is_ok() && transport.has_long_input() {
+            self.start_transfer(key, link);
+            self.helpers.submit();
+        }
+        for (channel, envelope) in frames.drain(..) {
+            self.handle_frame(link, channel, envelope);
+        }
+        self.frames = frames;
+        parsed?;
+        link.channels.is_used().then_some(()).ok_or(CloseReason::Closed)
+    }
+
+    /// Passes a frame to the core, except for channel control frames, which are handled here.
+    fn handle_frame(&mut self, link: &mut Link, channel: ChannelId, envelope: Envelope) {
+        link.channels.is_suspect = false;
+        if link.channels.sharing == Sharing::Unknown {
+            for session in link.channels.detect_sharing(&envelope.message) {
+                match link.channels.sharing {
+                    Sharing::Shared => self.core.handle(self.now, Event::Connected { conn: session.conn }),
+                    _ => self.connect(session, link.target.clone()),
                 }
             }
         }
-        link.channels.is_used().then_some(()).ok_or(CloseReason::Closed)
+        // The node may have sent the frame before it learned that the channel was closed.
+        let Some(Session { conn, device }) = link.channels.session(channel) else {
+            return;
+        };
+        match &envelope.message {
+            Message::Credit(credit) => link.channels.credit(channel, credit.bytes, &mut link.outbox),
+            Message::Close(_) => {
+                link.channels.closed(channel);
+                link.measured = None;
+                self.session_gone(conn, false);
+            }
+            message => {
+                self.metrics.record_response(message);
+                if let Message::Durable(done) = message {
+                    self.busy_poll.record_write(self.now, done.device_time());
+                }
+                if let Some((_, since)) = link.measured.take_if(|(sent, _)| *sent == envelope.correlation) {
+                    self.metrics.round_trip(device.uuid, self.now.saturating_since(since));
+                }
+                self.core.handle(self.now, Event::Frame { conn, envelope });
+            }
+        }
+    }
+
+    /// Lends the connection's transport to a helper, which starts at the next `Helpers::submit`.
+    fn start_transfer(&mut self, key: usize, link: &mut Link) {
+        let Stage::Up { transport, .. } = &mut link.stage else {
+            unreachable!("only a connected socket has long frames")
+        };
+        let transport = transport.take().expect("this thread has the transport");
+        self.helpers
+            .push(Transfer::new(key, transport, link.readiness, &link.outbox));
+        // From here on the flags collect only new events, which the helper may have missed (TL3).
+        link.readiness.readable = false;
+        link.readiness.writable = false;
+    }
+
+    /// Takes a transport back from a helper, and continues to serve its connection.
+    pub(super) fn finish_transfer(&mut self, transfer: Transfer) {
+        let key = transfer.key;
+        self.calls += transfer.calls;
+        self.metrics.transferred(transfer.sent_bytes, transfer.received_bytes);
+        let Some(Source::Node(mut link)) = self.sources[key].take() else {
+            // The connection was closed meanwhile. Dropping the transfer closes its socket.
+            self.sources.remove(key);
+            return;
+        };
+        link.outbox.advance(transfer.encrypted_bytes());
+        link.readiness.readable |= transfer.readiness.readable;
+        link.readiness.writable |= transfer.readiness.writable;
+        let Stage::Up { transport, .. } = &mut link.stage else {
+            unreachable!("a connection stays up while a helper has its transport")
+        };
+        *transport = Some(transfer.transport);
+        let result = transfer.result.and_then(|()| self.deliver(key, &mut link));
+        let result = result.and_then(|()| self.receive(key, &mut link));
+        self.put_back(key, link, result);
     }
 
     /// Notifies the core of `fault` for each session that `link` carries.
@@ -419,8 +435,8 @@ impl Driver {
         let fault = PathFault::PacketLoss;
         for (_, key) in &self.links {
             if let Some(Source::Node(link)) = &mut self.sources[*key]
-                && let Stage::Up { stream, .. } = &link.stage
-                && link.loss.poll(self.now, stream)
+                && let Some(transport) = link.stage.transport()
+                && link.loss.poll(self.now, &transport.stream)
             {
                 for Session { conn, .. } in link.channels.sessions() {
                     self.core.handle(self.now, Event::PathFault { conn, fault });
@@ -471,6 +487,11 @@ impl Driver {
                 None => {}
             }
         }
+        for (key, link) in &mut links {
+            if link.has_long_output() {
+                self.start_transfer(*key, link);
+            }
+        }
         if links.len() > 1 {
             self.send_together(&mut links);
         }
@@ -478,36 +499,22 @@ impl Driver {
             let result = self.transmit(&mut link);
             self.put_back(key, link, result);
         }
+        // Helpers wake last, because they may take this thread's CPU.
+        self.helpers.submit();
     }
 
-    /// Sends on all `links` with a single system call, as much as the sockets accept immediately. Remaining data and
-    /// errors are left to each connection's next write.
+    /// Sends on the writable `links` with a single system call, as much as the sockets accept immediately. Remaining
+    /// data and errors are left to each connection's next write.
     fn send_together(&mut self, links: &mut [(usize, Box<Link>)]) {
-        let Some(fan_out) = self
-            .fan_out
-            .take_if(|_| links.iter().all(|(_, link)| link.is_writable()))
-        else {
+        let mut outputs: Vec<Output<'_>> = links.iter_mut().filter_map(|(_, link)| link.output()).collect();
+        let Some(fan_out) = self.fan_out.take_if(|_| outputs.len() > 1) else {
             return;
         };
-        for (_, link) in links.iter_mut() {
-            link.wire.encrypt(&mut link.outbox);
-        }
-        let mut slices = [[IoSlice::new(&[]); FAN_OUT_PIECES_MAX]; FAN_OUT_MAX];
-        let mut sends = Vec::with_capacity(FAN_OUT_MAX);
-        for ((_, link), slices) in links.iter().zip(&mut slices) {
-            if let Stage::Up { stream, .. } = &link.stage {
-                let used = link.wire.ready(&link.outbox).slices(slices);
-                sends.push((stream.as_fd(), &slices[..used]));
-            }
-        }
         self.calls.io_uring_enter += 1;
-        match fan_out.send(&sends) {
-            Ok((fan_out, sent)) => {
+        match fan_out.send(&mut outputs) {
+            Ok((fan_out, count)) => {
                 self.fan_out = Some(fan_out);
-                for ((_, link), count) in links.iter_mut().zip(sent) {
-                    link.wire.ready_mut(&mut link.outbox).advance(count);
-                    self.metrics.device_sent_bytes.increment(count as u64);
-                }
+                self.metrics.device_sent_bytes.increment(count as u64);
             }
             Err(error) => {
                 tracing::warn!(%error, "batched sends with io_uring failed; falling back to one send per device")
@@ -516,18 +523,9 @@ impl Driver {
     }
 
     fn transmit(&mut self, link: &mut Link) -> Result<(), CloseReason> {
-        let Stage::Up { stream, .. } = &mut link.stage else {
-            return Ok(());
-        };
-        while link.readiness.writable {
-            link.wire.encrypt(&mut link.outbox);
-            let ready = link.wire.ready_mut(&mut link.outbox);
-            let before = ready.bytes();
-            if before == 0 {
-                break;
-            }
-            link.readiness.writable = stream.write_from(ready, &mut self.calls).map_err(CloseReason::Lost)?;
-            self.metrics.device_sent_bytes.increment(before - ready.bytes());
+        if let Some(transport) = link.stage.transport() {
+            let count = transport.write(&mut link.outbox, &mut link.readiness, &mut self.calls)?;
+            self.metrics.device_sent_bytes.increment(count as u64);
         }
         match link.channels.is_overfull(&link.outbox) {
             true => Err(CloseReason::Stuck),
@@ -536,9 +534,11 @@ impl Driver {
     }
 
     fn put_back(&mut self, key: usize, mut link: Box<Link>, result: Result<(), CloseReason>) {
-        let watched = match &mut link.stage {
-            Stage::Up { stream, .. } => link.readiness.watch(stream, self.poll.registry(), token_of(key)),
-            _ => Ok(()),
+        let watched = match link.stage.transport() {
+            Some(it) => link
+                .readiness
+                .watch(&mut it.stream, self.poll.registry(), token_of(key)),
+            None => Ok(()),
         };
         if let Err(over) = result.and(watched.map_err(CloseReason::Lost)) {
             tracing::info!(addresses = ?link.target.addresses, "connection to a storage node closed: {over}");
@@ -549,11 +549,11 @@ impl Driver {
                 .extend(link.channels.sessions().map(|it| (it.device, self.now)));
             return self.link_gone(key, &link, false);
         }
-        link.wire.encrypt(&mut link.outbox);
-        if link.readiness.writable && !link.wire.ready(&link.outbox).is_empty() {
+        if link.output().is_some() {
             self.unsent.insert(key);
         }
-        if link.readiness.readable && !std::mem::replace(&mut link.readiness.queued, true) {
+        let can_read = link.readiness.readable && link.stage.transport().is_some();
+        if can_read && !std::mem::replace(&mut link.readiness.queued, true) {
             self.ready.push_back(key);
         }
         self.sources[key] = Some(Source::Node(link));
@@ -581,7 +581,10 @@ impl Driver {
     }
 
     fn remove_link(&mut self, key: usize, link: &Link) {
-        self.sources.remove(key);
+        // A helper's socket still raises events under `key`, so the key stays taken until the transfer ends (TL4).
+        if !matches!(link.stage, Stage::Up { transport: None, .. }) {
+            self.sources.remove(key);
+        }
         self.links.remove(&(link.target.clone(), key));
         self.unsent.remove(&key);
     }
@@ -613,14 +616,6 @@ fn encode(envelope: &Envelope) -> EncodedFrame {
         ..hello.clone()
     });
     Envelope { message, ..*envelope }.encode()
-}
-
-fn next_frame(reader: &mut FrameReader<BlockBuf>) -> Result<Option<Envelope>, CloseReason> {
-    let buffer = |bytes: usize| Some(BlockBuf::for_overwrite(bytes / BLOCK_BYTES));
-    match reader.next_frame(|_| Ok(()), buffer).map_err(CloseReason::Frame)? {
-        FrameProgress::Frame(envelope) => Ok(Some(envelope)),
-        FrameProgress::Incomplete | FrameProgress::NoMemory => Ok(None),
-    }
 }
 
 /// Starts a non-blocking connect to `address`, preferring the device's Unix socket if it is on this machine.

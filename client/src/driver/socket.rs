@@ -4,11 +4,10 @@ use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 
 use cairn_wire::outbox::Outbox;
+use cairn_wire::tls::Encryption;
 use mio::event::Source;
 use mio::net::{TcpStream, UnixStream};
 use mio::{Interest, Registry, Token};
-
-use super::limits::SLICES_MAX;
 
 /// A connected TCP or Unix stream socket.
 pub enum Stream {
@@ -47,9 +46,9 @@ impl ReadOutcome {
 pub struct SyscallCounts {
     /// Number of `epoll_wait` calls.
     pub(super) epoll_wait: u64,
-    /// Number of `readv` calls.
+    /// Number of calls that read from a socket.
     pub(super) readv: u64,
-    /// Number of `writev` calls.
+    /// Number of calls that write to a socket.
     pub(super) writev: u64,
     /// Number of `io_uring_enter` calls, each of which sends to several devices at once.
     pub(super) io_uring_enter: u64,
@@ -65,17 +64,11 @@ impl Stream {
     ) -> io::Result<ReadOutcome> {
         let room = first.len() + second.len();
         assert!(room > 0, "a read needs room");
-        let mut slices = [IoSliceMut::new(first), IoSliceMut::new(second)];
-        let slices = if slices[0].is_empty() {
-            &mut slices[1..]
-        } else {
-            &mut slices[..]
-        };
         loop {
             calls.readv += 1;
             let result = match self {
-                Stream::Tcp(stream) => stream.read_vectored(slices),
-                Stream::Unix(stream) => stream.read_vectored(slices),
+                Stream::Tcp(stream) => read_once(stream, first, second),
+                Stream::Unix(stream) => read_once(stream, first, second),
             };
             return match result {
                 Ok(0) => Ok(ReadOutcome::End),
@@ -90,23 +83,59 @@ impl Stream {
 
     /// Writes from `outbox` until it is empty or the socket would block. Returns whether the socket is still writable.
     pub fn write_from(&mut self, outbox: &mut Outbox, calls: &mut SyscallCounts) -> io::Result<bool> {
-        while !outbox.is_empty() {
+        self.write_through(&mut Encryption::Plain, outbox, calls)?;
+        Ok(outbox.is_empty())
+    }
+
+    /// Encrypts and writes `plain` until `wire` has no more output or the socket would block. Returns the number of
+    /// bytes that the socket has accepted.
+    pub fn write_through(
+        &mut self,
+        wire: &mut Encryption,
+        plain: &mut Outbox,
+        calls: &mut SyscallCounts,
+    ) -> io::Result<usize> {
+        let mut total = 0;
+        while wire.has_output(plain) {
             calls.writev += 1;
-            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-            let used = outbox.slices(&mut slices);
-            let result = match self {
-                Stream::Tcp(stream) => stream.write_vectored(&slices[..used]),
-                Stream::Unix(stream) => stream.write_vectored(&slices[..used]),
-            };
+            let result = wire.send(plain, |slices| match self {
+                Stream::Tcp(stream) => write_once(stream, slices),
+                Stream::Unix(stream) => write_once(stream, slices),
+            });
             match result {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(count) => outbox.advance(count),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
+                Ok(count) => total += count,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(true)
+        Ok(total)
+    }
+}
+
+/// Makes one read. For a single buffer that is `recv`, which unlike `readv` bypasses the kernel's file layer.
+fn read_once(socket: &mut impl Read, first: &mut [u8], second: &mut [u8]) -> io::Result<usize> {
+    match (first, second) {
+        ([], only) | (only, []) => socket.read(only),
+        (first, second) => socket.read_vectored(&mut [IoSliceMut::new(first), IoSliceMut::new(second)]),
+    }
+}
+
+/// Makes one write. For a single buffer that is `send`, which unlike `writev` bypasses the kernel's file layer.
+fn write_once(socket: &mut impl Write, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+    match slices {
+        [only] => socket.write(only),
+        _ => socket.write_vectored(slices),
+    }
+}
+
+impl std::ops::AddAssign for SyscallCounts {
+    fn add_assign(&mut self, other: SyscallCounts) {
+        self.epoll_wait += other.epoll_wait;
+        self.readv += other.readv;
+        self.writev += other.writev;
+        self.io_uring_enter += other.io_uring_enter;
     }
 }
 

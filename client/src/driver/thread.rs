@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use cairn_proto::frame::ChannelId;
 use cairn_proto::ids::DeviceId;
+use cairn_proto::message::Envelope;
 use cairn_proto::time::Time;
 use cairn_wire::busy_poll::BusyPoll;
 use cairn_wire::clock;
@@ -21,6 +22,7 @@ use tokio::sync::oneshot;
 use super::Core;
 use super::channels::Session;
 use super::frontends::{Entry, FrontendId, MetaTicket};
+use super::helpers::Helpers;
 use super::host::Host;
 use super::keyring::Keyring;
 use super::limits::{DEADLINE_CHECK, EVENTS_MAX, REPAIRING_MAX, WATCHED_PER_CHECK};
@@ -110,6 +112,9 @@ pub(super) struct Driver {
     pub(super) unsent: BTreeSet<usize>,
     /// Sends on several connections with one system call; `None` if io_uring is unavailable.
     pub(super) fan_out: Option<FanOut>,
+    pub(super) helpers: Helpers,
+    /// Space for the frames of one read from a node. It is empty between reads, and kept to save an allocation.
+    pub(super) frames: Vec<(ChannelId, Envelope)>,
     pub(super) volumes: Volumes,
     /// Volumes that are open for repair rather than for a guest.
     repairing: BTreeMap<VolumeHandle, ActiveRepair>,
@@ -174,6 +179,8 @@ impl Driver {
                     );
                 })
                 .ok(),
+            helpers: Helpers::new(peers.own_mailbox().clone()),
+            frames: Vec::new(),
             volumes: Volumes::new(peers.directory.clone()),
             repairing: BTreeMap::new(),
             tickets: Slab::new(),
@@ -467,6 +474,8 @@ impl Driver {
             Command::TaskResponseSent => {}
             Command::LoadInterval(interval) => self.load.interval = interval,
             Command::Repair { description, reply } => self.repair(description, reply),
+            Command::Transferred(Ok(transfer)) => self.finish_transfer(*transfer),
+            Command::Transferred(Err(panic)) => std::panic::resume_unwind(panic),
             Command::Add(frontend) if self.phase == Phase::Running => {
                 if let Err(error) = self.add(frontend) {
                     tracing::warn!(%error, "can't start serving a new guest connection");

@@ -219,6 +219,8 @@ pub const ALL: &[(&str, &[Metric])] = &[
             "Round-trip time of requests to storage devices, broken down by stage."),
         counter("cairn_client_device_sent_bytes_total", "Bytes sent to storage devices."),
         counter("cairn_client_device_received_bytes_total", "Bytes received from storage devices."),
+        counter("cairn_client_helper_bytes_total",
+            "Bytes to and from storage devices that helper threads encrypted or decrypted, by direction."),
         counter("cairn_client_device_handshakes_total", "TLS handshakes with storage nodes."),
         counter("cairn_client_device_refused_total", "Connections to storage devices that were refused."),
         counter("cairn_client_device_wrong_key_total",

@@ -8,9 +8,11 @@ use cairn_proto::frame::{ChannelId, FrameError, FrameHeader};
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::Envelope;
 
-/// Payload size in bytes from which a frame does not fit in the reader's staging buffer, and so always needs a second
-/// receive call.
-const LONG_BYTES_MIN: usize = 128 << 10;
+use crate::limits::LONG_FRAME_BYTES_MIN;
+
+/// Number of bytes that `direct_buffers` stages while the length of the next frame's head is unknown. Enough for the
+/// head of a small request or response.
+const SHORT_HEAD_BYTES: usize = 192;
 /// Maximum number of bytes received into the staging buffer at a time after a frame with a large payload. Enough for
 /// the next frame's header and message fields, but little of its payload, which would need an extra copy out of that
 /// buffer.
@@ -46,8 +48,10 @@ pub struct FrameReader<B> {
     parsed: usize,
     filled: usize,
     partial: Option<PartialFrame<B>>,
-    /// Whether the last frame had at least `LONG_BYTES_MIN` bytes of data. If so, the next one probably has too.
+    /// Whether the last frame had at least `LONG_FRAME_BYTES_MIN` bytes of data. If so, the next one probably has too.
     was_long: bool,
+    /// Length of the next frame's header and control part, if only its header has been received. Otherwise zero.
+    head_bytes: usize,
     last: (ChannelId, usize),
 }
 
@@ -61,6 +65,7 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
             filled: 0,
             partial: None,
             was_long: false,
+            head_bytes: 0,
             last: (ChannelId::FIRST, 0),
         }
     }
@@ -94,8 +99,17 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
         [data, &mut stage[..bytes]]
     }
 
-    /// Records that `count` bytes were received into the buffers returned by
-    /// [`spare_buffers`](FrameReader::spare_buffers), filling them in order.
+    /// Like [`spare_buffers`](FrameReader::spare_buffers), but with staging room for little more than the next head.
+    /// Use it where a call is cheap, as in decryption: data then goes straight into its own buffer.
+    pub fn direct_buffers(&mut self) -> [&mut [u8]; 2] {
+        let missing = self.head_bytes.saturating_sub(self.filled - self.parsed);
+        let [data, stage] = self.spare_buffers();
+        let bytes = stage.len().min(missing.max(SHORT_HEAD_BYTES));
+        [data, &mut stage[..bytes]]
+    }
+
+    /// Records that `count` bytes were received into the buffers returned by `spare_buffers` or `direct_buffers`,
+    /// filling them in order.
     pub fn received(&mut self, mut count: usize) {
         if let Some(begun) = &mut self.partial {
             let for_data = count.min(begun.data.len() - begun.filled);
@@ -117,6 +131,11 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
     /// Whether a frame is partly received and already holds a buffer for its data.
     pub fn has_partial_frame(&self) -> bool {
         self.partial.is_some()
+    }
+
+    /// Returns the number of data bytes that a partly received frame still lacks, or zero without such a frame.
+    pub fn missing_data_bytes(&self) -> usize {
+        self.partial.as_ref().map_or(0, |begun| begun.data.len() - begun.filled)
     }
 
     /// Returns the channel and the total length in bytes of the frame that `next_frame` has just returned.
@@ -143,10 +162,12 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
             admit(&header)?;
             let head_bytes = FRAME_HEADER_BYTES + header.control_bytes as usize;
             let Some((head, rest)) = waiting.split_at_checked(head_bytes) else {
+                self.head_bytes = head_bytes;
                 return Ok(FrameProgress::Incomplete);
             };
+            self.head_bytes = 0;
             self.last = (header.channel, head_bytes + header.data_bytes as usize);
-            self.was_long = header.data_bytes as usize >= LONG_BYTES_MIN;
+            self.was_long = header.data_bytes as usize >= LONG_FRAME_BYTES_MIN;
             if header.data_bytes == 0 {
                 let envelope = Envelope::decode(&header, head, Bytes::new())?;
                 self.parsed += head_bytes;
@@ -293,6 +314,28 @@ mod tests {
             STAGE_BYTES,
             "short frames share a receive again"
         );
+    }
+
+    #[test]
+    fn direct_buffers_stage_little_more_than_the_heads() {
+        let frames = frames();
+        let bytes: Vec<u8> = frames.iter().flat_map(|(_, bytes)| bytes.clone()).collect();
+        let mut reader = FrameReader::new(STAGE_BYTES);
+        let mut rest = &bytes[..];
+        let mut staged = 0;
+        let mut got = Vec::new();
+        while !rest.is_empty() {
+            let buffers = reader.direct_buffers();
+            let counts = buffers.map(|room| std::io::Read::read(&mut rest, room).unwrap());
+            staged += counts[1];
+            reader.received(counts[0] + counts[1]);
+            while let FrameProgress::Frame(envelope) = next(&mut reader).unwrap() {
+                got.push(envelope);
+            }
+        }
+        assert!(got.iter().eq(frames.iter().map(|(sent, _)| sent)));
+        let heads: usize = got.iter().map(|envelope| envelope.encode().head.len()).sum();
+        assert!(staged <= heads + got.len() * SHORT_HEAD_BYTES, "{staged} bytes staged");
     }
 
     #[test]

@@ -4,7 +4,8 @@
 //! - [`frames`]: parses frames from a byte stream; [`outbox`]: queues frames for sending
 //! - [`tcp`], [`local`]: the sockets; [`fan_out`]: sends on several sockets with one system call
 //! - [`tls`]: encryption between a TCP socket and its frames
-//! - [`clock`]; [`busy_poll`]: how long to poll for work before sleeping
+//! - [`clock`]; [`busy_poll`]: how long to poll for work before sleeping; [`worker_pool`]: threads that work for an
+//!   I/O thread
 //! - [`histogram`]: durations for the metrics; [`file_lock`]: one writer for each device or image
 //! - [`file_system`]: free space, and the file errors that may pass
 //! - [`liveness`]: thread liveness for the watchdog; [`device_names`]: readable device names for logs
@@ -25,3 +26,4 @@ pub mod local;
 pub mod outbox;
 pub mod tcp;
 pub mod tls;
+pub mod worker_pool;

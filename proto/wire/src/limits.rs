@@ -1,12 +1,16 @@
-//! Limits of the TLS layer and of the table of device names.
+//! Limits of sends, of the TLS layer and of the table of device names.
+
+/// Data bytes from which a frame is *long*. It does not fit in a reader's staging buffer, and encrypting it takes
+/// longer than waking another thread.
+pub const LONG_FRAME_BYTES_MIN: usize = 128 << 10;
+/// Maximum number of buffers in one vectored write.
+pub const SLICES_MAX: usize = 64;
 
 /// Maximum plaintext bytes in one TLS record (RFC 8446, section 5.1).
 pub const RECORD_BYTES_MAX: usize = 16 << 10;
-/// Maximum plaintext bytes encrypted in one step.
-pub const SEAL_BYTES_MAX: usize = 3 * RECORD_BYTES_MAX;
 /// Maximum number of plaintext buffers encrypted in one step.
 pub const SEAL_PIECES_MAX: usize = 32;
-/// Maximum encrypted bytes that one connection queues for its socket.
+/// Maximum plaintext bytes in the records that one connection queues for its socket.
 pub const SEALED_BYTES_MAX: usize = 256 << 10;
 /// Maximum encrypted bytes received from an authenticated peer in one system call.
 pub const RECEIVE_BYTES_MAX: usize = 128 << 10;
@@ -14,7 +18,6 @@ pub const RECEIVE_BYTES_MAX: usize = 128 << 10;
 /// cheap, and with this low limit every load test exercises the renewal code.
 pub const RECORDS_PER_KEY: usize = 1 << 10;
 
-const _: () = assert!(SEAL_BYTES_MAX <= SEALED_BYTES_MAX);
 /// Maximum number of device names that a process remembers for its log.
 pub const DEVICE_NAMES_MAX: usize = 65_536;
 /// Maximum length of a device name in the log, in characters.

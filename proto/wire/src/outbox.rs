@@ -7,10 +7,12 @@ use std::io::IoSlice;
 use bytes::{Buf, Bytes};
 use cairn_proto::frame::EncodedFrame;
 
+use crate::limits::LONG_FRAME_BYTES_MIN;
+
 /// Maximum size of a buffer stored inline in the queue, without an allocation. Enough for a frame header.
 pub const INLINE_BYTES_MAX: usize = 64;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Piece {
     Inline { bytes: [u8; INLINE_BYTES_MAX], length: u8 },
     Shared(Bytes),
@@ -32,6 +34,8 @@ pub struct Outbox {
     /// Number of bytes of the first queued buffer that have already been written to the socket.
     sent: usize,
     bytes: u64,
+    /// Number of queued bytes up to the end of the last long frame.
+    long_end: u64,
 }
 
 impl Outbox {
@@ -70,7 +74,16 @@ impl Outbox {
     #[inline]
     pub fn push_frame(&mut self, frame: EncodedFrame) {
         self.push(frame.head);
+        let data_start = self.bytes;
         frame.data.into_iter().for_each(|piece| self.push(piece));
+        if self.bytes - data_start >= LONG_FRAME_BYTES_MIN as u64 {
+            self.long_end = self.bytes;
+        }
+    }
+
+    /// Whether any byte of a frame with at least [`LONG_FRAME_BYTES_MIN`] bytes of data is queued.
+    pub fn has_long_frame(&self) -> bool {
+        self.long_end > 0
     }
 
     pub fn is_empty(&self) -> bool {
@@ -112,6 +125,22 @@ impl Outbox {
         front
     }
 
+    /// Returns a queue that shares the first buffers of this one: as many as it takes to reach `bytes`, or all.
+    pub fn share_front(&self, bytes: u64) -> Outbox {
+        let mut front = Outbox::default();
+        for piece in &self.pieces {
+            let skip = if front.pieces.is_empty() { self.sent } else { 0 };
+            front.sent += skip;
+            front.bytes += (piece.as_slice().len() - skip) as u64;
+            front.pieces.push_back(piece.clone());
+            if front.bytes >= bytes {
+                break;
+            }
+        }
+        front.long_end = self.long_end.min(front.bytes);
+        front
+    }
+
     /// Removes `count` bytes from the front of the queue after they have been written.
     pub fn advance(&mut self, count: usize) {
         assert!(
@@ -120,6 +149,7 @@ impl Outbox {
             self.bytes
         );
         self.bytes -= count as u64;
+        self.long_end = self.long_end.saturating_sub(count as u64);
         self.sent += count;
         while let Some(first) = self.pieces.front() {
             let length = first.as_slice().len();
@@ -151,6 +181,25 @@ mod tests {
         assert_eq!((outbox.bytes(), outbox.pieces()), (0, 0));
     }
 
+    #[test]
+    fn a_frame_counts_as_long_until_its_last_byte_is_written() {
+        let frame = |bytes: usize| EncodedFrame {
+            head: Bytes::from_static(b"head"),
+            data: [Bytes::from(vec![0; bytes])].into_iter().collect(),
+        };
+        let mut outbox = Outbox::default();
+        outbox.push_frame(frame(LONG_FRAME_BYTES_MIN - 1));
+        outbox.push_frame(frame(LONG_FRAME_BYTES_MIN - 1));
+        assert!(!outbox.has_long_frame());
+        outbox.push_frame(frame(LONG_FRAME_BYTES_MIN));
+        let end = outbox.bytes() as usize;
+        outbox.push_frame(frame(10));
+        outbox.advance(end - 1);
+        assert!(outbox.has_long_frame());
+        outbox.advance(1);
+        assert!(!outbox.has_long_frame());
+    }
+
     proptest! {
         #[test]
         fn what_is_pushed_comes_out_in_order_however_it_is_written(
@@ -174,6 +223,9 @@ mod tests {
                 let available: Vec<u8> = slices[..used].iter().flat_map(|s| s.to_vec()).collect();
                 prop_assert_eq!(&outbox.front(3).concat(), &available);
                 prop_assert!(!available.is_empty());
+                let shared = outbox.share_front(available.len() as u64);
+                prop_assert_eq!(shared.bytes(), available.len() as u64);
+                prop_assert_eq!(&shared.front(usize::MAX).concat(), &available);
                 let count = available.len().min(*limit);
                 got.extend_from_slice(&available[..count]);
                 outbox.advance(count);

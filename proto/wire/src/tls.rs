@@ -3,18 +3,21 @@
 //!
 //! - To receive, read from the socket into [`RecordBuffer::spare_buffer`], then call [`Tls::read`] until it returns 0.
 //!   Decrypted bytes can be buffered here while the socket is empty, so read before you wait for the socket.
-//! - To send, queue plaintext in an [`Outbox`], call [`Encryption::encrypt`], and send [`Encryption::ready`]. Do this
-//!   after each handshake step too, because the handshake produces its own messages.
+//! - To send, queue plaintext in an [`Outbox`], and call [`Encryption::send`] while [`Encryption::has_output`] is true.
+//!   Do this after each handshake step too, because the handshake produces its own messages.
+//!
+//! Records stay in rustls's own queue until the socket accepts them, so that they are not copied.
 
 use std::io::{self, IoSlice, Read as _, Write as _};
 use std::sync::Arc;
 
+use bytes::{Buf as _, Bytes};
 use cairn_trust::TrustError;
 use cairn_trust::limits::UNAUTHENTICATED_BYTES_MAX;
 use cairn_trust::rustls::{self, ClientConfig, ClientConnection, Connection, ServerConfig, ServerConnection};
 use cairn_trust::tls::{peer_certificate, server_name, trust_error_in};
 
-use crate::limits::{RECORD_BYTES_MAX, SEAL_BYTES_MAX, SEAL_PIECES_MAX, SEALED_BYTES_MAX};
+use crate::limits::{RECORD_BYTES_MAX, SEAL_PIECES_MAX, SEALED_BYTES_MAX, SLICES_MAX};
 use crate::outbox::Outbox;
 
 /// The encryption layer of a connection, if it has one.
@@ -28,41 +31,101 @@ pub enum Encryption {
 }
 
 impl Encryption {
-    /// Encrypts bytes from the front of `plain`, until at most [`SEALED_BYTES_MAX`] encrypted bytes are waiting for the
-    /// socket. The rest stays in `plain`, whose buffers can be shared between connections. Nothing is encrypted during
-    /// the handshake.
+    /// Whether [`send`](Self::send) has bytes to write. Plaintext waits until the handshake is complete.
     #[inline]
-    pub fn encrypt(&mut self, plain: &mut Outbox) {
+    pub fn has_output(&self, plain: &Outbox) -> bool {
+        match self {
+            Encryption::Plain => !plain.is_empty(),
+            Encryption::Tls(tls) => tls.has_records() || (!plain.is_empty() && !tls.is_handshaking()),
+        }
+    }
+
+    /// Offers the next bytes to `write`, which returns how many of them the socket has accepted. Returns that count, or
+    /// zero without calling `write` if there is no output.
+    ///
+    /// If no records are waiting, first encrypts up to [`SEALED_BYTES_MAX`] from the front of `plain`. The rest stays
+    /// in `plain`, whose buffers can be shared between connections.
+    ///
+    /// # Errors
+    /// The error of `write`, after which the same bytes are offered again. Or the TLS session has failed.
+    #[inline]
+    pub fn send(
+        &mut self,
+        plain: &mut Outbox,
+        write: impl FnOnce(&[IoSlice<'_>]) -> io::Result<usize>,
+    ) -> io::Result<usize> {
+        match self {
+            Encryption::Plain if plain.is_empty() => Ok(0),
+            Encryption::Plain => {
+                let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+                let used = plain.slices(&mut slices);
+                write(&slices[..used]).inspect(|count| plain.advance(*count))
+            }
+            Encryption::Tls(tls) => {
+                if !tls.has_records() {
+                    tls.encrypt(plain)?;
+                }
+                tls.write_records(write)
+            }
+        }
+    }
+
+    /// Returns up to `pieces_max` buffers of the bytes that the socket has refused, for an asynchronous write. Report
+    /// its result to [`advance`](Self::advance) before the next `send`.
+    ///
+    /// Such a write must own its memory, which rustls does not give up. So with TLS this copies one record.
+    pub fn lend_front(&mut self, plain: &Outbox, pieces_max: usize) -> Vec<Bytes> {
+        match self {
+            Encryption::Plain => plain.front(pieces_max),
+            Encryption::Tls(tls) => tls.copy_first_record().into_iter().collect(),
+        }
+    }
+
+    /// Removes `count` bytes of the buffers from [`lend_front`](Self::lend_front), after the socket has accepted them.
+    pub fn advance(&mut self, plain: &mut Outbox, count: usize) {
+        match self {
+            Encryption::Plain => plain.advance(count),
+            Encryption::Tls(tls) => tls.copied.advance(count),
+        }
+    }
+
+    /// Discards all unsent bytes, for use when the connection has closed.
+    pub fn discard(&mut self, plain: &mut Outbox) {
+        plain.clear();
         if let Encryption::Tls(tls) = self {
-            tls.encrypt(plain);
+            tls.copied.clear();
+            while tls.connection.wants_write() && tls.connection.write_tls(&mut io::sink()).is_ok() {}
         }
     }
 
-    /// Returns the queue to write to the socket: the encrypted records with TLS, otherwise `plain` itself.
-    #[inline]
-    pub fn ready<'a>(&'a self, plain: &'a Outbox) -> &'a Outbox {
-        match self {
-            Encryption::Plain => plain,
-            Encryption::Tls(tls) => &tls.encrypted,
-        }
-    }
-
-    /// Mutable version of `ready`, for removing the bytes that the socket has accepted.
-    #[inline]
-    pub fn ready_mut<'a>(&'a mut self, plain: &'a mut Outbox) -> &'a mut Outbox {
-        match self {
-            Encryption::Plain => plain,
-            Encryption::Tls(tls) => &mut tls.encrypted,
-        }
-    }
-
-    /// Returns the total number of unsent bytes, both encrypted and plaintext.
+    /// Returns the number of unsent bytes, both encrypted and plaintext. The overhead of records may be missing from
+    /// it, but it is zero only if everything has been sent.
     #[inline]
     pub fn unsent_bytes(&self, plain: &Outbox) -> u64 {
         match self {
             Encryption::Plain => plain.bytes(),
-            Encryption::Tls(tls) => plain.bytes() + tls.encrypted.bytes(),
+            Encryption::Tls(tls) => {
+                let queued = tls.connection.wants_write().then_some(tls.queued_bytes.max(1));
+                plain.bytes() + (tls.copied.len() + queued.unwrap_or(0)) as u64
+            }
         }
+    }
+}
+
+/// Adapts a function to rustls's `write_tls`, which makes one vectored write.
+struct WriteOnce<F>(Option<F>);
+
+impl<F: FnOnce(&[IoSlice<'_>]) -> io::Result<usize>> io::Write for WriteOnce<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.0.take().map_or(Ok(0), |write| write(slices))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -114,8 +177,10 @@ impl RecordBuffer {
 #[derive(Debug)]
 pub struct Tls {
     connection: Connection,
-    /// Encrypted records waiting to be written to the socket.
-    encrypted: Outbox,
+    /// The rest of a record that was copied out of rustls for an asynchronous write. It precedes rustls's queue.
+    copied: Bytes,
+    /// Number of bytes in rustls's queue of records, not counting their overhead.
+    queued_bytes: usize,
     /// Number of bytes that the peer may still send before the handshake must be complete.
     allowance: usize,
     /// Number of records encrypted since this end last requested new traffic keys.
@@ -139,15 +204,14 @@ impl Tls {
     fn new(mut connection: Connection) -> Tls {
         // `encrypt` enforces its own limit.
         connection.set_buffer_limit(None);
-        let mut tls = Tls {
+        Tls {
             connection,
-            encrypted: Outbox::default(),
+            copied: Bytes::new(),
+            queued_bytes: 0,
             allowance: UNAUTHENTICATED_BYTES_MAX,
             records: 0,
             records_per_key: usize::MAX,
-        };
-        tls.queue_records(0);
-        tls
+        }
     }
 
     /// Makes the session renew its traffic keys every `records_per_key` records, instead of rustls's default of 2²⁴.
@@ -178,7 +242,6 @@ impl Tls {
     pub fn advance_handshake(&mut self, records: &mut RecordBuffer) -> Result<bool, TlsError> {
         while self.is_handshaking() && !records.is_empty() {
             self.allowance -= self.feed(records, self.allowance)?;
-            self.queue_records(0);
             if self.allowance == 0 && self.is_handshaking() {
                 return Err(TlsError::LongHandshake);
             }
@@ -212,10 +275,9 @@ impl Tls {
         Ok(total)
     }
 
-    /// Queues the TLS `close_notify` alert. Encrypt all remaining plaintext with `encrypt` first.
+    /// Queues the TLS `close_notify` alert. Send all remaining plaintext first.
     pub fn close(&mut self) {
         self.connection.send_close_notify();
-        self.queue_records(0);
     }
 
     /// Feeds up to `bytes_max` received bytes to rustls, and returns how many it consumed.
@@ -235,39 +297,60 @@ impl Tls {
         }
     }
 
-    fn encrypt(&mut self, plain: &mut Outbox) {
-        while !plain.is_empty()
-            && !self.is_handshaking()
-            && self.encrypted.bytes() as usize + SEAL_BYTES_MAX <= SEALED_BYTES_MAX
-        {
+    /// Whether records are waiting for the socket.
+    fn has_records(&self) -> bool {
+        !self.copied.is_empty() || self.connection.wants_write()
+    }
+
+    /// Encrypts the front of `plain` into rustls's queue, which must be empty.
+    fn encrypt(&mut self, plain: &mut Outbox) -> io::Result<()> {
+        self.queued_bytes = 0;
+        while !plain.is_empty() && !self.is_handshaking() && self.queued_bytes < SEALED_BYTES_MAX {
             let mut pieces = [IoSlice::new(&[]); SEAL_PIECES_MAX];
             let used = plain.slices(&mut pieces);
             let mut front = [IoSlice::new(&[]); SEAL_PIECES_MAX];
-            let mut left = SEAL_BYTES_MAX;
+            let mut left = SEALED_BYTES_MAX - self.queued_bytes;
             for (slot, piece) in front.iter_mut().zip(&pieces[..used]) {
                 *slot = IoSlice::new(&piece[..piece.len().min(left)]);
                 left -= slot.len();
             }
-            let written = self.connection.writer().write_vectored(&front[..used]);
-            let count = SEAL_BYTES_MAX - left;
-            assert_eq!(written.ok(), Some(count), "rustls has no limit on its buffer");
+            let count = self.connection.writer().write_vectored(&front[..used])?;
+            assert!(count > 0, "rustls has no limit on its buffer");
             plain.advance(count);
+            self.queued_bytes += count;
             self.records += count.div_ceil(RECORD_BYTES_MAX);
             // Renewal fails only in a broken session, and `read` reports that.
             if self.records >= self.records_per_key && self.connection.refresh_traffic_keys().is_ok() {
                 self.records = 0;
             }
-            self.queue_records(count);
         }
+        Ok(())
     }
 
-    /// Moves the records that rustls has produced to the socket's send queue.
-    fn queue_records(&mut self, expected_bytes: usize) {
-        let mut bytes = Vec::with_capacity(expected_bytes + 256);
-        while self.connection.wants_write() {
-            self.connection.write_tls(&mut bytes).expect("a vector takes all");
+    /// Offers the waiting records to `write`, if there are any.
+    fn write_records(&mut self, write: impl FnOnce(&[IoSlice<'_>]) -> io::Result<usize>) -> io::Result<usize> {
+        if !self.copied.is_empty() {
+            let count = write(&[IoSlice::new(&self.copied)])?;
+            self.copied.advance(count);
+            return Ok(count);
         }
-        self.encrypted.push(bytes.into());
+        let count = self.connection.write_tls(&mut WriteOnce(Some(write)))?;
+        self.queued_bytes = self.queued_bytes.saturating_sub(count);
+        Ok(count)
+    }
+
+    /// Returns the unsent part of the first waiting record, in memory of its own.
+    fn copy_first_record(&mut self) -> Option<Bytes> {
+        if self.copied.is_empty() {
+            let mut record = Bytes::new();
+            let copied = self.write_records(|slices| {
+                record = Bytes::copy_from_slice(&slices[0]);
+                Ok(record.len())
+            });
+            copied.expect("a copy can't fail");
+            self.copied = record;
+        }
+        (!self.copied.is_empty()).then(|| self.copied.clone())
     }
 }
 
@@ -293,3 +376,6 @@ impl From<TlsError> for io::Error {
         io::Error::new(io::ErrorKind::InvalidData, error)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,6 +1,6 @@
 //! Buffers and state of one connection: parses received bytes into frames, and queues outgoing bytes.
 
-use std::io::IoSlice;
+use std::io::{self, IoSlice};
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::Duration;
@@ -173,7 +173,7 @@ impl Inbox {
         let (Some(records), Some(reader)) = (&mut self.records, &mut self.reader) else {
             return Ok(false);
         };
-        let count = tls.read(records, reader.spare_buffers())?;
+        let count = tls.read(records, reader.direct_buffers())?;
         reader.received(count);
         self.since = self.since.or((count > 0).then_some(now));
         Ok(count > 0)
@@ -277,45 +277,51 @@ impl SendState {
         self.wire.unsent_bytes(&self.queue) as usize
     }
 
-    /// Encrypts the next bytes to send. Returns the number of bytes removed from the plaintext queue.
-    pub(super) fn encrypt(&mut self) -> usize {
-        let before = self.queue.bytes();
-        self.wire.encrypt(&mut self.queue);
-        (before - self.queue.bytes()) as usize
+    /// Returns the number of unsent bytes that are not yet encrypted.
+    pub(super) fn plain_bytes(&self) -> usize {
+        self.queue.bytes() as usize
     }
 
-    /// Returns the buffers for the next asynchronous send and marks it as in flight. Returns `None` if nothing is ready
-    /// or a send is already in flight.
+    /// Whether bytes are ready for the socket, and no asynchronous send is in flight.
+    pub(super) fn can_send(&self) -> bool {
+        !self.in_flight && self.wire.has_output(&self.queue)
+    }
+
+    /// Encrypts the next bytes, and offers them to `write`, a non-blocking send. Returns whether it accepted them all.
+    pub(super) fn send_now(&mut self, now: Time, write: impl FnOnce(&[IoSlice<'_>]) -> io::Result<usize>) -> bool {
+        assert!(!self.in_flight, "one send at a time");
+        let mut offered = 0;
+        let result = self.wire.send(&mut self.queue, |slices| {
+            offered = slices.iter().map(|slice| slice.len()).sum();
+            write(slices)
+        });
+        let Ok(count @ 1..) = result else { return false };
+        self.progress = now;
+        count == offered
+    }
+
+    /// Returns buffers of the bytes that the socket has refused, for an asynchronous send, and marks that as in flight.
+    /// Returns `None` if nothing is ready or a send is already in flight.
     pub(super) fn next(&mut self) -> Option<Vec<Bytes>> {
-        let ready = self.wire.ready(&self.queue);
-        if self.in_flight || ready.is_empty() {
+        if !self.can_send() {
             return None;
         }
-        self.in_flight = true;
-        Some(ready.front(SEND_PIECES_MAX))
+        let pieces = self.wire.lend_front(&self.queue, SEND_PIECES_MAX);
+        self.in_flight = !pieces.is_empty();
+        self.in_flight.then_some(pieces)
     }
 
-    /// Fills `slices` with the next buffers for an immediate non-blocking send. Returns the number of slices filled,
-    /// which is 0 while an asynchronous send is in flight.
-    pub(super) fn slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        if self.in_flight {
-            0
-        } else {
-            self.wire.ready(&self.queue).slices(slices)
-        }
-    }
-
-    /// Records that a send of `count` bytes has completed. Returns the number of bytes removed from the plaintext
-    /// queue.
+    /// Records that an asynchronous send of `count` bytes has completed. Returns the number of bytes removed from the
+    /// plaintext queue.
     pub(super) fn sent(&mut self, now: Time, count: usize) -> usize {
         self.in_flight = false;
         self.progress = now;
         if self.discarded {
             return 0;
         }
-        let before = self.queue.bytes();
-        self.wire.ready_mut(&mut self.queue).advance(count);
-        (before - self.queue.bytes()) as usize
+        let before = self.plain_bytes();
+        self.wire.advance(&mut self.queue, count);
+        before - self.plain_bytes()
     }
 
     /// Whether no send is in flight.
@@ -332,9 +338,9 @@ impl SendState {
     /// plaintext bytes discarded.
     pub(super) fn discard(&mut self) -> usize {
         self.discarded = true;
-        let plain = std::mem::take(&mut self.queue);
-        self.wire.ready_mut(&mut self.queue).clear();
-        plain.bytes() as usize
+        let bytes = self.plain_bytes();
+        self.wire.discard(&mut self.queue);
+        bytes
     }
 }
 

@@ -42,8 +42,8 @@ pub(super) const STAGE_BYTES_UNAUTHENTICATED: usize = 4 << 10;
 /// Size of a connection's receive buffer after the peer's `Hello` message is accepted. It holds the largest possible
 /// frame without its block data, plus some slack, so that one receive can deliver many small requests.
 pub(super) const STAGE_BYTES_PEER: usize = 68 << 10;
-/// Maximum number of buffers in an immediate non-blocking send. The I/O engine sends what the socket does not accept.
-pub(super) const SEND_PIECES_NOW: usize = 64;
+/// Maximum number of non-blocking sends on one connection in one iteration of the event loop.
+pub(super) const SENDS_PER_TURN_MAX: usize = 2;
 /// Maximum number of buffers in one asynchronous send.
 pub(super) const SEND_PIECES_MAX: usize = 256;
 

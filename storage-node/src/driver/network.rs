@@ -2,7 +2,7 @@
 //! events, and sends queued frames.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io::{self, IoSlice};
+use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use cairn_proto::frame::{ChannelId, EncodedFrame, window_cost};
@@ -17,7 +17,7 @@ use super::auth::{Auth, AuthState};
 use super::budget::Budget;
 use super::connection::{Connection, ParseOutcome, ReceiveTarget, TrustLevel};
 use super::engine::Engine;
-use super::limits::{DriverLimits, LINGER, SEND_PIECES_NOW};
+use super::limits::{DriverLimits, LINGER, SENDS_PER_TURN_MAX};
 use super::listeners::AcceptedSocket;
 use crate::host::{ConnId, HostEvent, PeerId};
 
@@ -336,13 +336,14 @@ impl Network {
     /// finishes closing those that are done.
     pub(super) fn serve_dirty(&mut self, engine: &mut Engine, stopping: bool) {
         for conn in std::mem::take(&mut self.dirty) {
-            self.send_now(conn);
+            let has_room = self.send_now(conn);
             let Some(connection) = self.connections.get_mut(&conn) else {
                 continue;
             };
-            self.sending -= connection.outgoing.encrypt();
             if connection.shut {
                 self.sending -= connection.outgoing.discard();
+            } else if has_room && connection.outgoing.can_send() {
+                self.dirty.insert(conn);
             } else if let Some(pieces) = connection.outgoing.next() {
                 engine.send(conn, &connection.socket, pieces);
             }
@@ -370,28 +371,32 @@ impl Network {
         }
     }
 
-    /// Sends as much as the socket accepts without blocking. The I/O engine sends the rest and reports any error. This
-    /// saves the wakeup for the completion of an asynchronous send that finishes at once.
-    fn send_now(&mut self, conn: ConnId) {
+    /// Sends without blocking, and returns whether the socket has accepted all that it was offered. If not, the I/O
+    /// engine waits for room and reports any error. This saves the wakeup for the completion of an asynchronous send
+    /// that finishes at once, and with TLS a copy.
+    fn send_now(&mut self, conn: ConnId) -> bool {
         let Some(connection) = self.connections.get_mut(&conn) else {
-            return;
+            return false;
         };
-        if connection.shut {
-            return;
+        if connection.shut || !connection.outgoing.can_send() {
+            return false;
         }
-        self.sending -= connection.outgoing.encrypt();
-        let mut slices = [IoSlice::new(&[]); SEND_PIECES_NOW];
-        let used = connection.outgoing.slices(&mut slices);
-        if used == 0 {
-            return;
-        }
-        self.sends += 1;
+        let before = connection.outgoing.plain_bytes();
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-        let mut no_extras = SendAncillaryBuffer::default();
-        if let Ok(count) = sendmsg(&connection.socket, &slices[..used], &mut no_extras, flags) {
-            self.sending -= connection.outgoing.sent(self.now, count);
-            self.clear_congestion(conn);
+        let mut has_room = false;
+        for _ in 0..SENDS_PER_TURN_MAX {
+            self.sends += 1;
+            let socket = &connection.socket;
+            has_room = connection.outgoing.send_now(self.now, |slices| {
+                Ok(sendmsg(socket, slices, &mut SendAncillaryBuffer::default(), flags)?)
+            });
+            if !has_room || !connection.outgoing.can_send() {
+                break;
+            }
         }
+        self.sending -= before - connection.outgoing.plain_bytes();
+        self.clear_congestion(conn);
+        has_room
     }
 
     /// Clears the congested state of a connection if its unsent bytes have fallen below the low watermark.

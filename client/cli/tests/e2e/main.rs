@@ -78,6 +78,7 @@ mod system_disk;
 mod takeover;
 mod tenants;
 mod threads;
+mod tls_helpers;
 mod true_output;
 mod twins;
 mod upgrade;

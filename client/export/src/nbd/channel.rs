@@ -100,18 +100,11 @@ impl Channel {
 
     /// Writes as much of `plain` as the socket accepts. Returns whether the socket is still writable.
     pub(super) fn write_from(&mut self, plain: &mut Outbox, calls: &mut SyscallCounts) -> io::Result<bool> {
-        if self.tls().is_none() {
-            return self.stream.write_from(plain, calls);
+        if !self.stream.write_from(&mut self.preamble, calls)? {
+            return Ok(false);
         }
-        let mut has_room = self.stream.write_from(&mut self.preamble, calls)?;
-        while has_room {
-            self.wire.encrypt(plain);
-            if self.wire.ready(plain).is_empty() {
-                break;
-            }
-            has_room = self.stream.write_from(self.wire.ready_mut(plain), calls)?;
-        }
-        Ok(has_room)
+        self.stream.write_through(&mut self.wire, plain, calls)?;
+        Ok(!self.wire.has_output(plain))
     }
 
     /// Shuts TLS down cleanly if the socket is writable now. Without a clean shutdown, GnuTLS clients report an error.

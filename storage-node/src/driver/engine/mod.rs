@@ -10,7 +10,6 @@ mod sync_queue;
 #[cfg(test)]
 pub(crate) mod tests;
 mod threads;
-mod worker_pool;
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -25,6 +24,7 @@ use cairn_proto::time::Time;
 use cairn_wire::busy_poll::BusyPoll;
 use cairn_wire::clock;
 use cairn_wire::file_lock::DeviceLock;
+use cairn_wire::worker_pool;
 
 use self::ring::Ring;
 #[cfg(test)]

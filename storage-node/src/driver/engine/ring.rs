@@ -436,6 +436,11 @@ fn entry_of(operation: &mut InFlight) -> squeue::Entry {
                 .build()
         }
         InFlight::Flush { _file, .. } => opcode::Fsync::new(fd(_file)).flags(types::FsyncFlags::DATASYNC).build(),
+        // A receive into one buffer, as with TLS, bypasses the kernel's file layer and its copy of the vectors.
+        InFlight::Receive { _socket, _vectors, .. } if _vectors[0].len == 0 => {
+            let length = u32::try_from(_vectors[1].len).expect("a receive is bounded");
+            opcode::Recv::new(fd(_socket), _vectors[1].base, length).build()
+        }
         InFlight::Receive { _socket, _vectors, .. } => opcode::Readv::new(fd(_socket), _vectors.as_ptr().cast(), 2)
             .offset(NO_OFFSET)
             .build(),

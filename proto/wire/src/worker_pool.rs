@@ -1,4 +1,4 @@
-//! A bounded pool of threads for blocking system calls.
+//! A bounded pool of threads for work that an I/O thread must not do itself.
 //!
 //! The owner never waits for a worker, not even when it drops the pool: a worker may be stuck in a disk that hangs.
 
@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 /// Runs jobs in the order of their submission, on threads that start when they are first needed.
 ///
 /// Dropping the pool discards the jobs that have not started. Running jobs finish, and then their threads exit.
-pub(super) struct WorkerPool<J> {
+pub struct WorkerPool<J> {
     shared: Arc<Shared<J>>,
     /// Jobs that the workers can't see yet. They are handed over together, under one lock.
     unsubmitted: Vec<J>,
@@ -33,7 +33,7 @@ struct Queue<J> {
 
 impl<J: Send + 'static> WorkerPool<J> {
     /// Creates a pool that calls `run` for each job, on at most `threads_max` threads.
-    pub(super) fn new(
+    pub fn new(
         thread_name: &'static str,
         threads_max: usize,
         run: impl Fn(J) + Send + Sync + 'static,
@@ -57,7 +57,7 @@ impl<J: Send + 'static> WorkerPool<J> {
     }
 
     /// Queues a job for the next [`submit`](Self::submit).
-    pub(super) fn push(&mut self, job: J) {
+    pub fn push(&mut self, job: J) {
         self.unsubmitted.push(job);
     }
 
@@ -65,7 +65,7 @@ impl<J: Send + 'static> WorkerPool<J> {
     ///
     /// # Errors
     /// The pool has no thread, and can't start one. If it has some, it goes on with fewer than it wants.
-    pub(super) fn submit(&mut self) -> io::Result<()> {
+    pub fn submit(&mut self) -> io::Result<()> {
         let added = self.unsubmitted.len();
         if added == 0 {
             return Ok(());
@@ -92,6 +92,12 @@ impl<J: Send + 'static> WorkerPool<J> {
             }
         }
         Ok(())
+    }
+
+    /// Runs the submitted jobs that have not started on the calling thread, for use after `submit` has failed.
+    pub fn run_on_this_thread(&mut self) {
+        let jobs = std::mem::take(&mut self.shared.lock().jobs);
+        jobs.into_iter().for_each(&self.shared.run);
     }
 }
 
@@ -165,6 +171,15 @@ mod tests {
         assert_eq!(pool.threads, 2);
         drop(second);
         assert_eq!(started.recv_timeout(TIMEOUT), Ok(3));
+    }
+
+    #[test]
+    fn the_owner_can_run_the_jobs_of_a_pool_without_threads() {
+        let (mut pool, started) = pool(0);
+        drop(submit(&mut pool, 1));
+        drop(submit(&mut pool, 2));
+        pool.run_on_this_thread();
+        assert_eq!(started.try_iter().collect::<Vec<_>>(), [1, 2]);
     }
 
     #[test]

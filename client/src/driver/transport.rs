@@ -1,0 +1,165 @@
+//! The socket of a connection to a storage node, with its TLS session and receive buffers. One thread owns a transport
+//! at a time: the driver thread, or one of its [helpers](super::helpers).
+
+use std::io;
+
+use cairn_proto::buffer::BlockBuf;
+use cairn_proto::frame::{ChannelId, FrameError};
+use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::message::Envelope;
+use cairn_wire::frames::{FrameProgress, FrameReader};
+use cairn_wire::limits::{LONG_FRAME_BYTES_MIN, RECEIVE_BYTES_MAX};
+use cairn_wire::outbox::Outbox;
+use cairn_wire::tls::{Encryption, RecordBuffer, TlsError};
+
+use super::limits::{FRAME_READ_AHEAD_BYTES, TRANSFER_RECEIVE_BYTES_MAX};
+use super::socket::{ReadOutcome, Readiness, Stream, SyscallCounts};
+
+/// The reason why a connection to a node has ended.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CloseReason {
+    #[error("the storage node closed the connection")]
+    Closed,
+    #[error("{0}")]
+    Lost(io::Error),
+    #[error("{0}")]
+    Frame(FrameError),
+    #[error("{0}")]
+    Tls(TlsError),
+    #[error("the storage node's credential was revoked")]
+    Revoked,
+    /// The node is not reading, and the send queue has exceeded its limit.
+    #[error("the send queue is over its limit: the storage node is not reading from the connection")]
+    Stuck,
+}
+
+/// A connected socket, and the state that turns its bytes into frames.
+pub(super) struct Transport {
+    pub(super) stream: Stream,
+    pub(super) wire: Encryption,
+    records: RecordBuffer,
+    reader: FrameReader<BlockBuf>,
+    /// Whether the last read filled `records`, which shows that records arrive faster than they are decrypted.
+    has_backlog: bool,
+}
+
+impl Transport {
+    pub(super) fn new(stream: Stream, wire: Encryption) -> Transport {
+        let records = match wire {
+            Encryption::Plain => RecordBuffer::default(),
+            Encryption::Tls(_) => RecordBuffer::new(RECEIVE_BYTES_MAX),
+        };
+        Transport {
+            stream,
+            wire,
+            records,
+            reader: FrameReader::new(FRAME_READ_AHEAD_BYTES),
+            has_backlog: false,
+        }
+    }
+
+    /// Whether the connection uses TLS, and its handshake is complete.
+    pub(super) fn is_encrypted(&self) -> bool {
+        matches!(&self.wire, Encryption::Tls(tls) if !tls.is_handshaking())
+    }
+
+    /// Whether a long part of the current frame is still to be decrypted, and more of it waits in the socket.
+    pub(super) fn has_long_input(&self) -> bool {
+        self.has_backlog && self.reader.missing_data_bytes() >= LONG_FRAME_BYTES_MIN
+    }
+
+    /// Reads from the socket once, and returns the number of bytes. Earlier bytes must have been parsed or decrypted.
+    pub(super) fn read(&mut self, readiness: &mut Readiness, calls: &mut SyscallCounts) -> Result<usize, CloseReason> {
+        let [data, ahead] = match self.wire {
+            Encryption::Plain => self.reader.spare_buffers(),
+            Encryption::Tls(_) => [&mut [], self.records.spare_buffer()],
+        };
+        let outcome = self.stream.read_into(data, ahead, calls).map_err(CloseReason::Lost)?;
+        readiness.after_read(outcome);
+        match self.wire {
+            _ if outcome == ReadOutcome::End => return Err(CloseReason::Closed),
+            Encryption::Plain => self.reader.received(outcome.count()),
+            Encryption::Tls(_) => {
+                self.records.received(outcome.count());
+                self.has_backlog = matches!(outcome, ReadOutcome::Bytes(_));
+            }
+        }
+        Ok(outcome.count())
+    }
+
+    /// Passes the received bytes to an unfinished TLS handshake. Returns whether that has just completed it.
+    pub(super) fn advance_handshake(&mut self) -> Result<bool, CloseReason> {
+        match &mut self.wire {
+            Encryption::Tls(tls) if tls.is_handshaking() => {
+                tls.advance_handshake(&mut self.records).map_err(CloseReason::Tls)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    pub(super) fn peer_certificate(&self) -> Option<&[u8]> {
+        match &self.wire {
+            Encryption::Plain => None,
+            Encryption::Tls(tls) => tls.peer_certificate(),
+        }
+    }
+
+    /// Appends the complete frames among the received bytes to `frames`, also those before an error. Uses all received
+    /// bytes, unless it stops at [long input](Self::has_long_input).
+    pub(super) fn parse_frames(&mut self, frames: &mut Vec<(ChannelId, Envelope)>) -> Result<(), CloseReason> {
+        loop {
+            let buffer = |bytes: usize| Some(BlockBuf::for_overwrite(bytes / BLOCK_BYTES));
+            let progress = self.reader.next_frame(|_| Ok(()), buffer).map_err(CloseReason::Frame)?;
+            if let FrameProgress::Frame(envelope) = progress {
+                frames.push((self.reader.last_frame().0, envelope));
+            } else if self.has_long_input() || self.decrypt()? == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads and decrypts until the current frame is complete or the socket is empty. Returns the number of bytes read.
+    pub(super) fn complete_frame(
+        &mut self,
+        readiness: &mut Readiness,
+        calls: &mut SyscallCounts,
+    ) -> Result<usize, CloseReason> {
+        let mut total = 0;
+        // The limit ends the loop if a node pads its records so that they carry almost no plaintext.
+        while total < TRANSFER_RECEIVE_BYTES_MAX {
+            while self.reader.missing_data_bytes() > 0 && self.decrypt()? > 0 {}
+            if self.reader.missing_data_bytes() == 0 || !readiness.readable {
+                break;
+            }
+            total += self.read(readiness, calls)?;
+        }
+        Ok(total)
+    }
+
+    /// Decrypts received records into the frame reader, and returns the number of plaintext bytes.
+    fn decrypt(&mut self) -> Result<usize, CloseReason> {
+        let Encryption::Tls(tls) = &mut self.wire else {
+            return Ok(0);
+        };
+        let count = tls.read(&mut self.records, self.reader.direct_buffers());
+        let count = count.map_err(CloseReason::Tls)?;
+        self.reader.received(count);
+        Ok(count)
+    }
+
+    /// Encrypts and writes `plain` until it is empty or the socket is full. Returns the number of bytes written.
+    pub(super) fn write(
+        &mut self,
+        plain: &mut Outbox,
+        readiness: &mut Readiness,
+        calls: &mut SyscallCounts,
+    ) -> Result<usize, CloseReason> {
+        if !readiness.writable {
+            return Ok(0);
+        }
+        let written = self.stream.write_through(&mut self.wire, plain, calls);
+        let written = written.map_err(CloseReason::Lost)?;
+        readiness.writable = !self.wire.has_output(plain);
+        Ok(written)
+    }
+}

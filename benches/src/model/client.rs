@@ -4,6 +4,7 @@ use anyhow::{Context as _, ensure};
 use cairn_client::core::ClientCore;
 use cairn_client::core::api::{Action, ConnId, CoreConfig, Event, MetaResponse, VolumeHandle};
 use cairn_client::core::limits::CoreLimits;
+use cairn_client::core::window::SharedWindow;
 use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_proto::collections::Map;
 use cairn_proto::ids::ClientId;
@@ -34,13 +35,21 @@ pub(super) struct Client {
 }
 
 /// Creates the clients, which have no open volumes yet.
-pub(super) fn start(_setup: &Setup) -> Vec<Client> {
-    let client = |index: usize| Client {
-        core: ClientCore::new(CoreConfig {
+pub(super) fn start(setup: &Setup) -> Vec<Client> {
+    let window = SharedWindow::default();
+    let core = |index: usize| {
+        let mut core = ClientCore::new(CoreConfig {
             cluster: CLUSTER,
             client: ClientId([9 + index as u8; 16]),
             limits: CoreLimits::DEFAULT,
-        }),
+        });
+        if setup.hosts == 1 {
+            core.share_window(window.clone());
+        }
+        core
+    };
+    let client = |index: usize| Client {
+        core: core(index),
         thread: Thread::default(),
         inbox: Vec::new(),
         peers: Map::default(),

@@ -58,6 +58,7 @@ impl StoreTotals {
             "blocks_moved": self.done.moved,
             "blocks_moved_for_room": self.done.moved_for_room,
             "writes_buffered": self.done.buffered,
+            "blocks_staged": self.done.staged,
             "merges": self.done.merges,
             "growths": self.done.growths,
             "cuts_while_formatting": self.done.formatted,

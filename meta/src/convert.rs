@@ -548,6 +548,7 @@ pub fn to_device(id: &DeviceId, cluster: &ClusterView<'_>) -> Option<admin::Devi
         io_engine: cluster.leader.io_engine(id).map(str::to_string),
         scrub: cluster.leader.scrub(id),
         memory: cluster.leader.memory(id),
+        performance: cluster.leader.performance(id),
         disks: cluster.disk_health(id).to_vec(),
         error: reported.or_else(|| non_empty(&device.problem)),
     })

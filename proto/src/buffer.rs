@@ -86,6 +86,12 @@ impl From<BlockBuf> for Bytes {
     }
 }
 
+impl std::fmt::Debug for BlockBuf {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "BlockBuf({} bytes)", self.len())
+    }
+}
+
 impl Clone for BlockBuf {
     fn clone(&self) -> BlockBuf {
         BlockBuf::copied_from(self)

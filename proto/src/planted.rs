@@ -72,6 +72,8 @@ planted! {
     /// Planted bug: the store commits a batch with one synchronous write and no flush, although the batch depends on
     /// earlier writes that are still unflushed.
     FlushNothingElse = ("flush-nothing-else", "store"),
+    /// Planted bug: the store commits the record of a long write while its data is still being written (rule DS4).
+    RecordBeforeData = ("record-before-data", "store"),
     /// Planted bug: the store drops entries from its list of recent block changes, but still claims that the list is
     /// complete for the period of those writes.
     RecentKeepsFloor = ("recent-keeps-floor", "store"),

@@ -31,6 +31,7 @@ use crate::host::{HeldReplica, HostStatus, ScrubStatus};
 use crate::process::RepairTasks;
 use crate::process::device::{Device, Phase, random};
 use crate::smart::SmartMonitor;
+use crate::store::{DeviceProfile, TransferProfile};
 
 /// Heartbeat interval used until the metadata service sets one.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -506,6 +507,7 @@ fn report_of(device: &Device, disks: &DiskHardware, smart: &SmartMonitor) -> Opt
         write_cache: write_cache(device.write_cache).into(),
         io_engine: device.opened.map_or("", |opened| opened.io_engine.as_str()).to_string(),
         scrub: Some(wire_scrub(&status.scrub)),
+        performance: Some(wire_performance(&status.profile)),
         memory: Some(admin::DeviceMemory {
             used_bytes: status.memory.used_bytes,
             limit_bytes: status.memory.limit_bytes,
@@ -555,6 +557,23 @@ fn write_cache(cache: WriteCache) -> admin::WriteCache {
         (false, false) => admin::WriteCache::None,
         (true, true) => admin::WriteCache::VolatileByOperator,
         (false, true) => admin::WriteCache::NoneByOperator,
+    }
+}
+
+fn wire_performance(profile: &DeviceProfile) -> admin::DevicePerformance {
+    let micros = |time: Duration| time.as_micros() as u64;
+    let transfer = |transfer: &TransferProfile| admin::TransferPerformance {
+        latency_us: transfer.latency.map(micros),
+        bytes_per_second: transfer.bytes_per_second(),
+        iops: transfer.iops(),
+    };
+    admin::DevicePerformance {
+        read: Some(transfer(&profile.read)),
+        write: Some(transfer(&profile.write)),
+        flush_us: profile.flush.map(micros),
+        slow_flush: profile.has_slow_flush(),
+        flush_blocks_io: profile.flush_blocks_io,
+        implausible: profile.is_clamped,
     }
 }
 
@@ -662,6 +681,7 @@ mod tests {
             damaged_volumes: vec![volume],
             scrub: ScrubStatus::default(),
             memory: Default::default(),
+            profile: Default::default(),
         }
     }
 

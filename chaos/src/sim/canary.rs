@@ -89,6 +89,7 @@ const HIDDEN: &[Planted] = &[
     Planted::GrowthLeftUnfinished,
     Planted::GrowthKeepsJournal,
     Planted::FlushNothingElse,
+    Planted::RecordBeforeData,
     Planted::RecentKeepsFloor,
     Planted::RecentTrustsReplicas,
     Planted::NodesObeyEmptyServer,

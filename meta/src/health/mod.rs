@@ -132,6 +132,10 @@ fn survey(cluster: &ClusterView<'_>, access: &Access) -> ClusterStatus {
         response.devices += 1;
         let is_up = convert::device_state(id, device, cluster) == admin::State::Up;
         response.devices_up = response.devices_up.map(|up| up + u64::from(is_up));
+        // The flush of a file includes the journal of its file system, and says little about the drive.
+        let has_slow_flush = cluster.leader.performance(id).is_some_and(|it| it.slow_flush)
+            && device.attributes.hardware.medium != "file";
+        response.devices_with_slow_flush += u64::from(is_up && has_slow_flush);
         response.devices_unknown += u64::from(!cluster.is_leader || cluster.is_device_unknown(id));
         response.capacity_bytes += report.map_or(device.capacity_bytes, |report| report.capacity_bytes);
         response.used_bytes += report.map_or(device.used_bytes, |report| report.used_bytes);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_api::Code;
-use cairn_api::admin::{DeviceMemory, DeviceScrub, WriteCache};
+use cairn_api::admin::{DeviceMemory, DevicePerformance, DeviceScrub, WriteCache};
 use cairn_proto::ids::{DeviceId, NodeId};
 use cairn_proto::time::Time;
 
@@ -30,6 +30,7 @@ struct DeviceStatus {
     io_engine: String,
     scrub: Option<DeviceScrub>,
     memory: Option<DeviceMemory>,
+    performance: Option<DevicePerformance>,
     /// The digest and change counters as of the leader's last complete read of the device's list of replicas, and the
     /// time of that read. Compared with the current values to decide when to read the list again.
     inventory: Option<(InventoryStamp, Time)>,
@@ -131,6 +132,7 @@ impl Leader {
             io_engine: String::new(),
             scrub: None,
             memory: None,
+            performance: None,
             inventory: None,
             pages: (0, stamp),
             written: Time::ZERO,
@@ -166,6 +168,18 @@ impl Leader {
     /// The name of a device's I/O engine, if it has reported one to this leader.
     pub(crate) fn io_engine(&self, device: &DeviceId) -> Option<&str> {
         Some(self.devices.all.get(device)?.io_engine.as_str()).filter(|name| !name.is_empty())
+    }
+
+    /// Records the performance that a known device reports.
+    pub(crate) fn record_performance(&mut self, device: &DeviceId, performance: Option<DevicePerformance>) {
+        if let Some(device) = self.devices.all.get_mut(device) {
+            device.performance = performance;
+        }
+    }
+
+    /// Returns the performance that `device` last reported.
+    pub(crate) fn performance(&self, device: &DeviceId) -> Option<DevicePerformance> {
+        self.devices.all.get(device)?.performance
     }
 
     /// Records the memory usage that a known device reports.

@@ -176,6 +176,7 @@ impl Leader {
             self.record_write_cache(&id, device.write_cache());
             self.record_io_engine(&id, single_line(&device.io_engine, crate::limits::TEXT_BYTES_MAX));
             self.record_memory(&id, device.memory);
+            self.record_performance(&id, device.performance);
             response
                 .send_found
                 .extend(state.awaits_replica_report(&id).then(|| id.into()));

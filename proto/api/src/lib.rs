@@ -23,6 +23,7 @@ mod json;
 pub mod limits;
 pub mod load;
 pub mod names;
+mod performance;
 mod problem;
 mod program;
 pub mod schedules;

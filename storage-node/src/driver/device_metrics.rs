@@ -30,6 +30,8 @@ pub(super) struct DeviceMetrics {
     changes_buffered: Gauge,
     map_memory: Gauge,
     long_runs: Gauge,
+    slices: MirroredCounter,
+    staged: MirroredCounter,
     calls: [MirroredCounter; 5],
     connections: Gauge,
     unauthenticated_peers: Gauge,
@@ -128,6 +130,8 @@ impl DeviceMetrics {
             changes_buffered: gauge("cairn_node_index_buffered_changes"),
             map_memory: gauge("cairn_node_map_memory_bytes"),
             long_runs: gauge("cairn_node_long_runs_bytes"),
+slices: MirroredCounter::new(counter!("cairn_node_sliced_operations_total", "device" => device.clone())),
+staged: MirroredCounter::new(counter!("cairn_node_staged_bytes_total", "device" => device.clone())),
             calls: ["io_uring_enter", "epoll_wait", "epoll_ctl", "recvmsg", "sendmsg"]
                 .map(|call| counter!("cairn_node_system_calls_total", "device" => device.clone(), "call" => call))
                 .map(MirroredCounter::new),
@@ -223,6 +227,8 @@ unused: gauge("cairn_node_unused_bytes"),
             total.set(blocks * BLOCK_BYTES as u64);
         }
         self.index_loads.set(counters.index_loads);
+        self.slices.set(counters.device_slices);
+        self.staged.set(bytes(counters.blocks_staged));
         self.index_memory.set(counters.index_bytes_resident as f64);
         self.index_on_device
             .set((counters.index_blocks * BLOCK_BYTES as u64) as f64);

@@ -7,6 +7,9 @@ use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 
 use super::engine::IoEngineSetting;
 
+/// Minimum time between two log lines about the performance profile of a device.
+pub(super) const PROFILE_LOG_INTERVAL: Duration = Duration::from_secs(600);
+
 /// Duration of the write benchmark that measures a device's IOPS when it is formatted. Small devices are assumed to be
 /// for testing, and get a proportionally shorter benchmark.
 pub(super) const MEASURE_TIME: Duration = Duration::from_secs(3);

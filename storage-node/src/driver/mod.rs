@@ -25,6 +25,7 @@ mod network;
 mod open;
 mod port;
 mod preallocate;
+mod profile_log;
 mod reader;
 mod relay;
 mod serve;

@@ -30,6 +30,7 @@ use super::log_quota::LogQuota;
 use super::mailbox::{DeviceMessage, Receiver, RelayMessage, WakeBatch};
 use super::network::{Network, NetworkEvent};
 use super::open::engine_error;
+use super::profile_log::ProfileLog;
 use super::size::SizeState;
 use super::thread::DriverError;
 use crate::host::{CloseReason, ConnId, DeviceHost, HostAction, HostEvent, HostStatus, PeerId, ReplicaStore};
@@ -84,6 +85,7 @@ pub(super) struct DeviceLoop {
     run_queue: RunQueue,
     logged_refusals: LogQuota,
     logged_responses: LogQuota,
+    profile_log: ProfileLog,
     /// Connection attempts to other devices that are in progress, each with the signed record of its target's address
     /// and keys.
     pub(super) dialing: BTreeMap<PeerId, Arc<DeviceCard>>,
@@ -140,6 +142,7 @@ impl DeviceLoop {
             dial_threads: 0,
             logged_refusals: LogQuota::default(),
             logged_responses: LogQuota::default(),
+            profile_log: ProfileLog::default(),
             next_sweep: now,
             opened: now,
             disk_test: DiskTest::default(),
@@ -356,6 +359,8 @@ impl DeviceLoop {
         }
         self.metrics.status(&self.status(), &self.network.budget);
         self.metrics.store(&self.host.counters());
+        self.profile_log
+            .observe(self.now, self.device, &self.host.store().profile());
         self.metrics
             .system_calls(self.engine.system_calls(), self.network.sends);
     }

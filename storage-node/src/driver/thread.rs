@@ -279,6 +279,7 @@ fn run(
 ) -> Result<(), DriverError> {
     let mut engine = Engine::new(config.driver.io_engine)?;
     let geometry = config.device.geometry();
+    let is_block_device = config.device.is_block_device();
     let file = config.device.into_fd(&mut engine);
     let mut expect = OpenExpectation {
         cluster: None,
@@ -309,7 +310,11 @@ fn run(
         wall_clock: clock::unix_time(),
         ..config.background
     };
-    let host = DeviceHost::new(started, host_config, store);
+    let mut host = DeviceHost::new(started, host_config, store);
+    // A file shares its disk with other files, and the benchmark would allocate its holes.
+    if is_block_device {
+        host.measure(clock::now());
+    }
     // Load the revoked keys stored on the device, because the metadata servers may be unreachable.
     for page in host.revoked_pages() {
         config.node.revoke(cairn_proto::revoked::keys_on(

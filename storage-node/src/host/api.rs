@@ -270,6 +270,8 @@ pub struct HostStatus {
     pub scrub: ScrubStatus,
     /// Memory use and cache statistics of the store's index.
     pub memory: MemoryStatus,
+    /// Measured performance of the device.
+    pub profile: crate::store::DeviceProfile,
 }
 
 /// Memory use and cache statistics of a store's index. The counters start when the store is opened.

@@ -44,10 +44,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
         let group = write.holder.group(write.group);
         let stable = write.stable;
-        let (cost, content) = match write.data {
-            WriteData::Data { bytes, checksums } => (range.count(), WriteContent::Data { bytes, checksums }),
-            WriteData::Zero => (1, WriteContent::Zero),
-            WriteData::Discard => (1, WriteContent::Discard),
+        let content = match write.data {
+            WriteData::Data { bytes, checksums } => WriteContent::Data { bytes, checksums },
+            WriteData::Zero => WriteContent::Zero,
+            WriteData::Discard => WriteContent::Discard,
         };
         let work = StoreRequest::Write {
             group,
@@ -57,7 +57,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             content,
             is_undo: write.is_undo,
         };
-        self.enqueue(request, cost, Task::Write { group, stable }, work);
+        self.enqueue(request, range.count(), Task::Write { group, stable }, work);
     }
 
     pub(super) fn copy(&mut self, request: &Request, copy: Copy) {

@@ -180,12 +180,10 @@ pub const DEPTH_FOR_FLOORS: usize = 4;
 pub const GUEST_TURNAROUND: Duration = Duration::from_millis(2);
 /// Time for which a guest counts as active after its last request.
 pub const GUEST_KEPT: Duration = Duration::from_secs(1);
-/// Throttle on the index scans that clients request in order to compare replicas. While guests are active, each batch
-/// of scans is followed by a pause of this many times the batch's duration.
-pub const LIST_PAUSE_FACTOR: u32 = 3;
-/// Maximum pause between rounds of the block listings that clients use to compare replicas. It is far below the
-/// client's timeout for a listing.
-pub const LIST_PAUSE_MAX: Duration = Duration::from_millis(100);
+/// Length of the pause after a round of block listings or copies, as a multiple of the round's duration.
+pub const ROUND_PAUSE_FACTOR: u32 = 3;
+/// Maximum pause between rounds of block listings or copies. It is far below the client's timeout for them.
+pub const ROUND_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Interval between adjustments of the queue depth limit.
 pub const DEPTH_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of requests by which the adaptive queue depth limit grows in each `DEPTH_INTERVAL` in which guest latency is

@@ -46,7 +46,7 @@ use cairn_proto::units::BlockRange;
 use cairn_proto::views::TableStamp;
 use compact_read::FragmentedRanges;
 use fetch::Fetches;
-use limits::{SCRUB_STEP_BLOCKS, SWEEP_INTERVAL};
+use limits::{Medium, SCRUB_STEP_BLOCKS, SWEEP_INTERVAL};
 pub use policy::Policy;
 use schedule::{Job, Permit, Scheduler};
 use seals::PendingSeals;
@@ -56,7 +56,7 @@ pub use store::{Membership, ReplicaStore};
 pub use views::Usage;
 
 use crate::store::api::{DamagedBlock, DamagedMetadata};
-use crate::store::{Store, StoreAction, StoreRequest, Ticket};
+use crate::store::{Origin, Store, StoreAction, StoreRequest, Ticket};
 
 /// Context of a request that has not been answered yet. It counts against its connection's in-flight limits until the
 /// response is sent.
@@ -229,6 +229,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
+    /// Starts a short benchmark of the device beside the requests, so that its profile is complete. A hard disk is
+    /// skipped: its scheduling needs no profile, and guests would wait for the seeks.
+    pub fn measure(&mut self, now: Time) {
+        if self.config.limits.medium == Medium::Flash {
+            self.store.measure(now);
+        }
+    }
+
     /// Processes one event. The resulting actions are collected with `poll_action`.
     pub fn handle(&mut self, now: Time, event: HostEvent) {
         self.now = now;
@@ -350,6 +358,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             pinging_clients: self.pinging_clients(),
             damaged_volumes: self.damaged_volumes(),
             memory: self.store.memory(),
+            profile: self.store.profile(),
             scrub: ScrubStatus {
                 blocks: self.store.data_blocks(),
                 damaged_blocks: self.store.damaged_blocks(),
@@ -636,6 +645,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// Submits queued requests and due background work to the store, as far as the scheduler allows.
     fn pump(&mut self) {
         self.advance_barriers();
+        if self.queues.has_repairs() {
+            let stalls = self.config.limits.medium == Medium::HardDisk || self.store.profile().stalls_on_flush();
+            self.queues.set_copies_stall_guests(stalls);
+        }
         let is_quiet = self.queues.len() == 0;
         self.background.note_clearing_wanted(self.store.wants_regions_cleared());
         while let Some((kind, work)) = self.background.poll(self.now, is_quiet) {
@@ -685,6 +698,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.in_flight.insert(ticket, working);
         if let Some(request) = request {
             self.store.note_class(ticket, request.class);
+        }
+        if let Some(permit) = permit.filter(|permit| permit.key.1 == Class::Guest) {
+            // On a hard disk, slices and staged data would only add seeks.
+            self.store.note_origin(match self.config.limits.medium {
+                Medium::Flash if permit.is_quiet => Origin::QuietGuest,
+                _ => Origin::Guest,
+            });
         }
         self.walks.note(&work);
         self.store.submit(self.now, ticket, work);

@@ -14,7 +14,8 @@ use super::api::{HeldReplica, MemoryStatus};
 use super::{DeviceHost, Task};
 use crate::store::api::{DamagedBlock, Note, NoteSubject, ScrubState};
 use crate::store::{
-    Counters, MemoryShare, ReplicaInfo, Store, StoreAction, StoreRequest, StoreState, Ticket, ViewUsage,
+    Counters, DeviceProfile, MemoryShare, Origin, ReplicaInfo, Store, StoreAction, StoreRequest, StoreState, Ticket,
+    ViewUsage,
 };
 
 /// A replica's role in its group, and the configuration epoch that assigned it.
@@ -32,6 +33,14 @@ pub trait ReplicaStore {
     fn submit(&mut self, now: Time, ticket: Ticket, request: StoreRequest);
     /// Sets the traffic class of the next submitted request, for statistics. See [`Store::note_class`].
     fn note_class(&mut self, _ticket: Ticket, _class: Class) {}
+    /// Sets the origin of the next submitted request. See [`Store::note_origin`].
+    fn note_origin(&mut self, _origin: Origin) {}
+    /// Starts a short benchmark of the device. See [`Store::measure`].
+    fn measure(&mut self, _now: Time) {}
+    /// Returns the measured performance of the device.
+    fn profile(&self) -> DeviceProfile {
+        DeviceProfile::default()
+    }
     /// Handles the completion of a disk operation.
     fn disk_done(&mut self, now: Time, done: DiskCompletion);
     /// Runs expired timers. Call it when the time returned by [`poll_timeout`](Self::poll_timeout) is reached.
@@ -186,6 +195,18 @@ impl ReplicaStore for Store {
 
     fn note_class(&mut self, ticket: Ticket, class: Class) {
         Store::note_class(self, ticket, class);
+    }
+
+    fn note_origin(&mut self, origin: Origin) {
+        Store::note_origin(self, origin);
+    }
+
+    fn measure(&mut self, now: Time) {
+        Store::measure(self, now);
+    }
+
+    fn profile(&self) -> DeviceProfile {
+        Store::profile(self)
     }
 
     fn disk_done(&mut self, now: Time, done: DiskCompletion) {

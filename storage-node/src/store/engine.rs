@@ -17,12 +17,14 @@ use crate::store::background::window::Walker;
 use crate::store::commit::LogPosition;
 use crate::store::commit::batch::Log;
 use crate::store::commit::checkpoint::{Checkpoints, RecoveredCheckpoint};
+use crate::store::commit::staging::has_ample_space;
 use crate::store::context::Context;
 use crate::store::format::record::Target;
 use crate::store::format::superblock::GROWTH_LEVEL;
 use crate::store::index::load::{EVICTION_LOOKS_MAX, EVICTION_LOOKS_PER_LOAD, LoadKey, RequestKind};
-use crate::store::io::Purpose;
-use crate::store::limits::{DEVICE_BLOCKS_MAX, GROWTH_BLOCKS_MIN, MemoryShare, SHRINK_PAUSE};
+use crate::store::io::{Origin, Purpose};
+use crate::store::limits::{DEVICE_BLOCKS_MAX, GROWTH_BLOCKS_MIN, MemoryShare, REQUEST_BLOCKS_MAX, SHRINK_PAUSE};
+use crate::store::profile::Benchmark;
 use crate::store::read::{CollectRequest, Reads};
 use crate::store::space::{PageRead, PreallocReason};
 use crate::store::status::LostParts;
@@ -62,6 +64,9 @@ pub(crate) struct Engine {
     scrub: Scrub,
     compaction: Compaction,
     reclaim: Reclaim,
+    benchmark: Option<Benchmark>,
+    /// Origin of the next request.
+    pub(crate) next_origin: Origin,
     opening: OpenStage,
     /// Parts of the index that were found lost during recovery.
     lost_parts: LostParts,
@@ -113,6 +118,8 @@ impl Engine {
             scrub: found.scrub,
             compaction: Compaction::default(),
             reclaim: Reclaim::default(),
+            benchmark: None,
+            next_origin: Origin::Other,
             opening: OpenStage::Batch,
             lost_parts: found.lost_parts,
             pump_due_at: None,
@@ -123,6 +130,7 @@ impl Engine {
     /// Starts the final steps of opening, which write to the device. `erase` is the location of the checkpoint header
     /// that recovery did not choose, if any.
     pub(crate) fn open(&mut self, now: Time, erase: Option<u64>) {
+        self.cx.io.start_sharing(now, self.cx.limits.slices);
         if self.cx.limits.preallocates && !self.cx.space.limit_to_preallocated() {
             self.opening = OpenStage::Preallocate(erase);
         } else {
@@ -170,6 +178,9 @@ impl Engine {
     pub(crate) fn submit(&mut self, now: Time, ticket: Ticket, request: StoreRequest) {
         let cx = &mut self.cx;
         let checkpoints = &mut self.checkpoints;
+        let origin = std::mem::take(&mut self.next_origin);
+        cx.io.set_now(now);
+        cx.io.record_request(ticket, origin, &request);
         match request {
             StoreRequest::Read {
                 group,
@@ -225,15 +236,24 @@ impl Engine {
                 wants_checkpoint: true, ..
             } => {
                 checkpoints.request_up_to(self.log.position().seq);
-                self.log.submit(cx, now, ticket, request);
+                self.log.submit(cx, checkpoints, now, (ticket, origin), request);
             }
-            request => self.log.submit(cx, now, ticket, request),
+            request => self.log.submit(cx, checkpoints, now, (ticket, origin), request),
         }
         self.pump_due_at = Some(now);
     }
 
-    /// Dispatches a completed disk operation to the component that issued it.
+    /// Handles the completion of a disk operation, or of one of its slices.
     pub(crate) fn handle_disk(&mut self, now: Time, done: DiskCompletion) {
+        self.cx.io.set_now(now);
+        if let Some(done) = self.cx.io.join_slices(done) {
+            self.dispatch_completion(now, done);
+        }
+        self.cx.io.submit_slices();
+    }
+
+    /// Dispatches a completed disk operation to the component that issued it.
+    fn dispatch_completion(&mut self, now: Time, done: DiskCompletion) {
         let cx = &mut self.cx;
         let checkpoints = &mut self.checkpoints;
         let purpose = cx.io.complete(&done);
@@ -250,6 +270,7 @@ impl Engine {
                     cx.index.set_has_orphans(true);
                 }
             }
+            Purpose::BenchmarkRead => self.benchmark.iter_mut().for_each(Benchmark::operation_done),
             Purpose::SuperblockWrite => self.scrub.superblock_rewrites.write_done(cx, done.result.is_ok()),
             purpose => match done.result {
                 Ok(_) if cx.io.failed().is_some() => {}
@@ -283,11 +304,16 @@ impl Engine {
             Purpose::ZeroAhead => cx.io.counters.zeroed_ahead += cx.space.zeroes_written(),
             Purpose::SuperblockFlush => self.scrub.superblock_rewrites.durable(cx),
             Purpose::MoveWrite(ticket) => self.compaction.write_done(ticket),
+            Purpose::StagedWrite(ticket) => self.log.staged_write_done(cx, ticket),
+            Purpose::BenchmarkWrite | Purpose::BenchmarkFlush => {
+                self.benchmark.iter_mut().for_each(Benchmark::operation_done)
+            }
             Purpose::SuperblockWrite
             | Purpose::Read(..)
             | Purpose::ReadBlock(..)
             | Purpose::Load(_)
             | Purpose::MapLoad(_)
+            | Purpose::BenchmarkRead
             | Purpose::Walk(..) => {
                 unreachable!("{purpose:?} may fail: it is handled before")
             }
@@ -378,12 +404,22 @@ impl Engine {
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
         self.log
-            .confirm_at()
+            .next_batch_at()
             .filter(|_| self.may_write())
             .into_iter()
             .chain(self.checkpoints.stable_due())
             .chain(self.shrinking.map(|(at, _)| at))
             .min()
+    }
+
+    /// Starts a benchmark of the device. See [`Store::measure`](super::Store::measure).
+    pub(crate) fn measure(&mut self, now: Time) {
+        let blocks = u64::from(REQUEST_BLOCKS_MAX) + self.log.pages_in_flight();
+        let has_space = has_ample_space(&self.cx, &self.checkpoints, blocks) && self.cx.space.is_available(blocks);
+        if self.is_open() && self.benchmark.is_none() && has_space {
+            self.benchmark = Benchmark::new(&mut self.cx);
+            self.pump_due_at = Some(now);
+        }
     }
 
     /// Starts rewriting the superblocks with the feature level `level`, if that is higher than the device's. See
@@ -457,6 +493,7 @@ impl Engine {
 
     /// Starts all work that is ready: checkpoints, batches and background writes.
     fn pump(&mut self, now: Time) {
+        self.cx.io.set_now(now);
         self.schedule_shrink(now);
         if self.cx.space.take_double_free() {
             self.stop(CONTRADICTION);
@@ -472,6 +509,7 @@ impl Engine {
             return;
         }
         self.checkpoints.schedule_for_stables(now, &self.cx);
+        self.benchmark.take_if(|benchmark| benchmark.advance(&mut self.cx));
         self.finish_growth();
         self.balance_map();
         self.start_checkpoint_and_batch(now);
@@ -573,6 +611,7 @@ impl Engine {
     /// Records that all blocks before `end` are preallocated in the backing file. Returns `true` if a shortfall has
     /// newly made the device full.
     pub(crate) fn set_preallocated(&mut self, now: Time, end: u64) -> bool {
+        self.cx.io.set_now(now);
         let Some(wanted) = self.prealloc_request(now) else {
             return false;
         };

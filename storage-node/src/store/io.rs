@@ -1,20 +1,30 @@
 //! The store's output queue of disk operations and responses, and the tracking of disk operations in flight.
 
+mod gate;
+mod guests;
 mod purpose;
+mod sharing;
 mod unflushed;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use cairn_proto::collections::Map;
+use cairn_proto::collections::{Map, Set};
 use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskError, DiskOp, DiskToken, WRITE_BUFFERS_MAX};
 use cairn_proto::frame::Class;
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::time::Time;
+use gate::Gate;
+pub(crate) use gate::{Lane, blocks_of};
+use guests::ActiveGuests;
+pub use guests::Origin;
 use purpose::Durability;
 pub(crate) use purpose::Purpose;
 use unflushed::UnflushedWrites;
 
 use crate::store::api::{StoreAction, StoreError, StoreReply, Ticket};
+use crate::store::limits::SliceLimits;
+use crate::store::profile::Meter;
 use crate::store::status::Counters;
 
 /// The store's queue of outgoing actions, its table of disk operations in flight, and its counters.
@@ -36,6 +46,16 @@ pub(crate) struct Io {
     /// must reset it to `Class::Guest`.
     pub(crate) charged_class: Class,
     pub(crate) counters: Counters,
+    /// Time of the latest event.
+    now: Time,
+    guests: ActiveGuests,
+    /// Tickets of the outstanding reads of guests whose device reads go through the gate.
+    bulk_reads: Set<u64>,
+    /// Whether the request that was last charged is one of `bulk_reads`.
+    is_bulk_read_charged: bool,
+    gate: Gate,
+    slice_limits: SliceLimits,
+    meter: Meter,
 }
 
 impl Io {
@@ -54,11 +74,15 @@ impl Io {
     /// Charges subsequently issued reads to the I/O class of the request `ticket`.
     pub(crate) fn charge(&mut self, ticket: Ticket) {
         self.charged_class = self.background.get(&ticket.0).copied().unwrap_or_default();
+        self.is_bulk_read_charged = self.bulk_reads.contains(&ticket.0);
     }
 
     pub(crate) fn reply(&mut self, ticket: Ticket, reply: StoreReply) {
         if !self.background.is_empty() {
             self.background.remove(&ticket.0);
+        }
+        if !self.bulk_reads.is_empty() {
+            self.bulk_reads.remove(&ticket.0);
         }
         self.actions.push_back(StoreAction::Reply(ticket, reply));
     }
@@ -75,6 +99,9 @@ impl Io {
 
     pub(crate) fn set_failed(&mut self, error: DiskError) {
         self.failed = Some(error);
+        for token in self.gate.cancel_writes() {
+            self.in_flight.remove(&token.0);
+        }
     }
 
     /// Whether every write issued so far is known to be durable.
@@ -88,24 +115,45 @@ impl Io {
             _ => self.charged_class,
         };
         self.counters.device_blocks_read_for[payer as usize] += u64::from(blocks);
-        let token = self.read_at(DeviceBlock(place), blocks);
-        self.in_flight.insert(token, purpose);
+        let lane = match purpose {
+            Purpose::Read(..) if payer != Class::Guest => Some(Lane::Background),
+            Purpose::Read(..) if self.is_bulk_read_charged => Some(Lane::Guest),
+            _ => purpose.lane(),
+        };
+        let token = self.begin(purpose);
+        let op = self.read_op(token, DeviceBlock(place), blocks);
+        self.issue(lane, op);
     }
 
     pub(crate) fn begin_write(&mut self, purpose: Purpose, place: u64, buffers: Vec<Bytes>) {
-        let token = self.write(place, buffers, false);
-        self.in_flight.insert(token, purpose);
+        self.begin_write_in(purpose.lane(), purpose, place, buffers);
+    }
+
+    /// Issues a write that waits in `lane` while a quiet guest is active.
+    pub(crate) fn begin_write_in(&mut self, lane: Option<Lane>, purpose: Purpose, place: u64, buffers: Vec<Bytes>) {
+        let token = self.begin(purpose);
+        let op = self.write_op(token, place, buffers, false);
+        self.issue(lane, op);
     }
 
     /// Issues a batch as a single synchronous write, which is durable on completion without a flush.
     pub(crate) fn begin_durable_batch(&mut self, place: u64, buffers: Vec<Bytes>) {
-        let token = self.write(place, buffers, true);
-        self.in_flight.insert(token, Purpose::DurableBatch);
+        let token = self.begin(Purpose::DurableBatch);
+        let op = self.write_op(token, place, buffers, true);
+        self.issue(None, op);
     }
 
     pub(crate) fn begin_flush(&mut self, purpose: Purpose) {
-        let token = self.flush();
-        self.in_flight.insert(token, purpose);
+        let token = self.begin(purpose);
+        let op = self.flush_op(token);
+        self.issue(None, op);
+    }
+
+    /// Returns the token of a new operation, which is in flight from now on.
+    fn begin(&mut self, purpose: Purpose) -> DiskToken {
+        let token = self.token();
+        self.in_flight.insert(token.0, purpose);
+        token
     }
 
     /// Records the completion of a disk operation, and returns the purpose for which it was issued.
@@ -133,10 +181,8 @@ impl Io {
 
     pub(crate) fn read_at(&mut self, at: DeviceBlock, blocks: u32) -> u64 {
         let token = self.token();
-        self.counters.device_reads += 1;
-        self.counters.device_blocks_read += u64::from(blocks);
-        self.actions
-            .push_back(StoreAction::Disk(DiskOp::Read { token, at, blocks }));
+        let op = self.read_op(token, at, blocks);
+        self.actions.push_back(StoreAction::Disk(op));
         token.0
     }
 
@@ -144,26 +190,42 @@ impl Io {
     /// completion without a flush.
     pub(crate) fn write(&mut self, place: u64, buffers: Vec<Bytes>, durable: bool) -> u64 {
         let token = self.token();
-        debug_assert!(buffers.iter().all(|buffer| cairn_proto::buffer::is_aligned(buffer)));
-        self.counters.device_writes += 1;
-        self.actions.push_back(StoreAction::Disk(DiskOp::Write {
-            token,
-            at: DeviceBlock(place),
-            buffers,
-            durable,
-        }));
-        if !durable {
-            self.unflushed.write_begun();
-        }
+        let op = self.write_op(token, place, buffers, durable);
+        self.actions.push_back(StoreAction::Disk(op));
         token.0
     }
 
     pub(crate) fn flush(&mut self) -> u64 {
         let token = self.token();
-        self.counters.device_flushes += 1;
-        self.actions.push_back(StoreAction::Disk(DiskOp::Flush { token }));
-        self.unflushed.flush_begun(token.0);
+        let op = self.flush_op(token);
+        self.actions.push_back(StoreAction::Disk(op));
         token.0
+    }
+
+    fn read_op(&mut self, token: DiskToken, at: DeviceBlock, blocks: u32) -> DiskOp {
+        self.counters.device_reads += 1;
+        self.counters.device_blocks_read += u64::from(blocks);
+        DiskOp::Read { token, at, blocks }
+    }
+
+    fn write_op(&mut self, token: DiskToken, place: u64, buffers: Vec<Bytes>, durable: bool) -> DiskOp {
+        debug_assert!(buffers.iter().all(|buffer| cairn_proto::buffer::is_aligned(buffer)));
+        self.counters.device_writes += 1;
+        if !durable {
+            self.unflushed.write_begun();
+        }
+        DiskOp::Write {
+            token,
+            at: DeviceBlock(place),
+            buffers,
+            durable,
+        }
+    }
+
+    fn flush_op(&mut self, token: DiskToken) -> DiskOp {
+        self.counters.device_flushes += 1;
+        self.unflushed.flush_begun(token.0);
+        DiskOp::Flush { token }
     }
 }
 

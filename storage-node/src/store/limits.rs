@@ -1,6 +1,7 @@
 //! All limits and tuning parameters of the store. Tests and the simulator use very small values for the configurable
 //! ones.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use cairn_proto::ids::DeviceUuid;
@@ -190,6 +191,63 @@ pub const RECENT_CHANGES_MAX: usize = 1 << 21;
 /// Delay between two steps of background eviction after the index's memory limit was lowered.
 pub(super) const SHRINK_PAUSE: Duration = Duration::from_millis(1);
 
+/// Time for which a guest counts as active after its last request.
+pub(super) const GUEST_ACTIVE: Duration = Duration::from_millis(100);
+/// Maximum time for which the gate holds back an operation. Far below the timeouts of clients.
+pub(super) const GATE_HOLD_MAX: Duration = Duration::from_millis(500);
+/// Number of blocks of guests that pass the gate for each block of background I/O, while both wait.
+pub(super) const GATE_GUEST_WEIGHT: u32 = 4;
+/// Number of slices into which a large window is divided.
+pub(super) const WINDOW_SLICES: u32 = 8;
+/// Maximum number of blocks that a short slice counts as in its window.
+pub(super) const REQUEST_COST_MAX: u32 = 4;
+/// Length of a batch, in shortest slices, above which it goes through the gate.
+pub(super) const UNSLICED_BATCH_SLICES: u32 = 4;
+/// Maximum length in blocks of a guest's read that never goes through the gate.
+pub(super) const UNSLICED_READ_BLOCKS: u32 = 8;
+/// Duration from which a flush or a commit counts as slow.
+pub(super) const SLOW_FLUSH: Duration = Duration::from_micros(500);
+/// After a slow commit, the next batch waits for at most 1/`LINGER_PART` of its duration.
+pub(super) const LINGER_PART: u32 = 8;
+/// Maximum time for which a batch waits after a slow commit.
+pub(super) const LINGER_MAX: Duration = Duration::from_millis(2);
+/// Maximum number of data blocks in a commit after which the next batch waits.
+pub(super) const LINGER_BLOCKS_MAX: u32 = 128;
+/// Number of slow commits without a wait, after a wait during which no guest's write has arrived.
+pub(super) const LINGER_BACKOFF_COMMITS: u32 = 15;
+/// Maximum number of blocks that the discards of one batch free while another volume's guest is active.
+pub(super) const BATCH_FREED_BLOCKS_MAX: u32 = BLOCKS_PER_CHUNK;
+/// Number of samples whose median is a figure of the device's profile.
+pub(super) const PROFILE_SAMPLES: usize = 9;
+/// Factor from which the change of a figure of the device's profile is logged.
+pub(super) const PROFILE_CHANGE_FACTOR: u32 = 4;
+/// Latencies of reads and of writes that are assumed until they are measured.
+pub(super) const ASSUMED_LATENCY: [Duration; 2] = [Duration::from_micros(100), Duration::from_micros(30)];
+/// Device time for a block that is assumed until it is measured: that of a fast drive, so that nothing is throttled.
+pub(super) const ASSUMED_BLOCK_TIME: Duration = Duration::from_micros(1);
+/// Latencies that a working device can have.
+pub(super) const PLAUSIBLE_LATENCY: RangeInclusive<Duration> = Duration::from_nanos(500)..=Duration::from_millis(250);
+/// Times for a block that a working device can have: from 200 GB/s down to 400 kB/s.
+pub(super) const PLAUSIBLE_BLOCK_TIME: RangeInclusive<Duration> = Duration::from_nanos(20)..=Duration::from_millis(10);
+
+/// Bounds on the slices in which bulk I/O goes to the device while a quiet guest is active.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SliceLimits {
+    /// Length of a slice in blocks, from 1 to [`REQUEST_BLOCKS_MAX`]. A device with a large window gets longer ones.
+    pub slice_blocks: u32,
+    /// Maximum number of blocks in slices at the device, for reads and for writes each, whatever its profile says.
+    pub window_blocks_max: u32,
+}
+
+impl Default for SliceLimits {
+    fn default() -> SliceLimits {
+        SliceLimits {
+            slice_blocks: 16,
+            window_blocks_max: 2048,
+        }
+    }
+}
+
 /// The memory limits of a store that can be changed at run time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemoryShare {
@@ -212,6 +270,9 @@ pub struct StoreLimits {
     /// Maximum number of log pages in one batch's record, in `1 ..= RECORD_PAGES_MAX`. Must be at least 2 for the
     /// largest copy to fit.
     pub batch_record_pages_max: usize,
+    /// Minimum number of data blocks of a write or copy that is written before its batch, beside a quiet guest.
+    pub staged_blocks_min: u32,
+    pub slices: SliceLimits,
     /// Number of blocks that the log allocates from free space at a time.
     pub run_blocks: u32,
     /// Size in blocks of a region, a power of two. Regions are the unit in which the allocator searches for free space
@@ -304,6 +365,8 @@ impl Default for StoreLimits {
             batch_requests_max: 512,
             batch_blocks_max: BATCH_BLOCKS_MAX,
             batch_record_pages_max: RECORD_PAGES_MAX,
+            staged_blocks_min: 16,
+            slices: SliceLimits::default(),
             run_blocks: 2048,
             region_blocks: 1024,
             map_page_blocks: MAP_PAGE_BLOCKS,
@@ -389,6 +452,11 @@ impl StoreLimits {
         StoreLimits {
             batch_requests_max: 16,
             batch_record_pages_max: 4,
+            staged_blocks_min: 3,
+            slices: SliceLimits {
+                slice_blocks: 4,
+                window_blocks_max: 32,
+            },
             run_blocks: 16,
             region_blocks: 32,
             checkpoint_log_pages: 12,

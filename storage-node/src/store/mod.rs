@@ -11,6 +11,7 @@ mod index;
 pub mod inspect;
 mod io;
 pub mod limits;
+mod profile;
 mod read;
 mod recovery;
 mod space;
@@ -33,7 +34,9 @@ pub use format::scrub_state::{ScrubCursor, ScrubState};
 pub use format::superblock::{self, Identity, Probe, Superblock, UnusedSpace, probe};
 use index::Replica;
 use io::Io;
+pub use io::Origin;
 pub use limits::{MemoryShare, StoreLimits};
+pub use profile::{DeviceProfile, TransferProfile};
 use recovery::{Outcome, Recovery};
 pub use status::{Counters, FormatParams, OpenError, OpenExpectation, Progress, ReplicaInfo, Space, StoreState};
 
@@ -132,6 +135,26 @@ impl Store {
         if let Inner::Running(engine) = &mut self.inner {
             engine.cx.io.note_class(ticket, class);
         }
+    }
+
+    /// Sets the origin of the next request that is submitted, which decides how it shares the device with others.
+    pub fn note_origin(&mut self, origin: Origin) {
+        if let Inner::Running(engine) = &mut self.inner {
+            engine.next_origin = origin;
+        }
+    }
+
+    /// Starts a benchmark of a few MiB in free space, beside requests, so that [`Store::profile`] has all figures. Does
+    /// nothing unless the store is open and has ample space.
+    pub fn measure(&mut self, now: Time) {
+        if let Inner::Running(engine) = &mut self.inner {
+            engine.measure(now);
+        }
+    }
+
+    /// Returns the performance of the device, as measured since the store was opened.
+    pub fn profile(&self) -> DeviceProfile {
+        self.engine().map(|engine| engine.cx.io.profile()).unwrap_or_default()
     }
 
     /// Handles the completion of a disk operation that the store has issued.

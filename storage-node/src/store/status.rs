@@ -255,6 +255,10 @@ pub struct Counters {
     pub record_pages: u64,
     /// Number of write operations submitted to the device.
     pub device_writes: u64,
+    /// Number of slices in which reads and writes were submitted, because a quiet guest was active.
+    pub device_slices: u64,
+    /// Number of the `blocks_written` that were written before their batch.
+    pub blocks_staged: u64,
     /// Number of flushes submitted to the device.
     pub device_flushes: u64,
     /// Number of read operations submitted to the device.

@@ -585,7 +585,8 @@ impl NodeActor {
     }
 
     fn serve<S: ReplicaStore + 'static>(&mut self, ctx: &mut Ctx<'_>, store: S) {
-        let host = DeviceHost::new(ctx.now, self.host_config(), store);
+        let mut host = DeviceHost::new(ctx.now, self.host_config(), store);
+        host.measure(ctx.now);
         self.stage = Stage::Serving(Box::new(host));
         self.register(ctx);
     }

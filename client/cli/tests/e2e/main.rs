@@ -49,6 +49,7 @@ mod missing_copy;
 mod monitoring;
 mod movers;
 mod nbd_clients;
+mod neighbours;
 mod nodes;
 mod on_full;
 mod one_guest;

@@ -257,6 +257,9 @@ fn details(device: &Device) -> Markup {
         @if device.disks.is_empty() { (fact("Disk health", "unknown")) }
         @for it in &device.disks { (fact("Disk health", prose(&it.summary()))) }
         (fact("I/O engine", device.io_engine()))
+        @for (title, summary) in device.performance.iter().flat_map(|it| it.summaries()) {
+            (fact(&format!("Disk {title}"), summary))
+        }
         (fact("Weight", device.weight))
         (fact(
             "Reserved IOPS",

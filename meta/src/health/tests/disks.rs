@@ -153,3 +153,18 @@ fn report_first_group(rig: &mut Rig, number: u8) {
     rig.call_as(&caller, |leader, cx, access| leader.handle_usage(cx, access, &request))
         .unwrap();
 }
+
+#[test]
+fn drives_with_a_slow_flush_are_counted_but_are_no_problem() {
+    let mut rig = Rig::new(3);
+    for (number, slow_flush, medium) in [(1, true, "ssd"), (2, true, "file"), (3, false, "ssd")] {
+        rig.disk(number).hardware.as_mut().unwrap().medium = medium.into();
+        rig.disk(number).performance = Some(cairn_api::admin::DevicePerformance {
+            slow_flush,
+            ..Default::default()
+        });
+    }
+    rig.pass(3);
+    let status = rig.call(|leader, cx| leader.handle_status_request(cx, &crate::health::operator()));
+    assert_eq!((status.devices_with_slow_flush, status.problems), (1, vec![]));
+}

@@ -2,10 +2,10 @@
 //! DESIGN.md.
 //!
 //! Fair queueing can only choose among requests that are still waiting here. So [`depth`], [`repair_throttle`] and
-//! [`listings`] hold back requests that would otherwise fill the device ahead of a guest.
+//! [`duty_cycle`] hold back requests that would otherwise fill the device ahead of a guest.
 
 mod depth;
-mod listings;
+mod duty_cycle;
 mod queue;
 mod repair_throttle;
 mod shares;
@@ -18,12 +18,15 @@ use cairn_proto::limits::FRAME_BLOCKS_MAX;
 use cairn_proto::qos::Share;
 use cairn_proto::time::Time;
 use depth::DepthLimiter;
-use listings::ListingThrottle;
+use duty_cycle::DutyCycle;
 use queue::{DequeuedRequest, RoundRobin};
 use repair_throttle::RepairThrottle;
 use shares::Shares;
 
-use super::limits::{DEPTH_BYTES_PER_REQUEST, GUEST_SHARE, HostLimits, Medium, REPAIR_SHARE, SCRUB_SHARE};
+use super::limits::{
+    DEPTH_BYTES_PER_REQUEST, DEPTH_INTERVAL, GUEST_SHARE, GUEST_TURNAROUND, HostLimits, Medium, REPAIR_SHARE,
+    SCRUB_SHARE,
+};
 
 /// Identifies a scheduler queue. There is one for each volume and traffic class.
 pub(super) type QueueKey = (VolumeId, Class);
@@ -45,6 +48,8 @@ pub(super) struct Size {
     pub(super) bytes: u64,
     /// Estimated device time, in units of blocks.
     pub(super) cost: u64,
+    /// Blocks of long discards beyond `cost`. They move no data, and count only in the turns of volumes (rule DS8).
+    excess_blocks: u64,
 }
 
 /// Token for a request in flight in the store. It must be returned through [`Scheduler::complete`].
@@ -59,6 +64,8 @@ pub(super) struct Permit {
     /// Whether the request counts against the adaptive queue depth limit. Requests of guests with little I/O
     /// outstanding do not.
     is_limited: bool,
+    /// Whether the request is that of a guest with little I/O outstanding.
+    pub(super) is_quiet: bool,
 }
 
 /// The I/O scheduler of one device. It queues requests by volume and traffic class, and tracks those in flight in the
@@ -83,7 +90,10 @@ pub(super) struct Scheduler<T> {
     writes_in_store: u64,
     depth: DepthLimiter,
     repair_throttle: RepairThrottle,
-    listings: ListingThrottle,
+    listings: DutyCycle,
+    /// The share of time of the other repair requests. Applies only if `copies_stall_guests`.
+    copies: DutyCycle,
+    copies_stall_guests: bool,
     shares: Shares,
 }
 
@@ -128,7 +138,9 @@ impl<T: Job> Scheduler<T> {
             writes_in_store: 0,
             depth: DepthLimiter::new(now, medium, limits.store_requests),
             repair_throttle: RepairThrottle::new(medium),
-            listings: ListingThrottle::default(),
+            listings: DutyCycle::default(),
+            copies: DutyCycle::default(),
+            copies_stall_guests: false,
             shares: Shares::default(),
         }
     }
@@ -154,6 +166,17 @@ impl<T: Job> Scheduler<T> {
         self.in_store.cost - self.writes_in_store * self.medium.cost(0)
     }
 
+    /// Whether any repair request is queued.
+    pub(super) fn has_repairs(&self) -> bool {
+        !self.lanes[Class::Repair as usize].queues.is_empty()
+    }
+
+    /// Sets whether a copy stops all other I/O of the device, for a flush or a seek. If so, copies get only a share of
+    /// the time while a quiet guest is active (rule DS6).
+    pub(super) fn set_copies_stall_guests(&mut self, stalls: bool) {
+        self.copies_stall_guests = stalls;
+    }
+
     /// Returns the number of queued requests.
     pub(super) fn len(&self) -> usize {
         self.waiting
@@ -170,6 +193,7 @@ impl<T: Job> Scheduler<T> {
             requests: 1,
             bytes: item.bytes(),
             cost: self.medium.cost(blocks),
+            excess_blocks: blocks.saturating_sub(FRAME_BLOCKS_MAX).into(),
         };
         self.lanes[class as usize].queues.push(volume, size, item);
         self.waiting += 1;
@@ -241,8 +265,11 @@ impl<T: Job> Scheduler<T> {
             return None;
         }
         let class = lane.class;
-        let is_list = |item: &T| class == Class::Repair && item.is_list();
-        let pauses = |item: &T| is_list(item) && !self.listings.allow(now);
+        let pauses = |item: &T| match class {
+            Class::Repair if item.is_list() => !self.listings.allow(now),
+            Class::Repair => self.copies_stall_guests && !self.copies.allow(now),
+            Class::Guest | Class::Scrub => false,
+        };
         let next = lane.queues.next(
             has_room,
             |volume, item| (has_room || !self.depth.is_heavy(volume)) && !pauses(item) && !blocked(item),
@@ -273,12 +300,17 @@ impl<T: Job> Scheduler<T> {
         let is_list = class == Class::Repair && next.item.is_list();
         if is_list {
             self.listings.record_submit(now);
+        } else if class == Class::Repair {
+            self.copies.record_submit(now);
         }
         self.waiting -= 1;
         self.in_store += size;
         self.writes_in_store += u64::from(is_write);
         self.repair_throttle.record_submit(class, size.cost, is_write);
         let is_limited = self.depth.record_submit(now, key, size.cost, next.backlog);
+        if !is_limited {
+            self.copies.record_guest_submit();
+        }
         Permit {
             key,
             size,
@@ -286,6 +318,7 @@ impl<T: Job> Scheduler<T> {
             is_write,
             is_list,
             is_limited,
+            is_quiet: !is_limited,
         }
     }
 
@@ -299,9 +332,15 @@ impl<T: Job> Scheduler<T> {
         }
         if permit.is_list {
             self.listings.record_completion(now);
+        } else if class == Class::Repair {
+            self.copies.record_completion(now);
+        }
+        if permit.is_quiet {
+            self.copies.record_guest_done();
+            self.copies.expect_guests(now, GUEST_TURNAROUND);
         }
         if class == Class::Guest {
-            self.listings.record_guest_done(now);
+            self.listings.expect_guests(now, DEPTH_INTERVAL);
             self.repair_throttle.record_guest_done(now, permit.size.cost);
             self.depth.record_guest_done(now, &permit);
         }
@@ -309,9 +348,12 @@ impl<T: Job> Scheduler<T> {
 
     /// Returns the time at which [`next`](Self::next) may release a throttled request even if no other event occurs.
     pub(super) fn next_wake(&self, now: Time) -> Option<Time> {
-        let copies_wait = !self.lanes[Class::Repair as usize].queues.is_empty();
-        let times = [self.repair_throttle.held_until(now), self.listings.next_wake(now)];
-        times.into_iter().flatten().min().filter(|_| copies_wait)
+        let times = [
+            self.repair_throttle.held_until(now),
+            self.listings.next_wake(now),
+            self.copies.next_wake(now).filter(|_| self.copies_stall_guests),
+        ];
+        times.into_iter().flatten().min().filter(|_| self.has_repairs())
     }
 }
 
@@ -327,6 +369,7 @@ impl std::ops::AddAssign for Size {
         self.requests += other.requests;
         self.bytes += other.bytes;
         self.cost += other.cost;
+        self.excess_blocks += other.excess_blocks;
     }
 }
 
@@ -335,5 +378,6 @@ impl std::ops::SubAssign for Size {
         self.requests -= other.requests;
         self.bytes -= other.bytes;
         self.cost -= other.cost;
+        self.excess_blocks -= other.excess_blocks;
     }
 }

@@ -128,7 +128,7 @@ impl<T> RoundRobin<T> {
         let (mut round, volume) = self.order[at];
         let queue = self.queues.get_mut(&volume).expect("a volume with a turn has a queue");
         let (size, item) = queue.items.pop_front().expect("a queue is never empty");
-        queue.used += charge(volume, size.cost);
+        queue.used += charge(volume, size.cost + size.excess_blocks);
         queue.backlog -= size.cost;
         let backlog = queue.backlog;
         let ends_turn = queue.used >= self.quantum;

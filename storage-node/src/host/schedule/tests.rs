@@ -375,3 +375,42 @@ fn the_depth_falls_for_a_guest_that_misses_its_floor_and_only_while_it_is_there(
     rig.scheduler.sweep(std::iter::empty());
     assert!(rig.scheduler.shares.is_empty());
 }
+
+#[test]
+fn where_copies_stall_a_quiet_guest_they_get_a_quarter_of_the_time_until_it_leaves() {
+    let served = |stalls: bool| {
+        let mut rig = Rig::new();
+        rig.scheduler.set_copies_stall_guests(stalls);
+        rig.add(Class::Guest, 1, 1)
+            .add(Class::Repair, 64, 8)
+            .run(1000)
+            .run(1000);
+        let beside = [0, 1].map(|sender| rig.senders[sender].served);
+        rig.senders[0].stopped = true;
+        (beside, rig.run(5).run(50).senders[1].served * 20)
+    };
+    let alone = Rig::new().add(Class::Guest, 1, 1).run(1000).served();
+    assert!(served(false).0[0] < alone * 4 / 10);
+    let ([guest, copies], copies_alone) = served(true);
+    assert!(guest > alone * 65 / 100, "{guest} of {alone}");
+    assert!(
+        (15..=35).contains(&(copies * 100 / copies_alone)),
+        "{copies} of {copies_alone}"
+    );
+}
+
+#[test]
+fn a_long_discard_takes_as_many_turns_as_it_has_blocks() {
+    let mut scheduler = Scheduler::new(Time::ZERO, &HostLimits::default());
+    for (sender, blocks) in [(0, 16_384), (1, 256)] {
+        let sent = Time::ZERO;
+        let write = Write {
+            sender,
+            blocks: 0,
+            sent,
+        };
+        (0..100).for_each(|_| scheduler.push((VolumeId(sender as u64), Class::Guest), blocks, write));
+    }
+    let first = std::iter::from_fn(|| scheduler.next(Time::ZERO, |_| false)).take(60);
+    assert_eq!(first.filter(|(write, _)| write.sender == 0).count(), 1);
+}

@@ -22,14 +22,18 @@ use crate::store::background::merge::MergeState;
 use crate::store::background::reclaim::Reclaim;
 use crate::store::commit::LogPosition;
 use crate::store::commit::checkpoint::Checkpoints;
-use crate::store::commit::plan::{BatchBuilder, Draft, Planner, QueuedRequest, Verdict, check_request, pages_for};
+use crate::store::commit::linger::Linger;
+use crate::store::commit::plan::{
+    BatchBuilder, Draft, Plan, Planner, QueuedRequest, Verdict, check_request, pages_for,
+};
+use crate::store::commit::staging::{Staging, has_ample_space};
 use crate::store::context::Context;
 use crate::store::format::entry::{Entry, Hole, UniformHole};
 use crate::store::format::record::{BatchHeader, Extent, MarkerKind, Record, body_capacity};
 use crate::store::index::Effects;
 use crate::store::index::load::{PendingRecords, RequestKind};
-use crate::store::io::{Purpose, WriteList};
-use crate::store::limits::LONG_WRITE_PART;
+use crate::store::io::{Lane, Origin, Purpose, WriteList};
+use crate::store::limits::{LINGER_BLOCKS_MAX, LONG_WRITE_PART, UNSLICED_BATCH_SLICES};
 use crate::store::status::Counters;
 
 /// Write side of the log: the queue of requests waiting for a batch, and the batch in flight.
@@ -44,6 +48,8 @@ pub(crate) struct Log {
     /// Time at which to write an empty batch. Its presence proves to recovery that the preceding batch was durable.
     confirm_at: Option<Time>,
     pub(crate) merges: MergeState,
+    staging: Staging,
+    linger: Linger,
 }
 
 /// A batch in flight.
@@ -54,6 +60,12 @@ struct Batch {
     record_pages: Vec<u64>,
     /// Number of data blocks in the batch.
     blocks: u32,
+    /// Number of the `blocks` that were written before the batch.
+    staged_blocks: u32,
+    /// Maximum number of index pages and leaves that the batch dirties.
+    pages: u64,
+    /// Number of requests of guests, without those whose data was staged.
+    guest_writes: u32,
     log: LogPosition,
     writes_in_flight: usize,
     written_at: Time,
@@ -79,6 +91,8 @@ impl Log {
             recovered: position.seq,
             confirm_at: None,
             merges: MergeState::default(),
+            staging: Staging::default(),
+            linger: Linger::default(),
         }
     }
 
@@ -91,10 +105,10 @@ impl Log {
         self.recovered
     }
 
-    /// Returns the time at which an empty batch will be written to confirm the last one, unless another batch is
-    /// written first.
-    pub(crate) fn confirm_at(&self) -> Option<Time> {
-        self.confirm_at
+    /// Returns the time at which a batch is due without a further event: one that waits for guests, or an empty one
+    /// that confirms the last.
+    pub(crate) fn next_batch_at(&self) -> Option<Time> {
+        self.linger.until().or(self.confirm_at)
     }
 
     /// The records of the batch in flight.
@@ -102,13 +116,25 @@ impl Log {
         self.batch.as_ref().map(|batch| &batch.records)
     }
 
-    /// Returns the number of data blocks in the batch in flight, or 0 if there is none.
+    /// Returns the number of data blocks that are being written, in the batch in flight or before their batch.
     pub(crate) fn blocks_in_flight(&self) -> u32 {
-        self.batch.as_ref().map_or(0, |batch| batch.blocks)
+        self.batch.as_ref().map_or(0, |batch| batch.blocks) + self.staging.writing_blocks()
+    }
+
+    /// Returns the maximum number of blocks that the batch in flight adds to the next checkpoint.
+    pub(crate) fn pages_in_flight(&self) -> u64 {
+        self.batch.as_ref().map_or(0, |batch| batch.pages)
     }
 
     /// Validates a state-changing request and enqueues it for a batch.
-    pub(crate) fn submit(&mut self, cx: &mut Context, now: Time, ticket: Ticket, request: StoreRequest) {
+    pub(crate) fn submit(
+        &mut self,
+        cx: &mut Context,
+        checkpoints: &Checkpoints,
+        now: Time,
+        (ticket, origin): (Ticket, Origin),
+        request: StoreRequest,
+    ) {
         if let Some(error) = cx.io.failed() {
             return cx.io.fail(ticket, StoreError::Poisoned(error));
         }
@@ -118,13 +144,28 @@ impl Log {
         if let Err(error) = check_request(&request) {
             return cx.io.fail(ticket, error);
         }
-        self.queue.push_back(QueuedRequest {
+        let mut queued = QueuedRequest {
             ticket,
             since: now,
             request,
+            origin,
+            staged: None,
             waits_since_checkpoint: None,
             waits_since_pass: None,
-        });
+        };
+        if origin != Origin::QuietGuest && cx.io.has_quiet_guest() {
+            let batch_pages = self.pages_in_flight();
+            self.staging.begin(cx, checkpoints, batch_pages, &mut queued);
+        }
+        if origin != Origin::Other && queued.staged.is_none() {
+            self.linger.record_guest_write();
+        }
+        self.queue.push_back(queued);
+    }
+
+    /// Handles the completion of a write of the data of the request `ticket`, before its batch.
+    pub(crate) fn staged_write_done(&mut self, cx: &Context, ticket: Ticket) {
+        self.staging.write_done(cx, &mut self.queue, ticket);
     }
 
     /// Builds and sends the next batch from queued requests and background work, if any is ready.
@@ -136,6 +177,13 @@ impl Log {
         compaction: &mut Compaction,
         reclaim: &mut Reclaim,
     ) {
+        let is_confirmation_due = self.confirm_at.is_some_and(|at| at <= now);
+        if self.linger.holds(now, !self.queue.is_empty())
+            || (!is_confirmation_due && self.staging.gathers(cx, &self.queue))
+        {
+            return;
+        }
+        self.staging.yield_space(cx, checkpoints, &mut self.queue);
         cx.index.unpin(RequestKind::Write);
         let mut building = self.take_requests(now, cx, checkpoints, reclaim);
         compaction.add_to_batch(cx, checkpoints, &mut building);
@@ -145,7 +193,7 @@ impl Log {
         if !building.drafts.is_empty() {
             return self.send(now, cx, checkpoints, building);
         }
-        if self.confirm_at.is_some_and(|at| at <= now) {
+        if is_confirmation_due {
             cx.io.counters.confirmations += 1;
             self.send_marker(now, cx, checkpoints, MarkerKind::Idle);
         }
@@ -172,7 +220,23 @@ impl Log {
                 reclaim,
                 merges,
             };
-            match planner.evaluate(&building, &mut queued) {
+            let verdict = match Staging::holds(planner.cx, &mut building, &mut queued) {
+                true => Verdict::Wait,
+                false => planner.evaluate(&building, &mut queued),
+            };
+            let verdict = match verdict {
+                // Staged requests yield their blocks once they are written, and no new ones begin (rule DS5).
+                Verdict::Respond(Err(StoreError::NoSpace))
+                    if self.staging.writing_blocks() > 0 && !has_ample_space(cx, checkpoints, 0) =>
+                {
+                    Verdict::Wait
+                }
+                verdict => verdict,
+            };
+            if matches!(verdict, Verdict::Respond(_)) {
+                self.staging.abandon(cx, queued.staged.take());
+            }
+            match verdict {
                 Verdict::Wait => {
                     building.keep_order(&queued.request);
                     kept.push(queued);
@@ -186,12 +250,22 @@ impl Log {
                     self.respond_superseded(now, cx, queued.ticket, queued.since);
                 }
                 Verdict::Respond(Err(error)) => cx.io.fail(queued.ticket, error),
-                Verdict::Accept(plan) => building.add_request(queued, plan),
+                Verdict::Accept(plan) => self.accept(cx, &mut building, queued, plan),
             }
         }
         cx.io.charged_class = Class::Guest;
         kept.into_iter().rev().for_each(|queued| self.queue.push_front(queued));
         building
+    }
+
+    fn accept(&mut self, cx: &mut Context, building: &mut BatchBuilder, mut queued: QueuedRequest, plan: Plan) {
+        let staged = queued.staged.take();
+        let first_draft = building.drafts.len();
+        building.guest_writes += u32::from(queued.origin != Origin::Other && staged.is_none());
+        building.add_request(queued, plan);
+        if let Some(staged) = staged {
+            self.staging.commit(cx, building, first_draft, staged);
+        }
     }
 
     /// Writes the first commit batch after crash recovery. It overwrites any last batch that recovery discarded, so
@@ -253,20 +327,26 @@ impl Log {
         let counters = &mut cx.io.counters;
         counters.batch_requests += building.requests.len() as u64;
         counters.blocks_written += u64::from(building.blocks);
+        counters.blocks_staged += u64::from(building.staged_blocks);
         counters.record_pages += header.places.len() as u64;
         cx.space.note_writes(&writes);
+        let is_bulk = building.blocks - building.staged_blocks > UNSLICED_BATCH_SLICES * cx.limits.slices.slice_blocks;
+        let lane = (is_bulk && !building.has_quiet_guest && cx.io.has_quiet_guest()).then_some(Lane::Batch);
         self.batch = Some(Batch {
             requests: building.requests,
             records: PendingRecords::new(records),
             record_pages: header.places,
             blocks: building.blocks,
+            staged_blocks: building.staged_blocks,
+            pages: building.pages,
+            guest_writes: building.guest_writes,
             log: LogPosition { seq: header.seq, crc },
             writes_in_flight: writes.len(),
             written_at: now,
             flushing_since: None,
             freed_early,
         });
-        send_writes(cx, writes);
+        send_writes(cx, lane, writes);
     }
 
     /// Handles the completion of one write of the batch. Returns `true` if the batch is now durable, and `false` if
@@ -295,6 +375,10 @@ impl Log {
         let batch = self.batch.take().expect("a batch was in flight");
         cx.io.counters.batches += 1;
         self.position = batch.log;
+        if batch.blocks - batch.staged_blocks <= LINGER_BLOCKS_MAX {
+            self.linger
+                .record_commit(now, now.saturating_since(batch.written_at), batch.guest_writes);
+        }
         checkpoints.note_batch(batch.log.seq, batch.record_pages);
         let records = batch.records.records();
         let mut effects = Effects::with_capacity(batch.blocks as usize);
@@ -344,6 +428,8 @@ impl Log {
     /// Fails all queued and in-flight requests after a device write error has stopped the store.
     pub(crate) fn stop(&mut self, cx: &mut Context, error: DiskError) {
         self.confirm_at = None;
+        self.linger = Linger::default();
+        self.staging = Staging::default();
         let batch = self.batch.take().into_iter();
         let in_flight = batch.flat_map(|batch| batch.requests.into_iter().map(|(ticket, _)| ticket));
         for ticket in in_flight.chain(self.queue.drain(..).map(|queued| queued.ticket)) {
@@ -382,25 +468,25 @@ fn allocate_for_batch(cx: &mut Context, pages: u32, building: &BatchBuilder) -> 
             take(alike.iter().map(Draft::blocks).sum(), is_long(&alike[0]));
         }
     } else {
-        take(pages + building.blocks, false);
+        take(pages + building.blocks - building.staged_blocks, false);
     }
     Extents::new(extents)
 }
 
 /// Issues the disk writes of a batch, as a single synchronous write where that avoids a flush.
-fn send_writes(cx: &mut Context, writes: Vec<(u64, Vec<Bytes>)>) {
+fn send_writes(cx: &mut Context, lane: Option<Lane>, writes: Vec<(u64, Vec<Bytes>)>) {
     // A single synchronous write is faster than a write followed by a flush, and needs fewer wake-ups. It makes only
     // itself durable, so everything else that the batch depends on must already have been flushed.
     let planted = cx.limits.planted;
     let is_enough = cx.has_volatile_cache
         && (cx.io.is_all_flushed() || planted.is(Planted::FlushNothingElse))
         && !planted.is(Planted::AckBeforeFlush);
-    let is_one = writes.len() == 1;
+    let is_one = writes.len() == 1 && lane.is_none();
     for (place, buffers) in writes {
         if is_one && is_enough {
             cx.io.begin_durable_batch(place, buffers);
         } else {
-            cx.io.begin_write(Purpose::BatchWrite, place, buffers);
+            cx.io.begin_write_in(lane, Purpose::BatchWrite, place, buffers);
         }
     }
 }
@@ -423,13 +509,13 @@ fn free_early(cx: &mut Context, drafts: &[Draft]) -> bool {
 }
 
 /// Extents allocated for a batch, to be consumed in order.
-struct Extents {
+pub(super) struct Extents {
     /// Remaining extents in reverse order, so that the next one is the last element.
     left: InlineVec<Extent>,
 }
 
 impl Extents {
-    fn new(mut extents: InlineVec<Extent>) -> Extents {
+    pub(super) fn new(mut extents: InlineVec<Extent>) -> Extents {
         extents.reverse();
         Extents { left: extents }
     }
@@ -456,7 +542,7 @@ impl Extents {
 
 /// Assigns device blocks from `extents` to each of `drafts`, the log records whose data has no location yet. Returns
 /// the finished records, and each data buffer with its destination block.
-fn place_drafts(drafts: Vec<Draft>, extents: &mut Extents) -> (Vec<Record>, InlineVec<(u64, Bytes)>) {
+pub(super) fn place_drafts(drafts: Vec<Draft>, extents: &mut Extents) -> (Vec<Record>, InlineVec<(u64, Bytes)>) {
     let mut data = InlineVec::with_capacity(drafts.len());
     let mut records = Vec::with_capacity(drafts.len());
     for draft in drafts {
@@ -503,7 +589,7 @@ fn hole_entry(hole: Hole, version: Version) -> Entry {
     UniformHole { hole, version }.entry()
 }
 
-fn place_bytes(data: &mut InlineVec<(u64, Bytes)>, extents: &[Extent], bytes: Bytes) {
+pub(super) fn place_bytes(data: &mut InlineVec<(u64, Bytes)>, extents: &[Extent], bytes: Bytes) {
     let mut bytes = align(bytes);
     for extent in extents {
         data.push((extent.place, bytes.split_to(extent.count as usize * BLOCK_BYTES)));

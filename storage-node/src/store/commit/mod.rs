@@ -5,7 +5,9 @@
 
 pub(crate) mod batch;
 pub(crate) mod checkpoint;
+mod linger;
 pub(crate) mod plan;
+pub(crate) mod staging;
 
 /// Position of the end of the durable log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

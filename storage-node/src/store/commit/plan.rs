@@ -21,6 +21,7 @@ use crate::store::api::{Note, NoteSubject, StoreError, StoreRequest, Ticket, Wri
 use crate::store::background::merge::MergeState;
 use crate::store::background::reclaim::Reclaim;
 use crate::store::commit::checkpoint::Checkpoints;
+use crate::store::commit::staging::StagedData;
 use crate::store::context::Context;
 use crate::store::format::directory::{growth_blocks_max, note_bytes_max};
 use crate::store::format::entry::{Entry, Hole, UniformHole};
@@ -28,9 +29,10 @@ use crate::store::format::record::{Record, Target, body_capacity};
 use crate::store::index::Replica;
 use crate::store::index::load::RequestKind;
 use crate::store::index::visible::{MissingParts, VisibleEntries};
+use crate::store::io::Origin;
 use crate::store::limits::{
-    BATCH_BLOCKS_MAX, CHECKPOINTS_FOR_SPACE, LEAVES_PER_CHANGE, NOTE_BYTES_MAX, PAGE_ENTRIES, PAGES_PER_CHUNK,
-    REQUEST_BLOCKS_MAX, SYNCED_MARKS_MAX, StoreLimits,
+    BATCH_BLOCKS_MAX, BATCH_FREED_BLOCKS_MAX, CHECKPOINTS_FOR_SPACE, LEAVES_PER_CHANGE, NOTE_BYTES_MAX, PAGE_ENTRIES,
+    PAGES_PER_CHUNK, REQUEST_BLOCKS_MAX, SYNCED_MARKS_MAX, StoreLimits,
 };
 
 /// A request that is queued for a batch.
@@ -39,6 +41,9 @@ pub(crate) struct QueuedRequest {
     pub(crate) ticket: Ticket,
     pub(crate) since: Time,
     pub(crate) request: StoreRequest,
+    pub(crate) origin: Origin,
+    /// Location of the request's data, if that is written before its batch.
+    pub(crate) staged: Option<StagedData>,
     /// Value of the checkpoint counter when the request first found the device too full. The request fails if
     /// `CHECKPOINTS_FOR_SPACE` further checkpoints do not free enough space.
     pub(crate) waits_since_checkpoint: Option<u64>,
@@ -149,6 +154,13 @@ pub(crate) struct BatchBuilder {
     pub(crate) requests: Vec<(Ticket, Time)>,
     pub(crate) drafts: Vec<Draft>,
     pub(crate) blocks: u32,
+    /// Number of the `blocks` that are on the device already.
+    pub(crate) staged_blocks: u32,
+    /// Number of data blocks that the batch's discards and zeroes free.
+    freed_by_holes: u32,
+    /// Number of requests of guests, without those whose data was staged.
+    pub(crate) guest_writes: u32,
+    pub(crate) has_quiet_guest: bool,
     pub(crate) bytes_max: usize,
     pub(crate) pages: u64,
     root_bytes: usize,
@@ -428,7 +440,7 @@ impl Planner<'_> {
     }
 
     fn plan_blocks(&mut self, building: &BatchBuilder, request: &StoreRequest, at: Target) -> Verdict {
-        if building.conflicts_with(&at) {
+        if building.conflicts_with(&at) || self.frees_too_much(building, request, &at) {
             return Verdict::Wait;
         }
         if let Err(error) = self.cx.index.check_view(at.key()) {
@@ -441,6 +453,18 @@ impl Planner<'_> {
                 .plan_content(request, at)
                 .unwrap_or_else(|missing| self.wait_for(missing)),
         }
+    }
+
+    /// Whether `request` may free so many blocks that applying the batch would keep the thread from other guests for
+    /// too long (rule DS8). Judges by the size of the request, because counting its blocks is nearly as costly.
+    fn frees_too_much(&self, building: &BatchBuilder, request: &StoreRequest, at: &Target) -> bool {
+        let is_hole = match request {
+            StoreRequest::Write { content, .. } => !matches!(content, WriteContent::Data { .. }),
+            other => matches!(other, StoreRequest::CopyHole { .. }),
+        };
+        is_hole
+            && building.freed_by_holes + at.range.count() > BATCH_FREED_BLOCKS_MAX
+            && self.cx.io.has_other_guest(at.group.volume)
     }
 
     /// Plans the change that `request` makes to the content or versions of the blocks `at`. It is a write, a copy or a
@@ -795,6 +819,10 @@ impl BatchBuilder {
     pub(crate) fn add_request(&mut self, queued: QueuedRequest, plan: Plan) {
         self.requests.push((queued.ticket, queued.since));
         self.blocks += plan.blocks;
+        if plan.blocks == 0 {
+            self.freed_by_holes += plan.freed_blocks;
+        }
+        self.has_quiet_guest |= queued.origin == Origin::QuietGuest;
         self.root_bytes += plan.root_bytes;
         self.bytes_max += plan.bytes_max;
         self.pages += u64::from(plan.pages);

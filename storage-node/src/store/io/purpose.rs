@@ -1,5 +1,6 @@
 //! The purposes for which the store issues disk operations, and their effect on durability.
 
+use super::Lane;
 use crate::store::api::Ticket;
 use crate::store::background::window::Walker;
 use crate::store::index::load::LoadKey;
@@ -36,6 +37,11 @@ pub(crate) enum Purpose {
     Walk(Walker, u64),
     /// Write of blocks being moved by the compaction request with this ticket.
     MoveWrite(Ticket),
+    /// Write of the data of the request with this ticket, before its batch.
+    StagedWrite(Ticket),
+    BenchmarkRead,
+    BenchmarkWrite,
+    BenchmarkFlush,
 }
 
 /// Effect of a disk operation's completion on the tracking of unflushed writes.
@@ -48,6 +54,30 @@ pub(super) enum Durability {
 }
 
 impl Purpose {
+    /// Returns the lane in which the operation waits at the gate, or `None` if its purpose alone does not gate it.
+    pub(super) fn lane(self) -> Option<Lane> {
+        match self {
+            Purpose::CheckpointWrite => Some(Lane::Guest),
+            Purpose::ZeroAhead | Purpose::Walk(..) | Purpose::MoveWrite(_) => Some(Lane::Background),
+            // The requests behind these decide.
+            Purpose::BatchWrite | Purpose::StagedWrite(_) | Purpose::Read(..) => None,
+            // A quiet guest may need the same page as the request that loads it.
+            Purpose::Load(_) | Purpose::MapLoad(_) => None,
+            Purpose::DurableBatch
+            | Purpose::ReadBlock(..)
+            | Purpose::HeaderWrite
+            | Purpose::SuperblockWrite
+            | Purpose::BenchmarkRead
+            | Purpose::BenchmarkWrite
+            | Purpose::BatchFlush
+            | Purpose::CheckpointFlush
+            | Purpose::HeaderFlush
+            | Purpose::RecoveryFlush
+            | Purpose::SuperblockFlush
+            | Purpose::BenchmarkFlush => None,
+        }
+    }
+
     pub(super) fn durability(self) -> Durability {
         match self {
             Purpose::BatchWrite
@@ -55,17 +85,21 @@ impl Purpose {
             | Purpose::HeaderWrite
             | Purpose::ZeroAhead
             | Purpose::SuperblockWrite
+            | Purpose::StagedWrite(_)
+            | Purpose::BenchmarkWrite
             | Purpose::MoveWrite(_) => Durability::CachedWrite,
             Purpose::BatchFlush
             | Purpose::CheckpointFlush
             | Purpose::HeaderFlush
             | Purpose::RecoveryFlush
+            | Purpose::BenchmarkFlush
             | Purpose::SuperblockFlush => Durability::Flush,
             Purpose::DurableBatch
             | Purpose::Read(..)
             | Purpose::ReadBlock(..)
             | Purpose::Load(_)
             | Purpose::MapLoad(_)
+            | Purpose::BenchmarkRead
             | Purpose::Walk(..) => Durability::None,
         }
     }

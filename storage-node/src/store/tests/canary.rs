@@ -167,3 +167,9 @@ fn each_broken_rule_of_growth_is_caught() {
         assert!([5000, 1000, 16_000].into_iter().any(is_caught));
     }
 }
+
+#[test]
+fn a_record_that_is_committed_before_its_staged_data_is_caught() {
+    let is_caught = |seed| exhaustive(seed, Planted::RecordBeforeData).run().is_err();
+    assert!((7..13).any(is_caught));
+}

@@ -27,6 +27,7 @@ pub(crate) mod rig;
 mod room;
 mod rot;
 mod scrub;
+mod sharing;
 mod sweep;
 mod view_walks;
 mod views;

@@ -36,6 +36,8 @@ pub struct CrashRun {
     pub limits: StoreLimits,
     /// Whether the workload has snapshots, deletions and rollbacks.
     pub has_views: bool,
+    /// Whether some writes are those of a quiet guest, so that other data is staged and sliced.
+    pub has_quiet_guest: bool,
     /// Growths of the device during the workload.
     pub growths: Vec<PlannedGrowth>,
     /// Number of requests in the workload.
@@ -94,6 +96,8 @@ pub struct CrashTotals {
     pub merges: u64,
     /// Number of times that a device grew.
     pub growths: u64,
+    /// Number of blocks that were written before their batch.
+    pub staged: u64,
 }
 
 impl std::ops::AddAssign for CrashTotals {
@@ -112,6 +116,7 @@ impl std::ops::AddAssign for CrashTotals {
         self.buffered += other.buffered;
         self.merges += other.merges;
         self.growths += other.growths;
+        self.staged += other.staged;
     }
 }
 
@@ -175,6 +180,7 @@ impl CrashRun {
                 ..StoreLimits::tiny()
             },
             has_views: seed % 5 >= 3,
+            has_quiet_guest: seed % 13 >= 7,
             growths: Vec::new(),
             requests: 60,
             span: if full { 280 } else { prng.between(64, 300) as u32 },
@@ -296,6 +302,7 @@ impl CrashRun {
             if left > 0 && (learned.open.len() as u64) < in_flight_max && prng.chance(2, 3) {
                 self.grow_device(&mut rig, self.requests - left, &mut learned.totals);
                 left -= 1;
+                rig.quiet_every = self.has_quiet_guest.then_some(3);
                 let request = if prng.chance(1, 10) {
                     learned.housekeeping(&mut prng)
                 } else {
@@ -523,6 +530,7 @@ impl ExpectedStates {
         self.totals.moved_for_room += rig.store.counters().blocks_moved_for_runs;
         self.totals.buffered += rig.store.counters().writes_buffered;
         self.totals.merges += rig.store.counters().merges;
+        self.totals.staged += rig.store.counters().blocks_staged;
         self.totals.blocks_written = rig.device.blocks_written();
     }
 }

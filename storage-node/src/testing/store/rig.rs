@@ -9,7 +9,7 @@ use cairn_proto::time::Time;
 
 use super::content::{GROUP, params};
 use crate::store::api::{StoreAction, StoreReply, StoreRequest, Ticket};
-use crate::store::{OpenExpectation, Store, StoreLimits, StoreState};
+use crate::store::{OpenExpectation, Origin, Store, StoreLimits, StoreState};
 use crate::testing::{Fault, MemoryDevice, Prng};
 
 /// A store on an in-memory device, with a simulated clock and the replies collected so far.
@@ -35,6 +35,8 @@ pub struct Rig {
     /// If set, [`Rig::settle`] completes only reads, so that the store can be inspected while writes are still in
     /// flight.
     pub only_reads: bool,
+    /// If set, one request in so many is that of a quiet guest, provided that it is a write.
+    pub quiet_every: Option<u64>,
     crash_points: Option<CrashPoints>,
 }
 
@@ -123,6 +125,7 @@ impl Rig {
             room,
             completed: 0,
             only_reads: false,
+            quiet_every: None,
             crash_points: moments,
         };
         rig.take_actions();
@@ -175,6 +178,12 @@ impl Rig {
     /// Submits a request to the store, and returns its ticket.
     pub fn submit(&mut self, request: StoreRequest) -> u64 {
         self.next_ticket += 1;
+        let is_quiet = self
+            .quiet_every
+            .is_some_and(|every| self.next_ticket.is_multiple_of(every));
+        if is_quiet && matches!(request, StoreRequest::Write { .. }) {
+            self.store.note_origin(Origin::QuietGuest);
+        }
         self.store.submit(self.now, Ticket(self.next_ticket), request);
         self.take_actions();
         self.next_ticket

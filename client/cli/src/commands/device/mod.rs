@@ -300,6 +300,9 @@ fn show(global: &Global, device: &Device) -> Result<(), Failure> {
         table.row(["disk health", &disk.summary()]);
     }
     table.row(["I/O engine", or_dash(&device.io_engine)]);
+    for (title, summary) in device.performance.iter().flat_map(|it| it.summaries()) {
+        table.row([title, &summary]);
+    }
     table.row(["weight", &device.weight.to_string()]);
     let measured = device
         .measured_iops

@@ -217,6 +217,8 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: read-ahead blocks are returned without any replica confirming that no other client has taken over
     /// the volume.
     AheadUnconfirmed = ("ahead-unconfirmed", "client"),
+    /// Planted bug: a write of whole blocks does not invalidate the cache of partly written blocks (rule RD4).
+    CachedAfterWrite = ("cached-after-write", "client"),
     /// Planted bug: no storage node is assigned to repair a volume whose client has died, or has detached while the
     /// replicas were out of sync.
     LeftUnsettled = ("left-unsettled", "meta"),

@@ -14,6 +14,9 @@ use crate::checker::pattern::{SECTORS_PER_BLOCK, fill};
 /// Operations that may be under way on one block: the check of a history takes time exponential in this.
 const OVERLAP_MAX: u32 = 4;
 
+/// Share of the partial writes that begin a run of consecutive ones, which the client may combine.
+const RUN_PERMILLE: u32 = 100;
+
 /// A scan ends after so many blocks: in a large region it would meet few writes.
 const SCAN_BLOCKS_MAX: u64 = 64;
 
@@ -116,6 +119,8 @@ pub struct Guest {
     pub aim: Option<Aim>,
     /// The blocks that its scan has yet to read.
     scan: std::ops::Range<u64>,
+    /// The sectors that its run of consecutive partial writes has yet to write.
+    run: std::ops::Range<u64>,
     next_op: u64,
     rng: Rng,
 }
@@ -129,6 +134,7 @@ impl Guest {
             busy: BTreeMap::new(),
             aim: None,
             scan: 0..0,
+            run: 0..0,
             next_op: 0,
             rng,
         }
@@ -147,7 +153,23 @@ impl Guest {
         None
     }
 
+    /// Returns the next write of the run, which begins where the previous one ended.
+    fn continue_run(&mut self) -> Plan {
+        let sector = self.run.start;
+        let sectors = self.rng.within(1, (self.run.end - sector).div_ceil(2));
+        self.run.start += sectors;
+        Plan {
+            kind: OpKind::Write,
+            sector,
+            sectors,
+            how: How::Write,
+        }
+    }
+
     fn draw(&mut self, options: &VolumeOptions) -> Plan {
+        if !self.run.is_empty() && self.aim.is_none() {
+            return self.continue_run();
+        }
         let rng = &mut self.rng;
         let per_block = SECTORS_PER_BLOCK as u64;
         let (first, count) = match self.aim {
@@ -171,6 +193,10 @@ impl Guest {
         let (kind, how) = match rng.weighted(&mix) {
             0 => (OpKind::Read, How::Read),
             1 => (OpKind::Write, How::Write),
+            2 if self.aim.is_none() && rng.permille(RUN_PERMILLE) => {
+                self.run = sector..sector + sectors;
+                return self.continue_run();
+            }
             2 => {
                 (sector, sectors) = part(rng, sector, sectors);
                 match rng.permille(200) {

@@ -447,8 +447,8 @@ impl ClientCore {
             volume.layer.resume(now);
             self.waits.watch(now);
         }
-        if volume.scan_at.take_if(|at| *at <= now).is_some() {
-            volume.layer.age_scan();
+        if volume.aging_at.take_if(|at| *at <= now).is_some() {
+            volume.layer.age_buffers();
         }
         match &mut volume.phase {
             Phase::Attached(attachment) => {

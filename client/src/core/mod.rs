@@ -415,8 +415,8 @@ impl ClientCore {
             if volume.layer.has_parked() {
                 volume.schedule_retry(self.now);
             }
-            if volume.layer.is_scanning() {
-                volume.scan_at.get_or_insert(self.now + limits.volume.ahead.timeout);
+            if volume.layer.has_buffers() {
+                volume.aging_at.get_or_insert(self.now + limits.volume.ahead.timeout);
             }
             volume.timeout(limits)
         });

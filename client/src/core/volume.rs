@@ -34,9 +34,8 @@ pub(super) struct Volume {
     /// Guest reads in flight that were started without requiring write access to the volume. Kept so that they can be
     /// resubmitted, instead of failing, if another client takes the volume over meanwhile.
     pub(super) guest_probes: Map<OpId, (VolumeOp, Time)>,
-    /// Time of the next check whether the guest has stopped reading sequentially, so that the data read ahead for it
-    /// can be freed.
-    pub(super) scan_at: Option<Time>,
+    /// Time of the next check whether the data read ahead and the cached blocks are unused, and can be freed.
+    pub(super) aging_at: Option<Time>,
     /// Time of the next retry of writes that wait for free space.
     pub(super) retry_at: Option<Time>,
     pub(super) space: super::space::SpaceOutlook,
@@ -81,7 +80,7 @@ impl Volume {
             only_probes: true,
             guest_writes: Map::default(),
             guest_probes: Map::default(),
-            scan_at: None,
+            aging_at: None,
             retry_at: None,
             space: Default::default(),
             closing: None,
@@ -119,7 +118,7 @@ impl Volume {
             self.phase.timeout(limits),
             closing,
             resolver,
-            self.scan_at,
+            self.aging_at,
             self.retry_at,
             self.layer.throttled_until(),
         ])

@@ -5,32 +5,24 @@ use cairn_proto::block::{BlockState, Content};
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::replication::ReadOutcome;
+use cairn_proto::units::BlockRange;
 
-use super::Piece;
 use super::api::{STATUS_EXTENTS_MAX, StatusExtent};
 use super::piece::Span;
 
 /// A shared buffer of zeroes, from which all holes are read.
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
-/// Builds the whole blocks to write for `piece`, a part of a write that may be unaligned. Overlays the previous content
-/// of the partly covered blocks with the new data `own`, or with zeroes if that is `None`.
-pub(super) fn merge(piece: &Piece, own: Option<&Bytes>) -> Bytes {
-    let span = piece.span;
-    let range = piece.span.blocks();
-    let mut merged = BlockBuf::zeroed(range.count() as usize);
-    for (block, before) in &piece.before {
-        if let Some(before) = before {
+/// Returns a buffer for the blocks of `range`, with the old content of the blocks in `before` and zeroes elsewhere.
+pub(super) fn with_old_blocks(range: BlockRange, before: &[(BlockRange, Option<Bytes>)]) -> BlockBuf {
+    let mut buffer = BlockBuf::zeroed(range.count() as usize);
+    for (block, content) in before {
+        if let Some(content) = content {
             let at = (block.start() - range.start()) as usize * BLOCK_BYTES;
-            merged[at..at + BLOCK_BYTES].copy_from_slice(before);
+            buffer[at..at + BLOCK_BYTES].copy_from_slice(content);
         }
     }
-    let target = &mut merged[span.head()..span.head() + span.length as usize];
-    match own {
-        Some(own) => target.copy_from_slice(own),
-        None => target.fill(0),
-    }
-    merged.freeze()
+    buffer
 }
 
 /// Extracts the byte range `span` from a read of the whole blocks that cover it, without copying. Holes refer to a

@@ -50,7 +50,7 @@ pub struct ReadAheadLimits {
     /// elsewhere on the disk are ignored, because they may come from another program in the guest.
     pub ending_bytes: u64,
     /// Idle timeout of read-ahead. If the guest does not continue its sequential reads for one to two times this
-    /// duration, the data read ahead is dropped.
+    /// duration, the data read ahead is dropped. The cache of partly written blocks has the same timeout.
     pub timeout: Duration,
 }
 
@@ -138,6 +138,9 @@ pub const WINDOWS_READING_MAX: usize = 8;
 /// Length of the pause in read-ahead after a guest had so many bytes in flight that read-ahead was of no use. The pause
 /// ends when the guest has sequentially read this many times [`ReadAheadLimits::bytes_max`] bytes.
 pub const AHEAD_PAUSE_FACTOR: u64 = 8;
+
+/// Maximum number of partly written blocks that a volume keeps in memory (rule RD4).
+pub const CACHED_BLOCKS_MAX: usize = 64;
 
 /// Maximum number of chunks that one block status reply covers.
 pub const STATUS_CHUNKS_MAX: u64 = 64;

@@ -5,11 +5,13 @@
 //! piece of zeroes first checks whether its blocks are already blank, and if so writes nothing (rule 54).
 //!
 //! Reading order: [`api`] (the interface to exports), `piece` (splitting), `range_lock` (overlaps), this file,
-//! `assemble` (conversion between blocks and bytes), `read_ahead` (read-ahead), `no_space` (waiting for free space),
-//! `throttle` (rate limits), `window` (sharing an export), [`crypt`] (encryption).
+//! `write` and `block_cache` (writes of parts of blocks), `assemble` (conversion between blocks and bytes),
+//! `read_ahead` (read-ahead), `no_space` (waiting for free space), `throttle` (rate limits), `window` (sharing an
+//! export), [`crypt`] (encryption).
 
 pub mod api;
 mod assemble;
+mod block_cache;
 pub mod crypt;
 pub mod limits;
 mod no_space;
@@ -18,13 +20,14 @@ mod range_lock;
 mod read_ahead;
 mod throttle;
 pub(crate) mod window;
+mod write;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use cairn_crypt::VolumeKey;
 use cairn_proto::block::Content;
-use cairn_proto::checksum::{block_checksum, range_checksums};
+use cairn_proto::checksum::block_checksum;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use cairn_proto::planted::Planted;
@@ -35,7 +38,8 @@ use slab::Slab;
 use smallvec::SmallVec;
 
 use self::api::{OP_BYTES_MAX, OpId, ReadAheadBytes, VolumeError, VolumeOp, VolumeReply};
-use self::assemble::{extents, merge, trimmed};
+use self::assemble::{extents, trimmed};
+use self::block_cache::BlockCache;
 use self::crypt::Encryption;
 use self::limits::{STATUS_CHUNKS_MAX, VolumeLimits};
 pub use self::no_space::Patience;
@@ -43,6 +47,7 @@ use self::piece::{AccessKind, Span};
 use self::range_lock::RangeLock;
 use self::read_ahead::{CacheLookup, ReadAhead};
 use self::window::{Charge, WindowState};
+use self::write::PartialWrite;
 
 /// An output of the state machine that turns a guest's byte-addressed I/O into block operations: a block operation to
 /// start, or a result to return.
@@ -63,7 +68,7 @@ pub enum Output {
 ///   operations and bytes and within the volume's rate limits.
 /// - The *pieces* of admitted operations. A piece lies in one chunk and fits in one message. Overlapping pieces run in
 ///   order, unless both only read. Beside a quiet volume, pieces start only as the export's window allows.
-/// - The volume's encryption key, the read-ahead buffers, and the writes that wait for free space.
+/// - The volume's encryption key, the read-ahead buffers, the block cache, and the writes that wait for free space.
 ///
 /// Inputs are `submit` (a guest operation), `done` (a result from the coordinator), and changes of the volume such as
 /// `attached`, `grow`, `unlock`, `limit`, `repeat` and `close`. Outputs are `Output::Start`, for the coordinator, and
@@ -71,13 +76,14 @@ pub enum Output {
 ///
 /// The owner calls `set_time`, then an input method, and then `poll` until it returns `None`. The layer has no timers
 /// of its own. The owner calls `resume` at `throttled_until`, and periodically calls `retry_parked` while `has_parked`
-/// is true and `age_scan` while `is_scanning` is true.
+/// is true and `age_buffers` while `has_buffers` is true.
 ///
 /// An unaligned write proceeds as follows:
 ///
 /// 1. `submit` validates and queues it. Once it has a permit, it is split into pieces.
-/// 2. Each piece waits until earlier overlapping pieces have finished.
-/// 3. A piece that covers a block only partly emits a read of that block, and merges its data into the result.
+/// 2. Each piece waits until earlier overlapping pieces have finished. It then takes along the waiting pieces that
+///    continue it.
+/// 3. A piece that covers a block only partly finds that block in the cache or reads it, and merges its data into it.
 /// 4. The piece is encrypted if needed, checksummed, and emitted as a write of whole blocks.
 /// 5. `done` completes the piece and starts the pieces that waited for it. After the last piece, the layer frees the
 ///    permit and emits `Output::Reply`.
@@ -107,6 +113,7 @@ pub struct VolumeLayer {
     parts: Slab<Part>,
     range_lock: RangeLock,
     ahead: ReadAhead,
+    block_cache: BlockCache,
     /// Parts of guest reads that wait because a read-ahead request for their blocks is still in flight.
     window_waiters: Vec<PieceKey>,
     planted: Planted,
@@ -168,11 +175,10 @@ struct Piece {
     index: usize,
     span: Span,
     charge: Charge,
-    /// Number of reads still in flight that fetch the old content of blocks which this write covers only partly
-    /// (read-modify-write).
-    reading: usize,
-    /// The previous content of the partly written blocks; `None` means zeroes.
-    before: Vec<(BlockRange, Option<Bytes>)>,
+    /// Whether an earlier piece writes this one's data together with its own.
+    is_follower: bool,
+    /// Set once the piece has begun to write part of a block.
+    partial: Option<Box<PartialWrite>>,
 }
 
 /// The purpose of a block operation that has been submitted to the replicas.
@@ -217,6 +223,7 @@ impl VolumeLayer {
             parts: Slab::new(),
             range_lock: RangeLock::default(),
             ahead: ReadAhead::new(limits.ahead),
+            block_cache: BlockCache::default(),
             window_waiters: Vec::new(),
             planted,
             op_bytes: 0,
@@ -237,12 +244,15 @@ impl VolumeLayer {
 
     /// Returns whether the guest operation to which `token` belongs extends past the end of the volume, because a
     /// rollback has made the volume smaller ([`shrink`](Self::shrink)) since the operation was accepted. If so, marks
-    /// the operation to fail as invalid, regardless of any other error.
+    /// the operation to fail as invalid, regardless of any other error. Combined writes are only separated.
     pub(crate) fn refuses(&mut self, token: OpToken) -> bool {
         let Some(Part::Main(piece) | Part::Blank(piece) | Part::Before(piece, _)) = self.parts.get(token.0 as usize)
         else {
             return false;
         };
+        if self.is_combined_past_end(*piece) {
+            return true;
+        }
         let op = &mut self.ops[self.pieces[piece.0].op.0];
         if op.end > self.size {
             op.error = Some(VolumeError::Invalid(
@@ -309,15 +319,16 @@ impl VolumeLayer {
         self.ahead.allow();
     }
 
-    /// Returns whether the guest is reading sequentially. If so, [`age_scan`](Self::age_scan) must be called
-    /// periodically.
-    pub fn is_scanning(&self) -> bool {
-        self.ahead.is_scanning()
+    /// Returns whether the guest is reading sequentially, or partly written blocks are cached. If so,
+    /// [`age_buffers`](Self::age_buffers) must be called periodically.
+    pub fn has_buffers(&self) -> bool {
+        self.ahead.is_scanning() || !self.block_cache.is_empty()
     }
 
-    /// Frees the read-ahead buffers, unless sequential reading has continued since the last call.
-    pub fn age_scan(&mut self) {
+    /// Frees the read-ahead buffers and the cached blocks, each unless they were used since the last call.
+    pub fn age_buffers(&mut self) {
         self.ahead.age();
+        self.block_cache.age();
     }
 
     /// Returns and resets the counts of bytes read ahead and of those used by the guest.
@@ -420,13 +431,16 @@ impl VolumeLayer {
             return;
         };
         match (part, result) {
+            (Part::Main(piece), result) if self.ops[self.pieces[piece.0].op.0].work.writes() => {
+                self.write_done(piece, result.err());
+            }
             (Part::Main(piece), Ok(outcome)) => self.piece_done(piece, outcome),
-            (Part::Before(piece, block), Ok(Outcome::Read(read))) => self.before_read(piece, block, &read),
+            (Part::Before(piece, block), Ok(Outcome::Read(read))) => self.partial_read_done(piece, block, Ok(read)),
             (Part::Before(..), Ok(outcome)) => panic!("a read ended as {outcome:?}"),
             (Part::Blank(piece), Ok(Outcome::Blank(true))) => self.end_piece(piece, None),
             (Part::Blank(piece), Ok(_)) => self.read_partial_blocks(piece),
             (Part::Main(piece) | Part::Blank(piece), Err(error)) => self.end_piece(piece, Some(error)),
-            (Part::Before(piece, _), Err(error)) => self.before_failed(piece, error),
+            (Part::Before(piece, block), Err(error)) => self.partial_read_done(piece, block, Err(error)),
             (Part::Ahead(window), Ok(Outcome::Read(read))) => self.end_window(token, window, Some(read)),
             // Ignore a failed read-ahead: the guest's own read will report any error.
             (Part::Ahead(window), _) => self.end_window(token, window, None),
@@ -440,6 +454,7 @@ impl VolumeLayer {
     pub fn repeat(&mut self) {
         self.output.retain(|output| matches!(output, Output::Reply(..)));
         self.ahead.forbid();
+        self.block_cache.clear();
         for (token, part) in std::mem::take(&mut self.parts) {
             match part {
                 Part::Main(piece) => self.submit_piece(piece),
@@ -460,6 +475,7 @@ impl VolumeLayer {
         self.unsplit.clear();
         self.range_lock = RangeLock::default();
         self.ahead.forbid();
+        self.block_cache.clear();
         self.window_waiters.clear();
         self.op_bytes = 0;
         self.output.retain(|output| matches!(output, Output::Reply(..)));
@@ -669,8 +685,8 @@ impl VolumeLayer {
                 index,
                 span,
                 charge,
-                reading: 0,
-                before: Vec::new(),
+                is_follower: false,
+                partial: None,
             };
             let piece = PieceKey(self.pieces.insert(piece));
             if self.range_lock.acquire(piece, span.blocks(), exclusive) {
@@ -685,7 +701,8 @@ impl VolumeLayer {
         let piece = &self.pieces[key.0];
         match &self.ops[piece.op.0].work {
             AccessKind::Read | AccessKind::Status | AccessKind::Changes(_) => self.submit_piece(key),
-            AccessKind::Write(_) => self.read_partial_blocks(key),
+            AccessKind::Write(_) if piece.is_follower => {}
+            AccessKind::Write(_) => self.start_write(key),
             // Check partial blocks too: most zero ranges from `qemu-img convert` begin and end inside a block.
             AccessKind::Zero | AccessKind::Discard => self.start(
                 Part::Blank(key),
@@ -693,20 +710,6 @@ impl VolumeLayer {
                     range: piece.span.blocks(),
                 },
             ),
-        }
-    }
-
-    /// Starts the read phase of a read-modify-write: reads the blocks that the write `key` covers only partly. The
-    /// write itself follows.
-    fn read_partial_blocks(&mut self, key: PieceKey) {
-        let piece = self.pieces.get_mut(key.0).expect("a piece whose turn it is");
-        let partial = piece.span.partial_blocks();
-        if partial.is_empty() {
-            return self.submit_piece(key);
-        }
-        piece.reading = partial.len();
-        for range in partial {
-            self.start(Part::Before(key, range), Operation::Read { range });
         }
     }
 
@@ -738,88 +741,12 @@ impl VolumeLayer {
         self.output.push_back(Output::Start(token, operation));
     }
 
-    /// Submits the write `key` as whole blocks, merged with the previous content of the blocks that it covers only
-    /// partly.
-    fn write_piece(&mut self, key: PieceKey) {
-        if self.lacks_key() {
-            return self.keyless.push(key);
-        }
-        let piece = &self.pieces[key.0];
-        let op = &self.ops[piece.op.0];
-        let span = piece.span;
-        let range = piece.span.blocks();
-        let is_partial = !piece.before.is_empty();
-        let operation = match &op.work {
-            AccessKind::Write(data) => {
-                let from = (span.offset - op.start) as usize;
-                let own = data.slice(from..from + span.length as usize);
-                let bytes = if is_partial { merge(piece, Some(&own)) } else { own };
-                self.write_of(range, bytes)
-            }
-            AccessKind::Zero | AccessKind::Discard if is_partial => {
-                if piece.before.iter().all(|(_, before)| before.is_none()) {
-                    // The blocks already read as zeroes, so there is nothing to write.
-                    return self.end_piece(key, None);
-                }
-                let bytes = merge(piece, None);
-                self.write_of(range, bytes)
-            }
-            AccessKind::Zero => Operation::Zero { range },
-            AccessKind::Discard => Operation::Discard { range },
-            AccessKind::Read | AccessKind::Status | AccessKind::Changes(_) => unreachable!("not a write"),
-        };
-        self.start(Part::Main(key), operation);
-    }
-
-    /// Builds the write of whole blocks. Checksums cover the encrypted data, so that devices can detect damage without
-    /// the key.
-    fn write_of(&self, range: BlockRange, plain: Bytes) -> Operation {
-        let bytes = self.encryption.encrypt(range, plain);
-        let checksums = range_checksums(self.volume, range, &bytes);
-        Operation::Write {
-            range,
-            bytes,
-            checksums,
-        }
-    }
-
-    /// Stores the previous content of `block`, which the write `key` covers only partly, for its read-modify-write.
-    fn before_read(&mut self, key: PieceKey, block: BlockRange, read: &ReadOutcome) {
-        let piece = self.pieces.get_mut(key.0).expect("a piece waits for its reads");
-        let held = matches!(read.blocks[0].content, Content::Data(_)).then(|| read.bytes[0].slice(..BLOCK_BYTES));
-        piece.before.push((block, held));
-        self.finish_partial_read(key, None);
-    }
-
-    fn before_failed(&mut self, key: PieceKey, error: OpError) {
-        self.finish_partial_read(key, Some(error));
-    }
-
-    fn finish_partial_read(&mut self, key: PieceKey, error: Option<OpError>) {
-        let piece = self.pieces.get_mut(key.0).expect("a piece waits for its reads");
-        piece.reading -= 1;
-        let left = piece.reading;
-        let op = piece.op;
-        if let Some(error) = error {
-            let op = self.ops.get_mut(op.0).expect("an operation outlives its pieces");
-            op.error.get_or_insert(volume_error(error));
-        }
-        if left > 0 {
-            return;
-        }
-        if self.ops[op.0].error.is_some() {
-            self.ops[op.0].undone.push(piece.span);
-            return self.end_piece(key, None);
-        }
-        self.write_piece(key);
-    }
-
     fn piece_done(&mut self, key: PieceKey, outcome: Outcome) {
         let piece = &self.pieces[key.0];
         let op = self.ops.get_mut(piece.op.0).expect("an operation outlives its pieces");
         match outcome {
-            Outcome::Written | Outcome::Confirmed => {}
-            Outcome::Blank(_) | Outcome::Skipped => panic!("a piece ended as {outcome:?}"),
+            Outcome::Confirmed => {}
+            Outcome::Written | Outcome::Blank(_) | Outcome::Skipped => panic!("a piece ended as {outcome:?}"),
             Outcome::Read(read) => op.read[piece.index] = trimmed(piece.span, read),
             Outcome::Listed(runs) => {
                 let changed = runs

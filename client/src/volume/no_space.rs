@@ -151,8 +151,7 @@ impl VolumeLayer {
     /// Parks the finished operation `op` if it is a write that full devices have refused, unless that was its last
     /// attempt. Otherwise returns it.
     pub(super) fn park_if_refused(&mut self, mut op: Op) -> Option<Op> {
-        let is_refused = op.error == Some(VolumeError::NoSpace)
-            && matches!(op.work, AccessKind::Write(_) | AccessKind::Zero | AccessKind::Discard);
+        let is_refused = op.error == Some(VolumeError::NoSpace) && op.work.writes();
         if !is_refused || op.space_wait.is_some_and(|wait| wait.is_last_attempt) {
             self.parked.has_found_space |= op.space_wait.is_some() && op.error.is_none();
             return Some(op);

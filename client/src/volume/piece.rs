@@ -31,6 +31,14 @@ impl Span {
         self.offset + self.length
     }
 
+    /// Returns the byte range from the start of this one up to the offset `end`.
+    pub(super) fn extended_to(&self, end: u64) -> Span {
+        Span {
+            offset: self.offset,
+            length: end - self.offset,
+        }
+    }
+
     /// Returns the number of bytes by which this byte range overlaps `other`.
     pub(super) fn common_bytes(&self, other: Span) -> u64 {
         self.end()
@@ -77,6 +85,11 @@ impl Span {
 }
 
 impl AccessKind {
+    /// Returns whether the access modifies the volume.
+    pub(super) fn writes(&self) -> bool {
+        matches!(self, AccessKind::Write(_) | AccessKind::Zero | AccessKind::Discard)
+    }
+
     /// Returns the byte range of an operation's next piece: the longest prefix of the remaining range `offset..end`
     /// that lies in one chunk and can be sent as one request.
     pub(super) fn next_span(&self, offset: u64, end: u64) -> Span {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use cairn_proto::ids::ChunkIndex;
 use cairn_proto::units::BlockRange;
+use smallvec::SmallVec;
 
 use super::PieceKey;
 
@@ -88,6 +89,26 @@ impl RangeLock {
         if entries.is_empty() {
             self.spare.extend(self.chunks.remove(&range.chunk()));
         }
+    }
+
+    /// Returns a chain of waiters behind `holder`, which has the lock on `range`. Each waits for its predecessor in the
+    /// chain, and for nothing outside the chain. `accept` selects among the candidates, in their order.
+    pub(super) fn chain(
+        &self,
+        holder: PieceKey,
+        range: BlockRange,
+        mut accept: impl FnMut(PieceKey) -> bool,
+    ) -> Vec<PieceKey> {
+        let entries = self.chunks[&range.chunk()].iter();
+        let mut entries = entries.skip_while(|entry| entry.piece != Some(holder));
+        let mut chain: SmallVec<[&Entry; 16]> = entries.next().into_iter().collect();
+        for entry in entries.filter(|entry| entry.blockers > 0) {
+            let awaited = chain.iter().rev().take_while(|link| link.conflicts(entry));
+            if awaited.count() == entry.blockers && entry.piece.is_some_and(&mut accept) {
+                chain.push(entry);
+            }
+        }
+        chain.iter().skip(1).filter_map(|entry| entry.piece).collect()
     }
 
     /// Returns whether no range is held or awaited.

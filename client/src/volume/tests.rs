@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cairn_proto::block::{BlockState, Content};
-use cairn_proto::checksum::Checksum;
+use cairn_proto::checksum::{Checksum, range_checksums};
 use cairn_proto::ids::Version;
 use proptest::prelude::*;
 
@@ -12,6 +12,7 @@ use super::*;
 
 mod ahead;
 mod full;
+mod partial;
 mod waivers;
 mod window;
 

@@ -159,6 +159,24 @@ pub(super) const BLANK_AHEAD_CHUNKS: u32 = 16;
 /// With more, the zeroes are written anyway, which merges the extents and shrinks the device's index.
 pub(super) const BLANK_RUNS_MAX: usize = 32;
 
+/// Minimum size, in blocks, of a read whose member is chosen by the 1 MiB stripe that it starts in. Smaller reads go to
+/// the member with the lowest expected wait (rule RD1).
+pub(super) const LONG_READ_BLOCKS_MIN: u32 = 32;
+
+/// Maximum factor by which one response time counts as above the expected one. A single outlier then diverts no reads.
+pub(super) const READ_OUTLIER_FACTOR: u32 = 4;
+
+/// Maximum number of blocks that a member is assumed to read in parallel. A burst is thus spread over equal members
+/// before their service times are known.
+pub(super) const READ_PARALLELISM_MAX: u32 = 256;
+
+/// Time without a read after which a member gets a trial read (rule RD2).
+pub(super) const TRIAL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Minimum number of reads that pass a member over before it gets a trial read. Without it, a guest that reads rarely
+/// would have each read served by all members.
+pub(super) const TRIAL_READS_MIN: u32 = 32;
+
 /// Number of single-block copies that may be in flight in place of one full-size copy.
 pub(super) const SMALL_COPIES_PER_COPY: u32 = 8;
 

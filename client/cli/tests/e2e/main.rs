@@ -59,6 +59,7 @@ mod pools;
 mod ports;
 mod power;
 mod programs;
+mod reads;
 mod rebuild;
 mod recording;
 mod recover;

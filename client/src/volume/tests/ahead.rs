@@ -157,10 +157,10 @@ fn a_small_read_elsewhere_leaves_a_scan_alone_and_a_pause_ends_it() {
     let mut bench = attached(VolumeLimits::DEFAULT);
     let next = scan(&mut bench, 8);
     bench.read(CHUNK_BYTES, 4096);
-    bench.layer.age_scan();
-    assert!(bench.layer.is_scanning());
-    bench.layer.age_scan();
-    assert!(!bench.layer.is_scanning());
+    bench.layer.age_buffers();
+    assert!(bench.layer.has_buffers());
+    bench.layer.age_buffers();
+    assert!(!bench.layer.has_buffers());
     begin_read(&mut bench, next);
     assert_eq!((count(&bench, is_read), count(&bench, is_ahead)), (1, 0));
 }

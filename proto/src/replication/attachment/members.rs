@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::context::Context;
 use super::describe::DescriptorSync;
+use super::read_load::ReadLoad;
 use super::requests::{DeviceQuery, Purpose};
 use super::views::ViewSync;
 use super::{Coordinator, Timer};
@@ -138,8 +139,10 @@ pub(crate) struct Member {
     /// The in-flight `Confirm` request to this device, if any, which checks that no other client has taken over the
     /// volume.
     pub(crate) confirming: Option<RequestId>,
-    /// Latency estimate for the device's reads.
+    /// Latency estimate for the device's reads, of all sizes and at any load.
     pub(crate) latency: LatencyEstimate,
+    /// The device's reads in flight, and the expected wait of another small one.
+    pub(crate) reads: ReadLoad,
     /// Latency estimate for the device's `Confirm` requests, which check that no other client has taken over the
     /// volume.
     pub(crate) confirm_latency: LatencyEstimate,
@@ -172,6 +175,7 @@ impl Member {
             confirmed: None,
             confirming: None,
             latency: LatencyEstimate::default(),
+            reads: ReadLoad::default(),
             confirm_latency: LatencyEstimate::default(),
             write_latency: LatencyEstimate::default(),
             write_sampled: None,

@@ -18,6 +18,7 @@ mod meta;
 pub(crate) mod pace;
 mod pauses;
 mod policy;
+pub(crate) mod read_load;
 mod release;
 pub(crate) mod requests;
 mod views;
@@ -375,6 +376,11 @@ impl Coordinator {
     fn check_invariants(&mut self, about: Option<GroupIndex>) {
         if let Some(seen) = self.cx.fenced {
             self.check_fenced(seen);
+        } else {
+            debug_assert!(
+                !self.cx.requests.is_empty() || self.cx.members.values().all(|member| member.reads.is_idle()),
+                "a read that has ended still counts as load"
+            );
         }
         match about.filter(|_| !cfg!(debug_assertions) || self.groups.len() > CHECKED_GROUPS_MAX) {
             None => self.groups.values().for_each(|group| group.check(&self.cx)),

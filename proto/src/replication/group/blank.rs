@@ -99,7 +99,7 @@ impl Group {
             SlotMask::one(slot),
             Class::Guest,
             Message::Collect(list),
-            GroupQuery::Read { read },
+            GroupQuery::Read { read, ticket: None },
         );
     }
 

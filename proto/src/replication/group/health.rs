@@ -290,6 +290,7 @@ impl Group {
         if matches!(
             query,
             GroupQuery::Read { .. }
+                | GroupQuery::TrialRead { .. }
                 | GroupQuery::EarlyRead { .. }
                 | GroupQuery::Write { .. }
                 | GroupQuery::UndoRead { .. }

@@ -8,8 +8,8 @@
 //! - `seal`: when members are compared, and when the group is served; `compare`: which copies make them equal
 //! - `early`: guest I/O during the comparison
 //! - `write`: when a write is acknowledged (`acknowledge`); `undo`: when it fails
-//! - `read`: which member is read, and when no replica can be read (`read_out_of_members`); `confirm`: whether the
-//!   result may be returned; `blank`: whether zeroes must be written
+//! - `read`: which members may be read, and when no replica can be read (`read_out_of_members`); `selection`: which
+//!   one is read; `confirm`: whether the result may be returned; `blank`: whether zeroes must be written
 //! - `policy`: the effects of another number of replicas or write quorum
 //! - `inform`: which members count towards quorums
 //! - `copy`: which blocks are copied to a member, and from which source
@@ -37,6 +37,7 @@ mod repairs;
 mod replica;
 mod requests;
 mod seal;
+mod selection;
 mod status;
 mod substitute;
 mod undo;

@@ -1,6 +1,6 @@
-//! Reads in a served group (rules 16 and 17). A read goes to the fastest member that holds the newest acknowledged
-//! version of every block, and is hedged to another member if the response is late. Checksums are verified. `confirm`
-//! decides whether the result may be returned.
+//! Reads in a served group (rules 16 and 17). A read goes to a member that holds the newest acknowledged version of
+//! every block, and is hedged to another member if the response is late. Checksums are verified. `selection` chooses
+//! among the members, and `confirm` decides whether the result may be returned.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,11 +16,10 @@ use crate::checksum::block_checksum;
 use crate::frame::Class;
 use crate::ids::{Layer, Version, VolumeId};
 use crate::limits::BLOCK_BYTES;
-use crate::message::{Blocks, Collect, Collected, Message, Read, ReadResponse};
+use crate::message::{Blocks, Collect, Collected, Message, ReadResponse};
 use crate::replication::api::{BlockChange, OpError, OpToken, Operation, Outcome, ReadOutcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
-use crate::table::Key;
 use crate::time::Time;
 use crate::units::BlockRange;
 
@@ -118,12 +117,6 @@ impl ReadState {
 /// Maximum number of times a read is retried after a checksum mismatch in transit. After that, a member whose response
 /// has a mismatch counts as having failed the read.
 const DOUBTS_MAX: u8 = 3;
-
-/// Minimum size, in blocks, of a read whose replica is chosen by the 1 MiB stripe it starts in, to spread sequential
-/// reads over all devices. Smaller reads go to the fastest member.
-const LONG_BLOCKS_MIN: u32 = 32;
-/// Blocks per stripe (1 MiB). All large reads within one stripe go to the same member.
-const STRIPE_BLOCKS: u32 = 256;
 
 /// Reason why a member returned no result for a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -252,11 +245,16 @@ impl Group {
         let Some(slot) = self.best_reader(cx, candidates, state.range) else {
             return self.send_split_read(cx, read);
         };
+        let range = state.range;
+        let wants_data = state.status.is_none();
         if state.queried.is_empty() && state.tried.is_empty() {
             let began = state.began;
             self.request_confirms_early(cx, began, slot);
         }
         self.send_read_to(cx, read, slot);
+        if wants_data {
+            self.send_trial_reads(cx, candidates.minus(SlotMask::one(slot)), range);
+        }
     }
 
     /// Splits a read over several replicas when no untried replica is up to date for the entire range. Uses the fastest
@@ -303,14 +301,10 @@ impl Group {
         let index = self.index;
         let state = self.io.reads.get_mut(&read).expect("the caller looked");
         let range = state.range;
+        let reads = &mut cx.members[self.replicas[slot].member].reads;
+        let ticket = state.status.is_none().then(|| reads.begin(cx.now, range.count()));
         let message = match &mut state.status {
-            None => Message::Read(Read {
-                holder,
-                group: index,
-                layer,
-                range,
-                blocks: Blocks::Visible,
-            }),
+            None => self.read_message(cx, range),
             Some(lists) => Message::Collect(Collect {
                 holder,
                 group: index,
@@ -328,7 +322,7 @@ impl Group {
             SlotMask::one(slot),
             Class::Guest,
             message,
-            GroupQuery::Read { read },
+            GroupQuery::Read { read, ticket },
         );
         let hedge_after = {
             let member = &cx.members[self.replicas[slot].member];
@@ -344,27 +338,6 @@ impl Group {
         let hedge_after = if takes_long { cx.limits.hedge_max } else { hedge_after };
         state.hedge_at = Some(cx.now + hedge_after);
         cx.timers.set_if_earlier(Timer::Hedge(self.index), cx.now + hedge_after);
-    }
-
-    /// Chooses the member to read from: normally the fastest. Large reads of one 1 MiB stripe always go to the same
-    /// member, unless it is much slower. Sequential reads thus use all devices, and each device keeps being asked for
-    /// the stripes that it has already rearranged on disk for sequential reading.
-    pub(super) fn best_reader(&self, cx: &Context, candidates: SlotMask, range: BlockRange) -> Option<Slot> {
-        let expected_ns = |slot: Slot| {
-            let member = &cx.members[self.replicas[slot].member];
-            member.latency.expected_ns()
-        };
-        let fastest = candidates.iter().min_by_key(|slot| (expected_ns(*slot), *slot))?;
-        if range.count() < LONG_BLOCKS_MIN {
-            return Some(fastest);
-        }
-        let stripe = (range.chunk().0 + range.start() / STRIPE_BLOCKS) as usize;
-        let slots = self.replicas.len();
-        let usual = candidates.iter().min_by_key(|slot| (slot.index() + stripe) % slots)?;
-        // Zero means that no latency has been measured yet.
-        let least = expected_ns(fastest);
-        let is_slow = least > 0 && expected_ns(usual) > least.saturating_mul(2);
-        Some(if is_slow { fastest } else { usual })
     }
 
     /// Hedges all overdue reads by sending them to another member. All reads share one timer, because nearly all
@@ -434,6 +407,7 @@ impl Group {
         for slot in queried.iter() {
             let member = self.replicas[slot].member;
             cx.members[member].latency.record_no_response(unresponsive_for);
+            cx.members[member].reads.record_no_response(unresponsive_for);
         }
         self.send_read(cx, read);
     }

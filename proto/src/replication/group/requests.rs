@@ -6,6 +6,7 @@ use crate::message::{Failed, FailureKind, Message};
 use crate::replication::api::{OpError, RequestId};
 use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::MemberId;
+use crate::replication::attachment::read_load::ReadTicket;
 use crate::replication::attachment::requests::Purpose;
 use crate::time::Time;
 
@@ -19,8 +20,10 @@ pub(crate) enum GroupQuery {
     /// Read the previous content of the blocks of write `seq`, in order to roll it back after replicas rejected it for
     /// lack of space.
     UndoRead { seq: u64 },
-    /// Serve a guest's read or block status query.
-    Read { read: u64 },
+    /// Serve a guest's read or block status query. Only a request for data has a ticket.
+    Read { read: u64, ticket: Option<ReadTicket> },
+    /// Serve a duplicate of a guest's read, of which only the response time is used (rule RD2).
+    TrialRead { ticket: ReadTicket },
     /// Serve a guest's read before the replica comparison has finished.
     EarlyRead { read: u64 },
     /// List block versions, for the comparison of all the group's replicas.
@@ -86,12 +89,18 @@ impl Group {
                 cx.members[m].record_write(now, took);
                 self.write_durable(cx, seq, slot);
             }
-            (GroupQuery::Read { read }, Message::ReadAnswer(response)) => {
+            (GroupQuery::TrialRead { ticket }, Message::ReadAnswer(_)) => {
                 let took = cx.waited(at);
-                cx.members[m].latency.sample(took);
+                cx.members[m].end_trial_read(ticket, Some(took));
+            }
+            (GroupQuery::Read { read, ticket }, Message::ReadAnswer(response)) => {
+                let took = cx.waited(at);
+                cx.members[m].end_read(ticket, Some(took));
                 self.handle_read_response(cx, read, slot, response);
             }
-            (GroupQuery::Read { read }, Message::Collected(page)) => self.handle_status_page(cx, read, slot, &page),
+            (GroupQuery::Read { read, ticket: None }, Message::Collected(page)) => {
+                self.handle_status_page(cx, read, slot, &page)
+            }
             (GroupQuery::EarlyRead { read }, Message::ReadAnswer(response)) => {
                 self.handle_early_response(cx, read, slot, Some(response))
             }
@@ -195,7 +204,11 @@ impl Group {
                 }
             }
             GroupQuery::UndoRead { seq } => self.undo_read(cx, seq, slot, None),
-            GroupQuery::Read { read } => self.read_failed(cx, read, slot, failure),
+            GroupQuery::Read { read, ticket } => {
+                cx.members[m].end_read(ticket, None);
+                self.read_failed(cx, read, slot, failure);
+            }
+            GroupQuery::TrialRead { ticket } => cx.members[m].end_trial_read(ticket, None),
             GroupQuery::EarlyRead { read } => self.handle_early_response(cx, read, slot, None),
             GroupQuery::Reconcile { id } => {
                 // A skipped member's list request stays outstanding until it is ejected. Its loss must not abort a

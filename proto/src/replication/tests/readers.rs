@@ -5,7 +5,9 @@ use std::time::Duration;
 use super::stories::{attached, range};
 use super::usual;
 use super::world::World;
-use crate::replication::Pace;
+use crate::message::Message;
+use crate::replication::limits::{TRIAL_INTERVAL, TRIAL_READS_MIN};
+use crate::replication::{Operation, Pace};
 
 const STRIPE: u32 = 256;
 
@@ -53,6 +55,87 @@ fn a_slow_member_is_not_asked_for_long_reads() {
         }
     }
     assert_ne!(reader(&mut world, 0, STRIPE, Duration::from_micros(100)), usual);
+}
+
+fn begin_read(world: &mut World, start: u32, count: u32) {
+    let range = range(start, count);
+    world.submit_unseen(0, range, Operation::Read { range });
+}
+
+/// Returns the number of reads that are on their way to each device.
+fn reads_sent(world: &World) -> [usize; 3] {
+    [0, 1, 2].map(|d| {
+        let sent = world.holders[0].links[d].to_device.iter();
+        sent.filter(|(_, message)| matches!(message, Message::Read(_))).count()
+    })
+}
+
+/// Runs `reads` reads of `count` blocks, one at a time, while each device responds after its time in `micros`. Returns
+/// the number of reads that each device has received.
+fn timed_reads(world: &mut World, reads: u32, count: u32, micros: [u64; 3]) -> [usize; 3] {
+    let mut received = [0; 3];
+    let mut devices = [0, 1, 2];
+    devices.sort_by_key(|d| micros[*d]);
+    for read in 0..reads {
+        begin_read(world, read % 3 * STRIPE, count);
+        let began = world.now;
+        for d in devices {
+            world.pass((began + Duration::from_micros(micros[d])).saturating_since(world.now));
+            received[d] += reads_sent(world)[d];
+            while world.deliver_to(0, d) || world.deliver_back(0, d) {}
+        }
+        while world.deliver_any() {}
+        assert!(world.is_idle(0));
+    }
+    received
+}
+
+#[test]
+fn a_member_gets_its_reads_back_after_a_stall() {
+    for (count, micros, share) in [(1, [100, 600, 600], 60), (32, [500, 600, 600], 20)] {
+        let mut world = settled();
+        timed_reads(&mut world, 9, count, micros);
+        timed_reads(&mut world, 3, count, [50_000, 600, 600]);
+        world.pass(TRIAL_INTERVAL);
+        timed_reads(&mut world, TRIAL_READS_MIN + 1, count, micros);
+        assert_eq!(timed_reads(&mut world, 60, count, micros)[0], share, "{count} blocks");
+    }
+}
+
+#[test]
+fn a_burst_of_small_reads_is_spread_over_equal_members_but_stays_with_a_much_faster_one() {
+    for (micros, expected) in [([200; 3], [10; 3]), ([100, 600, 600], [30, 0, 0])] {
+        let mut world = settled();
+        timed_reads(&mut world, 3, 1, micros);
+        (0..30).for_each(|block| begin_read(&mut world, block, 1));
+        assert_eq!(reads_sent(&world), expected);
+    }
+}
+
+#[test]
+fn rare_reads_cause_few_trials() {
+    let mut world = settled();
+    timed_reads(&mut world, 3, 1, [100, 600, 600]);
+    let mut trials = 0;
+    for _ in 0..2 * TRIAL_READS_MIN {
+        world.pass(TRIAL_INTERVAL);
+        trials += timed_reads(&mut world, 1, 1, [100, 600, 600])[1];
+    }
+    assert_eq!(trials, 2);
+}
+
+#[test]
+fn a_frozen_member_gets_one_trial_and_no_read_waits_for_it() {
+    let mut world = settled();
+    timed_reads(&mut world, 3, 1, [100, 600, 600]);
+    world.frozen = Some(2);
+    for _ in 0..10 * TRIAL_READS_MIN {
+        world.pass(TRIAL_INTERVAL / 32);
+        begin_read(&mut world, 0, 1);
+        while world.deliver_any() {}
+        assert!(world.is_idle(0));
+    }
+    assert_eq!(reads_sent(&world)[2], 1);
 }
 
 /// A member is away for a moment, in which these blocks are written.

@@ -1,0 +1,88 @@
+//! Selects the member that serves a read, and measures the members that are passed over (rules RD1 and RD2). No safety
+//! rule depends on the choice: the caller supplies the members that may be read.
+
+use std::time::Duration;
+
+use super::{Group, GroupQuery, Slot, SlotMask};
+use crate::frame::Class;
+use crate::message::{Blocks, Message, Read};
+use crate::replication::attachment::context::Context;
+use crate::replication::attachment::members::{LatencyEstimate, Member};
+use crate::replication::attachment::read_load::{ReadTicket, is_long};
+use crate::table::Key;
+use crate::units::BlockRange;
+
+/// Blocks per stripe (1 MiB). All long reads within one stripe go to the same member.
+const STRIPE_BLOCKS: u32 = 256;
+
+impl Group {
+    /// Chooses the member to read from. A small read goes to the one with the lowest expected wait. Long reads of one
+    /// stripe always go to the same member, unless it is much slower. Sequential reads thus use all devices, and each
+    /// device keeps being asked for the stripes that it has already rearranged on disk for sequential reading.
+    pub(super) fn best_reader(&self, cx: &Context, candidates: SlotMask, range: BlockRange) -> Option<Slot> {
+        let member = |slot: Slot| &cx.members[self.member_at(slot)];
+        if !is_long(range.count()) {
+            return candidates
+                .iter()
+                .min_by_key(|slot| (member(*slot).reads.expected_wait_ns(), *slot));
+        }
+        let expected_ns = |slot: Slot| member(slot).latency.expected_ns();
+        let fastest = candidates.iter().min_by_key(|slot| (expected_ns(*slot), *slot))?;
+        let stripe = (range.chunk().0 + range.start() / STRIPE_BLOCKS) as usize;
+        let slots = self.replicas.len();
+        let usual = candidates.iter().min_by_key(|slot| (slot.index() + stripe) % slots)?;
+        // Zero means that no latency has been measured yet.
+        let least = expected_ns(fastest);
+        let is_slow = least > 0 && expected_ns(usual) > least.saturating_mul(2);
+        Some(if is_slow { fastest } else { usual })
+    }
+
+    /// Records that a read of `range` goes to none of the members in `passed_over`. Those that are due for a
+    /// measurement get a duplicate of it, whose data is not used.
+    pub(super) fn send_trial_reads(&self, cx: &mut Context, passed_over: SlotMask, range: BlockRange) {
+        let now = cx.now;
+        for slot in passed_over.iter() {
+            if let Some(ticket) = cx.members[self.member_at(slot)].reads.pass_over(now, range.count()) {
+                let message = self.read_message(cx, range);
+                let query = GroupQuery::TrialRead { ticket };
+                self.send(cx, SlotMask::one(slot), Class::Guest, message, query);
+            }
+        }
+    }
+
+    /// Returns the request that reads `range` as the guest sees it.
+    pub(super) fn read_message(&self, cx: &Context, range: BlockRange) -> Message {
+        Message::Read(Read {
+            holder: cx.holder,
+            group: self.index,
+            layer: cx.head(),
+            range,
+            blocks: Blocks::Visible,
+        })
+    }
+}
+
+impl Member {
+    /// Records the end of a guest's read request. `ticket` is `None` for a request that lists blocks, and `took` is
+    /// `None` for one that has returned no data.
+    pub(super) fn end_read(&mut self, ticket: Option<ReadTicket>, took: Option<Duration>) {
+        if let Some(took) = took {
+            self.latency.sample(took);
+        }
+        if let Some(ticket) = ticket {
+            self.reads.end(ticket, took);
+        }
+    }
+
+    /// Records the end of a trial read. `took` is `None` if it has failed.
+    pub(super) fn end_trial_read(&mut self, ticket: ReadTicket, took: Option<Duration>) {
+        if let Some(took) = took {
+            // Long reads are placed by this estimate, which would take dozens of trials to forget a stall.
+            if ticket.is_long() {
+                self.latency = LatencyEstimate::default();
+            }
+            self.latency.sample(took);
+        }
+        self.reads.end_trial(ticket, took);
+    }
+}

@@ -43,6 +43,7 @@ impl Node {
         };
         let mut host = DeviceHost::new(Time::from_nanos(START), config, store);
         host.raise_level(Time::from_nanos(START), FEATURE_LEVEL);
+        host.measure(Time::from_nanos(START));
         Ok(Node {
             host,
             device,

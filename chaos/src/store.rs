@@ -61,6 +61,7 @@ impl StoreTotals {
             "blocks_staged": self.done.staged,
             "merges": self.done.merges,
             "growths": self.done.growths,
+            "discards": self.done.discards,
             "cuts_while_formatting": self.done.formatted,
             "blocks_written": self.done.blocks_written,
             "moments": self.done.crash_points,

@@ -54,6 +54,28 @@ pub enum DiskOp {
         /// Id that is returned in the completion.
         token: DiskToken,
     },
+    /// Declare the content of `blocks` blocks unneeded. The disk may destroy it at any time until the completion, also
+    /// if the operation fails, and with it any write to these blocks meanwhile. Makes nothing durable.
+    Discard {
+        /// Id that is returned in the completion.
+        token: DiskToken,
+        /// Address of the first block to discard.
+        at: DeviceBlock,
+        /// Number of blocks to discard; at least one.
+        blocks: u32,
+    },
+}
+
+impl DiskOp {
+    /// Returns the id that the operation's completion carries.
+    pub fn token(&self) -> DiskToken {
+        match self {
+            DiskOp::Read { token, .. }
+            | DiskOp::Write { token, .. }
+            | DiskOp::Flush { token }
+            | DiskOp::Discard { token, .. } => *token,
+        }
+    }
 }
 
 /// Maximum number of buffers in one write (the kernel's `IOV_MAX` is 1024).
@@ -64,7 +86,7 @@ pub const WRITE_BUFFERS_MAX: usize = 512;
 pub struct DiskCompletion {
     /// Token of the completed operation.
     pub token: DiskToken,
-    /// On success, the data of a read (block-aligned, of the requested length); empty for a write or flush.
+    /// On success, the data of a read (block-aligned, of the requested length); empty for other operations.
     pub result: Result<Bytes, DiskError>,
 }
 

@@ -69,6 +69,11 @@ planted! {
     /// Planted bug: the journal of the free-space map continues its round after a growth has changed the number of
     /// pages (rule DG4).
     GrowthKeepsJournal = ("growth-keeps-journal", "store"),
+    /// Planted bug: the store discards all blocks that its free-space map does not mark, including the log and the
+    /// checkpoints, which recovery needs (rule DC1).
+    DiscardByMap = ("discard-by-map", "store"),
+    /// Planted bug: blocks can be allocated and written while their discard is in flight (rule DC2).
+    DiscardUnreserved = ("discard-unreserved", "store"),
     /// Planted bug: the store commits a batch with one synchronous write and no flush, although the batch depends on
     /// earlier writes that are still unflushed.
     FlushNothingElse = ("flush-nothing-else", "store"),

@@ -93,7 +93,8 @@ pub struct NodeLimits {
     /// Limits of each device's `DeviceHost`, the state machine that checks and schedules client requests.
     pub host: HostLimits,
     /// Limits of each device's block store. Its memory limits are derived from [`NodeConfig::memory`]. Its options
-    /// `preallocates` and `zero_ahead` are overridden: on for regular files, off for block devices.
+    /// `preallocates` and `zero_ahead` are overridden: on for regular files, off for block devices. `discards` is the
+    /// reverse.
     pub store: StoreLimits,
     /// Limits of each device's I/O driver.
     pub driver: DriverLimits,
@@ -120,6 +121,7 @@ impl NodeConfig {
         let mut limits = StoreLimits {
             preallocates: !is_block_device,
             zero_ahead: !is_block_device,
+            discards: is_block_device,
             ..self.limits.store.clone()
         };
         limits.set_memory(memory::even_share(self.memory, self.devices.len()));

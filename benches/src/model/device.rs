@@ -264,12 +264,13 @@ impl Device {
                 self.requests.insert(token, request);
             }
             DiskOp::Flush { token } => self.flush(token),
+            DiskOp::Discard { token, at, blocks } => self.discard(token, at.0, blocks.into()),
         }
         self.start_turn(now);
     }
 
     /// Queues a discard. It costs a random write, or a flush where that holds up all commands.
-    pub fn discard(&mut self, token: DiskToken, place: u64, blocks: u64) {
+    fn discard(&mut self, token: DiskToken, place: u64, blocks: u64) {
         self.content.discard(place..place + blocks);
         let Times { random, latency, .. } = self.sheet.write;
         match self.sheet.order {

@@ -56,6 +56,7 @@ impl Node {
 fn limits(setup: &Setup) -> StoreLimits {
     let defaults = StoreLimits::default();
     StoreLimits {
+        discards: true,
         index_memory_max: 4 << 30,
         buffer_from_pages: if setup.buffered { 0 } else { defaults.buffer_from_pages },
         ..defaults

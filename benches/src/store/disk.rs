@@ -91,7 +91,7 @@ impl Disk for NullDevice {
     fn submit(&mut self, op: DiskOp) {
         let (token, content) = match op {
             DiskOp::Read { token, blocks, .. } => (token, self.zeroes.slice(..blocks as usize * BLOCK_BYTES)),
-            DiskOp::Write { token, .. } | DiskOp::Flush { token } => (token, Bytes::new()),
+            other => (other.token(), Bytes::new()),
         };
         let result = Ok(content);
         self.done.push_back(DiskCompletion { token, result });
@@ -114,6 +114,6 @@ impl Disk for NullDevice {
 pub fn written(op: &DiskOp) -> u64 {
     match op {
         DiskOp::Write { buffers, .. } => buffers.iter().map(|bytes| bytes.len() as u64).sum(),
-        DiskOp::Read { .. } | DiskOp::Flush { .. } => 0,
+        DiskOp::Read { .. } | DiskOp::Flush { .. } | DiskOp::Discard { .. } => 0,
     }
 }

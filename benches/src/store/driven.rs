@@ -301,15 +301,8 @@ pub fn open_on_null_device(
 }
 
 fn memory_done(memory: &mut cairn_storage_node::testing::MemoryDevice) -> Vec<DiskCompletion> {
-    let tokens: Vec<_> = memory.in_flight().map(op_token).collect();
+    let tokens: Vec<_> = memory.in_flight().map(cairn_proto::disk::DiskOp::token).collect();
     tokens.into_iter().map(|token| memory.complete(token)).collect()
-}
-
-fn op_token(op: &cairn_proto::disk::DiskOp) -> cairn_proto::disk::DiskToken {
-    use cairn_proto::disk::DiskOp;
-    match op {
-        DiskOp::Read { token, .. } | DiskOp::Write { token, .. } | DiskOp::Flush { token } => *token,
-    }
 }
 
 impl<D: Disk> Target for Driven<D> {

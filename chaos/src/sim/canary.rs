@@ -88,6 +88,8 @@ const HIDDEN: &[Planted] = &[
     Planted::GrowthUsedEarly,
     Planted::GrowthLeftUnfinished,
     Planted::GrowthKeepsJournal,
+    Planted::DiscardByMap,
+    Planted::DiscardUnreserved,
     Planted::FlushNothingElse,
     Planted::RecordBeforeData,
     Planted::RecentKeepsFloor,

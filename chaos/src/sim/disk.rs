@@ -101,11 +101,11 @@ impl Disk {
 
     /// Takes an operation; how long it will take.
     pub fn submit(&mut self, op: DiskOp) -> (DiskToken, Duration) {
-        let token = token_of(&op);
+        let token = op.token();
         let mean = match &op {
             DiskOp::Write { durable: true, .. } => self.options.latency + self.options.flush_latency,
             DiskOp::Read { .. } | DiskOp::Write { .. } => self.options.latency,
-            DiskOp::Flush { .. } => self.options.flush_latency,
+            DiskOp::Flush { .. } | DiskOp::Discard { .. } => self.options.flush_latency,
         };
         self.reads += u64::from(matches!(op, DiskOp::Read { .. }));
         self.device.submit(op);
@@ -146,7 +146,7 @@ impl Disk {
 
     fn lie_about(&mut self, token: DiskToken) -> Option<Fault> {
         let lie = self.lie?;
-        let op = self.device.in_flight().find(|op| token_of(op) == token)?;
+        let op = self.device.in_flight().find(|op| op.token() == token)?;
         let DiskOp::Write { at, buffers, .. } = op else {
             return None;
         };
@@ -187,17 +187,17 @@ impl Disk {
         if (reads, writes) == (0, 0) {
             return false;
         }
-        let odds = match self.device.in_flight().find(|op| token_of(op) == token) {
+        let odds = match self.device.in_flight().find(|op| op.token() == token) {
             Some(DiskOp::Read { .. }) => reads,
             _ => writes,
         };
         self.rng.permille(odds)
     }
 
-    /// Whether a store goes on if this operation fails: it is a read, or writes one of the copies of the superblock.
+    /// Whether a store goes on if this operation fails: it is a read or a discard, or writes a copy of the superblock.
     pub fn may_fail(&self, token: DiskToken) -> bool {
-        match self.device.in_flight().find(|op| token_of(op) == token) {
-            Some(DiskOp::Read { .. }) => true,
+        match self.device.in_flight().find(|op| op.token() == token) {
+            Some(DiskOp::Read { .. } | DiskOp::Discard { .. }) => true,
             Some(DiskOp::Write { buffers, .. }) => buffers[0].starts_with(&superblock::MAGIC),
             _ => false,
         }
@@ -247,7 +247,7 @@ impl Disk {
 
     /// What is under way now does not end until it is let go; what comes later does.
     pub fn hold_in_flight(&mut self) {
-        self.kept_back = self.device.in_flight().map(token_of).collect();
+        self.kept_back = self.device.in_flight().map(DiskOp::token).collect();
     }
 
     /// What was kept back ends; those that would have ended by now are given back, to end at once.
@@ -287,12 +287,5 @@ impl Disk {
         let mut late = std::mem::take(&mut self.held);
         late.extend(self.let_go());
         late
-    }
-}
-
-/// The token of an operation.
-pub fn token_of(op: &DiskOp) -> DiskToken {
-    match op {
-        DiskOp::Read { token, .. } | DiskOp::Write { token, .. } | DiskOp::Flush { token } => *token,
     }
 }

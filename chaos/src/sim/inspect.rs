@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content, Cursor, Run};
-use cairn_proto::disk::DiskToken;
+use cairn_proto::disk::{DiskOp, DiskToken};
 use cairn_proto::ids::{Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_BLOCKS_MAX};
 use cairn_proto::time::Time;
@@ -20,7 +20,6 @@ use cairn_storage_node::store::{
 };
 use cairn_storage_node::testing::MemoryDevice;
 
-use super::disk::token_of;
 use super::model_store::Kept;
 
 /// Runs asked for at once.
@@ -52,7 +51,7 @@ impl Inspected {
     /// In words, when it can't be opened.
     pub fn open(mut device: MemoryDevice, limits: &StoreLimits) -> Result<Inspected, String> {
         // Nobody waits any more for what was under way.
-        let left: Vec<DiskToken> = device.in_flight().map(token_of).collect();
+        let left: Vec<DiskToken> = device.in_flight().map(DiskOp::token).collect();
         for token in left {
             let _ = device.complete(token);
         }
@@ -268,7 +267,7 @@ impl Opened {
             while let Some(action) = self.store.poll_action() {
                 match action {
                     StoreAction::Disk(op) => {
-                        tokens.push(token_of(&op));
+                        tokens.push(op.token());
                         self.device.submit(op);
                     }
                     StoreAction::Reply(ticket, reply) if Some(ticket) == wanted => answer = Some(reply),

@@ -434,8 +434,12 @@ fn store_limits(options: &Options, rng: &mut Rng) -> StoreLimits {
     } else {
         StoreLimits::default()
     };
+    let discard_after_ms = Rng::stream(options.seed, "discards").within(10, 2000);
     StoreLimits {
         zero_ahead,
+        // As in production, a device is either a file that is zeroed ahead, or a disk that gets discards.
+        discards: !zero_ahead,
+        discard_after: Duration::from_millis(discard_after_ms),
         planted: options.planted,
         ..limits
     }

@@ -602,6 +602,7 @@ impl World {
     // Disks.
 
     fn disk_submit(&mut self, process: Process, op: DiskOp) {
+        const DISCARD_EVENT: u64 = 110;
         let Process::Node(node) = process else {
             unreachable!("only nodes have devices");
         };
@@ -610,13 +611,18 @@ impl World {
             DiskOp::Read { at, blocks, .. } => (10, (at.0, u64::from(*blocks))),
             DiskOp::Write { at, buffers, .. } => (11, (at.0, buffers.iter().map(|b| b.len() as u64 / 4096).sum())),
             DiskOp::Flush { .. } => (12, (0, 0)),
+            DiskOp::Discard { at, blocks, .. } => (DISCARD_EVENT, (at.0, u64::from(*blocks))),
         };
         let digest = match &op {
             // Enough to notice what differs, at little cost.
             DiskOp::Write { buffers, .. } => crc32fast::hash(&buffers[0][..512]),
             _ => 0,
         };
-        let name = ["reads", "writes", "flushes"][kind as usize - 10];
+        // A discard transfers no data.
+        let (name, transferred) = match kind {
+            DISCARD_EVENT => ("discards", 0),
+            _ => (["reads", "writes", "flushes"][kind as usize - 10], place.1 as u32),
+        };
         let numbers = [kind, process.number(), place.0, place.1, digest.into()];
         self.trace.event(
             now,
@@ -625,7 +631,7 @@ impl World {
         );
         let (token, latency) = self.disks[usize::from(node)].submit(op);
         let run = self.slots[&process].run;
-        let begins = self.disks[usize::from(node)].line_up(now, place.1 as u32);
+        let begins = self.disks[usize::from(node)].line_up(now, transferred);
         self.schedule.at(begins + latency, Event::Disk { node, run, token });
     }
 

@@ -23,6 +23,7 @@ pub mod fio;
 pub mod golden;
 pub mod inject;
 pub mod linux;
+pub mod loop_device;
 pub mod machine;
 pub mod meta_disk;
 pub mod nbd;

@@ -12,7 +12,7 @@ use metrics::{Counter, Gauge, Label, counter, gauge};
 use super::budget::Budget;
 use super::engine::SystemCalls;
 use crate::host::HostStatus;
-use crate::store::Counters;
+use crate::store::{Counters, DiscardState};
 
 /// Handles of one device's metrics, cached to avoid a registry lookup for each update.
 pub(super) struct DeviceMetrics {
@@ -32,6 +32,8 @@ pub(super) struct DeviceMetrics {
     long_runs: Gauge,
     slices: MirroredCounter,
     staged: MirroredCounter,
+    discarded: MirroredCounter,
+    discards_enabled: Gauge,
     calls: [MirroredCounter; 5],
     connections: Gauge,
     unauthenticated_peers: Gauge,
@@ -132,6 +134,8 @@ impl DeviceMetrics {
             long_runs: gauge("cairn_node_long_runs_bytes"),
 slices: MirroredCounter::new(counter!("cairn_node_sliced_operations_total", "device" => device.clone())),
 staged: MirroredCounter::new(counter!("cairn_node_staged_bytes_total", "device" => device.clone())),
+            discarded: MirroredCounter::new(counter!("cairn_node_discarded_bytes_total", "device" => device.clone())),
+            discards_enabled: gauge("cairn_node_discards_enabled"),
             calls: ["io_uring_enter", "epoll_wait", "epoll_ctl", "recvmsg", "sendmsg"]
                 .map(|call| counter!("cairn_node_system_calls_total", "device" => device.clone(), "call" => call))
                 .map(MirroredCounter::new),
@@ -229,6 +233,9 @@ unused: gauge("cairn_node_unused_bytes"),
         self.index_loads.set(counters.index_loads);
         self.slices.set(counters.device_slices);
         self.staged.set(bytes(counters.blocks_staged));
+        self.discarded.set(bytes(counters.blocks_discarded));
+        let is_discarding = counters.discard_state == DiscardState::Active;
+        self.discards_enabled.set(f64::from(u8::from(is_discarding)));
         self.index_memory.set(counters.index_bytes_resident as f64);
         self.index_on_device
             .set((counters.index_blocks * BLOCK_BYTES as u64) as f64);

@@ -11,6 +11,7 @@ mod control;
 mod device;
 mod device_metrics;
 mod dial;
+mod discards;
 pub mod disk_helper;
 mod disk_test;
 mod engine;

@@ -34,6 +34,7 @@ use super::profile_log::ProfileLog;
 use super::size::SizeState;
 use super::thread::DriverError;
 use crate::host::{CloseReason, ConnId, DeviceHost, HostAction, HostEvent, HostStatus, PeerId, ReplicaStore};
+use crate::store::DiscardState;
 
 /// Maximum time for which the event loop sleeps, used when no timer is pending.
 const IDLE: Duration = Duration::from_secs(10);
@@ -96,6 +97,8 @@ pub(super) struct DeviceLoop {
     /// State of the periodic test of whether a failed device's disk accepts writes again.
     pub(super) disk_test: DiskTest,
     pub(super) size: SizeState,
+    /// State of the store's discards as it was last logged.
+    pub(super) discard_state: DiscardState,
     /// Deadline for exiting, set once the thread has been asked to stop.
     pub(super) stop_deadline: Option<Time>,
     has_sent_stopping: bool,
@@ -147,6 +150,7 @@ impl DeviceLoop {
             opened: now,
             disk_test: DiskTest::default(),
             size: SizeState::default(),
+            discard_state: DiscardState::Off,
             stop_deadline: None,
             has_sent_stopping: false,
             now,
@@ -358,9 +362,11 @@ impl DeviceLoop {
             self.host.handle(self.now, HostEvent::Revoked(revoked));
         }
         self.metrics.status(&self.status(), &self.network.budget);
-        self.metrics.store(&self.host.counters());
         self.profile_log
             .observe(self.now, self.device, &self.host.store().profile());
+        let counters = self.host.counters();
+        self.metrics.store(&counters);
+        self.log_discard_state(counters.discard_state);
         self.metrics
             .system_calls(self.engine.system_calls(), self.network.sends);
     }

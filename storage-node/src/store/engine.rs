@@ -43,7 +43,7 @@ const NO_ROOM: DiskError = DiskError { errno: 28 };
 /// Events arrive through `submit`, `handle_disk` and `handle_timeout`. Disk operations and responses leave through
 /// `poll_action`. When its queue is empty and an event has arrived since the last time, `poll_action` starts new work
 /// in this order: loading free-space map pages, index eviction, a new checkpoint, a new batch, the next blocks of the
-/// checkpoint in progress, zeroing ahead of the log, and superblock rewrites.
+/// checkpoint in progress, zeroing ahead of the log, superblock rewrites, and a discard.
 ///
 /// The path of a write:
 ///
@@ -271,6 +271,7 @@ impl Engine {
                 }
             }
             Purpose::BenchmarkRead => self.benchmark.iter_mut().for_each(Benchmark::operation_done),
+            Purpose::Discard => cx.space.discard_done(now, done.result.err(), &cx.limits, &mut cx.io),
             Purpose::SuperblockWrite => self.scrub.superblock_rewrites.write_done(cx, done.result.is_ok()),
             purpose => match done.result {
                 Ok(_) if cx.io.failed().is_some() => {}
@@ -309,6 +310,7 @@ impl Engine {
                 self.benchmark.iter_mut().for_each(Benchmark::operation_done)
             }
             Purpose::SuperblockWrite
+            | Purpose::Discard
             | Purpose::Read(..)
             | Purpose::ReadBlock(..)
             | Purpose::Load(_)
@@ -408,6 +410,12 @@ impl Engine {
             .filter(|_| self.may_write())
             .into_iter()
             .chain(self.checkpoints.stable_due())
+            .chain(
+                self.cx
+                    .space
+                    .discard_timeout()
+                    .filter(|_| self.cx.io.failed().is_none()),
+            )
             .chain(self.shrinking.map(|(at, _)| at))
             .min()
     }
@@ -520,6 +528,15 @@ impl Engine {
         while self.balance_map() {
             self.start_checkpoint_and_batch(now);
             self.checkpoints.advance(&mut self.cx);
+        }
+        self.discard_free_space(now);
+    }
+
+    fn discard_free_space(&mut self, now: Time) {
+        let cx = &mut self.cx;
+        if cx.space.age_freed_regions(now, &cx.limits, &cx.io) {
+            let reserve = self.checkpoints.reserve(&cx.index, &cx.space) + cx.limits.overwrite_reserve_blocks;
+            cx.space.start_discard(now, reserve, &cx.limits, &mut cx.io);
         }
     }
 

@@ -56,6 +56,7 @@ pub(crate) struct Io {
     gate: Gate,
     slice_limits: SliceLimits,
     meter: Meter,
+    discard_submitted_at: Time,
 }
 
 impl Io {
@@ -154,6 +155,18 @@ impl Io {
         let token = self.token();
         self.in_flight.insert(token.0, purpose);
         token
+    }
+
+    pub(crate) fn begin_discard(&mut self, place: u64, blocks: u32) {
+        let token = self.begin(Purpose::Discard);
+        let at = DeviceBlock(place);
+        self.counters.device_discards += 1;
+        self.issue(Purpose::Discard.lane(), DiskOp::Discard { token, at, blocks });
+    }
+
+    /// Returns the time at which the latest discard went to the device, after any wait at the gate.
+    pub(crate) fn discard_submitted_at(&self) -> Time {
+        self.discard_submitted_at
     }
 
     /// Records the completion of a disk operation, and returns the purpose for which it was issued.

@@ -173,6 +173,29 @@ pub const SPARED_FREE_PART: u64 = 4;
 /// Large free extents are withheld from small writes, and kept for large ones, only while they total at most
 /// 1/`SPARED_DEVICE_PART` of the device. See also `SPARED_FREE_PART`.
 pub const SPARED_DEVICE_PART: u64 = 32;
+/// Maximum number of blocks in one discard (16 MiB). A drive may serve nothing else until it has finished one.
+pub const DISCARD_BLOCKS_MAX: u32 = 4096;
+/// Number of steps in which the age of freed blocks is tracked. A discard may be due one step later than
+/// [`StoreLimits::discard_after`].
+pub const DISCARD_AGE_STEPS: u32 = 4;
+/// Pause after a discard on a busy device, as a multiple of its duration. An idle device pauses for one duration.
+pub const DISCARD_PAUSE_FACTOR: u32 = 31;
+/// Time without a read or write after which a device counts as idle for the pace of discards.
+pub const DISCARD_IDLE_AFTER: Duration = Duration::from_secs(1);
+/// Maximum number of regions that one step of the search for a discard examines.
+pub const DISCARD_SEARCH_REGIONS: usize = 32;
+/// Pause after a step of the search for a discard that has found nothing.
+pub const DISCARD_SEARCH_PAUSE: Duration = Duration::from_millis(10);
+/// Pause after the search for a discard has requested a page of the free-space map.
+pub const DISCARD_LOAD_PAUSE: Duration = Duration::from_millis(50);
+/// Duration from which a discard counts as slow.
+pub const DISCARD_SLOW: Duration = Duration::from_millis(100);
+/// Number of slow discards among the last eight that suspends discards.
+pub const DISCARD_SLOW_COUNT: u32 = 3;
+/// Duration from which a single discard suspends discards.
+pub const DISCARD_STALL: Duration = Duration::from_secs(1);
+/// Time for which a disk that is slow at discards gets none.
+pub const DISCARD_SUSPENSION: Duration = Duration::from_secs(24 * 3600);
 /// Minimum size of a device that can be formatted, in blocks (1 MiB).
 pub const DEVICE_BLOCKS_MIN: u64 = 256;
 /// Maximum number of blocks that the store uses on a device (just under 256 TiB). An index entry has 36 bits for a
@@ -354,6 +377,12 @@ pub struct StoreLimits {
     /// Maximum distance of the zeroed area ahead of the used area, in units of `zero_ahead_blocks`. The log allocates
     /// two extents before it uses them, so zeroing must reach well beyond both to benefit the log.
     pub zero_ahead_runs: u32,
+    /// Whether to discard long runs of free blocks. Not for a file: a discard would undo `preallocates` and
+    /// `zero_ahead`.
+    pub discards: bool,
+    /// Time for which blocks must have been free before they are discarded. Also the longest pause between two steps
+    /// of that work. Must not be zero.
+    pub discard_after: Duration,
     /// Deliberate bug to enable in the store or in the replica host above it, to check that tests detect it.
     pub planted: Planted,
 }
@@ -395,6 +424,8 @@ impl Default for StoreLimits {
             zero_ahead: false,
             zero_ahead_blocks: 256,
             zero_ahead_runs: 32,
+            discards: false,
+            discard_after: Duration::from_secs(60),
             planted: Planted::Nothing,
         }
     }
@@ -426,6 +457,11 @@ impl StoreLimits {
     /// Returns the maximum number of index pages that stay unpacked after a change.
     pub(super) fn open_pages_max(&self) -> usize {
         OPEN_PAGES_MAX.min(self.index_memory_max / 4 / PAGE_MEMORY)
+    }
+
+    /// Returns the minimum length of a long run of free blocks.
+    pub(super) fn long_run_blocks(&self) -> u32 {
+        self.region_blocks.div_ceil(LONG_RUN_PART as u32)
     }
 
     pub(super) fn chunk_changes_max(&self) -> usize {

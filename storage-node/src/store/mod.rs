@@ -38,7 +38,9 @@ pub use io::Origin;
 pub use limits::{MemoryShare, StoreLimits};
 pub use profile::{DeviceProfile, TransferProfile};
 use recovery::{Outcome, Recovery};
-pub use status::{Counters, FormatParams, OpenError, OpenExpectation, Progress, ReplicaInfo, Space, StoreState};
+pub use status::{
+    Counters, DiscardState, FormatParams, OpenError, OpenExpectation, Progress, ReplicaInfo, Space, StoreState,
+};
 
 /// A list that usually has one element, which is stored inline without a heap allocation.
 type InlineVec<T> = smallvec::SmallVec<[T; 1]>;
@@ -56,7 +58,7 @@ type InlineVec<T> = smallvec::SmallVec<[T; 1]>;
 /// - `set_preallocated`: the result of preallocating a sparse backing file.
 ///
 /// Outputs, from `poll_action`:
-/// - `StoreAction::Disk`: a read, write or flush to submit to the device.
+/// - `StoreAction::Disk`: a read, write, flush or discard to submit to the device.
 /// - `StoreAction::Reply`: the response to a request. Each request gets exactly one.
 ///
 /// In each iteration of its event loop, the owner:
@@ -513,6 +515,7 @@ impl Store {
                     index_blocks: engine.cx.space.index_blocks() + parts.leaves as u64,
                     long_run_blocks: engine.cx.space.allocator.long_blocks(),
                     map_bytes_resident: engine.cx.space.memory() as u64,
+                    discard_state: engine.cx.space.discard_state(),
                     ..engine.cx.io.counters
                 }
             }
@@ -584,7 +587,7 @@ fn space_of(engine: &Engine) -> Space {
         capacity: all.end - all.start,
         // Blocks that hold the list of recent changes count as free, because they are released when data needs the
         // space.
-        free: space.free() + space.expected_prealloc() + engine.cx.index.recent().blocks(),
+        free: space.free() + space.being_discarded() + space.expected_prealloc() + engine.cx.index.recent().blocks(),
         reserved: engine.reserve() + engine.cx.limits.overwrite_reserve_blocks,
         data: space.data_blocks(),
     }

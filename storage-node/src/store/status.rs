@@ -1,6 +1,7 @@
 //! Parameters and errors of formatting and opening a store, and the state and statistics that it reports.
 
 use std::fmt;
+use std::time::Duration;
 
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::disk::DiskError;
@@ -242,6 +243,21 @@ pub struct Space {
     pub data: u64,
 }
 
+/// Whether a store discards its free space, or why it does not.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum DiscardState {
+    /// The store's limits turn discards off, as they do for a file.
+    #[default]
+    Off,
+    /// Long runs of free blocks are discarded.
+    Active,
+    /// A discard has failed with this error. The store sends no more until it is reopened.
+    Refused(DiskError),
+    /// The disk is slow at discards, and gets none for [`DISCARD_SUSPENSION`](super::limits::DISCARD_SUSPENSION).
+    /// Holds the duration of the last one.
+    Suspended(Duration),
+}
+
 /// Statistics of a store. The fields are counters since opening, except for the gauges described as current values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counters {
@@ -261,6 +277,12 @@ pub struct Counters {
     pub blocks_staged: u64,
     /// Number of flushes submitted to the device.
     pub device_flushes: u64,
+    /// Number of discards submitted to the device.
+    pub device_discards: u64,
+    /// Number of free blocks that the device has discarded successfully.
+    pub blocks_discarded: u64,
+    /// Current state of discarding free space.
+    pub discard_state: DiscardState,
     /// Number of read operations submitted to the device.
     pub device_reads: u64,
     /// Number of blocks read from the device, for any purpose.

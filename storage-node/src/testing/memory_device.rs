@@ -8,6 +8,8 @@
 //!   write had completed. If several such writes cover a sector, any of them may survive. A sector itself is never
 //!   torn.
 //! - A new size is durable like a write, as the length of a file is.
+//! - A discard destroys its blocks for good when it is submitted, and again when it completes, fails or is cut off. So
+//!   it also destroys whatever is written to them meanwhile.
 
 use std::collections::BTreeMap;
 
@@ -109,10 +111,10 @@ impl MemoryDevice {
         self.geometry
     }
 
-    /// Starts an operation, which has no visible effect until it is completed. Panics on an operation that no driver
-    /// would accept: misaligned, empty, out of range, or with a token that is already in flight.
+    /// Starts an operation. Only a discard has a visible effect before it is completed. Panics on an operation that no
+    /// driver would accept: misaligned, empty, out of range, or with a token that is already in flight.
     pub fn submit(&mut self, op: DiskOp) {
-        let token = op_token(&op);
+        let token = op.token();
         let covers = match &op {
             DiskOp::Read { at, blocks, .. } => {
                 assert!(*blocks > 0, "a read of nothing at {at}");
@@ -126,6 +128,12 @@ impl MemoryDevice {
                     assert!(!buffer.is_empty(), "an empty buffer for {at}");
                 }
                 self.check_within(*at, write_blocks(buffers));
+                Vec::new()
+            }
+            DiskOp::Discard { at, blocks, .. } => {
+                assert!(*blocks > 0, "a discard of nothing at {at}");
+                self.check_within(*at, u64::from(*blocks));
+                self.destroy_if_discard(&op);
                 Vec::new()
             }
             DiskOp::Flush { .. } => self
@@ -149,6 +157,7 @@ impl MemoryDevice {
     pub fn complete(&mut self, token: DiskToken) -> DiskCompletion {
         let entry = self.take(token);
         let result = match entry.op {
+            DiskOp::Discard { .. } => Bytes::new(),
             DiskOp::Read { at, blocks, .. } => self.content(at, blocks),
             DiskOp::Write {
                 at, buffers, durable, ..
@@ -274,11 +283,13 @@ impl MemoryDevice {
         if !self.geometry.volatile_cache {
             self.make_all_durable();
         }
-        for entry in std::mem::take(&mut self.in_flight).into_values() {
-            if let DiskOp::Write { at, buffers, .. } = entry.op {
-                self.write(at, &buffers);
+        let in_flight = std::mem::take(&mut self.in_flight);
+        for entry in in_flight.values() {
+            if let DiskOp::Write { at, buffers, .. } = &entry.op {
+                self.write(*at, buffers);
             }
         }
+        in_flight.values().for_each(|entry| self.destroy_if_discard(&entry.op));
     }
 
     /// Returns a block's content after a power failure, choosing each sector at random from its old content and its
@@ -299,15 +310,17 @@ impl MemoryDevice {
     }
 
     /// Simulates killing the process while the machine keeps running. Completed writes stay as they are. Each write in
-    /// flight is, at random, applied completely or not at all; other operations in flight are dropped.
+    /// flight is, at random, applied completely or not at all. Discards take effect, and the rest is dropped.
     pub fn process_killed(&mut self, prng: &mut Prng) {
-        for entry in std::mem::take(&mut self.in_flight).into_values() {
-            if let DiskOp::Write { at, buffers, .. } = entry.op
+        let in_flight = std::mem::take(&mut self.in_flight);
+        for entry in in_flight.values() {
+            if let DiskOp::Write { at, buffers, .. } = &entry.op
                 && prng.chance(1, 2)
             {
-                self.write(at, &buffers);
+                self.write(*at, buffers);
             }
         }
+        in_flight.values().for_each(|entry| self.destroy_if_discard(&entry.op));
     }
 
     /// Flips one bit of the block `at`, both in the cache and on the medium.
@@ -366,10 +379,31 @@ impl MemoryDevice {
         );
     }
 
+    /// Ends the operation `token`, successful or not.
     fn take(&mut self, token: DiskToken) -> InFlight {
-        self.in_flight
-            .remove(&token)
-            .unwrap_or_else(|| panic!("{token:?} is not in flight"))
+        let entry = self.in_flight.remove(&token);
+        let entry = entry.unwrap_or_else(|| panic!("{token:?} is not in flight"));
+        self.destroy_if_discard(&entry.op);
+        entry
+    }
+
+    /// Destroys the content of the blocks that `op` discards, if it is a discard. Drives differ in what such blocks
+    /// read as, so every other discard leaves ones instead of zeroes.
+    fn destroy_if_discard(&mut self, op: &DiskOp) {
+        let DiskOp::Discard { token, at, blocks } = op else {
+            return;
+        };
+        let range = at.0..at.0 + u64::from(*blocks);
+        let mut written: Vec<u64> = self.durable.range(range.clone()).map(|(at, _)| *at).collect();
+        written.extend(self.volatile.range(range.clone()).map(|(at, _)| *at));
+        let content = BlockBuf::copied_from(&[if token.0.is_multiple_of(2) { 0 } else { 0xff }; BLOCK_BYTES]).freeze();
+        for at in written {
+            self.changes += u64::from(self.volatile.remove(&at).is_some() || *self.visible(at) != content);
+            self.put_durable(at, content.clone());
+        }
+        for flush in self.in_flight.values_mut() {
+            flush.covers.retain(|(at, _)| !range.contains(at));
+        }
     }
 
     fn visible(&self, at: u64) -> &Block {
@@ -473,12 +507,6 @@ impl MemoryDevice {
         } else {
             self.durable.insert(at, content);
         }
-    }
-}
-
-fn op_token(op: &DiskOp) -> DiskToken {
-    match op {
-        DiskOp::Read { token, .. } | DiskOp::Write { token, .. } | DiskOp::Flush { token } => *token,
     }
 }
 
@@ -611,6 +639,30 @@ mod tests {
         assert_eq!(left(PowerCut::AllKept), [7, 8]);
         assert_eq!(left(PowerCut::Blocks(0b01)), [7, 0]);
         assert_eq!(left(PowerCut::Blocks(0b10)), [0, 8]);
+    }
+
+    #[test]
+    fn a_discard_destroys_its_blocks_from_its_submission_until_it_ends() {
+        let mut device = device(true);
+        for at in 2..6 {
+            device.poke(DeviceBlock(at), &[7; BLOCK_BYTES]);
+        }
+        device.submit(DiskOp::Discard {
+            token: DiskToken(1),
+            at: DeviceBlock(3),
+            blocks: 2,
+        });
+        assert_eq!(
+            [2, 3, 4, 5].map(|at| device.peek(DeviceBlock(at))[0]),
+            [7, 0xff, 0xff, 7]
+        );
+        write(&mut device, 2, 3, 8);
+        device.complete(DiskToken(2)).result.unwrap();
+        flush(&mut device, 3);
+        device.complete(DiskToken(3)).result.unwrap();
+        assert_eq!(after_cuts(&device, 3), [0xff]);
+        device.complete(DiskToken(1)).result.unwrap();
+        assert_eq!(device.peek(DeviceBlock(3))[0], 0xff);
     }
 
     #[test]

@@ -194,7 +194,7 @@ impl Filler {
 
     fn operate(&mut self, op: DiskOp) -> io::Result<DiskCompletion> {
         let (token, content) = match op {
-            DiskOp::Flush { token } => (token, Bytes::new()),
+            DiskOp::Flush { token } | DiskOp::Discard { token, .. } => (token, Bytes::new()),
             DiskOp::Read { token, at, blocks } => {
                 let mut content = BlockBuf::zeroed(blocks as usize);
                 self.file.read_exact_at(&mut content, at.0 * BLOCK)?;
@@ -329,7 +329,7 @@ mod tests {
             if let DiskOp::Write { at, buffers, .. } = &op {
                 file.write_all_at(&buffers.concat(), at.0 * BLOCK).unwrap();
             }
-            let (DiskOp::Read { token, .. } | DiskOp::Write { token, .. } | DiskOp::Flush { token }) = op;
+            let token = op.token();
             let result = Ok(Bytes::new());
             formatter.handle_disk(DiskCompletion { token, result });
         }

@@ -20,6 +20,7 @@ mod console;
 mod csi;
 mod damage;
 mod dev;
+mod discards;
 mod disk_changes;
 mod disk_size;
 mod disks;

@@ -4,6 +4,7 @@
 //! `threads` works where io_uring is blocked: it polls sockets for readiness, and gives disk operations to a
 //! `worker_pool`. `setting` decides between them.
 
+mod discard;
 mod ring;
 mod setting;
 mod sync_queue;
@@ -37,7 +38,7 @@ use crate::host::ConnId;
 
 /// The result of one submitted operation.
 pub(super) enum Completion {
-    /// A read, write or flush of the device.
+    /// A read, write, flush or discard of the device.
     Disk(DiskCompletion),
     /// A receive: the buffer, and the number of bytes that arrived. Zero means the end of the stream.
     Received(ConnId, ReceiveTarget, io::Result<usize>),

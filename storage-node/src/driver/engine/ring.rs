@@ -1,6 +1,6 @@
 //! The `io_uring` I/O engine: one ring, and a table that owns the memory of the operations in flight.
 //!
-//! All of the crate's `unsafe` code is here, and the safety argument is always the same. Every address given to the
+//! The safety argument for the `unsafe` code in this file is always the same. Every address given to the
 //! kernel points into memory owned by an entry of the in-flight table. That memory does not move while the entry is in
 //! the table, because it is on the heap, behind a `Vec`, `Box` or `Bytes` that is not touched. The entry keeps every
 //! file descriptor open, and leaves the table only when the kernel has reported the operation complete. If the ring is
@@ -22,6 +22,7 @@ use cairn_proto::time::Time;
 use io_uring::{IoUring, opcode, squeue, types};
 use slab::Slab;
 
+use super::discard::{DiscardWorker, decode_result};
 use super::{Completion, SystemCalls};
 use crate::driver::connection::ReceiveTarget;
 use crate::driver::limits::{RING_COMPLETIONS, RING_ENTRIES};
@@ -86,6 +87,14 @@ enum InFlight {
         token: DiskToken,
         _file: Arc<OwnedFd>,
     },
+    /// A discard on the worker thread. The ring reads its result from an eventfd.
+    Discard {
+        since: Time,
+        token: DiskToken,
+        /// The eventfd, or the error number with which the discard has failed to start.
+        event: Result<Arc<OwnedFd>, i32>,
+        value: Box<[u8; 8]>,
+    },
     Receive {
         conn: ConnId,
         _socket: Rc<OwnedFd>,
@@ -112,6 +121,7 @@ pub(super) struct Ring {
     overflow: VecDeque<squeue::Entry>,
     /// Number of `io_uring_enter` calls so far.
     enters: u64,
+    discards: DiscardWorker,
 }
 
 impl Ring {
@@ -135,6 +145,7 @@ impl Ring {
             in_flight: Slab::with_capacity(64),
             overflow: VecDeque::new(),
             enters: 0,
+            discards: DiscardWorker::default(),
         };
         // A seccomp profile may allow `io_uring_setup` and still block `io_uring_enter`.
         ring.submit_and_wait(Duration::ZERO)?;
@@ -155,9 +166,10 @@ impl Ring {
 
     pub(super) fn oldest_disk_operation(&self) -> Option<Time> {
         let since = |(_, operation): (usize, &InFlight)| match operation {
-            InFlight::Read { since, .. } | InFlight::Write { since, .. } | InFlight::Flush { since, .. } => {
-                Some(*since)
-            }
+            InFlight::Read { since, .. }
+            | InFlight::Write { since, .. }
+            | InFlight::Flush { since, .. }
+            | InFlight::Discard { since, .. } => Some(*since),
             _ => None,
         };
         self.in_flight.iter().filter_map(since).min()
@@ -207,6 +219,15 @@ impl Ring {
                 token,
                 _file: file,
             }),
+            DiskOp::Discard { token, at, blocks } => {
+                let event = self.discards.start(file, at, blocks);
+                self.start(InFlight::Discard {
+                    since,
+                    token,
+                    event: event.map_err(|error| error.raw_os_error().unwrap_or(EAGAIN)),
+                    value: Box::default(),
+                });
+            }
         }
     }
 
@@ -381,6 +402,7 @@ impl InFlight {
             InFlight::Receive { reader, _vectors, .. } => std::mem::forget((reader, _vectors)),
             InFlight::Send { _pieces, _vectors, .. } => std::mem::forget((_pieces, _vectors)),
             InFlight::Wake { _value, .. } => std::mem::forget(_value),
+            InFlight::Discard { value, .. } => std::mem::forget(value),
             InFlight::Flush { .. } => {}
         }
     }
@@ -436,6 +458,12 @@ fn entry_of(operation: &mut InFlight) -> squeue::Entry {
                 .build()
         }
         InFlight::Flush { _file, .. } => opcode::Fsync::new(fd(_file)).flags(types::FsyncFlags::DATASYNC).build(),
+        InFlight::Discard { event, value, .. } => match event {
+            Ok(event) => opcode::Read::new(fd(event), value.as_mut_ptr(), 8)
+                .offset(NO_OFFSET)
+                .build(),
+            Err(_) => opcode::Nop::new().build(),
+        },
         // A receive into one buffer, as with TLS, bypasses the kernel's file layer and its copy of the vectors.
         InFlight::Receive { _socket, _vectors, .. } if _vectors[0].len == 0 => {
             let length = u32::try_from(_vectors[1].len).expect("a receive is bounded");
@@ -478,6 +506,16 @@ fn into_completion(operation: InFlight, result: Result<usize, i32>) -> Completio
             Err(errno) => disk(token, Err(errno)),
         },
         InFlight::Flush { token, .. } => disk(token, result.map(|_| Bytes::new())),
+        InFlight::Discard {
+            token, event, value, ..
+        } => {
+            // A completion before the worker has finished would let the store reuse blocks that are still discarded.
+            assert!(
+                event.is_err() || result.is_ok(),
+                "reading a discard's result: {result:?}"
+            );
+            disk(token, event.and_then(|_| decode_result(*value)).map(|()| Bytes::new()))
+        }
         InFlight::Receive { conn, reader, .. } => Completion::Received(conn, reader, io_result(result)),
         InFlight::Send { conn, .. } => Completion::Sent(conn, io_result(result)),
         InFlight::Wake { .. } => Completion::Woken,

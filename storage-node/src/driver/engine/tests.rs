@@ -7,6 +7,7 @@ use std::os::unix::net::UnixStream;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskError, DiskToken};
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_testkit::loop_device::LoopDevice;
 use cairn_testkit::seccomp::{Denial, deny_on_this_thread};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
@@ -52,6 +53,8 @@ pub(crate) fn has_io_uring() -> bool {
 for_each_engine!(
     written_blocks_are_read_back_and_reading_past_the_end_fails,
     a_failed_write_reports_its_error_number,
+    a_discard_reaches_exactly_its_blocks_of_a_block_device,
+    a_discard_of_a_file_fails_and_changes_nothing,
     the_oldest_disk_operation_is_tracked_until_its_completion_is_taken,
     more_operations_than_the_queue_holds_all_complete,
     serialised_syncs_complete_in_order_and_hold_up_no_other_write,
@@ -139,6 +142,48 @@ fn a_failed_write_reports_its_error_number(setting: IoEngineSetting) {
     let mut engine = Engine::new(setting).unwrap();
     engine.disk(Time::ZERO, &read_only, write(0, &[&[1; BLOCK_BYTES]], false));
     assert_eq!(disk_result(&mut engine).unwrap_err().errno, Errno::BADF.raw_os_error());
+}
+
+fn discard(at: u64, blocks: u32) -> DiskOp {
+    DiskOp::Discard {
+        token: DiskToken(at),
+        at: DeviceBlock(at),
+        blocks,
+    }
+}
+
+fn a_discard_reaches_exactly_its_blocks_of_a_block_device(setting: IoEngineSetting) {
+    if !LoopDevice::is_available() {
+        return;
+    }
+    let backing = tempfile::NamedTempFile::new().unwrap();
+    let mut expected = vec![7; 1024 * BLOCK_BYTES];
+    std::fs::write(backing.path(), &expected).unwrap();
+    let device = LoopDevice::attach(backing.path()).unwrap();
+    let file = std::fs::File::options().read(true).write(true).open(device.path());
+    let file = Arc::new(file.unwrap().into());
+    let mut engine = Engine::new(setting).unwrap();
+    for at in [3, 600] {
+        engine.disk(Time::from_nanos(at), &file, discard(at, 256));
+        assert_eq!(engine.oldest_disk_operation(), Some(Time::from_nanos(at)));
+        disk_result(&mut engine).unwrap();
+        expected[at as usize * BLOCK_BYTES..][..256 * BLOCK_BYTES].fill(0);
+    }
+    assert!(std::fs::read(backing.path()).unwrap() == expected);
+    assert_eq!(engine.in_flight(), 0);
+    assert_eq!(Arc::strong_count(&file), 1, "an idle engine keeps no file open");
+}
+
+fn a_discard_of_a_file_fails_and_changes_nothing(setting: IoEngineSetting) {
+    let file = temporary_file();
+    let mut engine = Engine::new(setting).unwrap();
+    let mut run = |op| {
+        engine.disk(Time::ZERO, &file, op);
+        disk_result(&mut engine)
+    };
+    run(write(0, &[&[1; BLOCK_BYTES]], false)).unwrap();
+    assert_eq!(run(discard(0, 1)).unwrap_err().errno, Errno::NOTTY.raw_os_error());
+    assert!(run(read(0, 1)).unwrap()[..] == [1; BLOCK_BYTES]);
 }
 
 fn the_oldest_disk_operation_is_tracked_until_its_completion_is_taken(setting: IoEngineSetting) {

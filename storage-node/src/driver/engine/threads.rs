@@ -25,6 +25,7 @@ use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{RecvAncillaryBuffer, RecvFlags, SendAncillaryBuffer, SendFlags, recvmsg, sendmsg};
 use slab::Slab;
 
+use super::discard::discard;
 use super::worker_pool::WorkerPool;
 use super::{Completion, SystemCalls};
 use crate::driver::connection::ReceiveTarget;
@@ -49,7 +50,7 @@ pub(super) struct Threads {
     /// Completed socket operations and wake-ups.
     completions: VecDeque<Completion>,
     readers: WorkerPool<DiskJob>,
-    /// The workers for writes and flushes.
+    /// The workers for writes, flushes and discards.
     writers: WorkerPool<DiskJob>,
     /// The submission time of each disk operation in flight.
     disk_operations: Slab<Time>,
@@ -122,7 +123,7 @@ impl Threads {
     pub(super) fn disk(&mut self, now: Time, file: &Arc<OwnedFd>, op: DiskOp) {
         let pool = match op {
             DiskOp::Read { .. } => &mut self.readers,
-            DiskOp::Write { .. } | DiskOp::Flush { .. } => &mut self.writers,
+            DiskOp::Write { .. } | DiskOp::Flush { .. } | DiskOp::Discard { .. } => &mut self.writers,
         };
         pool.push(DiskJob {
             key: self.disk_operations.insert(now),
@@ -327,6 +328,7 @@ impl DiskJob {
                 let result = retry_on_intr(|| rustix::fs::fdatasync(file));
                 (token, result.map(|()| Bytes::new()))
             }
+            DiskOp::Discard { token, at, blocks } => (token, discard(file, at, blocks).map(|()| Bytes::new())),
         };
         let result = result.map_err(|errno| DiskError {
             errno: errno.raw_os_error(),

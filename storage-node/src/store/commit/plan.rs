@@ -633,8 +633,8 @@ impl Planner<'_> {
         if space.free() >= needed {
             return Ok(space.request_available(u64::from(building.blocks + plan.blocks)));
         }
-        // Quarantined blocks become free without a checkpoint, as soon as the reads in flight have completed.
-        let unread = space.free() + space.quarantined();
+        // These blocks become free without a checkpoint, as soon as the reads and the discard in flight have completed.
+        let unread = space.free() + space.quarantined() + space.being_discarded();
         if unread >= needed {
             return Ok(false);
         }

@@ -75,12 +75,12 @@ pub(crate) fn blocks_of(op: &DiskOp) -> u32 {
     match op {
         DiskOp::Read { blocks, .. } => *blocks,
         DiskOp::Write { buffers, .. } => (buffers.iter().map(Bytes::len).sum::<usize>() / BLOCK_BYTES) as u32,
-        DiskOp::Flush { .. } => 0,
+        DiskOp::Flush { .. } | DiskOp::Discard { .. } => 0,
     }
 }
 
 fn token_of(op: &mut DiskOp) -> &mut DiskToken {
-    let (DiskOp::Read { token, .. } | DiskOp::Write { token, .. } | DiskOp::Flush { token }) = op;
+    let (DiskOp::Read { token, .. } | DiskOp::Write { token, .. } | DiskOp::Flush { token } | DiskOp::Discard { token, .. }) = op;
     token
 }
 
@@ -120,7 +120,7 @@ fn split_front(op: &mut DiskOp, count: u32) -> DiskOp {
                 durable: *durable,
             }
         }
-        DiskOp::Flush { .. } => unreachable!("{op:?} transfers no blocks"),
+        DiskOp::Flush { .. } | DiskOp::Discard { .. } => unreachable!("{op:?} transfers no blocks"),
     }
 }
 

@@ -28,6 +28,8 @@ pub(crate) enum Purpose {
     HeaderWrite,
     HeaderFlush,
     ZeroAhead,
+    /// Discard of free blocks. Its failure does not stop the store.
+    Discard,
     /// Flush that makes the state accepted by recovery durable, before anything new is written.
     RecoveryFlush,
     /// Rewrite of a superblock copy, to repair it, to raise the feature level, or to grow.
@@ -49,7 +51,7 @@ pub(super) enum Durability {
     /// A write that is durable only after a later flush.
     CachedWrite,
     Flush,
-    /// A read or a synchronous write, which neither needs a flush nor flushes other writes.
+    /// A read, a discard or a synchronous write, which neither needs a flush nor flushes other writes.
     None,
 }
 
@@ -58,7 +60,7 @@ impl Purpose {
     pub(super) fn lane(self) -> Option<Lane> {
         match self {
             Purpose::CheckpointWrite => Some(Lane::Guest),
-            Purpose::ZeroAhead | Purpose::Walk(..) | Purpose::MoveWrite(_) => Some(Lane::Background),
+            Purpose::ZeroAhead | Purpose::Discard | Purpose::Walk(..) | Purpose::MoveWrite(_) => Some(Lane::Background),
             // The requests behind these decide.
             Purpose::BatchWrite | Purpose::StagedWrite(_) | Purpose::Read(..) => None,
             // A quiet guest may need the same page as the request that loads it.
@@ -95,6 +97,7 @@ impl Purpose {
             | Purpose::BenchmarkFlush
             | Purpose::SuperblockFlush => Durability::Flush,
             Purpose::DurableBatch
+            | Purpose::Discard
             | Purpose::Read(..)
             | Purpose::ReadBlock(..)
             | Purpose::Load(_)

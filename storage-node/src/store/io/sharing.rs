@@ -83,6 +83,9 @@ impl Io {
     }
 
     fn submit(&mut self, op: DiskOp, is_slice: bool) {
+        if matches!(op, DiskOp::Discard { .. }) {
+            self.discard_submitted_at = self.now;
+        }
         self.meter.record_submit(self.now, &op, is_slice);
         self.actions.push_back(StoreAction::Disk(op));
     }

@@ -52,6 +52,7 @@ enum Kind {
     Transfer(Direction),
     DurableWrite,
     Flush,
+    Discard,
 }
 
 #[derive(Debug)]
@@ -112,6 +113,7 @@ impl Meter {
             DiskOp::Write { token, durable, .. } if *durable => (*token, Kind::DurableWrite),
             DiskOp::Write { token, .. } => (*token, Kind::Transfer(Direction::Write)),
             DiskOp::Flush { token } => (*token, Kind::Flush),
+            DiskOp::Discard { token, .. } => (*token, Kind::Discard),
         };
         let blocks = blocks_of(op);
         if self.is_idle() {
@@ -166,6 +168,7 @@ impl Meter {
                 .flush
                 .add(time.saturating_sub(self.latency(Direction::Write as usize))),
             Kind::Flush => self.flush.add(time),
+            Kind::Discard => {}
         }
     }
 

@@ -80,6 +80,8 @@ pub(crate) struct Allocator {
     closed_free: u64,
     /// Block at which `allocate_hole` starts its next search for a small free gap.
     hole_hint: u64,
+    /// Regions in which blocks were freed since the last call of `take_freed_regions`, if any.
+    freed_regions: Option<Bitmap>,
 }
 
 impl Allocator {
@@ -114,6 +116,7 @@ impl Allocator {
             closed_count: 0,
             closed_free: 0,
             hole_hint: space.start,
+            freed_regions: None,
             space,
         };
         let mut used = used.peekable();
@@ -139,6 +142,7 @@ impl Allocator {
         self.longest.grow(regions);
         self.is_stale.grow(regions.into());
         self.closed.grow(regions.into());
+        self.freed_regions.iter_mut().for_each(|set| set.grow(regions.into()));
         self.free += end - old_end;
         self.beyond += end - old_end;
 
@@ -473,6 +477,36 @@ impl Allocator {
 
     /// Frees `block`. Panics if it is known to be free already, which indicates a double free.
     pub(crate) fn release(&mut self, block: u64) {
+        self.release_unwritten(block);
+        let region = self.region_of(block);
+        let regions = self.regions_end();
+        let freed = self.freed_regions.get_or_insert_with(|| Bitmap::new(regions.0.into()));
+        freed.set(region.0.into(), true);
+    }
+
+    /// Makes all blocks before `end` count as just freed, as far as they are free.
+    pub(super) fn note_freed_before(&mut self, end: u64) {
+        let mut freed = Bitmap::new(self.regions_end().0.into());
+        freed.set_range(0, end.div_ceil(self.region_blocks) as u32);
+        self.freed_regions = Some(freed);
+    }
+
+    /// Returns the regions in which blocks were freed since the last call of [`Allocator::take_freed_regions`].
+    pub(super) fn freed_regions(&self) -> Option<&Bitmap> {
+        self.freed_regions.as_ref()
+    }
+
+    pub(super) fn take_freed_regions(&mut self) -> Option<Bitmap> {
+        self.freed_regions.take()
+    }
+
+    /// Returns the bitmap of allocated blocks. All blocks of a map page that is not in memory read as allocated.
+    pub(super) fn allocated(&self) -> &Bitmap {
+        &self.allocated
+    }
+
+    /// Like [`Allocator::release`], for a block that was not written while it was allocated, and so needs no discard.
+    pub(super) fn release_unwritten(&mut self, block: u64) {
         assert!(self.space.contains(&block), "block {block} is not in the space");
         if self.allocated.has(block) {
             assert!(self.allocated.set(block, false), "block {block} was freed twice");
@@ -660,7 +694,7 @@ impl Allocator {
     }
 
     /// Returns the block range of `region`. The region that contains the allocation limit is cut off at that limit.
-    fn region(&self, region: Region) -> Range<u64> {
+    pub(super) fn region(&self, region: Region) -> Range<u64> {
         let start = u64::from(region.0) * self.region_blocks;
         let most = if start < self.end { self.end } else { self.space.end };
         let end = (start + self.region_blocks).min(most);

@@ -118,6 +118,17 @@ impl Bitmap {
         }
     }
 
+    /// Sets all bits that are set in `other`. Both bitmaps must come from [`Bitmap::new`], and have the same size.
+    pub(crate) fn union(&mut self, other: Bitmap) {
+        for (page, other) in self.pages.iter_mut().zip(other.pages) {
+            let Some(other) = other else { continue };
+            match page {
+                Some(page) => page.iter_mut().zip(&other).for_each(|(word, other)| *word |= other),
+                None => *page = Some(other),
+            }
+        }
+    }
+
     /// Returns a mask of the bits in word number `word` that are clear and lie within `range`.
     fn clear_bits(&self, word: u64, range: &Range<u64>) -> u64 {
         let first = word * 64;

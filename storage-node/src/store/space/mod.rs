@@ -7,6 +7,7 @@
 
 pub(crate) mod allocator;
 pub(crate) mod bitmap;
+mod discard;
 mod fence;
 pub(crate) mod journal;
 mod longest_runs;
@@ -21,6 +22,7 @@ use std::collections::VecDeque;
 
 use allocator::{Allocator, RunKind};
 use bitmap::Bitmap;
+use discard::Discards;
 use fence::ReadFence;
 pub(crate) use fence::ReadNumber;
 use map::FreeSpaceMap;
@@ -69,6 +71,7 @@ pub(crate) struct SpaceMap {
     double_freed: Option<u64>,
     prealloc: Preallocation,
     zero_ahead: ZeroAhead,
+    discards: Discards,
 }
 
 /// Space state reconstructed by recovery, from which a `SpaceMap` is built.
@@ -126,6 +129,10 @@ impl SpaceMap {
             count: 1 + allocator.extend(ahead.next_run + 1, run_blocks.saturating_sub(1)),
         };
         allocator.refresh();
+        if limits.discards {
+            // The device does not record which free blocks were discarded before this opening.
+            allocator.note_freed_before(used_end.min(found.end));
+        }
         Some(SpaceMap {
             allocator,
             index_blocks: found.index_blocks,
@@ -143,6 +150,7 @@ impl SpaceMap {
             double_freed: None,
             prealloc: Preallocation::default(),
             zero_ahead: ZeroAhead::new(used_end),
+            discards: Discards::new(limits),
         })
     }
 

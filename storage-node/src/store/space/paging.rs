@@ -34,6 +34,8 @@ pub(super) struct Paging {
     edits_hand: MapPage,
     /// The last page, while a growth needs it in memory.
     pinned: Option<MapPage>,
+    /// The page whose free blocks are being discarded, which stays in memory meanwhile.
+    discarding: Option<MapPage>,
 }
 
 /// Result of handling a completed read of a free-space map page.
@@ -56,6 +58,15 @@ impl SpaceMap {
     pub(crate) fn is_available(&self, blocks: u64) -> bool {
         let at_hand = self.allocator.available();
         at_hand >= self.paging.need + blocks || at_hand == self.allocator.free()
+    }
+
+    /// Returns the largest number of blocks that can be allocated without a wait for a map page to load.
+    pub(super) fn available_spare(&self) -> u64 {
+        let available = self.allocator.available();
+        match available == self.allocator.free() {
+            true => available,
+            false => available.saturating_sub(self.paging.need),
+        }
     }
 
     /// Like `is_available`, but if the result is `false`, also requests that map pages be loaded for `blocks` blocks.
@@ -216,11 +227,11 @@ impl SpaceMap {
     fn evict(&mut self, want: u64, long: u64) -> bool {
         let resident = self.map.resident();
         let hand = self.paging.hand;
-        let pinned = self.paging.pinned;
+        let pinned = [self.paging.pinned, self.paging.discarding];
         let next = resident.range(MapPage(hand.0 + 1)..).chain(resident.range(..=hand));
         let next = next.take(MAP_LOOKS_MAX).inspect(|page| self.paging.hand = **page);
 
-        let unpinned = next.filter(|page| Some(**page) != pinned);
+        let unpinned = next.filter(|page| !pinned.contains(&Some(**page)));
         let may_leave = unpinned.filter(|page| self.map.can_evict(**page) && self.allocator.can_evict(**page));
         let Some(page) = may_leave.copied().max_by_key(|page| self.map.marked_in(*page)) else {
             return false;
@@ -278,6 +289,21 @@ impl SpaceMap {
     pub(crate) fn pin_last_page(&mut self, io: &mut Io) -> bool {
         let page = self.map.page_of(self.end() - 1);
         self.paging.pinned = Some(page);
+        self.request_page(page, io)
+    }
+
+    /// Brings map page `page` into memory, and keeps it there instead of the page of the previous call.
+    pub(super) fn pin_discard_page(&mut self, page: MapPage, io: &mut Io) {
+        self.paging.discarding = Some(page);
+        self.request_page(page, io);
+    }
+
+    pub(super) fn unpin_discard_page(&mut self) {
+        self.paging.discarding = None;
+    }
+
+    /// Starts bringing map page `page` into memory, unless it is there or on its way. Returns whether it is there.
+    fn request_page(&mut self, page: MapPage, io: &mut Io) -> bool {
         if !self.map.resident().contains(&page) && !self.paging.loading.contains_key(&page) {
             match self.map.pointer(page) {
                 Some(_) => self.read_page(page, 0, io),
@@ -293,6 +319,7 @@ impl SpaceMap {
         self.paging.pinned = None;
         self.map.grow(end);
         self.allocator.grow(end);
+        self.discards.grow(self.allocator.regions_end().0.into());
         if !limits.zero_ahead {
             self.allocator.frontier = end;
         }

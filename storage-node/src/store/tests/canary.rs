@@ -173,3 +173,11 @@ fn a_record_that_is_committed_before_its_staged_data_is_caught() {
     let is_caught = |seed| exhaustive(seed, Planted::RecordBeforeData).run().is_err();
     assert!((7..13).any(is_caught));
 }
+
+#[test]
+fn a_discard_of_bytes_that_are_needed_is_caught() {
+    for planted in [Planted::DiscardByMap, Planted::DiscardUnreserved] {
+        let is_caught = |seed| super::discards::crash_run(seed, planted).run().is_err();
+        assert!((0..6).any(is_caught), "{planted} is not caught");
+    }
+}

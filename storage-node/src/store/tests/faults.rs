@@ -149,7 +149,7 @@ fn after_a_failed_write_or_flush_nothing_is_acknowledged_until_it_is_opened_anew
         let fails = |op: &DiskOp| match op {
             DiskOp::Write { .. } => !flush,
             DiskOp::Flush { .. } => flush,
-            DiskOp::Read { .. } => false,
+            DiskOp::Read { .. } | DiskOp::Discard { .. } => false,
         };
         let poisoned = |reply| matches!(reply, StoreReply::Failed(StoreError::Poisoned(_)));
         let mut acknowledged = 1;

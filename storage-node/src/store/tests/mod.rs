@@ -9,6 +9,7 @@ mod compact_read;
 mod compaction;
 mod contradiction;
 mod crash;
+mod discards;
 mod exhaustive;
 mod faults;
 mod full;

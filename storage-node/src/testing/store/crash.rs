@@ -9,6 +9,7 @@ use std::cell::Cell;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
 use cairn_proto::disk::DiskGeometry;
 use cairn_proto::ids::Epoch;
@@ -98,6 +99,8 @@ pub struct CrashTotals {
     pub growths: u64,
     /// Number of blocks that were written before their batch.
     pub staged: u64,
+    /// Number of discards of free space in the workload.
+    pub discards: u64,
 }
 
 impl std::ops::AddAssign for CrashTotals {
@@ -117,6 +120,7 @@ impl std::ops::AddAssign for CrashTotals {
         self.merges += other.merges;
         self.growths += other.growths;
         self.staged += other.staged;
+        self.discards += other.discards;
     }
 }
 
@@ -192,6 +196,9 @@ impl CrashRun {
             only: None,
         };
         run.limits.preallocates = run.limits.zero_ahead;
+        // An operation takes 50 µs of the rig's time, so blocks are discarded a few operations after they were freed.
+        run.limits.discards = seed % 13 >= 5 && !run.limits.zero_ahead;
+        run.limits.discard_after = Duration::from_micros(40 << (seed % 4));
         if seed % 7 >= 4 {
             // Force pages of the free-space map to be loaded and evicted, as on a large device.
             run.limits.map_page_blocks = 64;
@@ -529,6 +536,7 @@ impl ExpectedStates {
         self.totals.checkpoints += rig.store.counters().checkpoints;
         self.totals.moved_for_room += rig.store.counters().blocks_moved_for_runs;
         self.totals.buffered += rig.store.counters().writes_buffered;
+        self.totals.discards += rig.store.counters().device_discards;
         self.totals.merges += rig.store.counters().merges;
         self.totals.staged += rig.store.counters().blocks_staged;
         self.totals.blocks_written = rig.device.blocks_written();

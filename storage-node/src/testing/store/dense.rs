@@ -76,7 +76,7 @@ impl MetadataOnlyDevice {
                 self.write(at, &buffers);
                 (token, Bytes::new())
             }
-            DiskOp::Flush { token } => (token, Bytes::new()),
+            DiskOp::Flush { token } | DiskOp::Discard { token, .. } => (token, Bytes::new()),
         };
         let result = Ok(content);
         DiskCompletion { token, result }

@@ -82,8 +82,7 @@ pub fn formatted(geometry: DiskGeometry) -> MemoryDevice {
 }
 
 pub fn token(op: &DiskOp) -> DiskToken {
-    let (DiskOp::Read { token, .. } | DiskOp::Write { token, .. } | DiskOp::Flush { token }) = op;
-    *token
+    op.token()
 }
 
 impl Rig {

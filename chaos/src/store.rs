@@ -57,6 +57,7 @@ impl StoreTotals {
             "no_space": self.done.no_space,
             "blocks_moved": self.done.moved,
             "blocks_moved_for_room": self.done.moved_for_room,
+            "blocks_returned_home": self.done.returned,
             "writes_buffered": self.done.buffered,
             "blocks_staged": self.done.staged,
             "merges": self.done.merges,
@@ -77,6 +78,7 @@ impl std::fmt::Display for StoreTotals {
         write!(
             f,
             "{} seeds, {} failed; {} operations, {} commits, {} checkpoints, {} blocks moved, {} of them to make room, \
+             {} to their homes, \
              {} requests refused for space; power cut at {} moments, {} recoveries, {} more from cuts during \
              recovery, {} while formatting; {} growths",
             self.seeds,
@@ -86,6 +88,7 @@ impl std::fmt::Display for StoreTotals {
             done.checkpoints,
             done.moved,
             done.moved_for_room,
+            done.returned,
             done.no_space,
             done.crash_points,
             done.recoveries,

@@ -54,6 +54,8 @@ planted! {
     ForgetTombstones = ("forget-tombstones", "store"),
     /// Planted bug: compaction moves a block even though it was overwritten after being read.
     MoveUnchecked = ("move-unchecked", "store"),
+    /// Planted bug: a block returns to its home although that place is in use, for example by a snapshot (rule HM3).
+    HomeInUse = ("home-in-use", "store"),
     /// Planted bug: a page of the free-space map is evicted from memory before the checkpoint that writes it is
     /// durable.
     MapPageLeavesEarly = ("map-page-leaves-early", "store"),

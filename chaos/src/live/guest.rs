@@ -380,8 +380,11 @@ impl Plan {
         let per_block = SECTORS_PER_BLOCK as u64;
         let (long, short) = disk.regions.split_last().expect("a disk has regions");
         let is_long = rng.permille(8);
-        let (first, count) = if is_long { *long } else { *rng.pick(short) };
-        let blocks = rng.within(1, if is_long { count } else { BLOCKS_MAX.min(count) });
+        // Single blocks among the data of long writes age the devices, so that blocks return to their homes.
+        let is_ageing = !is_long && rng.permille(200);
+        let (first, count) = if is_long || is_ageing { *long } else { *rng.pick(short) };
+        let short_max = if is_ageing { 1 } else { BLOCKS_MAX.min(count) };
+        let blocks = rng.within(1, if is_long { count } else { short_max });
         let block = first + rng.below(count - blocks + 1);
         let mut place = (block * per_block, blocks * per_block);
         let kind_drawn = rng.weighted(&[36, 36, 12, 6, 6, 4]);

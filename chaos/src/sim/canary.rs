@@ -82,6 +82,7 @@ fn is_about(planted: Planted, options: &Options) -> bool {
 const HIDDEN: &[Planted] = &[
     Planted::FetchIgnoresGeneration,
     Planted::MoveUnchecked,
+    Planted::HomeInUse,
     Planted::MapPageLeavesEarly,
     Planted::MapJournalCutShort,
     Planted::GrowthEndLast,

@@ -249,6 +249,7 @@ impl Kept {
             | StoreRequest::Scrub { .. }
             | StoreRequest::Compact { .. }
             | StoreRequest::ClearRegions
+            | StoreRequest::ReturnHome
             | StoreRequest::CompactRead { .. } => {
                 unreachable!("they change nothing")
             }

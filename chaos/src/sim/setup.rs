@@ -9,6 +9,7 @@ use cairn_client::core::api::CoreConfig;
 use cairn_client::core::limits::CoreLimits;
 use cairn_client::volume::limits::{ReadAheadLimits, WindowLimits};
 use cairn_meta::state::command::RegisterNode;
+use cairn_storage_node::host::BackgroundConfig;
 
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{bootstrap, bootstrap_with};
@@ -55,6 +56,7 @@ pub(super) struct Setup {
     signer: Rc<Signer>,
     store: StoreLimits,
     host: HostLimits,
+    background: BackgroundConfig,
     core: CoreLimits,
     /// The client that ignores the limits of its volumes.
     greedy: Option<u8>,
@@ -104,6 +106,7 @@ impl Setup {
             signer: Rc::new(Signer::new(options.seed, &ClusterKey(secret), cluster)),
             store: store_limits(options, &mut rng),
             host: host_limits(options, &mut rng),
+            background: background_config(options),
             core: core_limits(options, &mut rng),
             greedy: (options.qos == Some(QosLoad::Saturated)).then_some(GREEDY),
             meta_snapshots: *rng.pick(&[(8, 2), (30, 10), (4096, 1024)]),
@@ -307,6 +310,7 @@ impl Setup {
                         .map(|rack| format!("rack-{rack}"))
                         .unwrap_or_default(),
                     host: self.host,
+                    background: self.background,
                     hostile: self.hostile,
                     planted: self.planted,
                 };
@@ -442,6 +446,18 @@ fn store_limits(options: &Options, rng: &mut Rng) -> StoreLimits {
         discard_after: Duration::from_millis(discard_after_ms),
         planted: options.planted,
         ..limits
+    }
+}
+
+/// Lets production's store move blocks: homing, and the other kinds of compaction. Seeds that count or time the
+/// operations of a disk are exempt.
+fn background_config(options: &Options) -> BackgroundConfig {
+    if options.model_store || options.size || options.qos.is_some() {
+        return BackgroundConfig::OFF;
+    }
+    BackgroundConfig {
+        compaction_rate: BackgroundConfig::default().compaction_rate,
+        ..BackgroundConfig::OFF
     }
 }
 

@@ -1,7 +1,8 @@
 //! Background work of a device: the scrub, which verifies all stored data, and compaction, which defragments it. Both
 //! are rate-limited and use the queues of the scrub class. Compaction runs only while guest load is low, or for data
 //! that reads find fragmented (see `compact_read.rs`). When large free extents run short, *region clearing* moves data
-//! out of the way to create more, at the pace of the writes.
+//! out of the way to create more, at the pace of the writes. *Homing* returns overwritten blocks to their neighbours in
+//! the time that requests leave; see `homing.rs`.
 //!
 //! The scrub's position is stored on the device, so a pass resumes after a restart. The next pass is scheduled from the
 //! start of the previous one, using the wall-clock time passed in at startup; without one, it is scheduled from
@@ -13,9 +14,10 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 
+use super::homing::HomingPacer;
 use super::limits::{
     CLEAR_CREDIT_BLOCKS, COMPACT_GUEST_REQUESTS_MAX, COMPACT_PAUSE, COMPACT_READ_PAUSE, COMPACTION_RATE_DEFAULT,
-    DAMAGE_MAX, RETRY_PAUSE, SCRUB_INTERVAL_DEFAULT, SCRUB_PLANNED_PERCENT, SCRUB_RATE_DEFAULT, SCRUB_RATE_LOW,
+    DAMAGE_MAX, Medium, RETRY_PAUSE, SCRUB_INTERVAL_DEFAULT, SCRUB_PLANNED_PERCENT, SCRUB_RATE_DEFAULT, SCRUB_RATE_LOW,
     SCRUB_SAVE_BLOCKS, SCRUB_START_DELAY, SCRUB_STEP_BLOCKS, STEP_BLOCKS_MIN,
 };
 use crate::store::api::{DamagedBlock, DamagedMetadata, ScrubCursor, ScrubState, StoreError, StoreReply, StoreRequest};
@@ -93,13 +95,17 @@ pub(super) enum BackgroundTask {
     Compact,
     CompactRead,
     ClearRegions,
+    ReturnHome,
 }
 
 /// Returns the reserved pseudo volume id of the scheduler queue that `task` uses.
 pub(super) fn queue_of(task: BackgroundTask) -> VolumeId {
     match task {
         BackgroundTask::Scrub | BackgroundTask::SaveScrub => VolumeId(u64::MAX),
-        BackgroundTask::Compact | BackgroundTask::CompactRead | BackgroundTask::ClearRegions => VolumeId(u64::MAX - 1),
+        BackgroundTask::Compact
+        | BackgroundTask::CompactRead
+        | BackgroundTask::ClearRegions
+        | BackgroundTask::ReturnHome => VolumeId(u64::MAX - 1),
     }
 }
 
@@ -176,6 +182,8 @@ pub(super) struct BackgroundScheduler {
     /// Value that the store's count of written blocks must reach before free-space defragmentation may take its next
     /// step while guests are busy. This limits defragmentation to one block moved per block written.
     clears_from: u64,
+    /// Pace of homing, which has priority over compaction.
+    pub(super) homing: HomingPacer,
     cursor: ScrubCursor,
     /// Whether the next compaction step starts a new round over the whole device. The cursor alone does not show this,
     /// because a round may return to the start of the device after freeing space for the data to be moved.
@@ -197,7 +205,7 @@ pub(super) struct BackgroundScheduler {
 
 impl BackgroundScheduler {
     /// Creates the scheduler, resuming the scrub from the `state` saved on the device.
-    pub(super) fn new(now: Time, config: BackgroundConfig, state: ScrubState) -> BackgroundScheduler {
+    pub(super) fn new(now: Time, config: BackgroundConfig, medium: Medium, state: ScrubState) -> BackgroundScheduler {
         let mut background = BackgroundScheduler {
             config,
             started: now,
@@ -214,6 +222,7 @@ impl BackgroundScheduler {
             clearing: Pacer::new(config.compaction_rate, now),
             written: None,
             clears_from: 0,
+            homing: HomingPacer::new(now, medium),
             cursor: ScrubCursor::START,
             begins_round: true,
             round_moved: false,
@@ -328,9 +337,12 @@ impl BackgroundScheduler {
         if self.begin_clearing(now, is_quiet) {
             return Some((BackgroundTask::ClearRegions, StoreRequest::ClearRegions));
         }
+        if self.homing.begin_step(now) {
+            return Some((BackgroundTask::ReturnHome, StoreRequest::ReturnHome));
+        }
         if self.compaction.is_due(now) {
             let is_free = self.compacting_reads == 0 && self.written.is_none() && self.clearing.since.is_none();
-            if !is_free || !self.is_idle(now, is_quiet) {
+            if !is_free || self.homing.is_active() || !self.is_idle(now, is_quiet) {
                 self.compaction.next = now + Duration::from_secs(1);
                 return None;
             }
@@ -360,6 +372,13 @@ impl BackgroundScheduler {
     /// if it does, and `None` otherwise.
     pub(super) fn note_clearing_wanted(&mut self, written: Option<u64>) {
         self.written = written;
+    }
+
+    /// Records whether the store has blocks to return to their homes, and whether a flush or a seek of its device
+    /// delays all other requests.
+    pub(super) fn note_homing_wanted(&mut self, is_wanted: bool, is_serial: bool) {
+        self.homing
+            .update(is_wanted && self.config.compaction_rate > 0, is_serial);
     }
 
     /// Starts a step of free-space defragmentation if one is allowed now, and returns whether it did. It does not wait
@@ -411,6 +430,7 @@ impl BackgroundScheduler {
             save,
             self.scrub.next_wake(),
             self.compaction.next_wake(),
+            self.homing.next_wake(),
             self.written.and(self.clearing.next_wake()),
         ]
         .into_iter()
@@ -471,6 +491,7 @@ impl BackgroundScheduler {
                 }
             }
             (BackgroundTask::ClearRegions, reply) => self.handle_cleared(now, reply),
+            (BackgroundTask::ReturnHome, reply) => self.handle_returned(now, reply),
             (BackgroundTask::CompactRead, reply) => {
                 self.compacting_reads -= 1;
                 match reply {
@@ -507,6 +528,14 @@ impl BackgroundScheduler {
         self.clears_from += blocks.max(1);
         self.moved_blocks += u64::from(moved);
         self.note_damage(damaged);
+    }
+
+    fn handle_returned(&mut self, now: Time, reply: StoreReply) {
+        self.homing.finish_step(now, matches!(reply, StoreReply::Failed(_)));
+        if let StoreReply::Compacted { moved, damaged, .. } = reply {
+            self.moved_blocks += u64::from(moved);
+            self.note_damage(damaged);
+        }
     }
 
     fn handle_scrub_failure(&mut self, now: Time) {
@@ -552,7 +581,8 @@ impl BackgroundScheduler {
     /// Returns the number of background steps in flight.
     pub(super) fn steps_in_flight(&self) -> usize {
         let steps = [&self.scrub, &self.compaction, &self.clearing];
-        steps.iter().filter(|pace| pace.since.is_some()).count() + self.compacting_reads
+        let paced = steps.iter().filter(|pace| pace.since.is_some()).count();
+        paced + self.compacting_reads + usize::from(self.homing.is_in_flight())
     }
 
     pub(super) fn damage(&self) -> &[DamagedBlock] {

@@ -239,6 +239,12 @@ pub const COMPACT_READ_PIECE_BLOCKS: u32 = 8;
 pub const FOUND_ONCE_SLOTS: usize = 1 << 16;
 /// Pause of read-triggered compaction after an attempt that lacked free space or failed.
 pub const COMPACT_READ_PAUSE: Duration = Duration::from_secs(1);
+/// Interval over which the load of a device is averaged to pace homing.
+pub const HOMING_LOAD_INTERVAL: Duration = Duration::from_millis(20);
+/// Minimum pause between two steps of homing. A step without I/O takes no measurable time, but occupies the thread.
+pub const HOMING_PAUSE_MIN: Duration = Duration::from_micros(500);
+/// Maximum pause between two steps of homing, while the device has time for it.
+pub const HOMING_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Delay before a failed background step is retried.
 pub const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Maximum number of entries in each of a device's two in-memory lists of damage found: damaged blocks and damaged

@@ -11,6 +11,7 @@ mod damage;
 mod data;
 mod fetch;
 mod frozen;
+mod homing;
 pub mod limits;
 mod load;
 mod policy;
@@ -202,7 +203,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub fn new(now: Time, config: HostConfig, store: S) -> DeviceHost<S> {
         let mut rules = ReplicaRules::new(now, config.limits.read_grant, store.seals());
         rules.plant(config.planted);
-        let background = BackgroundScheduler::new(now, config.background, store.scrub_state());
+        let background = BackgroundScheduler::new(now, config.background, config.limits.medium, store.scrub_state());
         DeviceHost {
             background,
             queues: Scheduler::new(now, &config.limits),
@@ -651,6 +652,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
         let is_quiet = self.queues.len() == 0;
         self.background.note_clearing_wanted(self.store.wants_regions_cleared());
+        let is_serial = self.config.limits.medium == limits::Medium::HardDisk;
+        self.background.note_homing_wanted(self.store.wants_homing(), is_serial);
         while let Some((kind, work)) = self.background.poll(self.now, is_quiet) {
             let queued = QueuedRequest {
                 request: None,
@@ -678,6 +681,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             self.guard_frozen(&mut queued.work);
             let is_guest = queued.request.is_some_and(|request| request.class == Class::Guest);
             self.background.note_request(self.now, is_guest, queued.is_write());
+            if queued.request.is_some() {
+                self.background
+                    .homing
+                    .record_submit(self.now, permit.is_write, permit.size.cost);
+            }
             self.submit(queued.request, queued.task, Some(permit), queued.work);
         }
     }

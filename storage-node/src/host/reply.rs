@@ -19,6 +19,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             self.load
                 .record_completion(self.now, &working, &permit, &reply, self.queues.work_in_store());
             self.queues.complete(self.now, permit);
+            if working.request.is_some() {
+                self.background
+                    .homing
+                    .record_completion(self.now, permit.is_write, permit.size.cost);
+            }
         }
         match working.task {
             Task::Seal(holder) => return self.seal_stored(holder, reply),

@@ -116,6 +116,10 @@ pub trait ReplicaStore {
     fn wants_regions_cleared(&self) -> Option<u64> {
         None
     }
+    /// Whether overwritten blocks are due to return to their homes. See [`Store::wants_homing`].
+    fn wants_homing(&self) -> bool {
+        false
+    }
     /// Whether part of the index of the group's replica is known to be lost, so that the replica's contents are
     /// unknown.
     fn is_index_lost(&self, _group: GroupId) -> bool {
@@ -185,6 +189,10 @@ impl DeviceHost {
 }
 
 impl ReplicaStore for Store {
+    fn wants_homing(&self) -> bool {
+        Store::wants_homing(self)
+    }
+
     fn wants_regions_cleared(&self) -> Option<u64> {
         Store::wants_regions_cleared(self)
     }

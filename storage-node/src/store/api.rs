@@ -195,6 +195,10 @@ pub enum StoreRequest {
     /// blocks of one index page. Has the same response as [`StoreRequest::Compact`], and cannot run concurrently with
     /// it.
     ClearRegions,
+    /// Runs one step of homing, for as long as [the store has such work](super::Store::wants_homing): moves overwritten
+    /// blocks of a few index pages back into the holes among their neighbours. Has the same response as
+    /// [`StoreRequest::Compact`], without extents and cursor. Only one such request may be in flight.
+    ReturnHome,
     /// Defragments data that a read has found scattered, reusing the content returned by that read, provided that large
     /// free extents are available. Blocks overwritten since the read are not moved. Has the same response as
     /// [`StoreRequest::Compact`]. At most `COMPACT_READS_MAX` may be in flight.
@@ -272,7 +276,7 @@ pub enum StoreReply {
         /// so more may follow even if `runs` is short or empty.
         next: Option<Cursor>,
     },
-    /// Response to `Compact`, `ClearRegions` and `CompactRead`.
+    /// Response to `Compact`, `ClearRegions`, `ReturnHome` and `CompactRead`.
     Compacted {
         /// Number of 256-block ranges examined for fragmentation. Each corresponds to one index page.
         windows: u32,

@@ -220,6 +220,7 @@ impl Engine {
                 }
                 self.compaction.submit(cx, checkpoints, ticket, from);
             }
+            StoreRequest::ReturnHome => self.compaction.homing.submit(cx, checkpoints, ticket),
             StoreRequest::ClearRegions => self.compaction.submit_clearing(cx, checkpoints, ticket),
             StoreRequest::CompactRead {
                 group,
@@ -265,10 +266,15 @@ impl Engine {
             Purpose::Walk(Walker::Compaction, piece) => {
                 self.compaction.read_done(cx, checkpoints, piece, done.result);
             }
+            Purpose::Walk(Walker::Homing(page), piece) => {
+                let homing = &mut self.compaction.homing;
+                homing.read_done(cx, checkpoints, page, (piece, done.result));
+            }
             Purpose::MapLoad(page) => {
                 if cx.space.page_read(page, done.result, &mut cx.io) == PageRead::Lost {
                     cx.index.set_has_orphans(true);
                 }
+                self.compaction.homing.map_loaded(cx, checkpoints);
             }
             Purpose::BenchmarkRead => self.benchmark.iter_mut().for_each(Benchmark::operation_done),
             Purpose::Discard => cx.space.discard_done(now, done.result.err(), &cx.limits, &mut cx.io),
@@ -327,6 +333,7 @@ impl Engine {
         self.opening = OpenStage::Done;
         let records = self.log.in_flight().expect("a batch was in flight").records();
         self.reclaim.batch_durable(records);
+        self.compaction.homing.note_records(&self.cx, records);
         let batch = self.log.apply(now, &mut self.cx, &mut self.checkpoints);
         self.compaction.batch_durable(&mut self.cx, &mut self.checkpoints);
         self.log.respond(now, &mut self.cx, batch);
@@ -649,6 +656,11 @@ impl Engine {
     /// [`Store::wants_regions_cleared`](super::Store::wants_regions_cleared).
     pub(crate) fn wants_regions_cleared(&self) -> bool {
         self.compaction.wants_clearing(&self.cx)
+    }
+
+    /// Whether blocks are due to return to their homes. See [`Store::wants_homing`](super::Store::wants_homing).
+    pub(crate) fn wants_homing(&self) -> bool {
+        self.cx.io.failed().is_none() && self.compaction.homing.has_work()
     }
 
     /// Returns the number of blocks reserved for the log and the next checkpoint.

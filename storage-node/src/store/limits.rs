@@ -52,6 +52,30 @@ pub const MOVE_BATCHES_MAX: u32 = 64;
 /// Compaction does not move blocks that may be shared by more index pages (of different snapshots) than this, because
 /// each of those pages would have to change.
 pub const MOVE_PAGES_MAX: usize = 8;
+/// Maximum number of blocks that compaction moves for each block that was written, except to serve large writes.
+pub const MOVES_PER_WRITE_MAX: u64 = 2;
+/// Default number of blocks of an index page that must have the same base (place minus slot) to make a home.
+pub const HOME_BLOCKS_MIN: u32 = 12;
+/// Number of slots by which a home reaches beyond its first and its last block.
+pub const HOME_REACH_BLOCKS: u8 = 16;
+/// Maximum size in blocks of a write or copy that makes its index page due for homing.
+pub const SMALL_WRITE_BLOCKS_MAX: u32 = 15;
+/// Number of blocks of small writes, for each due index page, after which a pass of homing begins.
+pub const HOMING_WRITES_PER_PAGE: u64 = 8;
+/// A pass of homing also begins when small writes have taken 1/`HOMING_FREE_PART` as much space as is free.
+pub const HOMING_FREE_PART: u64 = 4;
+/// Maximum number of chunks (4 TiB) with pages that are due for homing. They take about 6 MiB of memory.
+pub const HOMING_CHUNKS_MAX: usize = 1 << 16;
+/// Maximum number of index pages whose blocks one step of homing moves.
+pub const HOMING_STEP_PAGES: usize = 8;
+/// Maximum number of index pages that one step of homing examines.
+pub const HOMING_STEP_WINDOWS: u32 = 16;
+/// Number of blocks to move from which a step of homing opens no further index page.
+pub const HOMING_STEP_BLOCKS: usize = 64;
+/// Maximum number of unneeded blocks between two needed ones over which a device read continues.
+pub const READ_GAP_BLOCKS_MAX: u64 = 2;
+/// The gaps that a request reads add at most 1/`READ_GAPS_PART` to its data.
+pub const READ_GAPS_PART: u64 = 4;
 /// Number of attempts to read an index page while freeing the blocks of deleted snapshots, before the page is skipped.
 pub const REMOVE_READ_TRIES: u32 = 3;
 /// Maximum number of replicas whose sync progress one `SetViews` request may report in its `synced_through` list: one
@@ -280,6 +304,17 @@ pub struct MemoryShare {
     pub recent_changes: usize,
 }
 
+/// Thresholds of homing, which returns overwritten blocks to their neighbours.
+#[derive(Clone, Copy, Debug)]
+pub struct HomingLimits {
+    /// Number of blocks of an index page that must have the same base (place minus slot) to make a home.
+    pub home_blocks_min: u32,
+    /// Minimum number of blocks of small writes between two passes.
+    pub pass_blocks_min: u64,
+    /// Number of blocks of small writes, for each due page of a chunk, from which the chunk does not wait for a pass.
+    pub urgent_blocks_per_page: u64,
+}
+
 /// Resource limits and tuning parameters of one store.
 #[derive(Clone, Debug)]
 pub struct StoreLimits {
@@ -334,8 +369,10 @@ pub struct StoreLimits {
     pub checkpoint_writes_in_flight: usize,
     /// Maximum number of reads in flight during recovery.
     pub recovery_reads_in_flight: usize,
-    /// Maximum number of reads in flight for the scrub, and separately for compaction.
+    /// Maximum number of reads in flight for the scrub, and separately for each page of compaction and homing.
     pub walk_reads_in_flight: usize,
+    /// Thresholds for returning overwritten blocks to their homes.
+    pub homing: HomingLimits,
     /// Memory limit of the index in bytes, above which clean parts are evicted. Covers index pages, leaves with their
     /// buffered changes, the table of leaves, and the copies held for a checkpoint.
     pub index_memory_max: usize,
@@ -411,6 +448,11 @@ impl Default for StoreLimits {
             checkpoint_writes_in_flight: 8,
             recovery_reads_in_flight: 32,
             walk_reads_in_flight: 4,
+            homing: HomingLimits {
+                home_blocks_min: HOME_BLOCKS_MIN,
+                pass_blocks_min: 1024,
+                urgent_blocks_per_page: 32,
+            },
             index_memory_max: 64 << 20,
             reclaim_pages_max: 64,
             overwrite_reserve_blocks: 1024,
@@ -505,6 +547,11 @@ impl StoreLimits {
             checkpoint_writes_in_flight: 2,
             recovery_reads_in_flight: 4,
             walk_reads_in_flight: 2,
+            homing: HomingLimits {
+                home_blocks_min: 3,
+                pass_blocks_min: 4,
+                urgent_blocks_per_page: 2,
+            },
             index_memory_max: 40 << 10,
             reclaim_pages_max: 3,
             overwrite_reserve_blocks: 256,

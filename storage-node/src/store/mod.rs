@@ -497,6 +497,11 @@ impl Store {
         Some(engine.cx.io.counters.blocks_written)
     }
 
+    /// Whether overwritten blocks are due to return to their homes, through [`StoreRequest::ReturnHome`].
+    pub fn wants_homing(&self) -> bool {
+        self.engine().is_some_and(Engine::wants_homing)
+    }
+
     /// Returns statistics accumulated since the store was opened, and current gauges.
     pub fn counters(&self) -> Counters {
         match &self.inner {

@@ -303,6 +303,8 @@ pub struct Counters {
     /// Number of the `blocks_moved` that compaction moved only to create large free extents, rather than to defragment
     /// them.
     pub blocks_moved_for_runs: u64,
+    /// Number of the `blocks_moved` that were returned to their homes.
+    pub blocks_returned: u64,
     /// Number of data blocks verified by the scrub.
     pub blocks_scrubbed: u64,
     /// Number of blocks found damaged by reads and by the scrub.

@@ -24,7 +24,8 @@ use cairn_proto::time::{Time, earliest};
 use cairn_proto::volume_report::VolumeReport;
 use cairn_storage_node::host::limits::HostLimits;
 use cairn_storage_node::host::{
-    ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId, RemotePeer, ReplicaStore,
+    BackgroundConfig, ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId,
+    RemotePeer, ReplicaStore,
 };
 use cairn_storage_node::store::superblock::GROWTH_LEVEL;
 use cairn_storage_node::store::{OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
@@ -66,6 +67,8 @@ pub struct NodeSetup {
     pub sizes: Option<Sizes>,
     /// For the host.
     pub host: HostLimits,
+    /// Background work of the host.
+    pub background: BackgroundConfig,
     /// A planted bug of the host.
     pub planted: Planted,
     /// The seed, if a hostile holder and a hostile node attack it.
@@ -595,6 +598,7 @@ impl NodeActor {
         let setup = &self.setup;
         HostConfig {
             limits: setup.host,
+            background: setup.background,
             planted: setup.planted,
             ..HostConfig::new(setup.cluster, setup.roots.clone(), setup.device)
         }

@@ -93,7 +93,7 @@ pub struct NodeSection {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrub_interval: Option<Span>,
     /// Maximum compaction (defragmentation) rate per device, in bytes per second; by default `"8MiB"`. `"0"` disables
-    /// compaction.
+    /// compaction. Overwritten blocks return to their places in the device's spare time at any other value.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub compaction_rate: Option<ByteSize>,
     /// Name of the node's host failure domain; by default the node name.

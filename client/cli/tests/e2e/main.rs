@@ -35,6 +35,7 @@ mod full_file_system;
 mod guest;
 mod guest_errors;
 mod guide;
+mod homes;
 mod hostile;
 mod impostor;
 mod io_engines;

@@ -58,7 +58,7 @@ pub(super) struct Permit {
     pub(super) key: QueueKey,
     pub(super) size: Size,
     since: Time,
-    is_write: bool,
+    pub(super) is_write: bool,
     /// Whether the request is a block listing for a comparison of replicas.
     is_list: bool,
     /// Whether the request counts against the adaptive queue depth limit. Requests of guests with little I/O

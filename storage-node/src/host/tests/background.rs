@@ -144,7 +144,7 @@ fn a_pass_paces_itself_to_end_within_its_interval_and_is_overdue_if_it_can_not()
             scrub_interval: Duration::from_secs(interval_s),
             ..background(highest, 0)
         };
-        let mut background = BackgroundScheduler::new(Time::ZERO, config, ScrubState::default());
+        let mut background = BackgroundScheduler::new(Time::ZERO, config, Medium::Flash, ScrubState::default());
         let first = background.next_wake().expect("a pass begins");
         let mut done = 0;
         let mut now = first;

@@ -31,7 +31,7 @@ pub(crate) struct MergeState {
 
 /// Result of trying to add to a commit batch the log record that merges buffered small writes into their index pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum AddResult {
+pub(super) enum AddResult {
     Added,
     /// Retry later: the index pages are still being loaded, or the batch is full.
     Retry,
@@ -161,7 +161,7 @@ fn lowest_bits(mask: u64, count_max: usize) -> u64 {
 
 /// Adds to the commit batch a log record that merges the buffered small writes of chunk `key` into the index pages in
 /// the bitmask `pages`, if these pages are in memory. A merge may use all of the free space reserved for overwrites.
-fn add(
+pub(super) fn add(
     cx: &mut Context,
     checkpoints: &Checkpoints,
     building: &mut BatchBuilder,

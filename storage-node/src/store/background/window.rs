@@ -1,4 +1,4 @@
-//! The scan over the entire index that scrub and compaction share. It proceeds in *windows*. A window is a
+//! The scan over the entire index that scrub, compaction and homing share. It proceeds in *windows*. A window is a
 //! point-in-time view of the 256 blocks of one index page, read without affecting other requests: the page is not added
 //! to the cache, and a cached page is not marked as recently used.
 //!
@@ -28,7 +28,7 @@ use crate::store::index::load::RequestKind;
 use crate::store::index::resident::ResidentPage;
 use crate::store::index::{Index, MissingPart};
 use crate::store::io::Purpose;
-use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK, WALK_CHUNKS_MAX, WALK_WINDOWS_MAX};
+use crate::store::limits::{MOVE_PAGES_MAX, PAGE_ENTRIES, PAGES_PER_CHUNK, WALK_CHUNKS_MAX, WALK_WINDOWS_MAX};
 use crate::store::space::{ReadNumber, SpaceMap};
 
 /// The background task that is scanning the index.
@@ -36,6 +36,8 @@ use crate::store::space::{ReadNumber, SpaceMap};
 pub(crate) enum Walker {
     Scrub,
     Compaction,
+    /// Homing, with the number of one of the pages that it has open.
+    Homing(u8),
 }
 
 /// Kind of damage found in a data block or in metadata.
@@ -83,6 +85,17 @@ pub(crate) struct Walk {
     left: usize,
     /// Set once the scan has reached the end of the index or the limit for one request.
     end: Option<WalkEnd>,
+    /// The only pages to visit, or `None` for the entire index.
+    scope: Option<Scope>,
+}
+
+/// Some pages of one chunk, in all layers.
+#[derive(Clone, Copy, Debug)]
+struct Scope {
+    /// Highest key of the chunk.
+    last: ChunkKey,
+    /// Bitmask of the pages.
+    pages: u64,
 }
 
 impl Walk {
@@ -92,7 +105,27 @@ impl Walk {
             cursor,
             left: WALK_WINDOWS_MAX,
             end: None,
+            scope: None,
         }
+    }
+
+    /// Creates a scan of only the pages in the bitmask `pages` of chunk `from`, in its layer and all higher ones.
+    pub(crate) fn over_pages(from: ChunkKey, pages: u64) -> Walk {
+        let last = *from.all_layers().end();
+        Walk {
+            scope: Some(Scope { last, pages }),
+            ..Walk::new(Walker::Homing(0), cursor(from, 0))
+        }
+    }
+
+    /// Sets the owner of the reads of the windows that are opened from now on.
+    pub(crate) fn set_walker(&mut self, walker: Walker) {
+        self.walker = walker;
+    }
+
+    /// Lets a scan that has reached the limit for one request continue with the next request.
+    pub(crate) fn reset_limit(&mut self) {
+        self.left = WALK_WINDOWS_MAX;
     }
 
     /// Returns the number of index pages visited so far.
@@ -158,6 +191,8 @@ pub(crate) struct Window {
     pointer: Option<PagePointer>,
     /// Entries of the index page, or `None` until the page has been read.
     entries: Option<Vec<Entry>>,
+    /// Like `entries`, but with the blocks inherited from older snapshots. Empty until the page has been read.
+    shown: Vec<Entry>,
     /// Small writes to this index page that were still buffered, not yet merged into the page, when scrub or compaction
     /// opened it.
     changes: Buffer,
@@ -192,6 +227,11 @@ impl Window {
     /// Returns all entries of the index page in block order. The page must have been read.
     pub(crate) fn entries(&self) -> &[Entry] {
         self.entries.as_ref().expect("the index page was read")
+    }
+
+    /// Returns all entries of the index page, including those inherited from older snapshots.
+    pub(crate) fn shown(&self) -> &[Entry] {
+        &self.shown
     }
 
     /// Whether the index page's entries are available and no read of the page is in flight.
@@ -287,7 +327,7 @@ impl Walk {
             if self.left == 0 {
                 return WalkItem::End(WalkEnd::LimitReached);
             }
-            let key = match next_window(&cx.index, self.cursor) {
+            let key = match next_window(&cx.index, self.cursor, self.scope) {
                 ScanTarget::End => return WalkItem::End(WalkEnd::Complete),
                 ScanTarget::LimitReached(cursor) => {
                     self.cursor = cursor;
@@ -341,7 +381,7 @@ fn load_for_walk(cx: &mut Context, part: MissingPart) -> Result<bool, DiskError>
 
 /// Finds the first index page at or after `from` that may point to data, skipping pages whose blocks are all absent or
 /// all zero.
-fn next_window(index: &Index, from: ScrubCursor) -> ScanTarget {
+fn next_window(index: &Index, from: ScrubCursor, scope: Option<Scope>) -> ScanTarget {
     let first = ChunkKey {
         group: from.group,
         chunk: from.at.chunk,
@@ -350,22 +390,26 @@ fn next_window(index: &Index, from: ScrubCursor) -> ScanTarget {
     let from_block = from.at.block;
     let (leaf, _) = index.leaf_of(first);
     let mut looked = 0;
-    for (from, leaf) in index.leaves().range(leaf..) {
+    let is_within = |key: &ChunkKey| scope.is_none_or(|scope| *key <= scope.last);
+    let pages = scope.map_or(u64::MAX, |scope| scope.pages);
+    for (from, leaf) in index.leaves().range(leaf..).take_while(|(from, _)| is_within(from)) {
         match leaf.state {
             LeafState::Loaded => {}
             LeafState::OnDisk(home) => return ScanTarget::Leaf(*from, home),
             LeafState::Lost => return ScanTarget::LostLeaf(*from),
         }
         let chunks = index.chunks_in(*from).skip_while(|(key, _)| **key < first);
+        let chunks = chunks.take_while(|(key, _)| is_within(key));
         for (key, chunk) in chunks.filter(|(key, _)| !index.is_deleted(key)) {
             if looked == WALK_CHUNKS_MAX {
                 return ScanTarget::LimitReached(cursor(*key, 0));
             }
             looked += 1;
             let page = if *key == first { page_of(from_block) } else { 0 };
-            let listed = |page: &&Page| !matches!(page, Page::Uniform(_));
+            let is_wanted =
+                |(number, page): &(u8, &Page)| pages >> number & 1 == 1 && !matches!(page, Page::Uniform(_));
             let last = PAGES_PER_CHUNK as u8 - 1;
-            if let Some((page, _)) = chunk.pages.range(page..=last).find(|(_, page)| listed(page)) {
+            if let Some((page, _)) = chunk.pages.range(page..=last).find(is_wanted) {
                 return ScanTarget::Window(PageKey { chunk: *key, page });
             }
         }
@@ -385,10 +429,14 @@ impl Window {
         let Some(view) = table.view_of_layer(key.chunk.layer).filter(is_read) else {
             return OpenResult::Gone;
         };
+        // Homing visits pages often, so it must not read those whose blocks can't move.
+        if matches!(walker, Walker::Homing(_)) && cx.index.sharing_pages(key.in_layer(view)) > MOVE_PAGES_MAX {
+            return OpenResult::Gone;
+        }
         let born_above = table.born_above(view);
         let chunk = cx.index.chunk(key.chunk);
         let changes = chunk.map_or(Buffer::EMPTY, |chunk| chunk.buffer.clone_page(key.page));
-        let (entries, home) = match chunk.and_then(|chunk| chunk.pages.get(&key.page)) {
+        let (shown, home) = match chunk.and_then(|chunk| chunk.pages.get(&key.page)) {
             None | Some(Page::Uniform(_)) => return OpenResult::Gone,
             Some(Page::Lost) => return OpenResult::Lost,
             Some(Page::OnDisk(home)) => (None, Some(*home)),
@@ -396,7 +444,7 @@ impl Window {
                 // A page that belongs to the checkpoint in progress may not have reached the device yet.
                 let is_there = walker == Walker::Scrub && cx.index.is_stored(resident);
                 (
-                    Some(born_entries(key, resident, &changes, born_above)),
+                    Some(changes.merged(key.page, resident).entries.to_vec()),
                     resident.pointer.filter(|_| is_there),
                 )
             }
@@ -408,7 +456,8 @@ impl Window {
             born_above,
             number: cx.space.begin_read(),
             pointer: home,
-            entries,
+            entries: shown.as_ref().map(|shown| born_entries(shown, born_above)),
+            shown: shown.unwrap_or_default(),
             changes,
             disk_damage: None,
             keeps_intact: false,
@@ -444,7 +493,10 @@ impl Window {
         match (&mut self.entries, page) {
             (Some(_), Ok(_)) => {}
             (Some(_), Err(why)) => self.disk_damage = Some((home, why)),
-            (entries, Ok(page)) => *entries = Some(born_entries(self.key, &page, &self.changes, self.born_above)),
+            (entries, Ok(page)) => {
+                self.shown = self.changes.merged(self.key.page, &page).entries.to_vec();
+                *entries = Some(born_entries(&self.shown, self.born_above));
+            }
             (None, Err(why)) => return WindowProgress::IndexDamaged(home, why),
         }
         WindowProgress::IndexLoaded
@@ -526,11 +578,9 @@ impl Window {
     }
 }
 
-/// Returns the entries of `page` with the buffered small writes in `changes` applied. Entries inherited from older
-/// snapshots (versions not higher than `above`) are returned as never written.
-fn born_entries(key: PageKey, page: &ResidentPage, changes: &Buffer, above: Version) -> Vec<Entry> {
-    let merged = changes.merged(key.page, page);
-    merged.entries.iter().map(|entry| entry.if_above(above)).collect()
+/// Returns `shown` with the entries inherited from older snapshots (versions not higher than `above`) as never written.
+fn born_entries(shown: &[Entry], above: Version) -> Vec<Entry> {
+    shown.iter().map(|entry| entry.if_above(above)).collect()
 }
 
 /// Returns the block range covered by index page `key`.

@@ -379,6 +379,7 @@ impl Planner<'_> {
             | StoreRequest::Scrub { .. }
             | StoreRequest::Compact { .. }
             | StoreRequest::ClearRegions
+            | StoreRequest::ReturnHome
             | StoreRequest::CompactRead { .. } => unreachable!("these are not queued"),
         }
     }

@@ -154,6 +154,9 @@ pub(crate) struct Index {
     damage: Damage,
     /// Page and leaf loads in flight, and the pages pinned in memory.
     loads: Loads,
+    /// Pages, in layer 0, of the stacks in which the removal of deleted snapshots has freed data since the last
+    /// `take_vacated`.
+    vacated: Vec<PageKey>,
 }
 
 /// Counts of the index's pages and leaves. Resident ones are in memory; dirty ones will be written by the next
@@ -285,6 +288,7 @@ impl Index {
             planted: limits.planted,
             damage: Damage::default(),
             loads: Loads::default(),
+            vacated: Vec::new(),
         }
     }
 

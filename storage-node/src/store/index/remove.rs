@@ -24,6 +24,12 @@ impl Stack {
 }
 
 impl Index {
+    /// Returns and forgets the stacks in which removals have freed data, each as its page in layer 0. The freed blocks
+    /// may be the homes of newer ones (rule HM5).
+    pub(crate) fn take_vacated(&mut self) -> Vec<PageKey> {
+        std::mem::take(&mut self.vacated)
+    }
+
     /// Whether deleted snapshots may still have index pages for the same blocks as page `at`, because the background
     /// cleanup has not reached them yet.
     pub(super) fn awaits_removal(&self, at: PageKey) -> bool {
@@ -76,6 +82,9 @@ impl Index {
         }
         freed.sort_unstable();
         freed.dedup();
+        if !freed.is_empty() {
+            self.vacated.push(stack.dead[0].in_layer(Layer(0)));
+        }
         effects.freed.extend(freed.iter().map(|(_, place)| place));
         for of_view in freed.chunk_by(|one, other| one.0 == other.0) {
             let Some(view) = of_view[0].0 else { continue };

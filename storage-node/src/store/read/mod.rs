@@ -1,6 +1,7 @@
 //! Serves block reads and listings of a replica's contents (`Collect`). Both see only durable state.
 
 mod collect;
+mod pieces;
 
 use std::collections::VecDeque;
 
@@ -12,13 +13,14 @@ use cairn_proto::frame::Class;
 use cairn_proto::limits::BLOCK_BYTES;
 use collect::Collect;
 pub(crate) use collect::CollectRequest;
+use pieces::{BlockSource, plan_pieces};
 use slab::Slab;
-use smallvec::smallvec;
 
 use crate::store::InlineVec;
 use crate::store::api::{StoreError, StoreReply, Ticket};
 use crate::store::context::Context;
 use crate::store::format::record::Target;
+use crate::store::index::chunk::ChunkKey;
 use crate::store::index::load::RequestKind;
 use crate::store::index::visible::VisibleEntries;
 use crate::store::io::Purpose;
@@ -55,16 +57,18 @@ struct ReadInFlight {
     ticket: Ticket,
     at: Target,
     blocks: Vec<BlockState>,
+    /// Location of each data block, in the order of the volume.
+    sources: InlineVec<BlockSource>,
     pieces: InlineVec<Piece>,
     /// Number of device reads still in flight for this request.
     left: usize,
 }
 
-/// The part of a read request whose blocks are contiguous on the device, fetched with one device read.
+/// One device read of a read request. It may include small gaps between the requested blocks.
 #[derive(Debug)]
 struct Piece {
-    /// Offset of each of the piece's blocks within the requested range.
-    indices: InlineVec<u32>,
+    /// Length in blocks, including gaps.
+    count: u32,
     /// Device location of the piece's first block.
     place: u64,
     content: PieceData,
@@ -75,7 +79,8 @@ struct Piece {
 enum PieceData {
     Pending,
     Complete(Bytes),
-    /// Per-block results after the read of the entire piece has failed. `None` for each block that is unreadable.
+    /// Per-block results after the read of the entire piece has failed. `None` for each block that is unreadable,
+    /// and for gaps.
     Blocks(Vec<Option<Bytes>>),
 }
 
@@ -144,8 +149,8 @@ impl Reads {
             cx.io.fail(ticket, error);
             return true;
         }
-        let found = cx.index.visible_entries(&at).map(|shown| pieces_of(&shown, born_only));
-        let (blocks, pieces) = match found {
+        let found = cx.index.visible_entries(&at).map(|shown| sources_of(&shown, born_only));
+        let (blocks, sources) = match found {
             Ok(found) => found,
             Err(missing) => {
                 return cx
@@ -154,12 +159,12 @@ impl Reads {
                     .is_err();
             }
         };
-        if pieces.is_empty() {
+        if sources.is_empty() {
             let bytes = Vec::new();
             cx.io.reply(ticket, StoreReply::Read { blocks, bytes });
             return true;
         }
-        self.send(cx, ticket, at, blocks, pieces);
+        self.send(cx, ticket, at, blocks, sources);
         true
     }
 
@@ -169,13 +174,19 @@ impl Reads {
         ticket: Ticket,
         at: Target,
         blocks: Vec<BlockState>,
-        pieces: InlineVec<Piece>,
+        mut sources: InlineVec<BlockSource>,
     ) {
+        let pending = |(place, count)| Piece {
+            count,
+            place,
+            content: PieceData::Pending,
+        };
+        let pieces: InlineVec<Piece> = plan_pieces(&mut sources).into_iter().map(pending).collect();
+        cx.io.counters.blocks_read += sources.len() as u64;
         let number = cx.space.begin_read();
         let entry = self.in_flight.vacant_entry();
         for (i, piece) in (0..).zip(pieces.iter()) {
-            let count = piece.indices.len() as u32;
-            cx.io.counters.blocks_read += u64::from(count);
+            let count = piece.count;
             let purpose = Purpose::Read(ReadKey(entry.key()), PieceNumber(i));
             cx.io.begin_read(purpose, piece.place, count);
         }
@@ -185,6 +196,7 @@ impl Reads {
             ticket,
             at,
             blocks,
+            sources,
             pieces,
             left,
         });
@@ -201,7 +213,7 @@ impl Reads {
     ) {
         let read = &mut self.in_flight[key.0];
         let piece = &mut read.pieces[number.0 as usize];
-        let count = piece.indices.len();
+        let count = piece.count as usize;
         match result {
             Ok(content) => {
                 assert_eq!(content.len(), count * BLOCK_BYTES, "bytes of a read of {count} blocks");
@@ -210,10 +222,11 @@ impl Reads {
             }
             Err(_) if count > 1 => {
                 piece.content = PieceData::Blocks(vec![None; count]);
-                read.left += count - 1;
-                for block in 0..count as u32 {
-                    let purpose = Purpose::ReadBlock(key, number, block);
-                    cx.io.begin_read(purpose, piece.place + u64::from(block), 1);
+                read.left -= 1;
+                for source in read.sources.iter().filter(|source| source.piece == number.0) {
+                    read.left += 1;
+                    let purpose = Purpose::ReadBlock(key, number, (source.place - piece.place) as u32);
+                    cx.io.begin_read(purpose, source.place, 1);
                 }
             }
             Err(_) => {
@@ -252,96 +265,86 @@ impl Reads {
     }
 }
 
-/// Returns the state of each block in `shown`, and the contiguous device reads needed to fetch their data.
-fn pieces_of(shown: &VisibleEntries<'_>, born_only: bool) -> (Vec<BlockState>, InlineVec<Piece>) {
-    let mut pieces: InlineVec<Piece> = InlineVec::new();
+/// Returns the state of each block in `shown`, and the location of each that has data.
+fn sources_of(shown: &VisibleEntries<'_>, born_only: bool) -> (Vec<BlockState>, InlineVec<BlockSource>) {
+    let mut sources = InlineVec::new();
     let blocks = (0..).zip(shown.entries(born_only)).map(|(index, entry)| {
-        match (entry.data_place(), pieces.last_mut()) {
-            (None, _) => {}
-            (Some(place), Some(piece)) if piece.place + piece.indices.len() as u64 == place => {
-                piece.indices.push(index)
-            }
-            (Some(place), _) => pieces.push(Piece {
-                indices: smallvec![index],
-                place,
-                content: PieceData::Pending,
-            }),
-        }
+        sources.extend(entry.data_place().map(|place| BlockSource { index, piece: 0, place }));
         entry.state()
     });
-    (blocks.collect(), pieces)
+    (blocks.collect(), sources)
 }
 
 impl ReadInFlight {
     /// Verifies each block against its checksum, and responds with the intact data. The other blocks are reported as
     /// damaged.
     fn respond(mut self, cx: &mut Context) {
-        let mut bytes = Vec::with_capacity(self.pieces.len());
         let key = self.at.key();
-        for piece in self.pieces.iter() {
-            let mut good: Option<Bytes> = None;
-            for (i, index) in piece.indices.iter().enumerate() {
-                let content = piece.block(i);
-                let state = &mut self.blocks[*index as usize];
-                let volume_block = self.at.range.volume_block(*index);
-                let is_intact = content.as_ref().is_some_and(|content| {
-                    state.content == Content::Data(block_checksum(key.group.volume, volume_block, content))
-                });
-                match (good.take(), content.filter(|_| is_intact)) {
-                    (None, content) => good = content,
-                    (Some(before), Some(content)) => match piece.joined(&before, &content) {
-                        Some(both) => good = Some(both),
-                        None => {
-                            bytes.push(before);
-                            good = Some(content);
-                        }
-                    },
-                    (Some(before), None) => bytes.push(before),
-                }
-                let block = self.at.range.start() + index;
-                if is_intact {
-                    // A sector that failed earlier may have become readable again.
-                    if cx.index.damaged().len() > 0
-                        && let Some(key) = cx.index.birth_key(key, state.version)
-                    {
-                        cx.index.note_intact(key, block);
-                    }
-                    continue;
-                }
+        self.sources.retain(|source| {
+            let content = self.pieces[source.piece as usize].block(source.place);
+            let state = &mut self.blocks[source.index as usize];
+            let volume_block = self.at.range.volume_block(source.index);
+            let is_intact = content.is_some_and(|content| {
+                state.content == Content::Data(block_checksum(key.group.volume, volume_block, content))
+            });
+            if !is_intact {
                 state.content = Content::Damaged;
-                let Some(key) = cx.index.birth_key(key, state.version) else {
-                    continue;
-                };
-                let now = cx.index.entry(key, block);
-                // Damage to a block that has since been overwritten does not matter.
-                if now.is_none_or(|now| now.version() == state.version) {
-                    cx.note_damaged(key, block);
-                }
             }
-            bytes.extend(good);
+            note_condition(cx, key, self.at.range.start() + source.index, state);
+            is_intact
+        });
+        let mut bytes = Vec::with_capacity(self.pieces.len());
+        let follows = |one: &BlockSource, next: &BlockSource| one.piece == next.piece && one.place + 1 == next.place;
+        for run in self.sources.chunk_by(follows) {
+            self.pieces[run[0].piece as usize].append(run[0].place, run.len(), &mut bytes);
         }
         let blocks = self.blocks;
         cx.io.reply(self.ticket, StoreReply::Read { blocks, bytes });
     }
 }
 
+/// Records in the index whether `block` of chunk `key`, which was just read with the result `state`, is damaged.
+fn note_condition(cx: &mut Context, key: ChunkKey, block: u32, state: &BlockState) {
+    let is_damaged = state.content == Content::Damaged;
+    if !is_damaged && cx.index.damaged().len() == 0 {
+        return;
+    }
+    let Some(key) = cx.index.birth_key(key, state.version) else {
+        return;
+    };
+    if !is_damaged {
+        // A sector that failed earlier may have become readable again.
+        cx.index.note_intact(key, block);
+    } else if cx
+        .index
+        .entry(key, block)
+        .is_none_or(|now| now.version() == state.version)
+    {
+        // Damage to a block that has since been overwritten does not matter.
+        cx.note_damaged(key, block);
+    }
+}
+
 impl Piece {
-    /// Returns the content of the piece's block `i`, or `None` if it was unreadable.
-    fn block(&self, i: usize) -> Option<Bytes> {
+    /// Returns the content of the device block `place`, or `None` if it was unreadable.
+    fn block(&self, place: u64) -> Option<&[u8]> {
+        let i = (place - self.place) as usize;
         match &self.content {
             PieceData::Pending => unreachable!("a read is answered when all of it has come"),
-            PieceData::Complete(content) => Some(content.slice(i * BLOCK_BYTES..(i + 1) * BLOCK_BYTES)),
-            PieceData::Blocks(blocks) => blocks[i].clone(),
+            PieceData::Complete(content) => Some(&content[i * BLOCK_BYTES..(i + 1) * BLOCK_BYTES]),
+            PieceData::Blocks(blocks) => blocks[i].as_deref(),
         }
     }
 
-    /// Joins two slices of this piece's buffer without copying, if `second` directly follows `first` in memory.
-    fn joined(&self, first: &Bytes, second: &Bytes) -> Option<Bytes> {
-        let PieceData::Complete(content) = &self.content else {
-            return None;
-        };
-        let start = first.as_ptr() as usize - content.as_ptr() as usize;
-        (first.as_ptr() as usize + first.len() == second.as_ptr() as usize)
-            .then(|| content.slice(start..start + first.len() + second.len()))
+    /// Appends the content of `count` readable device blocks from `place` on to `bytes`, without copying it.
+    fn append(&self, place: u64, count: usize, bytes: &mut Vec<Bytes>) {
+        let first = (place - self.place) as usize;
+        match &self.content {
+            PieceData::Pending => unreachable!("a read is answered when all of it has come"),
+            PieceData::Complete(content) => {
+                bytes.push(content.slice(first * BLOCK_BYTES..(first + count) * BLOCK_BYTES))
+            }
+            PieceData::Blocks(blocks) => bytes.extend(blocks[first..first + count].iter().flatten().cloned()),
+        }
     }
 }

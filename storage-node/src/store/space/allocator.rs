@@ -462,6 +462,11 @@ impl Allocator {
         self.allocated.get(block)
     }
 
+    /// Whether `block` is free, on a map page in memory, before the allocation limit, and not in a closed region.
+    pub(crate) fn may_allocate(&self, block: u64) -> bool {
+        (self.space.start..self.end).contains(&block) && !self.is_allocated(block) && !self.is_closed(block)
+    }
+
     /// Allocates the specific `block`, and returns whether it was free. If its map page is not in memory, the caller
     /// must know that it is free.
     pub(crate) fn allocate(&mut self, block: u64) -> bool {

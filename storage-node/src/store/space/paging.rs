@@ -302,6 +302,18 @@ impl SpaceMap {
         self.paging.discarding = None;
     }
 
+    /// Starts bringing the map page that describes `block` into memory, unless too many loads are in flight.
+    pub(crate) fn request_page_of(&mut self, block: u64, io: &mut Io) {
+        if self.paging.loading.len() < MAP_LOADS_MAX {
+            self.request_page(self.map.page_of(block), io);
+        }
+    }
+
+    /// Whether the map page that describes `block` is being read.
+    pub(crate) fn is_loading_page_of(&self, block: u64) -> bool {
+        self.paging.loading.contains_key(&self.map.page_of(block))
+    }
+
     /// Starts bringing map page `page` into memory, unless it is there or on its way. Returns whether it is there.
     fn request_page(&mut self, page: MapPage, io: &mut Io) -> bool {
         if !self.map.resident().contains(&page) && !self.paging.loading.contains_key(&page) {

@@ -48,9 +48,10 @@ fn extents_of_long_writes(rig: &mut Rig, writes: std::ops::Range<u32>) -> f64 {
     for write in writes.clone() {
         let reply = rig.write(0, write * LONG, LONG, 5000);
         assert!(matches!(reply, StoreReply::Durable { .. }), "{reply:?}");
-        let before = rig.store.counters().device_reads;
-        rig.read(0, write * LONG, LONG);
-        extents += rig.store.counters().device_reads - before;
+        let StoreReply::Read { bytes, .. } = rig.read(0, write * LONG, LONG) else {
+            panic!("it is readable")
+        };
+        extents += bytes.len();
     }
     extents as f64 / writes.len() as f64
 }

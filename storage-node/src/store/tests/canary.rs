@@ -181,3 +181,12 @@ fn a_discard_of_bytes_that_are_needed_is_caught() {
         assert!((0..6).any(is_caught), "{planted} is not caught");
     }
 }
+
+#[test]
+fn returning_a_block_to_a_home_that_is_in_use_is_caught() {
+    let is_caught = |mut run: CrashRun| {
+        run.limits.planted = Planted::HomeInUse;
+        run.run().is_err()
+    };
+    assert!(super::homes::aged_runs().any(is_caught));
+}

@@ -14,6 +14,7 @@ mod exhaustive;
 mod faults;
 mod full;
 mod growth;
+mod homes;
 mod index;
 mod large;
 mod layers;

@@ -232,6 +232,10 @@ impl Story {
                 other => panic!("{other:?}"),
             }
         }
+        while self.rig.store.wants_homing() {
+            let reply = self.rig.call(StoreRequest::ReturnHome);
+            assert!(matches!(reply, StoreReply::Compacted { .. }), "{reply:?}");
+        }
     }
 
     /// What was broken on purpose, and what the store has failed to read: it lists that as damaged.

@@ -61,6 +61,7 @@ impl Walk {
     /// Does a request. The background gets no time of its own.
     fn step(&mut self) {
         let request = match self.prng.chance(1, 12) {
+            true if self.rig.next_ticket.is_multiple_of(2) => StoreRequest::ReturnHome,
             true => StoreRequest::Compact {
                 from: ScrubCursor::START,
             },

@@ -39,6 +39,8 @@ pub struct CrashRun {
     pub has_views: bool,
     /// Whether some writes are those of a quiet guest, so that other data is staged and sliced.
     pub has_quiet_guest: bool,
+    /// Whether the workload overwrites single blocks of sequential data, while homing returns them to their places.
+    pub is_aged: bool,
     /// Growths of the device during the workload.
     pub growths: Vec<PlannedGrowth>,
     /// Number of requests in the workload.
@@ -91,6 +93,8 @@ pub struct CrashTotals {
     pub formatted: u64,
     /// Number of blocks that compaction moved only to create contiguous free space for other blocks.
     pub moved_for_room: u64,
+    /// Number of blocks that were returned to their homes.
+    pub returned: u64,
     /// Number of writes whose index changes the store buffered, instead of updating the index page at once.
     pub buffered: u64,
     /// Number of times that the store applied buffered index changes to their index pages in the background.
@@ -116,6 +120,7 @@ impl std::ops::AddAssign for CrashTotals {
         self.nested += other.nested;
         self.formatted += other.formatted;
         self.moved_for_room += other.moved_for_room;
+        self.returned += other.returned;
         self.buffered += other.buffered;
         self.merges += other.merges;
         self.growths += other.growths;
@@ -185,6 +190,7 @@ impl CrashRun {
             },
             has_views: seed % 5 >= 3,
             has_quiet_guest: seed % 13 >= 7,
+            is_aged: seed % 17 >= 12,
             growths: Vec::new(),
             requests: 60,
             span: if full { 280 } else { prng.between(64, 300) as u32 },
@@ -296,6 +302,7 @@ impl CrashRun {
         let mut rig = Rig::opening_watched(formatted(geometry), self.limits.clone(), seed);
         settle(&mut rig, visit)?;
         let mut workload = Workload::new(self.span, self.largest);
+        workload.is_ageing = self.is_aged;
         let in_flight_max = prng.between(1, 5);
         let create = StoreRequest::CreateReplica {
             group: GROUP,
@@ -316,6 +323,8 @@ impl CrashRun {
                     self.request(&mut workload, &mut prng, &rig, &learned.open)
                 };
                 learned.submit(&mut rig, request);
+            } else if self.is_aged && left > 0 && learned.may_return_blocks(&rig) && prng.chance(1, 2) {
+                learned.submit(&mut rig, StoreRequest::ReturnHome);
             } else if !rig.step() {
                 rig.advance_time();
             }
@@ -440,6 +449,12 @@ impl ExpectedStates {
         self.open.push((ticket, request));
     }
 
+    /// Whether the store wants a step of homing, and none is in flight.
+    fn may_return_blocks(&self, rig: &Rig) -> bool {
+        let is_homing = |(_, request): &(u64, StoreRequest)| matches!(request, StoreRequest::ReturnHome);
+        rig.store.wants_homing() && !self.open.iter().any(is_homing)
+    }
+
     /// Generates a random background request: moving data to create large free extents, compaction, scrub, or a read
     /// whose range is then compacted if it is fragmented.
     fn housekeeping(&self, prng: &mut Prng) -> StoreRequest {
@@ -535,6 +550,7 @@ impl ExpectedStates {
         self.totals.commits = rig.store.commit_seq().0;
         self.totals.checkpoints += rig.store.counters().checkpoints;
         self.totals.moved_for_room += rig.store.counters().blocks_moved_for_runs;
+        self.totals.returned += rig.store.counters().blocks_returned;
         self.totals.buffered += rig.store.counters().writes_buffered;
         self.totals.discards += rig.store.counters().device_discards;
         self.totals.merges += rig.store.counters().merges;

@@ -28,6 +28,8 @@ pub struct Workload {
     pub span: u32,
     /// Maximum size of a data write, in blocks.
     pub largest: u64,
+    /// Whether the requests cover a short sequential area or one or two of its blocks, so that blocks have homes.
+    pub is_ageing: bool,
 }
 
 impl Workload {
@@ -40,6 +42,7 @@ impl Workload {
             view: None,
             span,
             largest,
+            is_ageing: false,
         }
     }
 
@@ -55,6 +58,13 @@ impl Workload {
     }
 
     fn pick_range(&self, prng: &mut Prng) -> (u32, u32, u32) {
+        if self.is_ageing {
+            let area = self.span.min(24);
+            return match prng.chance(1, 5) {
+                true => (0, 0, area),
+                false => (0, prng.below(u64::from(area) - 1) as u32, prng.between(1, 2) as u32),
+            };
+        }
         let chunk = prng.below(2) as u32 * 3;
         let count = if prng.chance(1, 4) {
             prng.between(1, self.largest)

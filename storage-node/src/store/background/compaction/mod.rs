@@ -10,9 +10,11 @@
 //! The index points to the old locations until the batch is durable, so a crash at any point loses only the work done.
 //!
 //! If free space has no long runs, some are created first; see `regions.rs`. Scattered data that a guest's read has
-//! already brought into memory starts at step 3; see `from_read.rs`.
+//! already brought into memory starts at step 3; see `from_read.rs`. A page whose blocks are mostly still in order is
+//! not moved as a whole: its other blocks return to their places; see `homing/`.
 
 mod from_read;
+mod homing;
 mod regions;
 
 use std::collections::VecDeque;
@@ -22,6 +24,7 @@ use cairn_proto::checksum::Checksum;
 use cairn_proto::disk::DiskError;
 use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
+use homing::Homing;
 use regions::{Demand, Phase};
 
 use crate::store::api::{StoreError, StoreReply, Ticket};
@@ -37,7 +40,9 @@ use crate::store::index::Index;
 use crate::store::index::chunk::PageKey;
 use crate::store::index::load::RequestKind;
 use crate::store::io::{Purpose, WriteList};
-use crate::store::limits::{MOVE_BATCHES_MAX, MOVE_EXTENT_BLOCKS, MOVE_EXTENTS_MIN, MOVE_PAGES_MAX, MOVE_RUNS_MAX};
+use crate::store::limits::{
+    MOVE_BATCHES_MAX, MOVE_EXTENT_BLOCKS, MOVE_EXTENTS_MIN, MOVE_PAGES_MAX, MOVE_RUNS_MAX, MOVES_PER_WRITE_MAX,
+};
 use crate::store::space::SpaceMap;
 use crate::store::space::allocator::RunKind;
 
@@ -53,6 +58,7 @@ pub(crate) struct Compaction {
     /// A phase that scans the index makes one full pass over it.
     phase: Phase,
     demand: Demand,
+    pub(crate) homing: Homing,
 }
 
 /// A compaction request in progress.
@@ -272,6 +278,7 @@ impl Compaction {
     /// a part of the index has been loaded.
     pub(crate) fn index_loaded(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints) {
         self.resume(cx, checkpoints, |stage| matches!(stage, Stage::Leaf));
+        self.homing.index_loaded(cx, checkpoints);
     }
 
     /// Resumes compaction if it was waiting for a checkpoint to release freed blocks. Called whenever a checkpoint
@@ -335,7 +342,7 @@ impl Compaction {
         result: &mut CompactionStats,
     ) -> Vec<Extent> {
         let (blocks, before) = extents(window.entries().iter().filter_map(Entry::data_place));
-        if !is_fragmented(blocks, before) {
+        if self.homing.claims(window) || !is_fragmented(blocks, before) {
             return Vec::new();
         }
         let runs = self.allocate_long_runs(cx, checkpoints, (blocks, before), result);
@@ -358,7 +365,7 @@ impl Compaction {
         result: &mut CompactionStats,
     ) -> Vec<Extent> {
         let enough = reserve(cx, checkpoints) + u64::from(blocks);
-        if cx.space.free() < enough || cx.space.allocator.free() < u64::from(blocks) {
+        if cx.space.free() < enough || cx.space.allocator.free() < u64::from(blocks) || !may_move(cx, blocks) {
             result.is_full = true;
             return Vec::new();
         }
@@ -405,6 +412,9 @@ impl Compaction {
     }
 
     pub(crate) fn write_done(&mut self, ticket: Ticket) {
+        if self.homing.write_done(ticket) {
+            return;
+        }
         let mut all = self.scanning.iter_mut().chain(&mut self.from_reads);
         let job = all.find(|job| job.ticket == ticket).expect("a move is under way");
         job.stage = match std::mem::replace(&mut job.stage, Stage::Idle) {
@@ -425,6 +435,7 @@ impl Compaction {
         for job in self.take_jobs(|stage| matches!(stage, Stage::Waiting(..))) {
             self.add_job(cx, checkpoints, building, job);
         }
+        self.homing.add_to_batch(cx, checkpoints, building);
     }
 
     fn add_job(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut BatchBuilder, mut job: Job) {
@@ -444,6 +455,7 @@ impl Compaction {
 
     /// Completes the moves whose records were in the batch that has just become durable.
     pub(crate) fn batch_durable(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints) {
+        self.homing.batch_durable(cx);
         for mut job in self.take_jobs(|stage| matches!(stage, Stage::Committing)) {
             job.stage = Stage::Idle;
             cx.io.counters.blocks_moved += u64::from(job.result.moved);
@@ -471,6 +483,7 @@ impl Compaction {
     /// Fails the jobs in progress after a device write error has stopped the store. A job that is reading is left to
     /// finish by itself.
     pub(crate) fn stop(&mut self, cx: &mut Context, error: DiskError) {
+        self.homing.stop(cx);
         for job in self.take_jobs(|stage| !matches!(stage, Stage::Reading(..))) {
             cx.io.fail(job.ticket, StoreError::Poisoned(error));
         }
@@ -478,6 +491,7 @@ impl Compaction {
 
     /// Panics if a destination block allocated for a move is free or already holds data.
     pub(crate) fn check_invariants(&self, space: &SpaceMap) {
+        self.homing.check_invariants(space);
         let all = self.scanning.iter().chain(&self.from_reads);
         let places = all.flat_map(|job| match &job.stage {
             Stage::Reading(_, places) => places.iter().copied().collect(),
@@ -543,6 +557,14 @@ impl PendingMove {
 /// Compaction leaves such blocks in place, because a move must update every page that points to them.
 fn is_widely_shared(index: &Index, at: PageKey) -> bool {
     index.sharing_pages(at) > MOVE_PAGES_MAX
+}
+
+/// Whether `blocks` more blocks may be moved, within `MOVES_PER_WRITE_MAX` for each block that the device had when it
+/// was opened or has received since (rule HM7).
+fn may_move(cx: &Context, blocks: u32) -> bool {
+    let counters = &cx.io.counters;
+    let written = (cx.space.data_blocks() + counters.blocks_freed).saturating_sub(counters.blocks_moved);
+    counters.blocks_moved + u64::from(blocks) <= written * MOVES_PER_WRITE_MAX
 }
 
 /// Returns the number of blocks that compaction must leave free.

@@ -15,7 +15,7 @@
 //! harm.
 
 use crate::store::api::Ticket;
-use crate::store::background::compaction::{Compaction, CompactionStats, Job, Stage, reserve};
+use crate::store::background::compaction::{Compaction, CompactionStats, Job, Stage, may_move, reserve};
 use crate::store::background::window::Window;
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::context::Context;
@@ -252,6 +252,7 @@ impl Compaction {
             self.phase = Phase::AwaitCheckpoints(cx.io.counters.checkpoints + 2 + under_way);
             return job.respond(cx, Some(ScrubCursor::START));
         }
+        self.homing.survey_complete();
         let next = self.demand.wants_regions(cx.io.counters.blocks_written).then(|| {
             let stuck = self.demand.stuck;
             self.phase = Phase::SelectRegions(RegionSelector::new(stuck, cx.limits.region_blocks));
@@ -330,7 +331,8 @@ impl Compaction {
         let places = window.entries().iter().filter_map(Entry::data_place);
         let mut left = places.filter(|place| allocator.is_closed(*place)).count() as u32;
         let has_space = allocator.open_free() > u64::from(left) + reserve(cx, checkpoints);
-        if allocator.closed() == 0 || !has_space {
+        let is_allowed = self.demand.for_writes.is_some() || may_move(cx, left);
+        if allocator.closed() == 0 || !has_space || !is_allowed {
             self.open_regions(cx);
             result.is_full = true;
             return Vec::new();

@@ -374,11 +374,9 @@ impl BackgroundScheduler {
         self.written = written;
     }
 
-    /// Records whether the store has blocks to return to their homes, and whether a flush or a seek of its device
-    /// delays all other requests.
-    pub(super) fn note_homing_wanted(&mut self, is_wanted: bool, is_serial: bool) {
-        self.homing
-            .update(is_wanted && self.config.compaction_rate > 0, is_serial);
+    /// Records whether the store has blocks to return to their homes.
+    pub(super) fn note_homing_wanted(&mut self, is_wanted: bool) {
+        self.homing.set_wanted(is_wanted && self.config.compaction_rate > 0);
     }
 
     /// Starts a step of free-space defragmentation if one is allowed now, and returns whether it did. It does not wait

@@ -51,11 +51,19 @@ impl HomingPacer {
         }
     }
 
-    /// Records whether the store has blocks to return, and whether a flush or a seek of its device delays all other
-    /// requests.
-    pub(super) fn update(&mut self, is_wanted: bool, is_serial: bool) {
+    /// Records whether the store has blocks to return.
+    pub(super) fn set_wanted(&mut self, is_wanted: bool) {
         self.is_wanted = is_wanted;
+    }
+
+    /// Records whether a flush or a seek of the device delays all its other requests.
+    pub(super) fn set_serial(&mut self, is_serial: bool) {
         self.is_serial = is_serial;
+    }
+
+    /// Whether the next step would start now, if the load allowed it.
+    pub(super) fn is_due(&self, now: Time) -> bool {
+        self.next_wake().is_some_and(|at| at <= now)
     }
 
     /// Whether homing has work, or a step in flight.
@@ -118,7 +126,7 @@ impl HomingPacer {
 
     /// Starts a step if one is due, and returns whether it did.
     pub(super) fn begin_step(&mut self, now: Time) -> bool {
-        if self.next_wake().is_none_or(|at| at > now) {
+        if !self.is_due(now) {
             return false;
         }
         self.measure(now);
@@ -154,7 +162,8 @@ mod tests {
     /// `busy_percent` of each millisecond.
     fn percent_taken(is_serial: bool, is_write: bool, busy_percent: u64) -> u64 {
         let mut pacer = HomingPacer::new(Time::ZERO, Medium::Flash);
-        pacer.update(true, is_serial);
+        pacer.set_wanted(true);
+        pacer.set_serial(is_serial);
         let mut step_end = None;
         let mut steps = 0;
         for tick in 0..1_000_000 {

@@ -646,14 +646,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// Submits queued requests and due background work to the store, as far as the scheduler allows.
     fn pump(&mut self) {
         self.advance_barriers();
-        if self.queues.has_repairs() {
+        self.background.note_homing_wanted(self.store.wants_homing());
+        if self.queues.has_repairs() || self.background.homing.is_due(self.now) {
             let stalls = self.config.limits.medium == Medium::HardDisk || self.store.profile().stalls_on_flush();
             self.queues.set_copies_stall_guests(stalls);
+            self.background.homing.set_serial(stalls);
         }
         let is_quiet = self.queues.len() == 0;
         self.background.note_clearing_wanted(self.store.wants_regions_cleared());
-        let is_serial = self.config.limits.medium == limits::Medium::HardDisk;
-        self.background.note_homing_wanted(self.store.wants_homing(), is_serial);
         while let Some((kind, work)) = self.background.poll(self.now, is_quiet) {
             let queued = QueuedRequest {
                 request: None,

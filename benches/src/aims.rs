@@ -3,11 +3,12 @@
 
 use std::fmt::Write as _;
 
-use crate::matrix::Sample;
+use crate::matrix::{CASES, Sample};
 use crate::store::stats::Spread;
 use crate::targets::Kind;
 
 /// One performance goal: a bound on one measurement of one benchmark case.
+#[derive(Clone, Copy)]
 struct Aim {
     case: &'static str,
     what: Figure,
@@ -15,11 +16,11 @@ struct Aim {
     bound: f64,
 }
 
+#[derive(Clone, Copy)]
 enum Figure {
     /// Rate as a part of that of this peer, at least.
     Rate(Kind),
-    /// Rate with TLS as a part of that over Unix sockets, at least.
-    Tls,
+
     /// Rate of an encrypted volume as a part of that of a plain one, at least.
     Encrypted,
     /// Rate over vhost-user as a part of that of this peer, at least.
@@ -62,18 +63,17 @@ const AIMS: &[Aim] = &[
     aim("randread-4k-qd1", Figure::Vhost(Kind::Cairn), 1.4),
     aim("randread-4k-qd1", Figure::Vhost(Kind::QemuNbd), 1.0),
     aim("randwrite-4k-qd64", Figure::Vhost(Kind::QemuNbd), 1.3),
-    aim("randwrite-4k-qd64", Figure::Vhost(Kind::Vitastor), 2.0),
-    aim("seqwrite-1m-qd8", Figure::Vhost(Kind::Vitastor), 0.9),
-    aim("seqread-order-qd8", Figure::Vhost(Kind::Vitastor), 0.9),
     aim("randwrite-4k-qd64", Figure::VhostProcessor, 0.7),
     aim("randread-4k-qd64", Figure::VhostProcessor, 0.5),
+    aim("seqwrite-1m-qd8", Figure::Vhost(Kind::CairnFresh), 0.7),
+    aim("seqread-1m-qd8", Figure::Vhost(Kind::CairnFresh), 0.7),
     aim("randwrite-4k-qd1", Figure::Copies, 1.5),
     aim("seqwrite-1m-qd8", Figure::FanOut, 1.3),
-    aim("randwrite-4k-qd1", Figure::Tls, 0.9),
-    aim("randread-4k-qd1", Figure::Tls, 0.9),
-    aim("randwrite-4k-qd64", Figure::Tls, 0.8),
-    aim("randread-4k-qd64", Figure::Tls, 0.8),
-    aim("seqread-order-qd8", Figure::Tls, 0.6),
+    aim("randwrite-4k-qd1", Figure::Rate(Kind::CairnUnix), 0.9),
+    aim("randread-4k-qd1", Figure::Rate(Kind::CairnUnix), 0.9),
+    aim("randwrite-4k-qd64", Figure::Rate(Kind::CairnUnix), 0.8),
+    aim("randread-4k-qd64", Figure::Rate(Kind::CairnUnix), 0.8),
+    aim("seqread-order-qd8", Figure::Rate(Kind::CairnUnix), 0.6),
     aim("randwrite-4k-qd1", Figure::Encrypted, 0.85),
     aim("randread-4k-qd1", Figure::Encrypted, 0.85),
     aim("randwrite-4k-qd64", Figure::Encrypted, 0.85),
@@ -82,10 +82,21 @@ const AIMS: &[Aim] = &[
     aim("seqread-order-qd8", Figure::Encrypted, 0.85),
 ];
 
+/// vhost-user is to be ahead of Ceph and Vitastor in every case, and twice as fast as Vitastor at queue depth 64.
+fn peer_aims() -> impl Iterator<Item = Aim> {
+    CASES.into_iter().flat_map(|case| {
+        let lead = if case.name.ends_with("qd64") { 2.0 } else { 1.0 };
+        [
+            aim(case.name, Figure::Vhost(Kind::Vitastor), lead),
+            aim(case.name, Figure::Vhost(Kind::Ceph), 1.0),
+        ]
+    })
+}
+
 /// The aims of the cases that were run, each with the median of the rounds and their lowest and highest.
 pub fn table(samples: &[Sample]) -> String {
     let mut out = String::from("\nAims (median of the rounds, lowest–highest)\n");
-    for aim in AIMS {
+    for aim in AIMS.iter().copied().chain(peer_aims()) {
         let subject = match aim.what {
             Figure::Vhost(_) | Figure::VhostProcessor | Figure::FanOut => Kind::CairnVhost,
             _ => Kind::Cairn,
@@ -118,11 +129,7 @@ pub fn table(samples: &[Sample]) -> String {
                 false,
                 beside(Kind::Cairn, |s| s.cpu.machine_us),
             ),
-            Figure::Tls => (
-                "rate of tls / cairn".to_string(),
-                true,
-                beside(Kind::CairnTls, |s| s.figures.iops.recip()),
-            ),
+
             Figure::Encrypted => (
                 "rate of encrypted / cairn".to_string(),
                 true,

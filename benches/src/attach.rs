@@ -22,16 +22,12 @@ const AIM_MS: f64 = 5.0;
 /// Attaches with and without TLS in turn, and returns the lines for the report. Empty unless both targets are up.
 ///
 /// # Errors
-/// A write failed, or a target does not use the transport that it is named for.
+/// A write failed.
 pub fn table(up: &[Up], rounds: u32) -> anyhow::Result<String> {
     let cluster = |kind| up.iter().find(|up| up.kind == kind)?.cluster.as_ref();
-    let (Some(tls), Some(plain)) = (cluster(Kind::CairnTls), cluster(Kind::Cairn)) else {
+    let (Some(tls), Some(plain)) = (cluster(Kind::Cairn), cluster(Kind::CairnUnix)) else {
         return Ok(String::new());
     };
-    let shook = |cluster| metric(cluster, "cairn_client_device_handshakes_total").map(|count| count > 0.0);
-    if (shook(tls), shook(plain)) != (Some(true), Some(false)) {
-        bail!("only the target `tls` may use TLS, and it must: unset CAIRN_LOCAL_TLS");
-    }
     let pairs = (0..rounds * ATTACHMENTS).map(|_| Ok((attach_ms(tls)?, attach_ms(plain)?)));
     let pairs = pairs.collect::<anyhow::Result<Vec<_>>>()?;
     let spread = |figure: fn(&(f64, f64)) -> f64| Spread::of(pairs.iter().map(figure));
@@ -40,7 +36,7 @@ pub fn table(up: &[Up], rounds: u32) -> anyhow::Result<String> {
     let more = tls.median - plain.median;
     let verdict = if more <= AIM_MS { "met" } else { "MISSED" };
     Ok(format!(
-        "\nAttaching and the first write, ms: tls {tls}, cairn {plain}; {more:.2} more, at most {AIM_MS}: {verdict}\n"
+        "\nAttaching and the first write, ms: cairn {tls}, unix {plain}; {more:.2} more, at most {AIM_MS}: {verdict}\n"
     ))
 }
 

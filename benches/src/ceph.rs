@@ -20,6 +20,8 @@ const OSDS: u32 = 3;
 const GROUPS: u32 = 32;
 /// Bytes of each OSD's file at the least.
 const OSD_BYTES_MIN: u64 = 12 << 30;
+/// Bytes of the file for an OSD's database, if it has one.
+const DATABASE_BYTES: u64 = 4 << 30;
 /// How long the monitor, and then all placement groups, may take to be ready.
 const READY_BOUND: Duration = Duration::from_secs(60);
 /// How long an OSD may take to be up.
@@ -36,11 +38,14 @@ pub struct Ceph {
     daemons: Vec<(String, Guarded)>,
     files: tempfile::TempDir,
     image: u64,
+    /// Size of the file for data of each OSD, if its database has a file of its own.
+    data_bytes: Option<ByteSize>,
 }
 
 impl Ceph {
-    /// Brings it up in `dir`, with an image of `size` bytes.
-    pub fn start(dir: &Path, size: ByteSize) -> anyhow::Result<Ceph> {
+    /// Brings it up in `dir`, with an image of `size` bytes. With `data_bytes`, each OSD has only that much space for
+    /// data, and keeps its database in another file.
+    pub fn start(dir: &Path, size: ByteSize, data_bytes: Option<ByteSize>) -> anyhow::Result<Ceph> {
         for (program, package) in [
             ("ceph-mon", "ceph-mon"),
             ("ceph-mgr", "ceph-mgr"),
@@ -56,6 +61,7 @@ impl Ceph {
             daemons: Vec::new(),
             files,
             image: size.0,
+            data_bytes,
         };
         ceph.monitor()?;
         for number in 0..OSDS {
@@ -88,6 +94,29 @@ impl Ceph {
         Some(daemon.1.pid())
     }
 
+    /// Kills the last OSD, and replaces it by an empty one. Recovery begins when this returns.
+    pub fn replace_osd(&mut self) -> anyhow::Result<()> {
+        let number = OSDS - 1;
+        let name = format!("osd.{number}");
+        self.ceph(&["osd", "set", "norecover"])?;
+        self.daemons.retain(|(known, _)| *known != name);
+        self.ceph(&["osd", "down", &name])?;
+        self.ceph(&["osd", "purge", &name, "--force", "--yes-i-really-mean-it"])?;
+        fs::remove_dir_all(self.dir().join(format!("osd{number}")))?;
+        self.osd(number)?;
+        self.ceph(&["osd", "unset", "norecover"]).map(drop)
+    }
+
+    /// Whether every placement group has all its replicas.
+    pub fn is_clean(&self) -> anyhow::Result<bool> {
+        let states = self.ceph(&["pg", "dump", "pgs_brief", "--format", "json"])?;
+        let json: serde_json::Value = serde_json::from_str(&states)?;
+        let groups = json["pg_stats"].as_array();
+        Ok(groups.is_some_and(|all| {
+            all.len() >= GROUPS as usize && all.iter().all(|group| group["state"] == "active+clean")
+        }))
+    }
+
     fn dir(&self) -> &Path {
         self.files.path()
     }
@@ -102,17 +131,24 @@ impl Ceph {
         // An address of its own: a port that was free a moment ago may be the source of somebody's connection.
         let [.., high, low] = std::process::id().to_be_bytes();
         let address = format!("127.77.{high}.{}:3300", low.max(1));
-        let osd_bytes = OSD_BYTES_MIN.max(self.image * 2);
+        let osd_bytes = self
+            .data_bytes
+            .map_or(OSD_BYTES_MIN.max(self.image * 2), |bytes| bytes.0);
+        let database = match self.data_bytes {
+            Some(_) => format!("bluestore block db size = {DATABASE_BYTES}\nbluestore block db create = true\n"),
+            None => String::new(),
+        };
         let path = dir.display();
         let conf = format!(
             "[global]\nfsid = {fsid}mon host = {address}\nauth cluster required = none\nauth service required = none\n\
              auth client required = none\nosd pool default size = {OSDS}\nosd pool default min size = 2\n\
              osd crush chooseleaf type = 0\nosd crush update on start = false\nrun dir = {path}\n\
              admin socket = {path}/$name.asok\nlog file = {path}/$name.log\npid file = {path}/$name.pid\n\
-             keyring = {path}/keyring\npublic network = 127.0.0.0/8\n[osd]\nosd data = {path}/osd$id\n\
+             keyring = {path}/keyring\npublic network = 127.0.0.0/8\nmgr stats period = 1\nmgr tick period = 1\n\
+             osd pool default pg autoscale mode = off\n[osd]\nosd data = {path}/osd$id\n{database}\
              osd objectstore = bluestore\nbluestore block size = {osd_bytes}\nbluestore block create = true\n\
-             osd memory target = 2147483648\n[client]\nrbd cache = false\n[mon]\nmon data = {path}/mon\nmon initial members = a\n\
-             mgr data = {path}/mgr\n[mgr]\nmgr data = {path}/mgr\nmgr initial modules =\n"
+             osd memory target = 2147483648\n[client]\nrbd cache = false\n[mon]\nmon data = {path}/mon\n\
+             mon initial members = a\nmgr data = {path}/mgr\n[mgr]\nmgr data = {path}/mgr\nmgr initial modules =\n"
         );
         fs::write(self.conf(), conf)?;
         for part in ["mon", "mgr"] {
@@ -205,17 +241,7 @@ impl Ceph {
 
     /// Waits until every placement group has all its replicas.
     pub fn wait_well(&self) -> anyhow::Result<()> {
-        let well = wait_until(READY_BOUND, || {
-            let states = self
-                .ceph(&["pg", "dump", "pgs_brief", "--format", "json"])
-                .unwrap_or_default();
-            let json: serde_json::Value = serde_json::from_str(&states).unwrap_or_default();
-            let groups = json["pg_stats"].as_array();
-            groups.is_some_and(|all| {
-                all.len() >= GROUPS as usize && all.iter().all(|group| group["state"] == "active+clean")
-            })
-        });
-        if well {
+        if wait_until(READY_BOUND, || self.is_clean().unwrap_or(false)) {
             return Ok(());
         }
         Err(anyhow!(

@@ -19,7 +19,7 @@ use cairn_benches::snapshots::{self, SnapshotsOptions};
 use cairn_benches::stall::{self, StallOptions};
 use cairn_benches::store::spin::{self, SpinOptions};
 use cairn_benches::store::{self, StoreOptions};
-use cairn_benches::targets::{Kind, Medium};
+use cairn_benches::targets::{Condition, Kind, Medium};
 use cairn_benches::threads::{self, ThreadsOptions};
 use cairn_proto::units::ByteSize;
 use clap::{Parser, Subcommand};
@@ -219,14 +219,29 @@ struct FioArguments {
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u32).range(1..=3600))]
     runtime: u32,
     /// What to measure, separated by commas; the first is compared with the others.
-    #[arg(long, value_enum, value_delimiter = ',', default_values = ["cairn", "raw", "raw-dsync3", "qemu-nbd"])]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "cairn-vhost,cairn,raw,raw-dsync3,qemu-nbd"
+    )]
     targets: Vec<Kind>,
     /// What the files of all targets lie on.
     #[arg(long, value_enum, default_value = "disk")]
     medium: Medium,
-    /// Measure what TLS to the devices costs, and the time of attaching: short for `--targets cairn-tls,cairn`.
+    /// Measure what TLS to the devices costs, and the time of attaching: short for `--targets cairn,cairn-unix`.
     #[arg(long, conflicts_with = "targets")]
     tls: bool,
+    /// Measure devices that are 86 % full, after as many small random writes as the volume has blocks. Each round
+    /// repeats these writes. With the target cairn-vhost, a fresh cluster is measured beside it.
+    #[arg(long)]
+    aged: bool,
+    /// Seconds without I/O after those writes.
+    #[arg(long, default_value_t = 20, requires = "aged", value_parser = clap::value_parser!(u64).range(..=3600))]
+    rest: u64,
+    /// Measure each target before it loses a replica, and while it rebuilds that. Each round uses new clusters.
+    #[arg(long, conflicts_with_all = ["aged", "json"], requires = "targets")]
+    rebuild: bool,
     /// Only cases whose name contains one of these, separated by commas.
     #[arg(long, value_delimiter = ',')]
     cases: Vec<String>,
@@ -336,8 +351,8 @@ fn run_matrix(arguments: FioArguments) -> anyhow::Result<()> {
         rounds: arguments.rounds,
         runtime_s: arguments.runtime,
         targets: match (arguments.tls, arguments.encrypt) {
-            (true, true) => vec![Kind::CairnTls, Kind::CairnEncrypted, Kind::Cairn],
-            (true, false) => vec![Kind::CairnTls, Kind::Cairn],
+            (true, true) => vec![Kind::Cairn, Kind::CairnUnix, Kind::CairnEncrypted],
+            (true, false) => vec![Kind::Cairn, Kind::CairnUnix],
             (false, true) => vec![Kind::CairnEncrypted, Kind::Cairn],
             (false, false) => arguments.targets,
         },
@@ -346,6 +361,12 @@ fn run_matrix(arguments: FioArguments) -> anyhow::Result<()> {
         dir: arguments.cluster.dir,
         cairn: arguments.cluster.cairn,
         medium: arguments.medium,
+        condition: match (arguments.aged, arguments.rebuild) {
+            (true, _) => Condition::Aged,
+            (false, true) => Condition::Rebuilding,
+            (false, false) => Condition::Healthy,
+        },
+        rest: Duration::from_secs(arguments.rest),
         before: arguments.before,
         json: arguments.json,
     })
@@ -363,6 +384,8 @@ fn run_volume(arguments: VolumeArguments) -> anyhow::Result<()> {
         dir: arguments.cluster.dir,
         cairn: arguments.cluster.cairn,
         medium: Medium::Disk,
+        condition: Condition::Healthy,
+        rest: Duration::ZERO,
         before: None,
         json: arguments.json,
     })

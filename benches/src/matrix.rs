@@ -3,27 +3,34 @@
 
 use std::fs;
 use std::io::Write;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::{anyhow, ensure};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, STOP_BOUND};
 use cairn_testkit::fio::{self, Figures};
 use cairn_testkit::wait::wait_until;
 use cairn_testkit::{process, tools};
+use cairn_wire::local::LOCAL_TLS_VARIABLE;
 use rustix::process::Signal;
 
 use crate::calls::{self, CallsPerIo, SystemCalls, WakeUps};
 use crate::cost::{Counted, Cpu, CpuPerIo, Stages};
 use crate::store::work::Load;
-use crate::targets::{Kind, Medium, Up, VOLUME, bring_up, build_cairn, device_size};
-use crate::{aims, attach, fan_out, library, report, vhost};
+use crate::targets::{Condition, Kind, Medium, Setup, Up, VOLUME, bring_up, build_cairn};
+use crate::{aims, attach, fan_out, library, rebuilding, report, vhost};
 
 /// How much longer than its runtime a case may take.
 const CASE_GRACE: Duration = Duration::from_secs(60);
 /// How long writing the whole span may take.
 const FILL_BOUND: Duration = Duration::from_secs(1800);
+/// The smallest volume whose aged devices have room for what a store keeps for itself.
+const AGED_SIZE_MIN: ByteSize = ByteSize(256 << 20);
+/// The arguments of fio that write a volume once, in order.
+const IN_ORDER: [&str; 3] = ["--rw=write", "--bs=1M", "--iodepth=8"];
 
 /// Options for a run of the fio matrix.
 #[derive(Clone, Debug)]
@@ -42,6 +49,10 @@ pub struct MatrixOptions {
     pub size: String,
     /// What the files lie on.
     pub medium: Medium,
+    /// Whether the targets are healthy, aged, or rebuilding a replica.
+    pub condition: Condition,
+    /// Idle time between ageing and the first case.
+    pub rest: Duration,
     /// Where the files lie; `target/bench` or `/dev/shm` when not given.
     pub dir: Option<PathBuf>,
     /// The `cairn` program; built when not given.
@@ -66,13 +77,16 @@ const fn case(name: &'static str, rw: &'static str, bs: &'static str, depth: u32
     Case { name, rw, bs, depth }
 }
 
+/// Random writes at queue depth 1.
+pub(crate) const SMALL_WRITES: Case = case("randwrite-4k-qd1", "randwrite", "4k", 1);
+
 /// The cases, in the order in which they run: the first reads find what was written sequentially, the last ones what
 /// random writes have scattered where a target never writes in place.
 pub const CASES: [Case; 10] = [
     case("seqwrite-1m-qd8", "write", "1M", 8),
     case("seqread-order-qd8", "read", "1M", 8),
     case("scan-order-qd1", "read", "128k", 1),
-    case("randwrite-4k-qd1", "randwrite", "4k", 1),
+    SMALL_WRITES,
     case("randwrite-4k-qd16", "randwrite", "4k", 16),
     case("randwrite-4k-qd64", "randwrite", "4k", 64),
     case("randread-4k-qd1", "randread", "4k", 1),
@@ -87,8 +101,24 @@ impl Case {
         matches!(self.rw, "read" | "randread")
     }
 
+    /// Runs the case with fio, over all of `size` bytes.
+    pub(crate) fn run_fio(&self, up: &Up, size: ByteSize, runtime: Duration) -> anyhow::Result<Figures> {
+        let owned = [
+            format!("--rw={}", self.rw),
+            format!("--bs={}", self.bs),
+            format!("--iodepth={}", self.depth),
+            format!("--size={}", size.0),
+            format!("--runtime={}ms", runtime.as_millis()),
+            "--time_based".to_string(),
+        ];
+        let mut args: Vec<&str> = owned.iter().map(String::as_str).collect();
+        args.extend(&up.args);
+        let report = fio::run(self.name, &up.target, &args, runtime + CASE_GRACE)?;
+        Ok(if self.reads() { report.read } else { report.write })
+    }
+
     /// The same over all of so many bytes, for what runs without fio.
-    fn load(&self, size: ByteSize, time: Duration) -> anyhow::Result<Load> {
+    pub(crate) fn load(&self, size: ByteSize, time: Duration) -> anyhow::Result<Load> {
         let bytes: ByteSize = self.bs.parse().map_err(|error| anyhow!("{}: {error}", self.name))?;
         let random = self.rw.starts_with("rand");
         Ok(library::load(
@@ -123,63 +153,51 @@ pub struct Sample {
     pub fan_out_us: Option<f64>,
 }
 
+/// The checked options of a run.
+pub(crate) struct Plan<'a> {
+    pub(crate) options: &'a MatrixOptions,
+    pub(crate) setup: Setup,
+    /// The targets of the options, and those that other options add.
+    pub(crate) targets: Vec<Kind>,
+    pub(crate) cases: Vec<Case>,
+    cairn: PathBuf,
+}
+
 /// Runs the matrix, and prints the table.
 pub fn run(options: &MatrixOptions) -> anyhow::Result<()> {
-    if tools::find("fio").is_none() {
-        bail!("fio is not installed (package fio)");
+    if options.targets.contains(&Kind::CairnLibrary) {
+        enable_own_tls()?;
     }
-    let size: ByteSize = options.size.parse().map_err(|error| anyhow!("--size: {error}"))?;
-    let cases: Vec<Case> = CASES
-        .into_iter()
-        .filter(|case| wanted(&options.cases, case.name))
-        .collect();
-    if cases.is_empty() {
-        let names: Vec<_> = CASES.iter().map(|case| case.name).collect();
-        bail!("no case is called like this; there are {}", names.join(", "));
+    let plan = Plan::new(options)?;
+    if options.condition == Condition::Rebuilding {
+        return rebuilding::run(&plan);
     }
-    let cairn = match &options.cairn {
-        Some(program) => program.clone(),
-        None if options.targets.iter().any(|kind| kind.is_cairn()) => build_cairn()?,
-        None => PathBuf::new(),
-    };
-    let mut targets = options.targets.clone();
-    if options.before.is_some() {
-        targets.insert(targets.len().min(1), Kind::CairnBefore);
-    }
-    let default_dir = match options.medium {
-        Medium::Disk => Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench"),
-        Medium::Memory => "/dev/shm".into(),
-    };
-    let dir = options.dir.clone().unwrap_or(default_dir);
-    let dir = fs::create_dir_all(&dir).and_then(|()| dir.canonicalize());
-    let dir = dir.map_err(|error| anyhow!("the directory for the files can't be made: {error}"))?;
-
     let mut up = Vec::new();
     let mut samples = Vec::new();
     for cluster in 0..options.clusters {
         up.clear();
-        for kind in &targets {
-            eprintln!("{}: up and written in full with {size}", kind.name());
-            let other = options.before.as_ref().filter(|_| *kind == Kind::CairnBefore);
-            let target = bring_up(*kind, options.medium, &dir, size, other.unwrap_or(&cairn))?;
-            fill(&target, size)?;
-            up.push(target);
+        for kind in &plan.targets {
+            up.push(plan.start(*kind)?);
         }
         for round in cluster * options.rounds + 1..=(cluster + 1) * options.rounds {
-            for case in &cases {
+            if options.condition == Condition::Aged {
+                age(&up, &plan, round)?;
+            }
+            for case in &plan.cases {
                 for target in in_turn(&up, round) {
-                    empty_cache(&dir)?;
-                    let sample = measure(case, target, round, size, options.runtime_s)?;
+                    empty_cache(&plan.setup.dir)?;
+                    let sample = measure(case, target, round, plan.setup.size, plan.runtime())?;
                     eprintln!("round {round}: {}", report::line(&sample));
                     samples.push(sample);
                 }
             }
         }
     }
-    print!("{}", report::table(&samples, &targets, &cases));
-    print!("{}", report::processors(&samples, &targets, &cases));
-    print!("{}", report::calls(&samples, &targets, &cases));
-    print!("{}", report::stages(&samples, &cases));
+    let Plan { targets, cases, .. } = &plan;
+    print!("{}", report::table(&samples, targets, cases));
+    print!("{}", report::processors(&samples, targets, cases));
+    print!("{}", report::calls(&samples, targets, cases));
+    print!("{}", report::stages(&samples, targets, cases));
     print!("{}", aims::table(&samples));
     print!("{}", attach::table(&up, options.rounds)?);
     up.iter()
@@ -192,6 +210,98 @@ pub fn run(options: &MatrixOptions) -> anyhow::Result<()> {
     Ok(())
 }
 
+impl<'a> Plan<'a> {
+    fn new(options: &'a MatrixOptions) -> anyhow::Result<Plan<'a>> {
+        ensure!(tools::find("fio").is_some(), "fio is not installed (package fio)");
+        let size: ByteSize = options.size.parse().map_err(|error| anyhow!("--size: {error}"))?;
+        let is_aged = options.condition == Condition::Aged;
+        ensure!(
+            !is_aged || size >= AGED_SIZE_MIN,
+            "--aged needs a --size of at least {AGED_SIZE_MIN}"
+        );
+        let cases = select_cases(&options.cases, options.condition)?;
+        let cairn = match &options.cairn {
+            Some(program) => program.clone(),
+            None if options.targets.iter().any(|kind| kind.is_cairn()) => build_cairn()?,
+            None => PathBuf::new(),
+        };
+        let mut targets = options.targets.clone();
+        if options.before.is_some() {
+            targets.insert(targets.len().min(1), Kind::CairnBefore);
+        }
+        if is_aged && targets.contains(&Kind::CairnVhost) {
+            targets.insert(1, Kind::CairnFresh);
+        }
+        let dir = options.dir.clone().unwrap_or_else(|| options.medium.default_dir());
+        let dir = fs::create_dir_all(&dir).and_then(|()| dir.canonicalize());
+        let setup = Setup {
+            medium: options.medium,
+            dir: dir.map_err(|error| anyhow!("the directory for the files can't be made: {error}"))?,
+            size,
+            condition: options.condition,
+        };
+        Ok(Plan {
+            options,
+            setup,
+            targets,
+            cases,
+            cairn,
+        })
+    }
+
+    /// The duration of each case.
+    pub(crate) fn runtime(&self) -> Duration {
+        Duration::from_secs(self.options.runtime_s.into())
+    }
+
+    /// Brings a target up, and writes its volume in full.
+    pub(crate) fn start(&self, kind: Kind) -> anyhow::Result<Up> {
+        eprintln!("{}: up and written in full with {}", kind.name(), self.setup.size);
+        let mut setup = self.setup.clone();
+        if kind == Kind::CairnFresh {
+            setup.condition = Condition::Healthy;
+        }
+        let other = self.options.before.as_ref().filter(|_| kind == Kind::CairnBefore);
+        let up = bring_up(kind, &setup, other.unwrap_or(&self.cairn))?;
+        fill(&up, &setup)?;
+        up.check_transport()?;
+        Ok(up)
+    }
+}
+
+/// Replaces this process by one whose client library uses TLS for local devices too, unless it is one already. The
+/// library reads that from the environment, which a process can't change safely.
+fn enable_own_tls() -> anyhow::Result<()> {
+    if std::env::var_os(LOCAL_TLS_VARIABLE).is_some_and(|value| value == "1") {
+        return Ok(());
+    }
+    let mut command = Command::new(std::env::current_exe()?);
+    let error = command
+        .args(std::env::args_os().skip(1))
+        .env(LOCAL_TLS_VARIABLE, "1")
+        .exec();
+    Err(anyhow!("this program can't be started again: {error}"))
+}
+
+/// Returns the cases that `parts` select, in the order in which they run. A case's full name selects only that case.
+fn select_cases(parts: &[String], condition: Condition) -> anyhow::Result<Vec<Case>> {
+    let mut cases = CASES.to_vec();
+    if condition == Condition::Aged {
+        // Sequential writes put the volume in order again, so they come last. No read finds it in order.
+        cases.retain(|case| !case.name.contains("order"));
+        cases.reverse();
+    }
+    let names = Vec::from_iter(cases.iter().map(|case| case.name));
+    let selects = |part: &str, name: &str| part == name || (!names.contains(&part) && name.contains(part));
+    cases.retain(|case| parts.is_empty() || parts.iter().any(|part| selects(part, case.name)));
+    ensure!(
+        !cases.is_empty(),
+        "no case is called like this; there are {}",
+        names.join(", ")
+    );
+    Ok(cases)
+}
+
 /// A program that collects a profile for the compiler writes it when it ends in order.
 fn stop_in_order(cluster: &Dev) {
     // The export first: it needs the others for its release.
@@ -199,10 +309,6 @@ fn stop_in_order(cluster: &Dev) {
         process::signal(pid, Signal::TERM);
         wait_until(STOP_BOUND, || !process::is_running(pid));
     }
-}
-
-fn wanted(parts: &[String], name: &str) -> bool {
-    parts.is_empty() || parts.iter().any(|part| name.contains(part))
 }
 
 /// Each round starts with another target.
@@ -213,25 +319,51 @@ fn in_turn(up: &[Up], round: u32) -> impl Iterator<Item = &Up> {
 
 /// Writes the whole span, untimed, so that reads never meet holes and overwrites never allocate for the first time.
 /// Then as much at random as a device holds: a target that never writes in place has been everywhere on it only then.
-fn fill(up: &Up, size: ByteSize) -> anyhow::Result<()> {
-    let device = format!("--io_size={}", device_size(size).0);
-    let size = format!("--size={}", size.0);
-    let in_order = vec!["--rw=write", "--bs=1M", "--iodepth=8", &size];
-    let at_random = vec![
-        "--rw=randwrite",
-        "--bs=64k",
-        "--iodepth=16",
-        "--norandommap",
-        &size,
-        &device,
-    ];
-    for mut args in [in_order, at_random] {
-        args.extend(&up.args);
-        fio::run("fill", &up.target, &args, FILL_BOUND)?;
+/// For an aged device, [`age`] does that instead.
+fn fill(up: &Up, setup: &Setup) -> anyhow::Result<()> {
+    write_untimed(up, setup.size, &IN_ORDER)?;
+    if setup.condition != Condition::Aged {
+        let bytes = format!("--io_size={}", setup.device_size().0);
+        write_untimed(
+            up,
+            setup.size,
+            &["--rw=randwrite", "--bs=64k", "--iodepth=16", "--norandommap", &bytes],
+        )?;
     }
     if up.cluster.is_some() {
         calls::settle();
     }
+    Ok(())
+}
+
+/// Gives each target as many small random writes as its volume has blocks, and then lets all of them rest. The fresh
+/// target is written in order instead.
+fn age(targets: &[Up], plan: &Plan<'_>, round: u32) -> anyhow::Result<()> {
+    let seed = format!("--randseed={round}");
+    let at_random = [
+        "--rw=randwrite",
+        "--bs=4k",
+        "--iodepth=64",
+        "--norandommap",
+        "--randrepeat=0",
+        &seed,
+    ];
+    for up in targets {
+        eprintln!("round {round}: preparing {}", up.kind.name());
+        let args: &[&str] = if up.kind == Kind::CairnFresh {
+            &IN_ORDER
+        } else {
+            &at_random
+        };
+        write_untimed(up, plan.setup.size, args)?;
+    }
+    std::thread::sleep(plan.options.rest);
+    Ok(())
+}
+
+fn write_untimed(up: &Up, size: ByteSize, args: &[&str]) -> anyhow::Result<()> {
+    let size = format!("--size={}", size.0);
+    fio::run("fill", &up.target, &[args, &[&size], &up.args].concat(), FILL_BOUND)?;
     Ok(())
 }
 
@@ -245,18 +377,7 @@ fn empty_cache(dir: &Path) -> anyhow::Result<()> {
     flushed.map_err(|error| anyhow!("{} can't be flushed: {error}", dir.display()))
 }
 
-fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime_s: u32) -> anyhow::Result<Sample> {
-    let owned = [
-        format!("--rw={}", case.rw),
-        format!("--bs={}", case.bs),
-        format!("--iodepth={}", case.depth),
-        format!("--size={}", size.0),
-        format!("--runtime={runtime_s}"),
-        "--time_based".to_string(),
-    ];
-    let mut args: Vec<&str> = owned.iter().map(String::as_str).collect();
-    args.extend(&up.args);
-    let runtime = Duration::from_secs(runtime_s.into());
+fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime: Duration) -> anyhow::Result<Sample> {
     if let Some(library) = &up.library {
         library.attach()?;
     }
@@ -266,14 +387,10 @@ fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime_s: u32) -> 
     let cpu = Cpu::now(&up.roles);
     let figures = match (&up.library, &up.cluster) {
         (Some(library), _) => library.run(&case.load(size, runtime)?, round.into())?,
-        (None, Some(cluster)) if up.kind == Kind::CairnVhost => {
+        (None, Some(cluster)) if up.kind.uses_vhost() => {
             vhost::run(&cluster.vhost_socket(VOLUME), &case.load(size, runtime)?, round.into())?
         }
-        (None, _) => {
-            let report = fio::run(case.name, &up.target, &args, runtime + CASE_GRACE);
-            let report = report?;
-            if case.reads() { report.read } else { report.write }
-        }
+        (None, _) => case.run_fio(up, size, runtime)?,
     };
     let cpu = cpu.per_io(&up.roles, figures.ios);
     let wake_ups = wake_ups.per_io(&WakeUps::now(&up.roles), figures.ios);
@@ -311,6 +428,20 @@ fn counted(up: &Up) -> Option<Counted> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cases_are_selected_by_name_and_an_aged_volume_is_read_before_it_is_written() {
+        let names = |parts: &[&str], condition| {
+            let parts = Vec::from_iter(parts.iter().map(ToString::to_string));
+            Vec::from_iter(select_cases(&parts, condition).unwrap().iter().map(|case| case.name))
+        };
+        assert_eq!(names(&["randwrite-4k-qd1"], Condition::Healthy), ["randwrite-4k-qd1"]);
+        assert_eq!(
+            names(&["seq"], Condition::Healthy),
+            ["seqwrite-1m-qd8", "seqread-order-qd8", "seqread-1m-qd8"]
+        );
+        assert_eq!(names(&["seq"], Condition::Aged), ["seqread-1m-qd8", "seqwrite-1m-qd8"]);
+    }
 
     #[test]
     fn cases_are_the_same_load_without_fio() {

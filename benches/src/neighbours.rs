@@ -27,6 +27,7 @@ use crate::store::content::Content;
 use crate::store::disk::Disk;
 use crate::store::driven::{Driven, format_params, now, range, version};
 use crate::store::stats::{Latencies, Spread};
+use crate::targets::Medium;
 
 const KEY: ClusterKey = ClusterKey([3; 32]);
 /// Volumes that are copied. One more is the guest's.
@@ -40,6 +41,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// What a busy guest must keep of its rate beside copies, in percent.
 const SHARE_MIN: f64 = 75.0;
 
+/// The aim for what a guest at queue depth 1 keeps of its rate, in percent.
+pub(crate) const QUIET_AIM: f64 = 50.0;
+
 /// What to measure.
 #[derive(clap::Args, Debug)]
 pub struct NeighboursOptions {
@@ -49,9 +53,21 @@ pub struct NeighboursOptions {
     /// How often each case is measured. The table has the medians.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     pub rounds: u16,
-    /// Where the file of 512 MiB lies; the device under it is what is measured.
+    /// Where the files lie; the device under it is what is measured.
     #[arg(long)]
     pub dir: Option<PathBuf>,
+    /// Only the guests at queue depth 1.
+    #[arg(long, conflicts_with = "export")]
+    pub quiet_only: bool,
+    /// Instead of one device, measure a real cluster with TLS: a quiet and a loud volume on one thread of an export.
+    #[arg(long)]
+    pub export: bool,
+    /// What the cluster's files lie on.
+    #[arg(long, value_enum, default_value = "disk", requires = "export")]
+    pub medium: Medium,
+    /// The cluster's `cairn` program; built in the profile of this one when not given.
+    #[arg(long, requires = "export")]
+    pub cairn: Option<PathBuf>,
 }
 
 /// The workload that one volume's sender keeps in flight.
@@ -85,6 +101,7 @@ const COPIES: (&str, &[Load]) = (
         ..writes(256, 1)
     }; COPIED],
 );
+const LONG_WRITES: (&str, &[Load]) = ("writes 1 MiB × 8", &[writes(256, 8)]);
 const ALONE: (&str, &[Load]) = ("nobody", &[]);
 
 /// Prints a table.
@@ -92,8 +109,10 @@ const ALONE: (&str, &[Load]) = ("nobody", &[]);
 /// # Errors
 /// A busy guest gets less than its share beside copies, or the device fails.
 pub fn run(options: &NeighboursOptions) -> anyhow::Result<()> {
-    let default_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench");
-    let dir = options.dir.clone().unwrap_or(default_dir);
+    let dir = options.dir.clone().unwrap_or_else(|| options.medium.default_dir());
+    if options.export {
+        return crate::quiet_guest::run(options, &dir);
+    }
     let made = std::fs::create_dir_all(&dir).and_then(|()| tempfile::tempdir_in(&dir));
     let dir = made.map_err(|error| anyhow!("{}: {error}", dir.display()))?;
     let mut device = Device::start(&dir.path().join("device"))?;
@@ -101,8 +120,9 @@ pub fn run(options: &NeighboursOptions) -> anyhow::Result<()> {
         (
             "reads 4 KiB × 1",
             QUIET,
-            &[ALONE, ("writes 64 KiB × 128", &[HEAVY]), COPIES][..],
+            &[ALONE, ("writes 64 KiB × 128", &[HEAVY]), LONG_WRITES, COPIES][..],
         ),
+        ("writes 4 KiB × 1", writes(1, 1), &[ALONE, LONG_WRITES, COPIES]),
         (
             "writes 4 KiB × 64",
             writes(1, 64),
@@ -115,7 +135,11 @@ pub fn run(options: &NeighboursOptions) -> anyhow::Result<()> {
     println!("|---|---|---:|---:|---:|---:|");
     let mut is_met = true;
     let runtime = Duration::from_secs(options.runtime);
-    for (name, guest, neighbours) in cases {
+    let mut quiet_kept = f64::INFINITY;
+    for (name, guest, neighbours) in cases
+        .into_iter()
+        .filter(|(_, guest, _)| guest.depth == 1 || !options.quiet_only)
+    {
         // For each round and neighbour: the guest's rate, its p99, and the others' rate.
         let mut rounds = vec![Vec::new(); options.rounds.into()];
         for round in &mut rounds {
@@ -134,12 +158,16 @@ pub fn run(options: &NeighboursOptions) -> anyhow::Result<()> {
             let [rate, p99, mib] = [0, 1, 2].map(|it| Spread::of(rounds.iter().map(|round| round[at][it])).median);
             let kept = Spread::of(rounds.iter().map(|round| 100.0 * round[at][0] / round[0][0]));
             println!("| {name} | {beside} | {rate:.0} | {kept} | {p99:.0} | {mib:.0} |");
-            if *beside == COPIES.0 && guest.depth > 1 {
+            if guest.depth == 1 {
+                quiet_kept = quiet_kept.min(kept.median);
+            } else if *beside == COPIES.0 {
                 is_met &= kept.median >= SHARE_MIN && mib > 0.0;
             }
         }
     }
     with_floor(&mut device, options)?;
+    let verdict = if quiet_kept >= QUIET_AIM { "met" } else { "MISSED" };
+    println!("at queue depth 1, lowest % of the rate alone: {quiet_kept:.0}; at least {QUIET_AIM}: {verdict}");
     device.disk.settle()?;
     is_met
         .then_some(())

@@ -18,7 +18,7 @@ use crate::targets::build_cairn;
 /// The volume.
 const VOLUME: &str = "demo";
 /// After what silence copies are made anew. A member is ejected after 10 s of it.
-const REBUILD_AFTER: &str = "5s";
+pub(crate) const REBUILD_AFTER: &str = "5s";
 /// How long anything but the rebuild may take.
 const BOUND: Duration = Duration::from_secs(120);
 /// How long a rebuild may take.
@@ -55,6 +55,7 @@ pub fn run(options: &RebuildOptions) -> anyhow::Result<()> {
     let dir = DevDir::new(&dir).map_err(|error| anyhow!("{}: {error}", dir.display()))?;
     let device = ByteSize(options.size.0 * 2);
     let dev = DevOptions::new(cairn)
+        .local_tls(true)
         .volumes(&["first:1M"])
         .device_size(&device.0.to_string())
         .args(&[
@@ -89,7 +90,7 @@ pub fn run(options: &RebuildOptions) -> anyhow::Result<()> {
         return balance(&dev, &target, options);
     }
     line("before", write(&target, options)?);
-    let node = wait_for(BOUND, || host_of(&dev)).context("the volume is on no node")?;
+    let node = wait_for(BOUND, || host_of(&dev, VOLUME)).context("the volume is on no node")?;
     dev.kill(&node);
     line("node lost", write(&target, options)?);
     let begun = wait_for(BOUND, || repair(&dev).map(|_| Instant::now())).context("no replica is made anew")?;
@@ -196,8 +197,8 @@ fn line(what: &str, figures: Figures) {
     );
 }
 
-fn shown(dev: &Dev) -> Option<Value> {
-    json(dev, &["volume", "show", VOLUME])
+fn shown(dev: &Dev, volume: &str) -> Option<Value> {
+    json(dev, &["volume", "show", volume])
 }
 
 fn json(dev: &Dev, args: &[&str]) -> Option<Value> {
@@ -206,14 +207,21 @@ fn json(dev: &Dev, args: &[&str]) -> Option<Value> {
 }
 
 /// A node that has a copy.
-fn host_of(dev: &Dev) -> Option<String> {
-    let copy = &shown(dev)?["placement"]["groups"][0]["in_sync"][0];
+pub(crate) fn host_of(dev: &Dev, volume: &str) -> Option<String> {
+    let copy = &shown(dev, volume)?["placement"]["groups"][0]["in_sync"][0];
     copy["host"].as_str().map(str::to_string)
+}
+
+/// Whether a replica of the volume is being filled. `None` if the cluster does not respond.
+pub(crate) fn has_joiner(dev: &Dev, volume: &str) -> Option<bool> {
+    let shown = shown(dev, volume)?;
+    let mut groups = shown["placement"]["groups"].as_array()?.iter();
+    Some(groups.any(|group| group["joining"].as_array().is_some_and(|joining| !joining.is_empty())))
 }
 
 /// Bytes that are copied, and that are lacking, of the copy that is made anew.
 fn repair(dev: &Dev) -> Option<(u64, u64)> {
-    let shown = shown(dev)?;
+    let shown = shown(dev, VOLUME)?;
     let repairs = shown["health"]["repairs"].as_array()?.clone();
     let is_open = |repair: &&Value| repair["state"] == "copying" || repair["state"] == "comparing";
     let open: Vec<&Value> = repairs.iter().filter(is_open).collect();

@@ -75,7 +75,8 @@ pub fn table(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> String {
     out.push_str(
         "IO/s of each target (median of the rounds), mean and 99th percentile of latency, busy time of the whole machine per I/O with \
          the load's own;\nratios of IO/s: median (lowest–highest) of the rounds. Writes of raw and qemu-nbd are not durable when \
-         answered, those of cairn, library and raw-dsync are.\n",
+         answered, those of cairn, library and raw-dsync are.\nCairn's targets reach their devices over TCP and TLS, \
+         except unix. Ceph and Vitastor use TCP without TLS.\n",
     );
     out
 }
@@ -141,7 +142,7 @@ pub fn calls(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> String {
 }
 
 /// Where the time of Cairn's I/O goes: medians of the rounds. Empty when no sample says.
-pub fn stages(samples: &[Sample], cases: &[Case]) -> String {
+pub fn stages(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> String {
     type Part = (&'static str, fn(&Stages) -> f64);
     const PARTS: [Part; 6] = [
         ("load+socket", |s| s.front_us),
@@ -152,11 +153,14 @@ pub fn stages(samples: &[Sample], cases: &[Case]) -> String {
         ("flush", |s| s.flush_us),
     ];
     let mut out = String::new();
-    for case in cases {
+    for (case, target) in cases
+        .iter()
+        .flat_map(|case| targets.iter().map(move |target| (case, *target)))
+    {
         let of = || {
             samples
                 .iter()
-                .filter(|s| s.case == case.name)
+                .filter(|s| s.case == case.name && s.target == target)
                 .filter_map(|s| Some((s, s.stages?)))
         };
         if of().next().is_none() {
@@ -164,14 +168,14 @@ pub fn stages(samples: &[Sample], cases: &[Case]) -> String {
         }
         if out.is_empty() {
             out.push_str("\nWhere the time of an I/O of cairn goes, mean µs (median of the rounds); of writes the devices' parts are means of all replicas\n");
-            let _ = write!(out, "{:<18} {:>11}", "case", "I/O");
+            let _ = write!(out, "{:<18} {:<9} {:>11}", "case", "target", "I/O");
             for (name, _) in PARTS {
                 let _ = write!(out, " {name:>11}");
             }
             out.push('\n');
         }
         let mean = Spread::of(of().map(|(s, _)| s.figures.mean_us)).median;
-        let _ = write!(out, "{:<18} {mean:>11.0}", case.name);
+        let _ = write!(out, "{:<18} {:<9} {mean:>11.0}", case.name, target.name());
         for (_, part) in PARTS {
             let _ = write!(
                 out,

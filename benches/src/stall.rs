@@ -188,7 +188,7 @@ pub fn run(options: &StallOptions) -> anyhow::Result<()> {
 /// The same load on Ceph, with one of its three OSDs frozen and then killed.
 fn beside(dir: &Path, runtime_s: u32) -> anyhow::Result<()> {
     let size: ByteSize = SIZE.parse().expect("a size");
-    let ceph = Ceph::start(dir, size)?;
+    let ceph = Ceph::start(dir, size, None)?;
     let target = ceph.target();
     let span = format!("--size={}", size.0);
     let fill = ["--rw=write", "--bs=1M", "--iodepth=8", &span];

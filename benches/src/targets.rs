@@ -6,25 +6,29 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use cairn_cli::config::{Config, WriteCache};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use cairn_testkit::fio::Target;
 use cairn_testkit::process::Guarded;
-use cairn_testkit::tools;
 use cairn_testkit::wait::wait_until;
+use cairn_testkit::{scrape, tools};
+use cairn_wire::local::LOCAL_TLS_VARIABLE;
 use clap::ValueEnum;
 
 use crate::ceph::Ceph;
 use crate::cost::Role;
 use crate::library::Library;
+use crate::rebuild;
 use crate::vitastor::Vitastor;
 
 /// How long a server may take to listen.
 const LISTEN_BOUND: Duration = Duration::from_secs(20);
 /// What a bench leaves free on its disk.
 const SPARE: ByteSize = ByteSize(1 << 30);
+/// The part of an aged device that the volume fills, in percent.
+pub const AGED_PERCENT: u64 = 86;
 /// The volume that is measured.
 pub const VOLUME: &str = "bench";
 
@@ -32,13 +36,17 @@ pub const VOLUME: &str = "bench";
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum)]
 pub enum Kind {
     /// A volume with three replicas of a `cairn dev` cluster, over NBD. A write is durable on two when answered.
+    /// Like all of Cairn's targets but `cairn-unix`, it reaches every device over TCP and TLS.
     Cairn,
     /// The same, a cluster of its own, through the library in this process instead of NBD and fio.
     CairnLibrary,
     /// The same, a cluster of its own, over vhost-user-blk by libblkio in this process instead of NBD and fio.
     CairnVhost,
-    /// The same as `cairn`, with TCP and TLS instead of Unix sockets between the export and the devices.
-    CairnTls,
+    /// The same as `cairn`, with Unix sockets instead of TCP and TLS. In a real cluster only a local replica has them.
+    CairnUnix,
+    /// The same as `cairn-vhost`, on devices that are not aged while those of the other targets are.
+    #[value(skip)]
+    CairnFresh,
     /// The same as `cairn`, a cluster of another build: what a change gives, within one run.
     #[value(skip)]
     CairnBefore,
@@ -70,14 +78,74 @@ pub enum Medium {
     Memory,
 }
 
+impl Medium {
+    /// The directory for the files if none is given.
+    pub fn default_dir(self) -> PathBuf {
+        match self {
+            Medium::Disk => Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench"),
+            Medium::Memory => "/dev/shm".into(),
+        }
+    }
+}
+
+/// The condition in which the targets are measured.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Condition {
+    /// All replicas are in sync, on devices with much free space.
+    Healthy,
+    /// The devices are nearly full, and the volume was overwritten with small random writes.
+    Aged,
+    /// A replica is lost, and is being rebuilt.
+    Rebuilding,
+}
+
+/// The parameters that all targets of a run share.
+#[derive(Clone, Debug)]
+pub struct Setup {
+    /// What the files lie on.
+    pub medium: Medium,
+    /// The directory of the files.
+    pub dir: PathBuf,
+    /// The size of the volume.
+    pub size: ByteSize,
+    /// The condition for which the clusters are laid out.
+    pub condition: Condition,
+}
+
+impl Setup {
+    /// The space for data on each device of a cluster.
+    pub fn device_size(&self) -> ByteSize {
+        match self.condition {
+            Condition::Healthy => device_size(self.size),
+            Condition::Aged => ByteSize((self.size.0 * 100 / AGED_PERCENT).next_multiple_of(1 << 20)),
+            // The volume must be large for the rebuild to last, so the devices can't have eight times its size.
+            Condition::Rebuilding => ByteSize((self.size.0 * 3 / 2).max(256 << 20).next_multiple_of(1 << 20)),
+        }
+    }
+}
+
 impl Kind {
+    /// Whether its load goes over vhost-user-blk.
+    pub fn uses_vhost(self) -> bool {
+        matches!(self, Kind::CairnVhost | Kind::CairnFresh)
+    }
+
+    /// Whether [`Up::lose_replica`] can start a rebuild on it.
+    pub fn can_rebuild(self) -> bool {
+        matches!(
+            self,
+            Kind::Cairn | Kind::CairnVhost | Kind::CairnUnix | Kind::CairnBefore | Kind::Ceph | Kind::Vitastor
+        )
+    }
+
     /// Whether it is a cluster of Cairn's.
     pub fn is_cairn(self) -> bool {
         matches!(
             self,
             Kind::Cairn
                 | Kind::CairnVhost
-                | Kind::CairnTls
+                | Kind::CairnUnix
+                | Kind::CairnFresh
                 | Kind::CairnLibrary
                 | Kind::CairnBefore
                 | Kind::CairnEncrypted
@@ -90,7 +158,8 @@ impl Kind {
         match self {
             Kind::Cairn => "cairn",
             Kind::CairnVhost => "vhost",
-            Kind::CairnTls => "tls",
+            Kind::CairnUnix => "unix",
+            Kind::CairnFresh => "fresh",
             Kind::CairnLibrary => "library",
             Kind::CairnBefore => "before",
             Kind::CairnEncrypted => "encrypted",
@@ -121,24 +190,88 @@ pub struct Up {
     /// The cluster, of a kind that [is Cairn's](Kind::is_cairn).
     pub cluster: Option<Dev>,
     /// The processes and files of any other kind.
-    _kept: Box<dyn std::fmt::Debug>,
+    peer: Option<Peer>,
 }
 
-/// Brings a target up in `dir`, with room for `size` bytes. `cairn` is the program, used where there is a cluster.
-pub fn bring_up(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &Path) -> anyhow::Result<Up> {
-    match kind {
-        _ if kind.is_cairn() => return bring_up_cairn(kind, medium, dir, size, cairn),
-        Kind::Ceph => {
-            let ceph = Ceph::start(dir, size)?;
-            return Ok(peer(kind, ceph.target(), ceph.processes(), ceph));
+/// The processes and files of a system that Cairn is compared with.
+#[derive(Debug)]
+enum Peer {
+    Ceph(Ceph),
+    Vitastor(Vitastor),
+    File {
+        _server: Option<Guarded>,
+        _files: tempfile::TempDir,
+    },
+}
+
+impl Up {
+    /// Destroys one of the three replicas of a target that [can rebuild](Kind::can_rebuild), and gives the target an
+    /// empty device for it.
+    pub fn lose_replica(&mut self) -> anyhow::Result<()> {
+        match (&mut self.cluster, &mut self.peer) {
+            (Some(cluster), _) => {
+                let node = rebuild::host_of(cluster, VOLUME).context("the volume is on no node")?;
+                cluster.kill(&node);
+                Ok(())
+            }
+            (_, Some(Peer::Ceph(ceph))) => ceph.replace_osd(),
+            (_, Some(Peer::Vitastor(vitastor))) => vitastor.replace_osd(),
+            _ => Err(anyhow!("{} has no replicas", self.kind.name())),
         }
-        Kind::Vitastor if medium == Medium::Memory => {
-            let vitastor = Vitastor::start(dir, size)?;
-            return Ok(peer(kind, vitastor.target(), vitastor.processes(), vitastor));
-        }
-        Kind::Vitastor => return Err(anyhow!("Vitastor is set up without flushes: add --medium memory")),
-        _ => {}
     }
+
+    /// Whether the replica that [`Up::lose_replica`] has destroyed is being copied.
+    pub fn is_rebuilding(&self) -> anyhow::Result<bool> {
+        match (&self.cluster, &self.peer) {
+            (Some(cluster), _) => rebuild::has_joiner(cluster, VOLUME).context("`cairn volume show` has failed"),
+            (_, Some(Peer::Ceph(ceph))) => ceph.is_clean().map(|is_clean| !is_clean),
+            (_, Some(Peer::Vitastor(vitastor))) => vitastor.is_clean().map(|is_clean| !is_clean),
+            _ => Ok(false),
+        }
+    }
+
+    /// Checks that a cluster of Cairn's has used the transport that its kind stands for. Call it after the first I/O.
+    pub fn check_transport(&self) -> anyhow::Result<()> {
+        let Some(cluster) = &self.cluster else { return Ok(()) };
+        let needs_tls = self.kind != Kind::CairnUnix;
+        let is_right = || {
+            let metrics = cluster.metrics("export").unwrap_or_default();
+            (scrape::sum(&metrics, "cairn_client_device_handshakes_total", "") > 0.0) == needs_tls
+        };
+        let transport = if needs_tls { "TCP and TLS" } else { "Unix sockets" };
+        ensure!(
+            wait_until(LISTEN_BOUND, is_right),
+            "the target {} has not used {transport}",
+            self.kind.name()
+        );
+        Ok(())
+    }
+}
+
+/// Brings a target up. `cairn` is the program, used where there is a cluster.
+pub fn bring_up(kind: Kind, setup: &Setup, cairn: &Path) -> anyhow::Result<Up> {
+    match kind {
+        _ if kind.is_cairn() => bring_up_cairn(kind, setup, cairn),
+        Kind::Ceph => {
+            let data_bytes = (setup.condition == Condition::Aged).then(|| setup.device_size());
+            let ceph = Ceph::start(&setup.dir, setup.size, data_bytes)?;
+            Ok(peer(kind, ceph.target(), ceph.processes(), Peer::Ceph(ceph)))
+        }
+        Kind::Vitastor if setup.medium == Medium::Memory => {
+            let vitastor = Vitastor::start(&setup.dir, setup.size, setup.device_size())?;
+            Ok(peer(
+                kind,
+                vitastor.target(),
+                vitastor.processes(),
+                Peer::Vitastor(vitastor),
+            ))
+        }
+        Kind::Vitastor => Err(anyhow!("Vitastor is set up without flushes: add --medium memory")),
+        _ => bring_up_file(kind, setup.medium, &setup.dir, setup.size),
+    }
+}
+
+fn bring_up_file(kind: Kind, medium: Medium, dir: &Path, size: ByteSize) -> anyhow::Result<Up> {
     let failed = |error: std::io::Error| anyhow!("{} in {}: {error}", kind.name(), dir.display());
     let files = tempfile::Builder::new()
         .prefix("bench-")
@@ -201,7 +334,10 @@ pub fn bring_up(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &
         roles,
         library: None,
         cluster: None,
-        _kept: Box::new((server, files)),
+        peer: Some(Peer::File {
+            _server: server,
+            _files: files,
+        }),
     })
 }
 
@@ -225,12 +361,23 @@ pub fn check_room(dir: &Path, files: ByteSize) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn bring_up_cairn(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &Path) -> anyhow::Result<Up> {
-    check_room(dir, ByteSize(device_size(size).0 * 3))?;
-    let options = DevOptions::new(cairn)
-        .local_tls(kind == Kind::CairnTls)
+fn bring_up_cairn(kind: Kind, setup: &Setup, cairn: &Path) -> anyhow::Result<Up> {
+    let Setup {
+        medium, size, ref dir, ..
+    } = *setup;
+    let mut options = DevOptions::new(cairn)
         .volumes(&[&format!("{VOLUME}:{}", size.0)])
-        .device_size(&device_size(size).0.to_string());
+        .device_size(&setup.device_size().0.to_string());
+    // The variable is set in both cases, because the cluster inherits the environment.
+    options
+        .env
+        .push((LOCAL_TLS_VARIABLE, u8::from(kind != Kind::CairnUnix).to_string()));
+    let mut nodes = 3;
+    if setup.condition == Condition::Rebuilding {
+        nodes += 1;
+        options = options.args(&["--nodes", &nodes.to_string(), "--rebuild-after", rebuild::REBUILD_AFTER]);
+    }
+    check_room(dir, ByteSize(setup.device_size().0 * nodes))?;
     let dir = DevDir::new(dir).map_err(|error| anyhow!("{}: {error}", dir.display()))?;
     let mut cluster = Dev::start(options, dir)?;
     if medium == Medium::Memory {
@@ -246,7 +393,7 @@ fn bring_up_cairn(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn:
     if kind == Kind::CairnLibrary {
         library = Some(Library::open(&cluster.path().join("cairn.toml"), VOLUME)?);
         roles.push(("load+library", std::process::id() as i32));
-    } else if kind == Kind::CairnVhost {
+    } else if kind.uses_vhost() {
         roles.push(("libblkio", std::process::id() as i32));
     }
     Ok(Up {
@@ -256,7 +403,7 @@ fn bring_up_cairn(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn:
         roles,
         library,
         cluster: Some(cluster),
-        _kept: Box::new(()),
+        peer: None,
     })
 }
 
@@ -314,7 +461,7 @@ pub fn roles_of(cluster: &Dev) -> Vec<Role> {
     pids.map(|(part, pid)| (role(&part), pid)).collect()
 }
 
-fn peer(kind: Kind, target: Target, roles: Vec<Role>, cluster: impl std::fmt::Debug + 'static) -> Up {
+fn peer(kind: Kind, target: Target, roles: Vec<Role>, cluster: Peer) -> Up {
     Up {
         kind,
         target,
@@ -322,7 +469,7 @@ fn peer(kind: Kind, target: Target, roles: Vec<Role>, cluster: impl std::fmt::De
         roles,
         library: None,
         cluster: None,
-        _kept: Box::new(cluster),
+        peer: Some(cluster),
     }
 }
 

@@ -16,23 +16,35 @@ use crate::store::work::{self, Load, Target, Work};
 /// How long one operation may take.
 const ANSWER_BOUND: Duration = Duration::from_secs(60);
 
-struct Driving(Client);
+/// One connection to a volume, over which several cases can run.
+pub(crate) struct Guest(Client);
 
 /// Runs one case over a new connection; `seed` chooses the places. An I/O error ends it.
 pub fn run(socket: &Path, load: &Load, seed: u64) -> anyhow::Result<Figures> {
-    let mut client =
-        Client::connect(socket, 1, load.depth, load.blocks as usize * BLOCK_BYTES).map_err(anyhow::Error::msg)?;
-    // The first request waits until the volume is attached. That is not what is measured.
-    client.submit(0, Request::Read, 0, BLOCK_BYTES);
-    client.wait(0, 1, ANSWER_BOUND).map_err(anyhow::Error::msg)?;
-    let mut content = Content::new();
-    for slot in 0..load.depth {
-        client.buffer(slot).copy_from_slice(&content.next(load.blocks));
-    }
-    work::run(&mut Driving(client), load, seed).map(figures)
+    Guest::connect(socket, load.depth, load.blocks)?.run(load, seed)
 }
 
-impl Target for Driving {
+impl Guest {
+    /// Connects with buffers for `depth` requests of up to `blocks` blocks, and waits until the volume is attached.
+    pub(crate) fn connect(socket: &Path, depth: usize, blocks: u32) -> anyhow::Result<Guest> {
+        let mut client =
+            Client::connect(socket, 1, depth, blocks as usize * BLOCK_BYTES).map_err(anyhow::Error::msg)?;
+        client.submit(0, Request::Read, 0, BLOCK_BYTES);
+        client.wait(0, 1, ANSWER_BOUND).map_err(anyhow::Error::msg)?;
+        let mut content = Content::new();
+        for slot in 0..depth {
+            client.buffer(slot).copy_from_slice(&content.next(blocks));
+        }
+        Ok(Guest(client))
+    }
+
+    /// Runs one case; `seed` chooses the places. An I/O error ends it.
+    pub(crate) fn run(&mut self, load: &Load, seed: u64) -> anyhow::Result<Figures> {
+        work::run(self, load, seed).map(figures)
+    }
+}
+
+impl Target for Guest {
     fn submit(&mut self, id: usize, work: Work) {
         let request = if work.write { Request::Write } else { Request::Read };
         let offset = work.block * BLOCK_BYTES as u64;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, ensure};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::fio::Target;
 use cairn_testkit::process::Guarded;
@@ -19,7 +19,7 @@ use cairn_testkit::wait::wait_until;
 use serde_json::{Map, Value, json};
 
 use crate::cost::Role;
-use crate::targets::{VOLUME, check_room, device_size};
+use crate::targets::{VOLUME, check_room};
 
 /// Copies of all data, each on an OSD of its own.
 const OSDS: u32 = 3;
@@ -40,12 +40,14 @@ pub struct Vitastor {
     files: tempfile::TempDir,
     /// A loopback address of its own, for etcd.
     host: String,
+    /// Size of the file of each OSD.
+    osd_bytes: u64,
 }
 
 impl Vitastor {
-    /// Brings it up in `dir`, with an image of `size` bytes.
-    pub fn start(dir: &Path, size: ByteSize) -> anyhow::Result<Vitastor> {
-        let osd_bytes = DATA_OFFSET + device_size(size).0;
+    /// Brings it up in `dir`, with an image of `size` bytes, and `data_bytes` for data on each OSD.
+    pub fn start(dir: &Path, size: ByteSize, data_bytes: ByteSize) -> anyhow::Result<Vitastor> {
+        let osd_bytes = DATA_OFFSET + data_bytes.0;
         check_room(dir, ByteSize(osd_bytes * u64::from(OSDS)))?;
         let files = tempfile::Builder::new().prefix("vitastor-").tempdir_in(dir);
         let [.., high, low] = std::process::id().to_be_bytes();
@@ -53,17 +55,14 @@ impl Vitastor {
             daemons: Vec::new(),
             files: files?,
             host: format!("127.78.{high}.{}", low.max(1)),
+            osd_bytes,
         };
         cluster.start_etcd()?;
         cluster.configure(size)?;
         for number in 1..=OSDS {
-            cluster.start_osd(number, osd_bytes)?;
+            cluster.start_osd(number)?;
         }
-        let is_active = || {
-            let states = cluster.etcdctl(&["get", "--prefix", "/vitastor/pg/state/", "--print-value-only"]);
-            states.is_ok_and(|states| states.matches(r#"["active"]"#).count() == GROUPS as usize)
-        };
-        if wait_until(READY_BOUND, is_active) {
+        if wait_until(READY_BOUND, || cluster.is_clean().unwrap_or(false)) {
             return Ok(cluster);
         }
         let log = fs::read_to_string(cluster.path("osd-1.log")).unwrap_or_default();
@@ -86,6 +85,30 @@ impl Vitastor {
             .iter()
             .map(|(role, daemon)| (*role, daemon.pid()))
             .collect()
+    }
+
+    /// Kills the last OSD, and starts it again on an empty file. Recovery has begun when this returns.
+    pub fn replace_osd(&mut self) -> anyhow::Result<()> {
+        self.daemons.pop();
+        // The new OSD refuses to start while the lease of the old one lasts.
+        let state = self.etcdctl(&["get", &format!("/vitastor/osd/state/{OSDS}"), "--write-out=json"])?;
+        if let Some(lease) = serde_json::from_str::<Value>(&state)?["kvs"][0]["lease"].as_u64() {
+            self.etcdctl(&["lease", "revoke", &format!("{lease:x}")])?;
+        }
+        self.start_osd(OSDS)?;
+        let has_peered = |states: String| states.matches(r#""active""#).count() == GROUPS as usize;
+        let is_up = wait_until(READY_BOUND, || self.group_states().is_ok_and(has_peered));
+        ensure!(is_up, "Vitastor's new OSD is not active after {READY_BOUND:?}");
+        Ok(())
+    }
+
+    /// Whether every placement group has all its replicas.
+    pub fn is_clean(&self) -> anyhow::Result<bool> {
+        Ok(self.group_states()?.matches(r#"["active"]"#).count() == GROUPS as usize)
+    }
+
+    fn group_states(&self) -> anyhow::Result<String> {
+        self.etcdctl(&["get", "--prefix", "/vitastor/pg/state/", "--print-value-only"])
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -134,9 +157,9 @@ impl Vitastor {
         Ok(())
     }
 
-    fn start_osd(&mut self, number: u32, bytes: u64) -> anyhow::Result<()> {
+    fn start_osd(&mut self, number: u32) -> anyhow::Result<()> {
         let device = self.path(&format!("osd-{number}"));
-        fs::File::create(&device).and_then(|file| file.set_len(bytes))?;
+        fs::File::create(&device).and_then(|file| file.set_len(self.osd_bytes))?;
         let mut osd = command("vitastor-osd")?;
         osd.arg("--config_path").arg(self.path("conf"));
         osd.arg("--data_device").arg(device);

@@ -268,6 +268,11 @@ pub const PART_BYTES_MAX: usize = 64 << 20;
 /// Number of bytes after which a Raft snapshot or a backup being written is synced, so that a log flush never waits
 /// behind more data.
 pub const UNSYNCED_BYTES_MAX: usize = 4 << 20;
+/// Number of bytes of an old Raft snapshot or backup that are freed at a time, so that a log flush never waits while
+/// the file system frees more.
+pub const FREE_STEP_BYTES: u64 = 8 << 20;
+/// Pause after each step of `FREE_STEP_BYTES`, in which the log has the disk.
+pub const FREE_STEP_PAUSE_MS: u64 = 10;
 /// Maximum number of pieces of a Raft snapshot or a backup queued between the encoding or decoding thread and the
 /// connection.
 pub const PIECES_QUEUED_MAX: usize = 4;
@@ -802,6 +807,12 @@ pub const LOOKS_MAX: usize = 2048;
 pub const EVENTS_MAX: usize = 1024 + LOOKS_MAX + READS_MAX + PROPOSALS_MAX;
 /// Time for which the driver thread processes queued requests before it runs Raft.
 pub const TURN_MS: u64 = 5;
+/// Upper bound on that time. On a slow disk it grows with the time of a flush.
+pub const REQUESTS_TURN_MS_MAX: u64 = 50;
+/// Duration from which on an iteration of the driver thread's event loop is logged.
+pub const SLOW_TURN_MS: u64 = 100;
+/// Time after such a log line in which only a much longer iteration is logged.
+pub const SLOW_TURN_LOG_INTERVAL_MS: u64 = 10_000;
 /// Maximum number of Raft messages queued for one member. Further ones are dropped, and Raft retransmits.
 pub const OUTGOING_MAX: usize = 256;
 /// Maximum total size in bytes of the Raft messages queued for one member. A single larger message is allowed.

@@ -1,7 +1,7 @@
 //! Benchmarks three real metadata servers with the same storage nodes, first with few volumes and then with many. Then
 //! injects faults at the large size.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -28,6 +28,8 @@ const FEW_VOLUMES: u32 = 10_000;
 const GROWTH_MAX: f64 = 2.0;
 /// All that the leader and the stand-ins do periodically happens once in this time.
 const PERIOD: Duration = Duration::from_secs(10);
+/// Number of slow turns that the report shows for each phase.
+const SLOW_TURNS_SHOWN: usize = 3;
 /// How long the bench waits for one thing.
 const PATIENCE: Duration = Duration::from_secs(600);
 
@@ -43,6 +45,8 @@ struct Rig {
     term: Option<f64>,
     /// The metrics of each server at the end of the last phase.
     seen: [String; 3],
+    /// The slow turns that the servers had logged by then.
+    seen_turns: BTreeSet<(u64, String)>,
 }
 
 struct Work {
@@ -146,6 +150,7 @@ impl Rig {
             leader: 0,
             term: None,
             seen: Default::default(),
+            seen_turns: BTreeSet::new(),
         };
         let clients = populate(&mut bootstrap, options, placed)?;
         rig.say(format!("{placed} volumes are placed"));
@@ -283,7 +288,7 @@ impl Rig {
         self.end_phase("loss of a rack")
     }
 
-    /// Prints how long healing and the rounds of all servers have taken since the last phase, in wall time.
+    /// Prints how long healing and the turns of all servers have taken since the last phase, and the slowest turns.
     fn end_phase(&mut self, name: &str) -> anyhow::Result<()> {
         self.check_leader()?;
         let now = IDS.map(|id| self.servers.metrics(id));
@@ -293,17 +298,31 @@ impl Rig {
                 .map(|(now, seen)| sum(now, name, label) - sum(seen, name, label))
                 .sum()
         };
-        let within = |bound: &str| grown("cairn_meta_turn_seconds_bucket", &format!("le=\"{bound}\""));
-        let over = ["0.01", "0.025", "0.05", "0.1", "0.5", "1"].map(|bound| (within("+Inf") - within(bound)) as u64);
         let healing_ms =
             1e3 * grown("cairn_meta_heal_seconds_sum", "") / grown("cairn_meta_heal_seconds_count", "").max(1.0);
         self.say(format!(
             "{name}: healing takes {healing_ms:.1}ms a second (aim {HEALING_MAX:?})"
         ));
+        let turns = grown("cairn_meta_turn_seconds_count", "");
         self.say(format!(
-            "{name}: pauses over 10 (aim), 25, 50, 100, 500, 1000 ms: {over:?} of {}",
-            within("+Inf")
+            "{name}: of {turns} turns, those over 10 (aim), 25, 50, 100, 500, 1000 ms:"
         ));
+        for (time, metric) in [("wall", "turn"), ("CPU", "turn_cpu"), ("flush", "turn_flush")] {
+            let within = |bound: &str| {
+                grown(
+                    &format!("cairn_meta_{metric}_seconds_bucket"),
+                    &format!("le=\"{bound}\""),
+                )
+            };
+            let over =
+                ["0.01", "0.025", "0.05", "0.1", "0.5", "1"].map(|bound| (within("+Inf") - within(bound)) as u64);
+            self.say(format!("    in {time} time: {over:?}"));
+        }
+        let slow_turns = self.servers.slow_turns();
+        let new = slow_turns.iter().rev().filter(|turn| !self.seen_turns.contains(turn));
+        new.take(SLOW_TURNS_SHOWN)
+            .for_each(|(_, line)| self.say(format!("    {line}")));
+        self.seen_turns = slow_turns;
         self.seen = now;
         Ok(())
     }

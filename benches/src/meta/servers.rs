@@ -1,5 +1,6 @@
 //! Runs three real metadata servers, bootstrapped with a large state.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -110,6 +111,20 @@ impl Servers {
             format!("server {id}:\n{}\n", lines[lines.len().saturating_sub(10)..].join("\n"))
         };
         IDS.map(tail).concat()
+    }
+
+    /// The log lines of all servers about slow turns, each with the duration of its turn in milliseconds.
+    pub(super) fn slow_turns(&self) -> BTreeSet<(u64, String)> {
+        let mut turns = BTreeSet::new();
+        for id in IDS {
+            let log = fs::read_to_string(self.path(format!("{id}.log"))).unwrap_or_default();
+            turns.extend(log.lines().filter_map(|line| {
+                let (_, times) = line.split_once("slow turn of the event loop ")?;
+                let total_ms = times.strip_prefix("total_ms=")?.split(' ').next()?.parse().ok()?;
+                Some((total_ms, format!("server {id}: {times}")))
+            }));
+        }
+        turns
     }
 
     /// Empty if the server does not answer.

@@ -10,6 +10,7 @@ use cairn_trust::atomic_file;
 
 use super::driver::{Handle, unix_ms};
 use crate::config::MetaConfig;
+use crate::log::removal;
 use crate::log::snapshot_file::PacedWriter;
 use crate::process::lock;
 use cairn_meta::limits::{BACKUP_CHECK_S, BACKUP_INTERVAL_S, BACKUP_RETRY_S, BACKUPS_KEPT_S};
@@ -128,7 +129,7 @@ impl Backups {
                 DAY_S
             };
             if age_s >= BACKUPS_KEPT_S.1 || !periods.insert((period_s, time_s / period_s)) {
-                fs::remove_file(path(time_s))?;
+                removal::remove_gradually(&path(time_s))?;
             }
         }
         written

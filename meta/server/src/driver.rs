@@ -29,7 +29,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use cairn_api::internal::DiskSpace;
 use cairn_api::{CODE_KEY, Code, LEADER_KEY};
 use cairn_meta::leader::{Action, Context, Leader, LeaderConfig, MemberInfo, ProposalId};
-use cairn_meta::limits::{EVENTS_MAX, LOOKS_MAX, PROPOSALS_MAX, READS_MAX, REQUEST_TIMEOUT_MS, TURN_MS};
+use cairn_meta::limits::{EVENTS_MAX, LOOKS_MAX, PROPOSALS_MAX, READS_MAX, REQUEST_TIMEOUT_MS};
 use cairn_meta::raft::{MetaAction, MetaNode, NodeError, RequestOutcome, StepError, Ticket};
 use cairn_meta::state::access::Caller;
 use cairn_meta::state::command::{Command, Logged};
@@ -51,6 +51,7 @@ use crate::log::snapshot_file::ReceivedSnapshot;
 use crate::process::lock;
 use crate::succession::Succession;
 use crate::transport::Transport;
+use crate::turns::{TurnMeter, TurnTimes};
 use crate::waiters::Waiters;
 
 /// Interval at which the driver publishes its metrics and cleans up after disconnected clients.
@@ -373,7 +374,7 @@ pub(crate) struct Driver {
     drive_seconds: DurationHistogram,
     /// Metric for the time from proposing a command to its outcome.
     proposal_seconds: DurationHistogram,
-    turn_seconds: DurationHistogram,
+    turns: TurnMeter,
     heal_seconds: DurationHistogram,
 }
 
@@ -419,7 +420,7 @@ impl Driver {
             twin_probe_at: Time::ZERO + TWIN_PROBE_INTERVAL,
             own_proposals: BTreeMap::new(),
             drive_seconds: DurationHistogram::new("cairn_meta_drive_seconds", Vec::new()),
-            turn_seconds: DurationHistogram::new("cairn_meta_turn_seconds", Vec::new()),
+            turns: TurnMeter::new(),
             heal_seconds: DurationHistogram::new("cairn_meta_heal_seconds", Vec::new()),
             proposal_seconds: DurationHistogram::new("cairn_meta_proposal_seconds", Vec::new()),
         }
@@ -433,7 +434,7 @@ impl Driver {
     pub(crate) fn run(mut self) -> ExitReason {
         self.node.tick(self.now());
         let pulse = cairn_wire::liveness::ThreadLiveness::register_essential();
-        let mut own_work = Duration::ZERO;
+        self.turns.start();
         loop {
             pulse.beat();
             let timeout = self
@@ -456,8 +457,8 @@ impl Driver {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return ExitReason::Stopped,
             }
-            // Batch the queued events into one flush. Requests get half of the thread's time even on a slow disk.
-            while woken.elapsed() < own_work.max(Duration::from_millis(TURN_MS)) {
+            // Batch the queued events into one flush.
+            while woken.elapsed() < self.turns.request_budget() {
                 let Ok(event) = self.events.try_recv() else {
                     match self.serve_caller() {
                         true => continue,
@@ -468,14 +469,18 @@ impl Driver {
                     return end;
                 }
             }
-            let taken = Instant::now();
+            let requests = woken.elapsed();
             self.node.tick(self.now());
             self.housekeep();
             if let Err(error) = self.work() {
                 return ExitReason::Failed(error);
             }
-            own_work = taken.elapsed();
-            self.turn_seconds.record(woken.elapsed());
+            let times = TurnTimes {
+                total: woken.elapsed(),
+                requests,
+                flush: self.node.log_mut().take_flush_time(),
+            };
+            self.turns.finish(times, self.now());
             if self.node.is_removed() {
                 return ExitReason::Removed;
             }
@@ -635,8 +640,11 @@ impl Driver {
     fn run_leader(&mut self) -> bool {
         let began = Instant::now();
         let cx = Context::of(&self.node, self.now(), unix_ms());
-        if self.leader.tick(&cx).ran_healing {
-            self.heal_seconds.record(began.elapsed());
+        let tick = self.leader.tick(&cx);
+        let duration = began.elapsed();
+        self.turns.record_duties(tick, duration);
+        if tick.ran_healing {
+            self.heal_seconds.record(duration);
         }
         let mut has_proposed = false;
         while let Some(action) = self.leader.poll_action() {
@@ -774,7 +782,7 @@ impl Driver {
 
     fn update_metrics(&mut self) {
         self.drive_seconds.publish();
-        self.turn_seconds.publish();
+        self.turns.publish();
         self.heal_seconds.publish();
         self.proposal_seconds.publish();
         let status = self.node.status();

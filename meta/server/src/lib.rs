@@ -1,7 +1,7 @@
 //! The metadata server's process. It connects the pure core in `cairn-meta` to sockets, disks, threads and clocks.
 //!
 //! - `process` starts and stops the server, and `bootstrap` creates the data directory of a new or recovered cluster.
-//! - `driver` is the thread that owns the Raft node and the leader.
+//! - `driver` is the thread that owns the Raft node and the leader. `turns` measures its pauses.
 //! - `api` has the gRPC services. A handler decodes its request, authorizes the caller, calls the core on the driver
 //!   thread, and encodes the response.
 //! - `log` stores the Raft log in sled, and snapshots in files. `disk_space` watches their file system.
@@ -30,6 +30,7 @@ mod succession;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod turns;
 mod waiters;
 
 pub use audit::AuditChain;

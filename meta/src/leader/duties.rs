@@ -13,7 +13,7 @@ use crate::leader::heal::HealSettings;
 use crate::leader::retention::{PlanInputs, Queues};
 use crate::leader::snapshot_jobs::Proposal;
 use crate::leader::{Context, Leader, heal, snapshot_jobs};
-use crate::limits::{CONDITION_INTERVAL_MS, HEAL_INTERVAL_MS, SURVEY_INTERVAL_MS};
+use crate::limits::{CONDITION_INTERVAL_MS, EAGER_DEVICES_MAX, HEAL_INTERVAL_MS, SURVEY_INTERVAL_MS};
 use crate::queries::tenants::is_usage_known;
 use crate::state::access::Caller;
 use crate::state::command::{Command, Logged, ReportDevices};
@@ -48,6 +48,18 @@ pub enum Action {
 pub struct Tick {
     /// Whether the tick ran a round of healing and retention.
     pub ran_healing: bool,
+    /// Whether the tick updated the gauges of the cluster's health.
+    pub ran_gauges: bool,
+    /// Whether the tick reviewed the health problems.
+    pub ran_review: bool,
+}
+
+/// A periodic duty that visits every device.
+#[derive(Clone, Copy, Debug)]
+enum LongDuty {
+    Gauges,
+    Review,
+    Round,
 }
 
 /// The duty that waits for the outcome of a proposal.
@@ -69,6 +81,7 @@ enum Proposer {
 pub(super) struct Duties {
     survey_at: Time,
     housekeeping_at: Time,
+    gauges_at: Time,
     review_at: Time,
     round_at: Time,
     last_proposal: ProposalId,
@@ -91,18 +104,7 @@ impl Leader {
         }
         if cx.now >= self.duties.housekeeping_at {
             self.duties.housekeeping_at = cx.now + HOUSEKEEPING_INTERVAL;
-            if cx.now >= self.duties.review_at {
-                self.duties.review_at = cx.now + Duration::from_millis(CONDITION_INTERVAL_MS);
-                self.twins.expire(cx.now);
-                health::gauges::update(&self.view(cx));
-                self.review_problems(cx);
-            }
-            let may_heal = cx.is_leader && cx.state.cluster().is_some() && !self.duties.is_waiting(Proposer::Round);
-            if may_heal && cx.now >= self.duties.round_at {
-                self.duties.round_at = cx.now + Duration::from_millis(HEAL_INTERVAL_MS);
-                self.run_round(cx);
-                tick.ran_healing = true;
-            }
+            tick = self.run_long_duties(cx);
             if cx.is_leader
                 && !self.duties.is_waiting(Proposer::Recording)
                 && let Some(command) = self.due_recording(cx)
@@ -124,6 +126,45 @@ impl Leader {
         }
         if cx.is_leader {
             self.run_snapshot_jobs(cx);
+        }
+        tick
+    }
+
+    /// Runs the long duties that are due. A large cluster runs only the one that has waited longest, so that their
+    /// times do not add up to one pause (rule PA3).
+    fn run_long_duties(&mut self, cx: &Context<'_>) -> Tick {
+        let may_heal = cx.is_leader && cx.state.cluster().is_some() && !self.duties.is_waiting(Proposer::Round);
+        let mut due = vec![
+            (self.duties.gauges_at, LongDuty::Gauges),
+            (self.duties.review_at, LongDuty::Review),
+        ];
+        due.extend(may_heal.then_some((self.duties.round_at, LongDuty::Round)));
+        due.retain(|(due_at, _)| *due_at <= cx.now);
+        if cx.state.devices().len() > EAGER_DEVICES_MAX {
+            due.sort_by_key(|(due_at, _)| *due_at);
+            due.truncate(1);
+        }
+        let mut tick = Tick::default();
+        let after = |interval_ms| cx.now + Duration::from_millis(interval_ms);
+        for (_, duty) in due {
+            match duty {
+                LongDuty::Gauges => {
+                    self.duties.gauges_at = after(CONDITION_INTERVAL_MS);
+                    health::gauges::update(&self.view(cx));
+                    tick.ran_gauges = true;
+                }
+                LongDuty::Review => {
+                    self.duties.review_at = after(CONDITION_INTERVAL_MS);
+                    self.twins.expire(cx.now);
+                    self.review_problems(cx);
+                    tick.ran_review = true;
+                }
+                LongDuty::Round => {
+                    self.duties.round_at = after(HEAL_INTERVAL_MS);
+                    self.run_round(cx);
+                    tick.ran_healing = true;
+                }
+            }
         }
         tick
     }
@@ -352,6 +393,21 @@ mod tests {
             1,
             "the next round saw the effect of the proposal"
         );
+    }
+
+    #[test]
+    fn a_large_cluster_runs_one_long_duty_in_each_tick_and_none_starves() {
+        let mut rig = Rig::new(EAGER_DEVICES_MAX as u8 + 1);
+        let mut counts = [0; 3];
+        for _ in 0..3 {
+            // All three duties are due at each of these ticks.
+            rig.now += Duration::from_millis(CONDITION_INTERVAL_MS);
+            let tick = rig.call(Leader::tick);
+            let ran = [tick.ran_gauges, tick.ran_review, tick.ran_healing].map(u32::from);
+            assert_eq!(ran.iter().sum::<u32>(), 1, "{tick:?}");
+            counts.iter_mut().zip(ran).for_each(|(count, more)| *count += more);
+        }
+        assert_eq!(counts, [1; 3]);
     }
 
     #[test]

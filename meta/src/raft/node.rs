@@ -470,7 +470,7 @@ impl<L: LogStore> MetaNode<L> {
         &self.log
     }
 
-    /// Returns the log store mutably, for fault injection.
+    /// Returns the log store mutably, for its statistics and for fault injection.
     pub fn log_mut(&mut self) -> &mut L {
         &mut self.log
     }

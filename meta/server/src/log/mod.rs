@@ -6,6 +6,7 @@ mod durable;
 pub(crate) mod file;
 #[cfg(test)]
 mod full_disk_tests;
+pub(crate) mod removal;
 pub(crate) mod reserve;
 pub mod sled;
 pub(crate) mod snapshot_file;

@@ -19,6 +19,7 @@
 //! it takes precedence. A directory with a vote file but no log has lost its log, and is never reinitialised.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use raft::eraftpb::{Entry, HardState, Snapshot};
@@ -68,6 +69,8 @@ pub struct SledLogStore {
     vote: Vote,
     /// Index of the last entry removed by compaction, and index of the last entry in the log.
     bounds: (u64, u64),
+    /// Time spent waiting for the disk since the last call of `take_flush_time`.
+    flush_time: Duration,
 }
 
 impl SledLogStore {
@@ -95,6 +98,7 @@ impl SledLogStore {
             identity: None,
             vote: (0, 0),
             bounds: (0, 0),
+            flush_time: Duration::ZERO,
         };
         store.identity = store.read_identity()?;
         match (store.identity, store.read_vote()?) {
@@ -115,6 +119,20 @@ impl SledLogStore {
     /// Returns the member id and directory id stored in this directory, or `None` if it has not been initialised yet.
     pub fn identity(&self) -> Option<Identity> {
         self.identity
+    }
+
+    /// Returns the time that the caller has waited for data to become durable since the last call.
+    pub(crate) fn take_flush_time(&mut self) -> Duration {
+        std::mem::take(&mut self.flush_time)
+    }
+
+    /// Runs `sync`, and counts its duration as flush time.
+    #[expect(clippy::disallowed_methods, reason = "the duration only goes into metrics")]
+    fn timed<T>(&mut self, sync: impl FnOnce(&mut SledLogStore) -> T) -> T {
+        let began = Instant::now();
+        let result = sync(self);
+        self.flush_time += began.elapsed();
+        result
     }
 
     fn read_identity(&self) -> Result<Option<Identity>, LogError> {
@@ -252,7 +270,7 @@ impl SledLogStore {
         for number in [vote.0, vote.1, identity.id, identity.directory] {
             body.put_u64(number);
         }
-        file::write(&self.dir, "vote", VOTE_MAGIC, VOTE_FORMAT, &body)?;
+        self.timed(|store| file::write(&store.dir, "vote", VOTE_MAGIC, VOTE_FORMAT, &body))?;
         self.vote = vote;
         Ok(())
     }
@@ -397,9 +415,10 @@ impl LogStore for SledLogStore {
     }
 
     fn poll_snapshot(&mut self) -> Result<Option<Snapshot>, LogError> {
-        self.writing
-            .as_mut()
-            .map_or(Ok(None), |writing| writing.poll(&self.dir))
+        match self.writing.take_if(|writing| writing.is_finished()) {
+            Some(writing) => self.timed(|store| writing.finish(&store.dir)).map(Some),
+            None => Ok(None),
+        }
     }
 
     fn snapshot_bytes(&self) -> u64 {
@@ -414,10 +433,10 @@ impl LogStore for SledLogStore {
 
     fn install_snapshot(&mut self, snapshot: &Snapshot, hard_state: &HardState) -> Result<(), LogError> {
         self.writing = None;
-        match snapshot.data.is_empty() {
-            true => snapshot_file::rename_into_place(&self.dir, snapshot_file::RECEIVED)?,
-            false => snapshot_file::replace(&self.dir, snapshot, None)?,
-        }
+        self.timed(|store| match snapshot.data.is_empty() {
+            true => snapshot_file::rename_into_place(&store.dir, snapshot_file::RECEIVED),
+            false => snapshot_file::replace(&store.dir, snapshot, None),
+        })?;
         metrics::counter!("cairn_meta_snapshots_installed_total").increment(1);
         self.reset(
             (snapshot.get_metadata().index, snapshot.get_metadata().term),
@@ -426,7 +445,7 @@ impl LogStore for SledLogStore {
     }
 
     fn flush(&mut self) -> Result<(), LogError> {
-        self.database.flush()
+        self.timed(|store| store.database.flush())
     }
 }
 

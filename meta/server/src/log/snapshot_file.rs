@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use raft::eraftpb::Snapshot;
 
+use crate::log::removal::ObsoleteFile;
 use crate::log::reserve;
 use cairn_meta::limits::{SNAPSHOT_SPACE_PAUSES_MS, UNSYNCED_BYTES_MAX, WRITE_BYTES};
 use cairn_meta::log::LogError;
@@ -51,15 +52,21 @@ impl SnapshotWriteTask {
         Ok(SnapshotWriteTask { thread, is_cancelled })
     }
 
-    /// If the writer thread has just finished, renames the snapshot file into place and returns the snapshot.
-    pub(super) fn poll(&mut self, dir: &Path) -> Result<Option<Snapshot>, LogError> {
-        let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) else {
-            return Ok(None);
-        };
+    /// Whether the writer thread has ended.
+    pub(super) fn is_finished(&self) -> bool {
+        self.thread.as_ref().is_some_and(JoinHandle::is_finished)
+    }
+
+    /// Waits for the writer thread, renames the snapshot file into place, and returns the snapshot.
+    pub(super) fn finish(mut self, dir: &Path) -> Result<Snapshot, LogError> {
+        let thread = self
+            .thread
+            .take()
+            .expect("only this function and `drop` take the thread");
         let snapshot = thread.join().expect("writing a snapshot does not panic")?;
         rename_into_place(dir, OWN)?;
         metrics::counter!("cairn_meta_snapshots_written_total").increment(1);
-        Ok(Some(snapshot))
+        Ok(snapshot)
     }
 }
 
@@ -163,10 +170,12 @@ pub(crate) fn receive(dir: &Path, input: &mut dyn Read) -> Result<ReceivedSnapsh
 
 pub(super) fn rename_into_place(dir: &Path, name: &str) -> Result<(), LogError> {
     let path = dir.join(CURRENT);
-    // The last close of the old file blocks until its blocks are freed, so keep it open and close it on another thread.
-    let old = File::open(&path);
+    // The last close of the old file blocks until its blocks are freed, so keep it open and free it on another thread.
+    let old = ObsoleteFile::open(&path);
     let renamed = fs::rename(dir.join(name), &path).and_then(|()| File::open(dir)?.sync_all());
-    drop_in_background(old);
+    if let Some(old) = old.filter(|_| renamed.is_ok()) {
+        run_in_background(|| old.free());
+    }
     renamed.map_err(|error| LogError::io(format!("can't write {}", path.display()), error))
 }
 
@@ -224,7 +233,12 @@ fn to_log_error(dir: &Path, error: StateError) -> LogError {
 
 /// Drops a large value on a background thread, or on the calling thread if no thread can be spawned.
 pub(super) fn drop_in_background(large: impl Send + 'static) {
-    drop(thread::Builder::new().name("release".into()).spawn(|| drop(large)));
+    run_in_background(|| drop(large));
+}
+
+/// Runs `release` on a new thread. If none can be spawned, drops it with the values that it owns.
+fn run_in_background(release: impl FnOnce() + Send + 'static) {
+    drop(thread::Builder::new().name("release".into()).spawn(release));
 }
 
 /// A file writer that syncs after every `UNSYNCED_BYTES_MAX` bytes and can be cancelled. Used for large files written

@@ -37,10 +37,10 @@ pub(super) struct Backlog {
     pub(super) survey: Option<Survey>,
 }
 
-type Keys<'a, K> = Box<dyn Iterator<Item = K> + 'a>;
+pub(super) type Keys<'a, K> = Box<dyn Iterator<Item = K> + 'a>;
 
 /// Merges the sorted `lists` into one sorted iterator without duplicates.
-fn merged<'a, K: Ord + Copy>(mut lists: Vec<Keys<'a, K>>) -> impl Iterator<Item = K> + use<'a, K> {
+pub(super) fn merged<'a, K: Ord + Copy>(mut lists: Vec<Keys<'a, K>>) -> impl Iterator<Item = K> + use<'a, K> {
     let heads = lists
         .iter_mut()
         .enumerate()

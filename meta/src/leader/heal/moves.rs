@@ -10,6 +10,7 @@ use cairn_proto::limits::MEMBERS_MAX;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
+use super::backlog::{Keys, merged};
 use super::balance;
 use super::decide::{AvailabilityMap, reachable_replicas, unejectable_lost_member};
 use super::late_replicas::reinstatements;
@@ -138,7 +139,9 @@ fn drains(
     let mut spares = None;
     let mut commands = Vec::new();
     let draining = state.devices().keys().filter(|device| state.is_draining(device));
-    let ids: BTreeSet<&GroupId> = draining.flat_map(|device| state.groups_on(device)).collect();
+    // The devices may hold far more groups than one round visits, so their lists are merged lazily.
+    let lists = draining.map(|device| Box::new(state.groups_on(device).iter()) as Keys<'_, &GroupId>);
+    let ids = merged(lists.collect());
     let is_draining = |device: &&DeviceId| state.is_draining(device);
     let wanted =
         healthy_groups(state, standings, ids).filter(|(.., group)| group.in_sync.iter().any(|it| is_draining(&it)));

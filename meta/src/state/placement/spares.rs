@@ -24,8 +24,20 @@ pub(crate) struct SpareSelector<'a> {
     /// Cache of failed searches for a spare device: for each (placement requirements, excluded failure domains, maximum
     /// fill percentage), the smallest replica size in bytes for which no device had space.
     failed_searches: BTreeMap<(PlacementRule<'a>, Vec<Site<'a>>, u64), u64>,
+    /// The result of the latest failed scan of all devices, for each (placement requirements, maximum fill percentage).
+    shortages: BTreeMap<(PlacementRule<'a>, u64), Shortage>,
     /// Number of searches for a spare device so far. Used to start each search at a different device.
     searches: u64,
+}
+
+/// A scan of all devices that has found no spare. It rules out every device outside the failure domains of its group
+/// for other groups too, unless their replicas are smaller (rule PA4).
+struct Shortage {
+    /// The `bytes` and `share_bytes` of the vacancy.
+    bytes: u64,
+    share_bytes: u64,
+    /// The devices that the scan has skipped because of their failure domain.
+    skipped: Vec<DeviceId>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -95,6 +107,7 @@ impl<'a> SpareSelector<'a> {
             reported_bytes: Box::new(reported_bytes),
             incoming,
             failed_searches: BTreeMap::new(),
+            shortages: BTreeMap::new(),
             searches: 0,
         }
     }
@@ -255,9 +268,48 @@ impl<'a> SpareSelector<'a> {
         {
             return Vec::new();
         }
-        let found = self.search(vacancy, may);
+        let found = match self.is_ruled_out(vacancy, may) {
+            true => {
+                // Each search has a number, which selects the sample of the later ones.
+                self.searches += 1;
+                Vec::new()
+            }
+            false => self.search_and_record_shortage(vacancy, may),
+        };
         if found.is_empty() {
             self.failed_searches.insert(key, vacancy.bytes);
+        }
+        found
+    }
+
+    /// Whether an earlier scan, and a look at the devices that it has skipped, show that no device fits `vacancy`.
+    fn is_ruled_out(&self, vacancy: &Vacancy<'a>, may: &dyn Fn(&DeviceId) -> bool) -> bool {
+        let fits = |id: &DeviceId| may(id) && self.check_device_fit(vacancy, id, &self.state.devices[id]).is_ok();
+        self.shortages
+            .get(&(vacancy.rule, vacancy.level))
+            .is_some_and(|shortage| {
+                vacancy.is_ordinary()
+                    && vacancy.bytes >= shortage.bytes
+                    && vacancy.share_bytes >= shortage.share_bytes
+                    && !shortage.skipped.iter().any(fits)
+            })
+    }
+
+    fn search_and_record_shortage(&mut self, vacancy: &Vacancy<'a>, may: &dyn Fn(&DeviceId) -> bool) -> Vec<DeviceId> {
+        let found = self.search(vacancy, may);
+        if found.is_empty() && vacancy.is_ordinary() {
+            let state = self.state;
+            let is_taken = |site: Site<'a>| vacancy.taken.contains(&site.domain(vacancy.rule.spread));
+            let skipped = state
+                .devices
+                .iter()
+                .filter(|(id, device)| Site::on(state, device.node, id).is_some_and(is_taken));
+            let shortage = Shortage {
+                bytes: vacancy.bytes,
+                share_bytes: vacancy.share_bytes,
+                skipped: skipped.map(|(id, _)| *id).collect(),
+            };
+            self.shortages.insert((vacancy.rule, vacancy.level), shortage);
         }
         found
     }
@@ -384,6 +436,11 @@ impl<'a> Vacancy<'a> {
     pub(crate) fn for_late_replica(mut self) -> Vacancy<'a> {
         (self.overrules_operator, self.level, self.bytes, self.share_bytes) = (true, FULL_PERCENT, 0, 0);
         self
+    }
+
+    /// Whether the placement rule, the failure domains, the sizes and the fill level are the only requirements.
+    fn is_ordinary(&self) -> bool {
+        self.no_closer_than.is_none() && self.floor_of.is_none() && !self.overrules_operator
     }
 
     /// Returns whether the disk `spare` is new to the group: the group does not list it, and none of the group's other

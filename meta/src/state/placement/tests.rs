@@ -82,6 +82,37 @@ fn the_only_device_that_fits_is_found_among_many() {
 }
 
 #[test]
+fn a_lack_of_spares_does_not_cost_a_scan_for_each_group() {
+    let mut fixture = large();
+    for number in 0..20 {
+        fixture.apply(create(&format!("v{number}"), GIB)).unwrap();
+    }
+    let state = &fixture.0;
+    // Only one device can take replicas, and the first group may not use it.
+    let only = state.groups.values().next().unwrap().in_sync[1];
+    let host = state.devices[&only].node;
+    let mut spares = SpareSelector::new(state, |id| *id != only, |_| Some(0));
+    let mut without_spare = SpareSelector::new(state, |_| true, |_| Some(0));
+    let visits = std::cell::Cell::new(0);
+    let count_visit = |_: &DeviceId| {
+        visits.set(visits.get() + 1);
+        true
+    };
+    for (id, group) in &*state.groups {
+        let lost = group.in_sync[0];
+        assert_eq!(
+            without_spare.choose(&without_spare.vacancy(*id, lost), count_visit),
+            None
+        );
+        let is_apart = group.in_sync[1..]
+            .iter()
+            .all(|member| state.devices[member].node != host);
+        assert_eq!(spares.has(*id, lost), is_apart && lost != only, "{id}");
+    }
+    assert!(visits.get() <= 2 * state.devices.len(), "{visits:?}");
+}
+
+#[test]
 fn an_absent_device_is_named_only_if_no_other_fits_and_the_rest_can_write() {
     let without = |name: &str, numbers: &[u8]| CreateVolume {
         silent: numbers.iter().copied().map(device).collect(),

@@ -19,6 +19,7 @@ use tonic::Status;
 use crate::api::call::{Call, ServiceContext};
 use crate::api::router::RequestStream;
 use crate::driver::{Event, Failure};
+use crate::log::removal;
 use crate::log::snapshot_file;
 use crate::process::lock;
 use crate::streams;
@@ -111,7 +112,7 @@ async fn fetch_snapshot(
         .check_member(ClusterIncarnation(request.incarnation))?;
     let path = call.calls.dir.join(snapshot_file::CURRENT);
     let pieces = streams::send(
-        |out| std::io::copy(&mut std::fs::File::open(path)?, out).map(drop),
+        move |out| std::io::copy(&mut removal::open_pinned(&path)?, out).map(drop),
         |data| SnapshotPiece { data },
     );
     Ok(pieces)

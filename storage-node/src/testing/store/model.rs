@@ -106,6 +106,7 @@ impl Model {
             | StoreRequest::Scrub { .. }
             | StoreRequest::Compact { .. }
             | StoreRequest::ClearRegions
+            | StoreRequest::ReturnHome
             | StoreRequest::CompactRead { .. }
             | StoreRequest::SaveScrub { .. } => {}
         }

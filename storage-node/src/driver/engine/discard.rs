@@ -7,11 +7,10 @@ use std::sync::Arc;
 
 use cairn_proto::disk::DeviceBlock;
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_wire::worker_pool::WorkerPool;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::ioctl::{Opcode, Setter, ioctl, opcode};
-
-use super::worker_pool::WorkerPool;
 
 const BLKDISCARD: Opcode = opcode::none(0x12, 119);
 

@@ -2,7 +2,7 @@
 //!
 //! There are two backends with the same semantics and the same durability. `ring` uses io_uring, and is the fast path.
 //! `threads` works where io_uring is blocked: it polls sockets for readiness, and gives disk operations to a
-//! `worker_pool`. `setting` decides between them.
+//! `WorkerPool`. `setting` decides between them.
 
 mod discard;
 mod ring;
@@ -25,7 +25,6 @@ use cairn_proto::time::Time;
 use cairn_wire::busy_poll::BusyPoll;
 use cairn_wire::clock;
 use cairn_wire::file_lock::DeviceLock;
-use cairn_wire::worker_pool;
 
 use self::ring::Ring;
 #[cfg(test)]

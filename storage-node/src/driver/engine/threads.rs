@@ -18,6 +18,7 @@ use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskError, DiskOp};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
+use cairn_wire::worker_pool::WorkerPool;
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::event::{EventfdFlags, Timespec, eventfd};
@@ -26,7 +27,6 @@ use rustix::net::{RecvAncillaryBuffer, RecvFlags, SendAncillaryBuffer, SendFlags
 use slab::Slab;
 
 use super::discard::discard;
-use super::worker_pool::WorkerPool;
 use super::{Completion, SystemCalls};
 use crate::driver::connection::ReceiveTarget;
 use crate::driver::limits::{EPOLL_EVENTS_MAX, READ_WORKERS_MAX, WRITE_WORKERS_MAX};

@@ -59,7 +59,7 @@ fn queued_writes_that_share_blocks_all_arrive() {
         let data = &mut expected[offset..offset + LENGTH];
         data.fill(index as u8 + 2);
         guest
-            .submit(Command::Write, offset as u64, LENGTH as u32, data)
+            .submit(Command::Write { fua: false }, offset as u64, LENGTH as u32, data)
             .unwrap();
     }
     while guest.under_way() > 0 {

@@ -42,7 +42,7 @@ fn three_combined() -> Bench {
     for op in 0..4 {
         bench.submit(op, write(512 + op * BLOCK, BLOCK_BYTES, op as u8 + 1));
     }
-    bench.end_some(3);
+    (0..3).for_each(|_| bench.end_some(1));
     assert!(matches!(&bench.blocks.started[..], [(_, Operation::Read { range })] if range.start() == 4));
     bench
 }

@@ -138,6 +138,8 @@ struct Request {
 pub struct DeviceCounts {
     /// Number of read requests.
     pub reads: u64,
+    /// Number of `Read` messages that the device's node has received. Unlike `reads`, excludes the store's own work.
+    pub read_messages: u64,
     /// Number of write requests.
     pub writes: u64,
     /// Number of flushes, including those of durable writes.
@@ -205,6 +207,11 @@ impl Device {
             Order::Arm => Medium::HardDisk,
             Order::Turns | Order::Fifo => Medium::Flash,
         }
+    }
+
+    /// Counts a `Read` message to the device's node.
+    pub fn count_read_message(&mut self) {
+        self.counts.read_messages += 1;
     }
 
     /// Returns the counts since the last call.

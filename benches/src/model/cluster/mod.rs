@@ -212,6 +212,9 @@ impl Cluster {
         match to {
             Actor::Client(client) => self.deliver_to_client(client, client::frame_event(conn, envelope)),
             Actor::Node(node) => {
+                if matches!(envelope.message, Message::Read(_)) {
+                    self.nodes[node].device.count_read_message();
+                }
                 let conn = ConnId(conn);
                 self.deliver_to_node(node, HostEvent::Frame { conn, envelope });
             }

@@ -43,15 +43,17 @@ pub(super) fn shifted(runner: &mut Runner) -> anyhow::Result<()> {
     })
 }
 
-/// A block has eight sectors, so one write in eight has to read.
+/// A block has eight sectors, so one write in eight has to read. The devices also read blocks in order to move them
+/// home, which the scenarios of aged devices bound.
 pub(super) fn sectors(runner: &mut Runner) -> anyhow::Result<()> {
     for stream in ["sw:512:1", "sw:512:32"] {
         runner.row(
-            &format!("{stream}: device reads for a write"),
+            &format!("{stream}: reads of the holder for a write"),
             Bound::AtMost(0.13),
             |runner| {
                 let step = runner.last_step(&format!("{THREE_NODES} --warm 30 --time 500 fill {stream}"))?;
-                Ok(step.device_reads() as f64 / step.streams[0].requests)
+                let reads: u64 = step.devices.iter().map(|device| device.read_messages).sum();
+                Ok(reads as f64 / step.streams[0].requests)
             },
         )?;
     }

@@ -5,14 +5,14 @@ use cairn_testkit::nbd::{ANSWER_BOUND, Command, Connection};
 use cairn_testkit::scrape;
 use cairn_testkit::wait::wait_until;
 
-use crate::support::start_with_one_group;
+use crate::support;
 
 const BLOCK: usize = 4096;
 const BLOCKS: usize = 64;
 
 /// Starts three nodes, and a guest that has written the first blocks of its volume.
 fn start() -> (Dev, Connection) {
-    let dev = start_with_one_group("8M", &[]);
+    let dev = support::start(&["demo:8M"]);
     let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     guest.write(0, &vec![1; BLOCKS * BLOCK]);
     (dev, guest)

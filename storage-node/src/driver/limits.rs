@@ -7,6 +7,8 @@ use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 
 use super::engine::IoEngineSetting;
 
+/// Time after a device is opened in which its profile is not logged, because its figures rest on few samples.
+pub(super) const PROFILE_SETTLING_TIME: Duration = Duration::from_secs(30);
 /// Minimum time between two log lines about the performance profile of a device.
 pub(super) const PROFILE_LOG_INTERVAL: Duration = Duration::from_secs(600);
 

@@ -25,7 +25,10 @@ use super::control::{ControlMessage, ControlQueue};
 use super::device_metrics::DeviceMetrics;
 use super::disk_test::{DiskTest, TRIAL};
 use super::engine::{Completion, Engine};
-use super::limits::{DRAIN_TIMEOUT, DriverLimits, LINGER, LOGGED_REFUSALS_MAX, LOGGED_RESPONSES_MAX, SWEEP_INTERVAL};
+use super::limits::{
+    DRAIN_TIMEOUT, DriverLimits, LINGER, LOGGED_REFUSALS_MAX, LOGGED_RESPONSES_MAX, PROFILE_SETTLING_TIME,
+    SWEEP_INTERVAL,
+};
 use super::log_quota::LogQuota;
 use super::mailbox::{DeviceMessage, Receiver, RelayMessage, WakeBatch};
 use super::network::{Network, NetworkEvent};
@@ -362,8 +365,10 @@ impl DeviceLoop {
             self.host.handle(self.now, HostEvent::Revoked(revoked));
         }
         self.metrics.status(&self.status(), &self.network.budget);
-        self.profile_log
-            .observe(self.now, self.device, &self.host.store().profile());
+        if self.now >= self.opened + PROFILE_SETTLING_TIME {
+            self.profile_log
+                .observe(self.now, self.device, &self.host.store().profile());
+        }
         let counters = self.host.counters();
         self.metrics.store(&counters);
         self.log_discard_state(counters.discard_state);

@@ -15,14 +15,13 @@ use crate::support::{cairn, start_with};
 /// Imports `image` as new volumes until a part of one was staged and sliced. Returns the name of the last one.
 fn import_until_staged(dev: &Dev, image: &str) -> Option<String> {
     (0..10).map(|number| format!("loud-{number}")).find(|name| {
-        let has_imported = run(&mut dev.cairn(&["volume", "import", image, name])).status.success();
-        has_imported
-            && wait_until(WHOLE_BOUND / 20, || {
-                let metrics = dev.metrics("node-1").unwrap_or_default();
-                ["cairn_node_staged_bytes_total", "cairn_node_sliced_operations_total"]
-                    .iter()
-                    .all(|metric| scrape::sum(&metrics, metric, "") > 0.0)
-            })
+        run(&mut dev.cairn(&["volume", "import", image, name, "--replicas", "1"])).expect_success();
+        wait_until(WHOLE_BOUND / 20, || {
+            let metrics = dev.metrics("node-1").unwrap_or_default();
+            ["cairn_node_staged_bytes_total", "cairn_node_sliced_operations_total"]
+                .iter()
+                .all(|metric| scrape::sum(&metrics, metric, "") > 0.0)
+        })
     })
 }
 

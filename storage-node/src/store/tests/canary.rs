@@ -176,10 +176,10 @@ fn a_record_that_is_committed_before_its_staged_data_is_caught() {
 
 #[test]
 fn a_discard_of_bytes_that_are_needed_is_caught() {
-    for planted in [Planted::DiscardByMap, Planted::DiscardUnreserved] {
-        let is_caught = |seed| super::discards::crash_run(seed, planted).run().is_err();
-        assert!((0..6).any(is_caught), "{planted} is not caught");
-    }
+    assert!(super::discards::crash_run(5, Planted::DiscardByMap).run().is_err());
+    assert!(!super::discards::writes_survive_a_late_discard(
+        Planted::DiscardUnreserved
+    ));
 }
 
 #[test]

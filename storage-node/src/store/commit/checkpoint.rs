@@ -106,6 +106,8 @@ pub(crate) struct Checkpoints {
     has_single_checkpoint: bool,
     /// Whether a request is waiting for the space that a checkpoint frees.
     wanted_for_space: bool,
+    /// Whether the next checkpoint rewrites the entire list of recent changes.
+    relocates_recent: bool,
     /// Whether a checkpoint is needed because the index exceeds its memory limit, largely with dirty parts that cannot
     /// be evicted.
     wanted_for_memory: bool,
@@ -177,6 +179,7 @@ impl Checkpoints {
             log_pages_since: log_page_count,
             has_single_checkpoint: true,
             wanted_for_space: false,
+            relocates_recent: false,
             wanted_for_memory: false,
             wanted_commit: 0,
             pages_read: 0,
@@ -280,6 +283,12 @@ impl Checkpoints {
     /// Requests a checkpoint, because a request is waiting for the space that it frees.
     pub(crate) fn request_for_space(&mut self) {
         self.wanted_for_space = true;
+    }
+
+    /// Requests a checkpoint that writes the list of recent changes to new blocks, so that the old ones become free.
+    pub(crate) fn request_relocation(&mut self) {
+        self.wanted_for_space = true;
+        self.relocates_recent = true;
     }
 
     /// Sets whether a checkpoint is needed because the index exceeds its memory limit, largely with dirty parts that
@@ -387,6 +396,7 @@ impl Checkpoints {
         self.pages_read = 0;
         self.stable_due = None;
         let (recent, spare_blocks) = self.store_recent(cx);
+        self.relocates_recent = false;
         let parts = cx.index.parts();
         let page_blocks = cx.index.dirty_blocks();
         let page_places = allocate_metadata(&mut cx.space, page_blocks.len());
@@ -444,7 +454,7 @@ impl Checkpoints {
         // Move the list's blocks out of the regions that compaction is clearing.
         cx.index
             .recent_mut()
-            .rewrite(|place| cx.space.allocator.is_closed(place));
+            .rewrite(|place| self.relocates_recent || cx.space.allocator.is_closed(place));
         let blocks = cx.index.recent().blocks_to_write();
         let in_root = recent_blocks_max(cx.index.recent());
         let others = self.reserve(&cx.index, &cx.space) + cx.limits.overwrite_reserve_blocks;

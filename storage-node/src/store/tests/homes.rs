@@ -48,7 +48,14 @@ impl Volume {
 
     /// Two pages in order, except for every eighth block.
     fn with_strays() -> Volume {
-        let mut volume = Volume::new(1500, 2, limits());
+        let mut volume = Volume::new(
+            1500,
+            2,
+            StoreLimits {
+                run_blocks: 1,
+                ..limits()
+            },
+        );
         (0..512).step_by(8).for_each(|block| volume.rig.put(block, 1, 2));
         assert!(volume.rig.store.wants_homing());
         volume

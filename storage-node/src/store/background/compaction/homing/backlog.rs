@@ -12,6 +12,17 @@ use crate::store::limits::{HOMING_CHUNKS_MAX, HOMING_FREE_PART, HOMING_WRITES_PE
 const PROGRESS_PART: u64 = 64;
 /// A pass is repeated only while there is a blocked stray for so many of the pages that the first pass had.
 const PAGES_PER_BLOCKED: u64 = 8;
+/// Number of passes without progress that may follow one with progress. A checkpoint accompanies each, because log
+/// records and metadata that were written during a burst occupy homes too.
+const STALLS_MAX: u32 = 8;
+
+/// A checkpoint that homing needs, in order to free homes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CheckpointNeed {
+    Plain,
+    /// The checkpoint also rewrites the list of recent changes, whose blocks would otherwise stay where they are.
+    Relocating,
+}
 
 /// The pages of one chunk that are due for a visit.
 #[derive(Clone, Copy, Debug)]
@@ -35,6 +46,8 @@ struct Pass {
     pages: u64,
     /// Number of blocked strays that the previous pass has left. `None` in the first pass.
     blocked_before: Option<u64>,
+    /// Number of passes without progress since the first repeated pass with progress. `None` before that one.
+    stalls: Option<u32>,
 }
 
 /// The homing work that a device owes. Kept in memory only.
@@ -55,6 +68,7 @@ pub(super) struct Backlog {
     was_urgent: bool,
     pass: Option<Pass>,
     is_pass_wanted: bool,
+    checkpoint_need: Option<CheckpointNeed>,
 }
 
 impl Backlog {
@@ -137,6 +151,11 @@ impl Backlog {
         Some((key.in_layer(chunk.layer), chunk.pages))
     }
 
+    /// Returns and forgets the need for a checkpoint.
+    pub(super) fn take_checkpoint_need(&mut self) -> Option<CheckpointNeed> {
+        self.checkpoint_need.take()
+    }
+
     fn next_urgent(&mut self) -> Option<ChunkKey> {
         let after = self.last_urgent.map_or(Bound::Unbounded, Bound::Excluded);
         let later = self.urgent.range((after, Bound::Unbounded)).next();
@@ -146,28 +165,45 @@ impl Backlog {
 
     fn next_of_pass(&mut self) -> Option<ChunkKey> {
         if self.pass.is_none() && std::mem::take(&mut self.is_pass_wanted) {
-            self.begin_pass(self.pages, None);
+            self.begin_pass(self.pages, None, None);
         }
         let pass = self.pass.as_mut()?;
         if let Some((key, _)) = self.chunks.range((pass.after, Bound::Unbounded)).next() {
             pass.after = Bound::Excluded(*key);
             return Some(*key);
         }
-        // A stray that has left may have occupied the home of another one.
         let pass = self.pass.take()?;
-        let has_progress = |before: u64| self.blocked + before / PROGRESS_PART < before;
-        if self.blocked * PAGES_PER_BLOCKED > pass.pages && pass.blocked_before.is_none_or(has_progress) {
-            self.begin_pass(pass.pages, Some(self.blocked));
-        }
+        self.repeat_if_useful(pass);
         None
     }
 
-    fn begin_pass(&mut self, pages: u64, blocked_before: Option<u64>) {
+    /// Begins another pass after `ended`, since a stray that has left may have occupied the home of another one.
+    fn repeat_if_useful(&mut self, ended: Pass) {
+        if self.blocked * PAGES_PER_BLOCKED <= ended.pages {
+            return;
+        }
+        let stalls = match (ended.blocked_before, ended.stalls) {
+            (None, _) => None,
+            (Some(before), stalls) if self.blocked + before / PROGRESS_PART < before => stalls.or(Some(0)),
+            (Some(_), Some(stalls @ ..STALLS_MAX)) => {
+                self.checkpoint_need = Some(match stalls {
+                    0 => CheckpointNeed::Relocating,
+                    _ => CheckpointNeed::Plain,
+                });
+                Some(stalls + 1)
+            }
+            (Some(_), _) => return,
+        };
+        self.begin_pass(ended.pages, Some(self.blocked), stalls);
+    }
+
+    fn begin_pass(&mut self, pages: u64, blocked_before: Option<u64>, stalls: Option<u32>) {
         self.written = 0;
         self.pass = Some(Pass {
             after: Bound::Unbounded,
             pages,
             blocked_before,
+            stalls,
         });
     }
 }
@@ -214,10 +250,10 @@ mod tests {
         let mut backlog = Backlog::default();
         backlog.add(page(0, 0));
         backlog.request_pass();
-        let mut blocked = [100, 80, 60, 60].into_iter();
+        let mut blocked = [100, 80, 60].into_iter().chain([60; STALLS_MAX as usize + 1]);
         while backlog.has_work() {
             if backlog.take_next().is_some() {
-                backlog.note_blocked(page(0, 0), blocked.next().expect("four passes"));
+                backlog.note_blocked(page(0, 0), blocked.next().expect("the passes end"));
             }
         }
         assert_eq!(blocked.next(), None);

@@ -78,7 +78,10 @@ impl PageLayout {
         let larger = self.homes.iter().filter(|home| home.blocks > 2 * aligned);
         let home = larger.min_by_key(|home| (home.distance(slot), u32::MAX - home.blocks))?;
         let to = u64::try_from(home.base + i64::from(slot)).ok()?;
-        (home.distance(slot) <= HOME_REACH_BLOCKS).then_some(Stray { slot, from, to })
+        // The blocks of a neighbouring home never were in this one, so their places there belong to another page.
+        let has_home = self.homes.iter().any(|home| home.base == base(slot, from));
+        let reach = if has_home { 0 } else { HOME_REACH_BLOCKS };
+        (home.distance(slot) <= reach).then_some(Stray { slot, from, to })
     }
 }
 

@@ -11,7 +11,7 @@ mod backlog;
 mod layout;
 mod page;
 
-use backlog::Backlog;
+use backlog::{Backlog, CheckpointNeed};
 use bytes::Bytes;
 use cairn_proto::disk::DiskError;
 use cairn_proto::ids::Layer;
@@ -177,7 +177,7 @@ impl Homing {
     }
 
     /// Handles a `ReturnHome` request.
-    pub(crate) fn submit(&mut self, cx: &mut Context, checkpoints: &Checkpoints, ticket: Ticket) {
+    pub(crate) fn submit(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, ticket: Ticket) {
         if let Some(error) = cx.io.failed() {
             return cx.io.fail(ticket, StoreError::Poisoned(error));
         }
@@ -190,6 +190,11 @@ impl Homing {
                 pages,
                 unmerged: key,
             });
+        }
+        match self.backlog.take_checkpoint_need() {
+            Some(CheckpointNeed::Plain) => checkpoints.request_for_space(),
+            Some(CheckpointNeed::Relocating) => checkpoints.request_relocation(),
+            None => {}
         }
         self.begin(cx, checkpoints, Step::new(ticket));
     }

@@ -80,8 +80,12 @@ pub(crate) fn blocks_of(op: &DiskOp) -> u32 {
 }
 
 fn token_of(op: &mut DiskOp) -> &mut DiskToken {
-    let (DiskOp::Read { token, .. } | DiskOp::Write { token, .. } | DiskOp::Flush { token } | DiskOp::Discard { token, .. }) = op;
-    token
+    match op {
+        DiskOp::Read { token, .. }
+        | DiskOp::Write { token, .. }
+        | DiskOp::Flush { token }
+        | DiskOp::Discard { token, .. } => token,
+    }
 }
 
 /// Removes and returns the first `count` blocks of `op`, which has more than that.

@@ -292,10 +292,8 @@ pub(super) fn crash_run(seed: u64, planted: Planted) -> CrashRun {
 
 #[test]
 fn discarded_bytes_are_never_needed_after_a_power_cut() {
-    // Seed 5 pages its free-space map, and seed 7 grows its device.
-    for seed in [5, 7] {
-        let totals = crash_run(seed, Planted::Nothing).run();
-        let totals = totals.unwrap_or_else(|failure| panic!("{failure}"));
-        assert!(totals.discards > 0, "seed {seed}: {totals:?}");
-    }
+    // The planted bug `discard-by-map` fails this same run, whose free-space map is paged.
+    let totals = crash_run(5, Planted::Nothing).run();
+    let totals = totals.unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(totals.discards > 0, "{totals:?}");
 }

@@ -180,7 +180,8 @@ impl SpaceMap {
             }
             None => {
                 io.counters.blocks_discarded += places.len() as u64;
-                self.discards.pace(now, now.saturating_since(io.discard_submitted_at()), limits);
+                self.discards
+                    .pace(now, now.saturating_since(io.discard_submitted_at()), limits);
             }
         }
         if self.discards.state != DiscardState::Active {

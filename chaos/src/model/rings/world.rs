@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use cairn_client::volume::api::{VolumeOp, VolumeReply};
 use cairn_export::vhost::protocol::{Action, Device, Disk, Memory, MemoryFault, Message, Token};
-use cairn_proto::ids::VolumeId;
+use cairn_proto::ids::{RingPosition, VolumeId};
 use cairn_testkit::rng::Rng;
 
 use super::Rule;
@@ -132,7 +132,7 @@ impl World {
     pub(super) fn play(mut self) -> Harm {
         self.connect(None)?;
         for _ in 0..STEPS {
-            match self.rng.below(40) {
+            match self.rng.below(41) {
                 0..=9 => self.machine.guest.borrow_mut().step(&mut self.rng),
                 10..=21 => self.take()?,
                 22..=30 => self.complete(),
@@ -141,6 +141,7 @@ impl World {
                 34..=36 => self.machine.accesses_left.set(self.rng.below(30)),
                 37 => self.begin_migration()?,
                 38 => self.end_migration()?,
+                39 => self.shut_down()?,
                 _ => self.settle()?,
             }
             self.handle_command(false)?;
@@ -289,6 +290,27 @@ impl World {
         self.tell(&add)?;
         self.device.drop_removed_memory();
         Ok(())
+    }
+
+    /// The export closes the connection under a running guest. A migration may complete before the next one connects.
+    fn shut_down(&mut self) -> Harm {
+        self.device.stop_for_shutdown();
+        if self.is_dead() {
+            return Ok(());
+        }
+        let mut guest = self.machine.guest.borrow_mut();
+        let used = (0..RINGS).map(|ring| guest.number(places(ring).used + 2));
+        if self.device.idle_position() != Some((RingPosition::of(&used.collect::<Vec<_>>()), true)) {
+            return Err("REFUSED: the handover is not where the target's rings start".to_string());
+        }
+        if guest.target.is_some() && self.rng.permille(500) {
+            if !guest.end_copying() {
+                return Err("DAMAGE: the target lacks a page that the export has written".to_string());
+            }
+            self.marks = Ram::new(MARKS_BYTES);
+        }
+        drop(guest);
+        self.connect(None)
     }
 
     fn begin_migration(&mut self) -> Harm {

@@ -153,7 +153,7 @@ impl Guest {
     }
 
     /// The same without waiting: `drive` is QEMU's description of the disk, as for `-drive`, or [`VHOST_USER`] and a
-    /// path. What comes over the serial line is kept in `dir`.
+    /// path, which options of `-chardev` may follow. What comes over the serial line is kept in `dir`.
     pub fn boot(&self, drive: &str, scenario: &str, files: &[(&str, &str)], dir: &Path) -> Machine {
         self.boot_with(drive, scenario, files, dir, &[])
     }
@@ -185,7 +185,7 @@ impl Guest {
                 &format!("memory-backend-memfd,id=ram,size={MEMORY},share=on"),
             ]);
             command.args(["-machine", "memory-backend=ram"]);
-            command.args(["-chardev", &format!("socket,id=disk,path={socket},reconnect=1")]);
+            command.args(["-chardev", &format!("socket,id=disk,reconnect=1,path={socket}")]);
             command.args(["-device", "vhost-user-blk-pci,chardev=disk"]);
         } else {
             command.args(["-drive", &format!("{drive},if=none,id=disk,cache=none,discard=unmap")]);

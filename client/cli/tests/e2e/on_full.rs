@@ -252,13 +252,24 @@ fn waiting_writes_leave_the_memory_of_their_thread_to_other_volumes() {
 
 #[test]
 fn a_vm_whose_writes_wait_is_paused_taken_over_and_migrated_without_an_error() {
+    take_over_and_migrate_with_waiting_writes(1);
+}
+
+#[test]
+fn a_migration_completes_before_the_source_has_reconnected_after_a_take_over() {
+    take_over_and_migrate_with_waiting_writes(3600);
+}
+
+/// The source's QEMU reconnects `reconnect_seconds` after the take-over.
+fn take_over_and_migrate_with_waiting_writes(reconnect_seconds: u32) {
     let Some(guest) = Guest::new() else { return };
     let mut dev = small_cluster("128M");
     let dir = dev.path().join("x");
     let _there = Export::start(dev.cairn(&["serve", "export", "--dir"]).arg(&dir));
     run(dev.cairn(&["attach", "v", "--dir"]).arg(&dir)).expect_success();
     let drive = |socket: &std::path::Path| format!("{VHOST_USER}{}", socket.display());
-    let mut source = Vm::on(&guest, &drive(&dev.vhost_socket("v")), &[], false);
+    let source_drive = format!("{},reconnect={reconnect_seconds}", drive(&dev.vhost_socket("v")));
+    let mut source = Vm::on(&guest, &source_drive, &[], false);
     source.expect_work();
     // After a snapshot, the first write to each block needs space. The guest must not make these writes too early.
     source.monitor.run("stop", serde_json::json!({}));
@@ -269,7 +280,6 @@ fn a_vm_whose_writes_wait_is_paused_taken_over_and_migrated_without_an_error() {
     source.monitor.run("stop", serde_json::json!({}));
     source.monitor.run("cont", serde_json::json!({}));
     take_over(&mut dev);
-    expect_wait_for_space(&dev, "v");
 
     let mut target = Vm::on(&guest, &drive(&dir.join("vhost/v.sock")), &[], true);
     source.migrate_to(&target, 1 << 30);

@@ -212,13 +212,17 @@ impl Connection {
     /// disconnect only if the guest has stopped its virtqueues (rule D2).
     ///
     /// The virtqueue positions are recorded for a possible live migration target if the hypervisor disconnects with
-    /// running but idle virtqueues. They are also recorded for a paused VM when the export shuts down, because a paused
-    /// VM may be migrated and the next export process would never see its virtqueues stop.
+    /// running but idle virtqueues. They are also recorded when the export shuts down: a migration may complete before
+    /// the hypervisor has reconnected, and the next export process would never see the virtqueues stop.
     pub(super) fn end_session(&mut self, cx: &mut Context<'_>, over: &EndReason) {
         if let Some(presence) = self.presence.take_if(|_| !matches!(over, EndReason::Shutdown)) {
             presence.leave();
         }
         let is_named = self.guest.name != GuestName::NONE;
+        // After the hypervisor has disconnected, its virtqueues may belong to another process.
+        if matches!(over, EndReason::Shutdown) && !self.readiness.closed {
+            self.device.stop_for_shutdown();
+        }
         let (rings, is_stopped) = self.device.idle_position().unzip();
         let is_clean_disconnect = matches!((over, is_stopped), (EndReason::Closed, Some(true)));
         let is_handover = is_named

@@ -101,6 +101,8 @@ impl Ring {
         }
         // The previous export may have died between writing to the used ring and setting the bit in the dirty log.
         memory.mark_dirty(parts[2].0, parts[2].1);
+        // The same holds for requests that it was putting back into the available ring.
+        memory.mark_dirty(parts[1].0, parts[1].1);
         let used = memory.load(layout.used + 2)?;
         let marked = marks.map(|marks| marks.recover(layout.size, used)).transpose()?;
         let mut ring = Ring {
@@ -125,8 +127,26 @@ impl Ring {
         self.next_available
     }
 
-    pub(super) fn put_back(&mut self, head: u16) {
-        self.put_back.push(head);
+    pub(super) fn put_back<M: Memory>(&mut self, memory: &GuestMemory<M>, chain: &Chain) {
+        // An earlier export may have died between writing to a buffer and setting its bit in the dirty log.
+        for segment in chain
+            .writable
+            .iter()
+            .filter(|it| memory.has(it.address, it.bytes.into()))
+        {
+            memory.mark_dirty(segment.address, segment.bytes.into());
+        }
+        self.put_back.push(chain.head);
+    }
+
+    /// Puts back the unfinished requests of a previous export process that this one has not taken.
+    pub(super) fn put_back_inherited<M: Memory>(&mut self, memory: &GuestMemory<M>) {
+        while let Some(head) = self.inherited.pop_front() {
+            match self.walk(memory, head) {
+                Ok(chain) => self.put_back(memory, &chain),
+                Err(_) => self.put_back.push(head),
+            }
+        }
     }
 
     /// Stops the virtqueue, and returns the available index at which it must continue.

@@ -87,6 +87,31 @@ impl<M: Memory> Device<M> {
     /// Ends a request that [delays a stop](Self::delays_stop) without completing it. The request is executed again when
     /// the virtqueue next starts, on this host or on the target of a migration.
     pub fn put_back(&mut self, token: Token) {
+        self.withdraw(token);
+        self.check_stop();
+    }
+
+    /// Stops all virtqueues before the export closes the connection, and puts every unfinished request back. The
+    /// [position](Self::idle_position) is then that of the used indexes, from which a hypervisor continues after it has
+    /// lost its connection. So a migration can complete before the hypervisor has reconnected (rule D6).
+    ///
+    /// Does nothing unless the device is serving. No request may be completed afterwards.
+    pub fn stop_for_shutdown(&mut self) {
+        if self.run != RunState::Serving {
+            return;
+        }
+        let tokens: Vec<Token> = self.in_flight.iter().map(|(key, _)| Token(key)).collect();
+        tokens.into_iter().for_each(|token| self.withdraw(token));
+        for (queue, stopped_at) in self.queues.iter_mut().zip(&mut self.stopped_at) {
+            if let Some(mut ring) = queue.ring.take() {
+                ring.put_back_inherited(&self.memory);
+                *stopped_at = ring.stop(&self.memory);
+            }
+        }
+        self.run = RunState::Stopped(self.position());
+    }
+
+    fn withdraw(&mut self, token: Token) {
         let InFlightRequest { ring, chain, bytes } = self.in_flight.remove(token.0);
         let queue = &mut self.queues[ring];
         queue.in_flight -= 1;
@@ -94,13 +119,8 @@ impl<M: Memory> Device<M> {
             .ring
             .as_mut()
             .expect("a ring outlasts its requests")
-            .put_back(chain.head);
+            .put_back(&self.memory, &chain);
         self.held_bytes -= bytes;
-        // An earlier export may have died between writing the status and setting the bit in the dirty log.
-        if let Ok(status) = block::status_address(&chain) {
-            self.memory.mark_dirty(status, 1);
-        }
-        self.check_stop();
     }
 
     fn has_room(&self) -> bool {

@@ -457,9 +457,10 @@ impl VolumeLayer {
         self.block_cache.clear();
         for (token, part) in std::mem::take(&mut self.parts) {
             match part {
+                Part::Main(piece) if self.pieces[piece.0].partial.is_some() => self.restart_partial_write(piece),
                 Part::Main(piece) => self.submit_piece(piece),
                 Part::Blank(piece) => self.start_piece(piece),
-                Part::Before(_, range) => self.start(part, Operation::Read { range }),
+                Part::Before(piece, _) => self.abandon_partial_read(piece),
                 Part::Ahead(window) => self.end_window(OpToken(token as u64), window, None),
             }
         }

@@ -114,6 +114,24 @@ impl VolumeLayer {
         }
     }
 
+    /// Reads the partly covered blocks of the write `key` again, because their old content is valid only within one
+    /// attachment (rule RD4). No block operation of the write may be in flight.
+    pub(super) fn restart_partial_write(&mut self, key: PieceKey) {
+        let partial = self.partial_mut(key);
+        partial.before.clear();
+        partial.read_error = None;
+        self.read_partial_blocks(key);
+    }
+
+    /// Forgets one read for the write `key`, whose attachment has ended. Restarts the write after the last one.
+    pub(super) fn abandon_partial_read(&mut self, key: PieceKey) {
+        let partial = self.partial_mut(key);
+        partial.reading -= 1;
+        if partial.reading == 0 {
+            self.restart_partial_write(key);
+        }
+    }
+
     /// Handles the result of reading `block`, which the write `key` covers only partly.
     pub(super) fn partial_read_done(&mut self, key: PieceKey, block: BlockRange, result: Result<ReadOutcome, OpError>) {
         let partial = self.partial_mut(key);

@@ -166,6 +166,23 @@ fn a_cached_block_ends_with_another_write_the_attachment_or_a_pause() {
 }
 
 #[test]
+fn a_repeated_write_does_not_restore_blocks_of_the_former_attachment() {
+    // The write needs only the cached block; that and a read; two reads.
+    for (block, length) in [(0, 512), (0, BLOCK_BYTES), (2, BLOCK_BYTES)] {
+        let mut bench = Bench::new(VolumeLimits::DEFAULT);
+        reads_for_sector(&mut bench, 0);
+        bench.submit(1, write(block * BLOCK + 512, length, 7));
+        bench.blocks.started.clear();
+        bench.layer.repeat();
+        bench.blocks.held.insert(block, Some(Bytes::from(vec![5; BLOCK_BYTES])));
+        bench.poll();
+        bench.run(&[]);
+        assert!(bench.replies[&OpId(1)].is_ok());
+        assert!(bench.read(block * BLOCK, 1024) == [[5; 512], [7; 512]].concat());
+    }
+}
+
+#[test]
 fn a_refused_write_does_not_appear_through_the_cache() {
     let mut bench = Bench::new(VolumeLimits::DEFAULT);
     reads_for_sector(&mut bench, 0);

@@ -146,7 +146,14 @@ fn random_overwrites_keep_the_order_of_a_nearly_full_device() {
 
 #[test]
 fn order_returns_after_a_burst_that_has_filled_the_homes() {
-    let mut volume = Volume::new(8192, 27, limits());
+    // The burst overwrites 63 % of the blocks. With the log in runs of 32 blocks, each page would begin with a fragment
+    // of 31 blocks, of which too few remain to be a home.
+    let limits = StoreLimits {
+        run_blocks: 1,
+        ..limits()
+    };
+    let mut volume = Volume::new(8192, 27, limits);
+    assert_eq!(volume.reads_per_mib(), 1);
     (0..216).for_each(|_| volume.overwrite());
     assert!(volume.reads_per_mib() > 50);
     volume.rest();

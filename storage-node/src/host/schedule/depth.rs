@@ -61,6 +61,17 @@ struct ServiceTimes {
     baseline: Option<(Duration, Time)>,
 }
 
+/// The latency of an interval, compared with the baseline. Later variants are worse.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Latency {
+    /// No request has completed.
+    Unknown,
+    /// At most an eighth above the baseline.
+    AtBaseline,
+    Acceptable,
+    High,
+}
+
 impl DepthLimiter {
     pub(super) fn new(now: Time, medium: Medium, max: usize) -> DepthLimiter {
         DepthLimiter {
@@ -136,19 +147,23 @@ impl DepthLimiter {
         let helps_loud = loud.clone().min().map(|least| least * 2) < loud.max();
 
         let min = self.medium.depth_min().min(self.max);
-        let mut suffers = false;
-        for times in &mut self.light {
-            suffers |= times.end_interval(now, self.depth <= min || !is_crowded) && helps_quiet;
-        }
-        for times in &mut self.heavy {
-            suffers |= times.end_interval(now, self.depth <= min) && helps_loud;
+        let mut latency = Latency::Unknown;
+        for (all, is_best_case, counts) in [
+            (&mut self.light, self.depth <= min || !is_crowded, helps_quiet),
+            (&mut self.heavy, self.depth <= min, helps_loud),
+        ] {
+            let worst = all.iter_mut().map(|times| times.end_interval(now, is_best_case)).max();
+            latency = worst.filter(|_| counts).map_or(latency, |worst| worst.max(latency));
         }
         self.depth = if self.misses_floor(shares, has_copies) {
             (self.depth / 2).max(DEPTH_FOR_FLOORS).min(self.max)
         } else if self.depth < min && is_crowded && !shares.is_empty() {
             self.depth + 1
-        } else if suffers || self.has_unequal_shares(shares) {
+        } else if latency == Latency::High || self.has_unequal_shares(shares) {
             (self.depth * 3 / 4).max(min)
+        } else if latency == Latency::AtBaseline {
+            // The depth does not affect the other guests, as on a drive whose flush stalls them anyway.
+            (self.depth + DEPTH_STEP.max(self.depth / 4)).min(self.max)
         } else if helps_quiet || helps_loud {
             (self.depth + DEPTH_STEP).min(self.max)
         } else {
@@ -207,8 +222,8 @@ impl ServiceTimes {
         self.count += 1;
     }
 
-    /// Ends the measurement interval, and returns whether its 90th-percentile latency was too high compared with the
-    /// baseline, the lowest such latency seen recently.
+    /// Ends the measurement interval, and compares its 90th-percentile latency with the baseline, the lowest such
+    /// latency seen recently.
     ///
     /// `is_best_case` means that a lower queue depth could not have reduced latency in this interval. Only such an
     /// interval sets the baseline, and without a baseline the depth shrinks until there is one. Otherwise:
@@ -216,9 +231,9 @@ impl ServiceTimes {
     /// 1. A heavy writer runs for a minute.
     /// 2. Even the lowest latency of that minute is high.
     /// 3. That latency becomes the baseline and counts as normal.
-    fn end_interval(&mut self, now: Time, is_best_case: bool) -> bool {
+    fn end_interval(&mut self, now: Time, is_best_case: bool) -> Latency {
         if std::mem::take(&mut self.count) == 0 {
-            return false;
+            return Latency::Unknown;
         }
         let rank = self.samples.len() * 9 / 10;
         let p90 = *self.samples.select_nth_unstable(rank).1;
@@ -227,6 +242,11 @@ impl ServiceTimes {
         if is_best_case && self.baseline.is_none_or(|(lowest, _)| p90 <= lowest) {
             self.baseline = Some((p90, now));
         }
-        p90 > SERVICE_TIME_GOOD && self.baseline.is_none_or(|(lowest, _)| p90 > lowest * 2)
+        match self.baseline {
+            Some((lowest, _)) if p90 <= lowest + lowest / 8 => Latency::AtBaseline,
+            Some((lowest, _)) if p90 <= lowest * 2 => Latency::Acceptable,
+            _ if p90 <= SERVICE_TIME_GOOD => Latency::Acceptable,
+            _ => Latency::High,
+        }
     }
 }

@@ -21,7 +21,7 @@ use crate::support::{cairn, start_with};
 
 const PAGE_BOUND: Duration = Duration::from_secs(180);
 /// Blocks that are not commands. A block must name its language, so that no command is overlooked.
-const OTHER_LANGUAGES: [&str; 7] = ["text", "hcl", "toml", "ini", "xml", "yaml", "rust"];
+const OTHER_LANGUAGES: [&str; 8] = ["text", "hcl", "toml", "ini", "xml", "yaml", "rust", "mermaid"];
 /// A VM connects to its disks, and ends before it boots.
 const PRELUDE: &str = r#"
 qemu-system-x86_64() { echo quit | command qemu-system-x86_64 -S -nodefaults -display none -monitor stdio "$@"; }

@@ -64,9 +64,9 @@ pub const BLOCK_CLOSE_DEADLINE: Duration = Duration::from_secs(2);
 pub const BLOCK_LOOK_PAUSE: Duration = Duration::from_millis(10);
 /// Delay before retrying after the kernel has closed a block device's socket or rejected a change.
 pub const BLOCK_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Maximum time for which the kernel keeps block requests waiting while no export is connected (B3).
+/// Maximum time for which the kernel keeps block requests waiting while no export is connected (BD3).
 pub const BLOCK_REQUEST_PATIENCE: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Interval at which the kernel checks whether it must resend an in-flight block request on a new socket (B3).
+/// Interval at which the kernel checks whether it must resend an in-flight block request on a new socket (BD3).
 pub const BLOCK_REPEAT_PERIOD: Duration = Duration::from_secs(1);
 /// Send buffer size requested for each end of a block device's socket. `net.core.wmem_max` may cap it.
 pub const BLOCK_SOCKET_BYTES: usize = 4 << 20;

@@ -34,7 +34,7 @@ pub(crate) struct ExportState {
     pub(crate) takeover_spawner: OnceLock<Address>,
     pub(crate) connections: ConnectionRegistry,
     /// Whether this process accepts connections and control requests and maintains the export's files. While a new
-    /// export process takes over from an old one, only one of the two does (T1).
+    /// export process takes over from an old one, only one of the two does (TK1).
     pub(crate) accepts: watch::Sender<bool>,
     /// Whether another process also uses the listening sockets, so that their files must not be removed on exit.
     pub(crate) shares_sockets: Arc<AtomicBool>,
@@ -94,7 +94,7 @@ impl ExportState {
 
     /// Keeps `channel`, the socket between the old and the new server process in a live restart, open for as long as
     /// this process serves any connection. The other process interprets the socket closing as proof that this one has
-    /// stopped serving (T4).
+    /// stopped serving (TK4).
     pub(crate) fn keep_open(&self, channel: Channel) -> Arc<Channel> {
         let mut kept = self.channel.lock().unwrap_or_else(PoisonError::into_inner);
         kept.insert(Arc::new(channel)).clone()

@@ -64,7 +64,7 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
     }
     // Defer writing the PID file: it must name the old process until the take-over is complete.
     let pid_file = settings.pid_file.take_if(|_| export.takes_over);
-    // Rule B6: mark the process as an I/O flusher, because the kernel's writeback to its block devices depends on it.
+    // Rule BD6: mark the process as an I/O flusher, because the kernel's writeback to its block devices depends on it.
     // Set before any thread is spawned so that all inherit the flag, since block device I/O can depend on any of them.
     let flusher = export
         .block_devices

@@ -295,7 +295,7 @@ fn the_new_process_ends_at_each_message(dev: &Dev, export: &Export, guest: &mut 
     }
 }
 
-/// T1 and T2: a second connection must not attach the volume in the new process, or the waiting write would fail.
+/// TK1 and TK2: a second connection must not attach the volume in the new process, or the waiting write would fail.
 fn a_volume_with_a_waiting_write_moves_later(dev: &Dev, old: Export, mut guest: Connection) {
     let nodes = ["node-1", "node-2", "node-3"].map(|node| dev.pid(node));
     nodes.into_iter().for_each(process::freeze);

@@ -241,7 +241,7 @@ impl Frontend for Connection {
         if let Some(reply) = self.internal_reply.take_if(|_| tag == OWN_TAG) {
             let _ = reply.send(result);
         } else if let Some(link) = &mut self.socket {
-            // B4: on shutdown, drop the socket instead of replying. An error would reach the file system, whereas the
+            // BD4: on shutdown, drop the socket instead of replying. An error would reach the file system, whereas the
             // kernel retries an unanswered request.
             link.is_broken |= matches!(result, Err(VolumeError::Shutdown));
             link.has_completed = true;
@@ -354,7 +354,7 @@ impl Connection {
     }
 
     /// Handles the result of a volume lookup. Errors that can be fixed, such as a missing key, are retried so that the
-    /// I/O of an existing device waits instead of failing (B3).
+    /// I/O of an existing device waits instead of failing (BD3).
     fn handle_description(&mut self, cx: &mut Context<'_>, result: Result<Box<VolumeDescription>, OpenError>) {
         let error = match result {
             _ if self.stage != Stage::Opening => return,

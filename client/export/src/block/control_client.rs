@@ -81,7 +81,7 @@ pub async fn retire(dir: &Path, device: &Path) -> Result<Device, AttachError> {
     send(dir, BlockRequest::Retire(find(dir, device).await?.guest)).await
 }
 
-/// Removes a block device and releases its volume (B5). The caller needs `CAP_SYS_ADMIN` and access to the host's
+/// Removes a block device and releases its volume (BD5). The caller needs `CAP_SYS_ADMIN` and access to the host's
 /// `/dev`.
 ///
 /// # Errors

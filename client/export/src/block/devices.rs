@@ -45,7 +45,7 @@ struct Table {
 
 impl Devices {
     /// Loads the saved state of the block devices in `dir`, and resumes serving them. Each device keeps its previous
-    /// identity, so the cluster treats it as the same user of its volume and does not fence it (B1).
+    /// identity, so the cluster treats it as the same user of its volume and does not fence it (BD1).
     pub(crate) fn start(export: Arc<ExportState>, dir: &Path, cluster: ClusterId) -> io::Result<Arc<Devices>> {
         let records = RecordDir::of(dir);
         let found = create_private_dir(&records.0, 0o700).and_then(|()| records.load());

@@ -1,4 +1,4 @@
-//! Record files, `DIR/block/GUEST.json`, which let the next export process resume serving a block device (B1). The
+//! Record files, `DIR/block/GUEST.json`, which let the next export process resume serving a block device (BD1). The
 //! files are not synced to disk, because no block device survives a reboot.
 
 use std::path::{Path, PathBuf};
@@ -62,7 +62,7 @@ impl RecordDir {
     }
 
     /// Reads the state files of all block devices. Each device's `/dev` path is looked up again in sysfs by the
-    /// device's unique id, because the kernel reuses paths (B2).
+    /// device's unique id, because the kernel reuses paths (BD2).
     pub(super) fn load(&self) -> io::Result<Vec<Record>> {
         let mut records = Vec::new();
         let mut paths = kernel::paths_by_guest()?;

@@ -87,7 +87,7 @@ impl Supervisor {
     }
 
     /// Creates the block device in three steps: saves its state file, claims ownership of the volume, and creates the
-    /// kernel device. This order lets the next export process clean up after a crash (B1). Returns a receiver that
+    /// kernel device. This order lets the next export process clean up after a crash (BD1). Returns a receiver that
     /// fires when the kernel's socket closes, and whether the volume may contain data.
     pub(super) async fn create(&self, plug: PlugPolicy) -> Result<(Hangup, bool), AttachError> {
         self.update_record(|_| ())?;

@@ -120,7 +120,7 @@ impl Channel {
             .await
     }
 
-    /// Waits until the other process closes the channel, which means that it no longer serves anything (T4).
+    /// Waits until the other process closes the channel, which means that it no longer serves anything (TK4).
     pub(super) async fn closed(&self) {
         while self.fill(&mut [0; 64], &mut None).await.is_ok() {}
     }

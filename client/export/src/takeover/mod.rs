@@ -1,5 +1,5 @@
-//! Live take-over: a new export process takes the connections of the old one, one volume at a time. See rules T1 to T6
-//! in `DESIGN.md`.
+//! Live take-over: a new export process takes the connections of the old one, one volume at a time. See rules TK1 to
+//! TK6 in `DESIGN.md`.
 //!
 //! Reading order: `message` (the protocol), `old` and `new` (the two sides), `registry` (pausing connections),
 //! `channel` (the socket).

@@ -161,7 +161,7 @@ impl TakeoverSender {
         Ok(tokio::task::spawn_blocking(move || roster.save()).await?)
     }
 
-    /// Pauses one volume's connections and hands them to the new export process (rules T2 and T3). If the new process
+    /// Pauses one volume's connections and hands them to the new export process (rules TK2 and TK3). If the new process
     /// refuses or an error occurs, the connections resume in this process, unless it has already closed them and
     /// released the volume.
     async fn hand_over_volume(

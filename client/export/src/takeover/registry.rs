@@ -214,7 +214,7 @@ impl Registration {
     }
 
     /// Turns a volume lookup result into `OpenError::Withheld` if the old export process that this one is replacing
-    /// still serves the volume, since only one process may do so at a time (rule T1). The connection then waits, and
+    /// still serves the volume, since only one process may do so at a time (rule TK1). The connection then waits, and
     /// receives [`VolumeArrived`] when the volume has been handed over.
     pub(crate) fn filter_lookup(
         &self,

@@ -490,7 +490,7 @@ b7_udev_leaves_the_devices_alone() {
   detach b7
 }
 
-# B6. The test looks at the volumes afterwards. A process that systemd does not know keeps the second one busy.
+# BD6. The test looks at the volumes afterwards. A process that systemd does not know keeps the second one busy.
 power_off() {
   local dir=/run/cairn-block
   echo 0 >/proc/sys/vm/dirty_writeback_centisecs

@@ -63,7 +63,7 @@ pub(super) fn create(device: &Device, socket: UnixStream, scratch: &Path) -> io:
     }
 }
 
-/// Checks that a device is unused before a detach, and fails otherwise (B5). On success an NBD device has also been
+/// Checks that a device is unused before a detach, and fails otherwise (BD5). On success an NBD device has also been
 /// removed.
 ///
 /// The export process must not call this function. Opening or closing the device can block on its I/O, and a killed
@@ -102,7 +102,7 @@ pub(super) fn size(device: &Device) -> io::Result<u64> {
 }
 
 /// Returns whether the kernel device at `device.path` is still `device`, by comparing its unique identifier
-/// (`device.guest`) in sysfs. Needed because the kernel reuses `/dev` paths (B2).
+/// (`device.guest`) in sysfs. Needed because the kernel reuses `/dev` paths (BD2).
 pub(super) fn is_ours(device: &Device) -> io::Result<bool> {
     Ok(guest_at(&device.path)?.is_some_and(|guest| guest == device.guest))
 }

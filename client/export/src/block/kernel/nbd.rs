@@ -49,7 +49,7 @@ pub(super) fn connect(device: &Device, socket: &UnixStream) -> io::Result<PathBu
         number(SIZE_BYTES, 0),
         number(BLOCK_SIZE_BYTES, SECTOR_BYTES),
         number(SERVER_FLAGS, transmission_flags(device).into()),
-        // B3. `NBD_ATTR_TIMEOUT` is not set, because the kernel would then close the connection after a slow request.
+        // BD3. `NBD_ATTR_TIMEOUT` is not set, because the kernel would then close the connection after a slow request.
         number(DEAD_CONN_TIMEOUT, BLOCK_REQUEST_PATIENCE.as_secs()),
     ];
     let nbd = open()?;
@@ -110,7 +110,7 @@ pub(super) fn disconnect(device: &Device) -> io::Result<()> {
 
 /// Applies the netlink attribute `change` to an NBD device. Returns false if the device no longer exists.
 fn reconfigure(device: &Device, change: Vec<u8>) -> io::Result<bool> {
-    // B2. The kernel also compares backend identifiers, but only if the device has one.
+    // BD2. The kernel also compares backend identifiers, but only if the device has one.
     if !is_ours(device)? {
         return Ok(false);
     }

@@ -792,3 +792,12 @@ fn two_members_of_a_group_are_drained_and_only_the_second_has_a_target() {
     };
     assert_kept(&run_seed_with(90_089_723, given, Keep::Hash).0);
 }
+
+#[test]
+fn a_lower_quorum_completes_a_write_just_before_its_epoch_is_adopted() {
+    let given = Given {
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(90_100_085, given, Keep::Hash).0);
+}

@@ -41,6 +41,8 @@ pub(in crate::sim) struct Seen {
     /// The size and the number of groups in each descriptor.
     sizes: BTreeMap<(VolumeId, (ClusterIncarnation, Revision)), (u64, u8)>,
     writers: BTreeMap<(GroupId, (ClusterIncarnation, Epoch)), Writers>,
+    /// The write quorum that the metadata guarantees to readers in each configuration.
+    guaranteed: BTreeMap<(GroupId, (ClusterIncarnation, Epoch)), u8>,
     holds: BTreeMap<(Process, VolumeId), Hold>,
     /// The first listing of each node for the current incarnation.
     pub(super) listings: BTreeMap<u8, Vec<VolumeReport>>,
@@ -67,6 +69,7 @@ impl Seen {
                 .get(&key)
                 .map_or(quorum, |(_, earlier)| quorum.min(*earlier));
             self.writers.insert(key, (group.in_sync.clone(), quorum));
+            self.guaranteed.insert(key, volume.quorums().write_quorum);
         }
         for (id, volume) in state.volumes() {
             self.sizes.insert(
@@ -97,6 +100,15 @@ impl Seen {
     pub(in crate::sim) fn hold_ends(&mut self, process: Process, id: VolumeId, number: Layer) {
         self.holds
             .retain(|of, hold| *of != (process, id) || hold.number > number);
+    }
+
+    /// Returns the epoch before `epoch`, if they differ only in a lower write quorum (rule RC5). One response gives the
+    /// holder both, and the lower quorum may complete a write under the old epoch.
+    fn epoch_before_lower_quorum(&self, id: GroupId, epoch: Epoch) -> Option<Epoch> {
+        let mut newest_first = self.writers.iter().rev().filter(|(key, _)| key.0 == id);
+        let (key, (members, _)) = newest_first.find(|((_, (_, of)), _)| *of == epoch)?;
+        let (old_key @ (_, (_, before)), (old_members, _)) = newest_first.next()?;
+        (old_members == members && self.guaranteed[old_key] > self.guaranteed[key]).then_some(*before)
     }
 
     /// How many configurations were committed.
@@ -282,7 +294,16 @@ impl World {
             .holds
             .get(&(Process::Client(session.client), op.volume));
         let held_since = hold.and_then(|hold| hold.epochs.get(&(of_session, index)));
+        let id = GroupId {
+            volume: op.volume,
+            index,
+        };
         let epoch = held_since.copied().unwrap_or(group.epoch);
+        let epoch = self
+            .recoveries
+            .seen
+            .epoch_before_lower_quorum(id, epoch)
+            .unwrap_or(epoch);
         let describes = |found: &VolumeReport, bytes: u64| {
             let known = found
                 .descriptor

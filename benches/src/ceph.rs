@@ -147,7 +147,8 @@ impl Ceph {
              keyring = {path}/keyring\npublic network = 127.0.0.0/8\nmgr stats period = 1\nmgr tick period = 1\n\
              osd pool default pg autoscale mode = off\n[osd]\nosd data = {path}/osd$id\n{database}\
              osd objectstore = bluestore\nbluestore block size = {osd_bytes}\nbluestore block create = true\n\
-             osd memory target = 2147483648\n[client]\nrbd cache = false\n[mon]\nmon data = {path}/mon\n\
+             osd memory target = 2147483648\n[client]\nrbd cache = false\nrados mon op timeout = 30\n\
+             [mon]\nmon data = {path}/mon\n\
              mon initial members = a\nmgr data = {path}/mgr\n[mgr]\nmgr data = {path}/mgr\nmgr initial modules =\n"
         );
         fs::write(self.conf(), conf)?;

@@ -256,7 +256,7 @@ impl<'a> Plan<'a> {
 
     /// Brings a target up, and writes its volume in full.
     pub(crate) fn start(&self, kind: Kind) -> anyhow::Result<Up> {
-        eprintln!("{}: up and written in full with {}", kind.name(), self.setup.size);
+        eprintln!("{}: starting, and writing all of its {}", kind.name(), self.setup.size);
         let mut setup = self.setup.clone();
         if kind == Kind::CairnFresh {
             setup.condition = Condition::Healthy;

@@ -68,8 +68,10 @@ pub fn run(options: &SizeOptions) -> Result<()> {
         is_stable: false,
     })?;
     let mut bench = Bench { options, rig };
-    // This process and fio take turns. Otherwise it would lose the disk to fio for good.
-    bench.cairn(&["volume", "set", LARGE, "--shared"])?;
+    // This process keeps both volumes attached, and fio would be refused beside a living guest (rule D10).
+    for volume in [LARGE, SMALL] {
+        bench.cairn(&["volume", "set", volume, "--shared"])?;
+    }
     println!("{} on each of three devices, memory = {}", options.size, options.memory);
     let index = bench.per_tib(bench.rig.index_bytes);
     println!("index and log on a device: {index:.0} MiB for each TiB");

@@ -801,3 +801,12 @@ fn a_lower_quorum_completes_a_write_just_before_its_epoch_is_adopted() {
     };
     assert_kept(&run_seed_with(90_100_085, given, Keep::Hash).0);
 }
+
+#[test]
+fn a_wait_for_the_attachment_stays_reported_while_the_guest_waits_for_replicas() {
+    let given = Given {
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(90_105_357, given, Keep::Hash).0);
+}

@@ -26,12 +26,23 @@ enum Stall<'a> {
     Running(&'a Volume),
 }
 
+/// A stall that began while a guest was waiting for its attachment or its key. The data path times an operation only
+/// from its arrival there, so without this record the stall would be reported as ended while the guest still waits.
+#[derive(Clone, Copy)]
+struct EarlyStall {
+    since: Time,
+    /// Arrival of the oldest operation in the data path, once there is one. The stall ends with that operation.
+    running_since: Option<Time>,
+}
+
 #[derive(Default)]
 pub(super) struct StallMonitor {
     /// Time of the next check for stalled operations; `None` while no operation is pending.
     tick_at: Option<Time>,
     /// The volumes that were reported as stalled in the last report.
     reported: BTreeSet<VolumeId>,
+    /// The reported stalls that began before their operations reached the data path.
+    early_stalls: BTreeMap<VolumeId, EarlyStall>,
     /// The volumes that can't be opened without their encryption key, each with the start of its guest's wait.
     awaiting_keys: Vec<(VolumeId, Time)>,
 }
@@ -47,6 +58,31 @@ impl StallMonitor {
             self.watch(*since);
         }
         self.awaiting_keys = volumes;
+    }
+
+    /// Moves the start of each stall in `open` back to when its guest began to wait.
+    fn continue_early_stalls(&mut self, now: Time, open: &mut [(VolumeId, Time, Stall<'_>)]) {
+        let before = std::mem::take(&mut self.early_stalls);
+        for (id, since, stall) in open {
+            let early = match stall {
+                Stall::Before(_) => (*since + WAIT_REPORTED_AFTER <= now).then_some(EarlyStall {
+                    since: *since,
+                    running_since: None,
+                }),
+                Stall::Running(_) => before
+                    .get(id)
+                    .filter(|early| early.running_since.is_none_or(|at| at == *since))
+                    .map(|early| EarlyStall {
+                        since: early.since.min(*since),
+                        running_since: Some(*since),
+                    }),
+            };
+            if let Some(early) = early {
+                *since = early.since;
+                // The data path's entry comes first and wins, so that a waiting second guest does not prolong it.
+                self.early_stalls.entry(*id).or_insert(early);
+            }
+        }
     }
 
     /// Returns the time of the next check for stalls. Without open volumes, a check is needed only to report that
@@ -73,6 +109,7 @@ impl ClientCore {
             .chain(gated.map(|(id, since)| (id, since, Stall::Before(WaitReason::Attachment))))
             .chain(locked.map(|(id, since)| (*id, *since, Stall::Before(WaitReason::Key))))
             .collect();
+        self.waits.continue_early_stalls(now, &mut open);
         // Sort the oldest last, so that it overwrites the other entries of its volume.
         open.sort_by_key(|(_, since, _)| std::cmp::Reverse(*since));
         let (long, short) = open

@@ -37,12 +37,12 @@ impl Cpu {
     pub fn now(roles: &[Role]) -> Cpu {
         let mut sums = BTreeMap::new();
         for (role, pid) in roles {
-            *sums.entry(*role).or_default() += process_us(&format!("/proc/{pid}/stat"), 0);
+            *sums.entry(*role).or_default() += process_us(*pid);
         }
         Cpu {
             machine: Machine::now(),
             roles: sums,
-            load: process_us("/proc/self/stat", 2),
+            load: CpuTimes::read("/proc/self/stat").children_us,
         }
     }
 
@@ -67,13 +67,37 @@ impl Cpu {
     }
 }
 
-/// User and system time of a process in microseconds; `skip` two for that of its children that have ended.
-fn process_us(path: &str, skip: usize) -> f64 {
-    let stat = fs::read_to_string(path).unwrap_or_default();
-    // Behind the name, which may itself hold spaces and parentheses: state, then twelve fields up to utime and stime.
-    let fields = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
-    let ticks = fields.split_whitespace().skip(11 + skip).take(2);
-    ticks.filter_map(|field| field.parse::<f64>().ok()).sum::<f64>() * 1e6 / TICKS_PER_S
+/// Returns the user and system time of a process in microseconds, or 0 if the process does not exist.
+fn process_us(pid: i32) -> f64 {
+    CpuTimes::read(&format!("/proc/{pid}/stat")).own_us
+}
+
+/// The sums of user and system time in a `/proc/PID/stat` file.
+#[derive(PartialEq, Debug)]
+struct CpuTimes {
+    own_us: f64,
+    /// Time of the children that have exited and were waited for.
+    children_us: f64,
+}
+
+impl CpuTimes {
+    fn read(path: &str) -> CpuTimes {
+        CpuTimes::parse(&fs::read_to_string(path).unwrap_or_default())
+    }
+
+    fn parse(stat: &str) -> CpuTimes {
+        // The process name may contain spaces and parentheses. It is followed by 11 fields, and then by utime, stime,
+        // cutime and cstime.
+        let fields = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
+        let sum_us = |first| {
+            let ticks = fields.split_whitespace().skip(first).take(2);
+            ticks.filter_map(|field| field.parse::<f64>().ok()).sum::<f64>() * 1e6 / TICKS_PER_S
+        };
+        CpuTimes {
+            own_us: sum_us(11),
+            children_us: sum_us(13),
+        }
+    }
 }
 
 /// The machine's busy and total time from `/proc/stat`, in ticks summed over all CPUs.
@@ -228,7 +252,17 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_a_busy_process_and_of_ended_children_is_seen() {
+    fn the_time_of_a_process_excludes_that_of_its_children() {
+        let stat = "7 (a) b) S 1 7 7 0 -1 4194560 90 80 70 60 1 2 30 40 20 0 1 0";
+        let expected = CpuTimes {
+            own_us: 30_000.0,
+            children_us: 700_000.0,
+        };
+        assert_eq!(CpuTimes::parse(stat), expected);
+    }
+
+    #[test]
+    fn the_time_of_an_exited_child_counts_as_load() {
         let roles = [("self", std::process::id() as i32)];
         let before = Cpu::now(&roles);
         let busy = std::process::Command::new("sh")
@@ -238,6 +272,5 @@ mod tests {
         let cpu = before.per_io(&roles, 10);
         assert!(cpu.load_us > 0.0, "{cpu:?}");
         assert!(cpu.machine_us > 0.0, "{cpu:?}");
-        assert!(cpu.roles_us["self"] < cpu.load_us, "{cpu:?}");
     }
 }

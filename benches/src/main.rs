@@ -68,8 +68,6 @@ enum Benches {
     Store(StoreArguments),
     /// What the index of a dense TiB costs, in counts. Example: cargo run --release -p cairn-benches -- index
     Index(store::index::IndexOptions),
-    /// Layouts of a commit and ways to flush it, on the device itself.
-    Layouts(LayoutArguments),
     /// The store on a device that does nothing: what it costs itself. Prints JSON.
     Spin(SpinArguments),
 }
@@ -161,22 +159,6 @@ struct StoreArguments {
     /// Also write all figures of all rounds to this file.
     #[arg(long)]
     json: Option<PathBuf>,
-}
-
-#[derive(clap::Args)]
-struct LayoutArguments {
-    /// How often every way is measured; the spread is over the rounds.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
-    rounds: u32,
-    /// Seconds of each.
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3600))]
-    runtime: u32,
-    /// Bytes of the file.
-    #[arg(long, default_value = "512M")]
-    size: ByteSize,
-    /// Where the file lies.
-    #[arg(long)]
-    dir: Option<PathBuf>,
 }
 
 #[derive(clap::Args)]
@@ -325,12 +307,6 @@ fn main() -> ExitCode {
             only: arguments.only,
             json: arguments.json,
         }),
-        Benches::Layouts(arguments) => store::layouts::run(
-            arguments.rounds,
-            Duration::from_secs(arguments.runtime.into()),
-            arguments.size,
-            arguments.dir.as_deref(),
-        ),
         Benches::Index(options) => store::index::run(&options),
         Benches::Threads(options) => threads::run(&options),
         Benches::Migrate(options) => migrate::run(&options),

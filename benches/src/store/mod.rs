@@ -6,7 +6,6 @@ pub mod content;
 pub mod disk;
 pub mod driven;
 pub mod index;
-pub mod layouts;
 pub mod raw;
 pub mod report;
 pub mod spin;

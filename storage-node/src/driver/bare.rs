@@ -68,14 +68,6 @@ impl BareDevice {
         self.engine.disk(Time::ZERO, &self.file, op);
     }
 
-    /// Returns a duplicate of the device's file descriptor, for flushing it without the engine.
-    ///
-    /// # Errors
-    /// The process is out of file descriptors.
-    pub fn descriptor(&self) -> std::io::Result<OwnedFd> {
-        self.file.try_clone()
-    }
-
     /// Returns the number of operations in flight.
     pub fn in_flight(&self) -> usize {
         self.engine.in_flight()

@@ -73,8 +73,9 @@ pub(crate) struct ImportVolume {
     /// Apply an incremental image to this existing volume, into which the preceding image was imported
     #[arg(long, value_name = "VOLUME", conflicts_with_all = ["name", "size", "tenant", "replicas", "failure_domain", "encrypt"])]
     pub(crate) onto: Option<String>,
-    /// With --onto: apply the incremental image even if it or the volume may have been modified
-    #[arg(long, conflicts_with = "name")]
+    /// Import a file that was modified after Cairn exported it; with --onto, also accept a volume that may have been
+    /// modified
+    #[arg(long)]
     pub(crate) force: bool,
     /// Image format [default: from the file extension, otherwise detected from the content]
     #[arg(long, value_parser = format())]
@@ -197,17 +198,22 @@ pub(super) async fn import(global: &Global, ops: &Ops, args: &ImportVolume) -> R
             },
             args.profile.as_deref(),
         )),
-        (_, Some(volume)) => Destination::Onto {
-            volume: volume.clone(),
-            force: args.force,
-        },
+        (_, Some(volume)) => Destination::Onto(volume.clone()),
         (None, None) => unreachable!("the command line has one of them"),
     };
     let import::ImportResult {
         volume,
         format,
         copied_bytes,
-    } = import::run(ops, &Import { image, into }).await?;
+    } = import::run(
+        ops,
+        &Import {
+            image,
+            into,
+            force: args.force,
+        },
+    )
+    .await?;
     super::attach::create_socket_now(global, &volume.name).await;
     let text = format!(
         "imported {} ({}) into volume {} ({}, {} of data)\n",

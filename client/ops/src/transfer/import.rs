@@ -24,6 +24,9 @@ pub struct Import {
     pub image: ImageHints,
     /// The volume that receives the image's data.
     pub into: Destination,
+    /// Whether to import an exported file that may have been modified, or an increment onto a volume that may have
+    /// been modified.
+    pub force: bool,
 }
 
 /// The target of an import: a new volume or an existing one.
@@ -31,13 +34,8 @@ pub struct Import {
 pub enum Destination {
     /// Create a new volume. Its size is [`ImageHints::size`] if given, or else the image's size.
     New(admin::CreateVolumeRequest),
-    /// Apply the file as an incremental image to an existing volume.
-    Onto {
-        /// Name of the volume to update.
-        volume: String,
-        /// Whether to apply the increment even if the volume or the file may have been modified.
-        force: bool,
-    },
+    /// Apply the file as an incremental image to the existing volume with this name.
+    Onto(String),
 }
 
 /// The result of an import.
@@ -70,7 +68,7 @@ pub async fn run(ops: &Ops, args: &Import) -> Result<ImportResult, Failure> {
     let format = image.format;
     let imported = Session::run(ops, "import", async |session| match &args.into {
         Destination::New(new) => create(session, args, new, &file, image).await,
-        Destination::Onto { volume, force } => increment::apply(session, args, *force, volume, &file, image).await,
+        Destination::Onto(volume) => increment::apply(session, args, volume, &file, image).await,
     });
     let (volume, copied_bytes) = imported.await?;
     Ok(ImportResult {
@@ -138,11 +136,12 @@ async fn create(
             Failure::failed("the image is damaged: its data does not match the checksum recorded at export")
                 .hint("Download or copy the file again."),
         );
-    } else if differing.is_some() {
-        session.ops.notify(
-            "cairn: the file was modified after it was exported. Unless incremental images were merged into it, it \
-             is damaged",
-        );
+    } else if differing.is_some() && !args.force {
+        volume.abandon(session);
+        return Err(Failure::failed(
+            "the image does not match the checksum recorded at export: it is damaged, or was modified afterwards",
+        )
+        .hint("Download or copy the file again. If you merged incremental images into it, pass --force."));
     }
     let known = ContentIdentity {
         snapshot: shown.filter(|_| differing.is_none()).map(|it| it.snapshot.to_string()),

@@ -96,7 +96,6 @@ impl ContentIdentity {
 pub(super) async fn apply(
     session: &mut Session,
     args: &Import,
-    force: bool,
     name: &str,
     file: &LockedFile,
     image: Image,
@@ -110,7 +109,7 @@ pub(super) async fn apply(
     let before = look_up_unused(session, name).await?;
     let mut known = ContentIdentity::of(&before);
     if known.digest.is_some() || lineage.since_digest.is_none() {
-        known.accepts(&lineage, name, force)?;
+        known.accepts(&lineage, name, args.force)?;
     }
     let first = session.attach(name).await?;
     let held = look_up(&session.ops.meta, "import", name).await?;
@@ -120,7 +119,7 @@ pub(super) async fn apply(
     if known.digest.is_none() && lineage.since_digest.is_some() {
         known.digest = Some(Source::of(&first).digest(session, &[]).await?);
     }
-    let follows = known.accepts(&lineage, name, force)?;
+    let follows = known.accepts(&lineage, name, args.force)?;
     // This rollback snapshot expires only if no import is started with it.
     let undo = snapshots::take_temporary(&session.ops, name, "before-import", Default::default()).await?;
     session.leftover = Leftover::Import(Box::new(held.clone()), known.clone());
@@ -155,7 +154,7 @@ pub(super) async fn apply(
                  from the base of this incremental image",
         )
         .hint("Import the full image first, then each incremental image in order."));
-    } else if !is_snapshot && !force {
+    } else if !is_snapshot && !args.force {
         return Err(Failure::failed(
             "the incremental image was modified after it was exported, according to its checksum or header",
         )

@@ -273,11 +273,14 @@ fn merged_chains_restore_and_changed_bases_do_not(sh: &Shell) {
             "differs",
         );
     }
-    sh.ok("same changed.qcow2 m-c; qemu-img commit m1.qcow2; mv m0.qcow2 m1.qcow2
-           cairn volume import m1.qcow2 m-m; cairn volume import m2.qcow2 --onto m-m; same m.raw m-m
+    sh.ok("same changed.qcow2 m-c; qemu-img commit m1.qcow2; mv m0.qcow2 m1.qcow2");
+    sh.fails("cairn volume import m1.qcow2 m-m", 1, "pass --force");
+    sh.ok(
+        "cairn volume import m1.qcow2 m-m --force; cairn volume import m2.qcow2 --onto m-m; same m.raw m-m
            qemu-img commit m2.qcow2; mv m1.qcow2 m2.qcow2; io m 'write -P4 0 4k'; cairn snapshot create m@3
            cairn volume export m@3 --since 2 --base m2.qcow2 -o m3.qcow2
-           cairn volume import m3.qcow2 --onto m-m; same m.raw m-m; same m3.qcow2 m-m");
+           cairn volume import m3.qcow2 --onto m-m; same m.raw m-m; same m3.qcow2 m-m",
+    );
 }
 
 fn a_script_creates_a_volume_twice(sh: &Shell) {

@@ -94,8 +94,8 @@ impl SeriesFolder<'_> {
                 run.number, self.series
             );
             return Err(Error::with_code(ErrorKind::StoreBehind, what).hint(
-                "Find out what deleted objects from the store. Use `--as-of` to restore from an earlier state, \
-                     and run a backup with `--full` to resume backups.",
+                "Find out what deleted objects from the store, and put them back if you can. Use `--as-of` to restore \
+                 from an earlier state. A backup with `--full` resumes backups, but gives up the lost ones for good.",
             ));
         }
         let Some(run) = log.latest_catalog else { return Ok(None) };

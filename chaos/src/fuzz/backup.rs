@@ -10,7 +10,7 @@ pub(super) const TARGETS: [Target; 2] = [
         what: "names, keys, objects and parts of a backup store",
         cost: 2,
         corpus: fuzz::corpus,
-        mend: |_| (),
+        fix_checksums: |_| (),
         run: fuzz::decode,
     },
     Target {
@@ -18,7 +18,7 @@ pub(super) const TARGETS: [Target; 2] = [
         what: "a backup with one broken part that is sealed with the right key",
         cost: 100,
         corpus: fuzz::parts,
-        mend: |_| (),
+        fix_checksums: |_| (),
         run: |input| _ = fuzz::jobs(input),
     },
 ];

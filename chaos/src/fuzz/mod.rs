@@ -5,6 +5,7 @@
 //! always produces the same inputs, so `chaos fuzz --target T --seed N` reproduces a failure.
 
 mod backup;
+mod images;
 mod mutate;
 mod store;
 mod targets;
@@ -16,6 +17,8 @@ mod wrapped_key;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use cairn_testkit::rng::Rng;
+
 /// Every target.
 pub fn targets() -> impl Iterator<Item = &'static Target> {
     targets::TARGETS
@@ -24,25 +27,24 @@ pub fn targets() -> impl Iterator<Item = &'static Target> {
         .chain(trust::TARGETS)
         .chain(&vhost::TARGETS)
         .chain(&backup::TARGETS)
+        .chain(&images::TARGETS)
         .chain([&wrapped_key::TARGET])
 }
 
-use cairn_testkit::rng::Rng;
-
 /// A fuzz target: a decoder of external input, with its seed corpus.
 pub struct Target {
-    /// What it is called.
+    /// The value for `chaos fuzz --target`.
     pub name: &'static str,
-    /// What it decodes.
+    /// Description of the decoder's input.
     pub what: &'static str,
-    /// As how many runs one counts: 1 for what decodes a few bytes.
+    /// Number of runs that one input counts as: 1 for a decoder of a few bytes.
     pub cost: u64,
-    /// Well-formed inputs to begin with.
-    corpus: fn() -> Vec<Vec<u8>>,
-    /// Makes checksums right again, so that a broken field gets past them.
-    mend: fn(&mut [u8]),
-    /// Decodes; panics on what must not happen.
-    run: fn(&[u8]),
+    /// Returns the well-formed inputs from which mutation starts.
+    pub corpus: fn() -> Vec<Vec<u8>>,
+    /// Recomputes the checksums of a mutated input, so that the mutation reaches the code behind them.
+    pub fix_checksums: fn(&mut [u8]),
+    /// Decodes an input, and panics if the result is wrong.
+    pub run: fn(&[u8]),
 }
 
 /// A fuzz input that made a target panic.
@@ -93,12 +95,12 @@ pub fn fuzz(target: &Target, seed: u64, runs: u64) -> Result<(), Box<Failure>> {
     for input_number in 0..runs.div_ceil(target.cost) {
         let mut input = mutate::mutated(&corpus, &mut rng);
         if rng.below(4) > 0 {
-            (target.mend)(&mut input);
+            (target.fix_checksums)(&mut input);
         }
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| (target.run)(&input))) {
-            let words = panic.downcast_ref::<String>().cloned();
-            let words = words.or_else(|| panic.downcast_ref::<&str>().map(|words| words.to_string()));
-            let panic = words.unwrap_or_else(|| "a panic without words".to_string());
+            let message = panic.downcast_ref::<String>().cloned();
+            let message = message.or_else(|| panic.downcast_ref::<&str>().map(|message| message.to_string()));
+            let panic = message.unwrap_or_else(|| "a panic without a message".to_string());
             return Err(Box::new(Failure {
                 target: target.name,
                 seed,
@@ -142,7 +144,7 @@ mod tests {
             what: "panics on a zero byte in third place",
             cost: 1,
             corpus: || vec![vec![1, 2, 3, 4]],
-            mend: |_| (),
+            fix_checksums: |_| (),
             run: |input| assert!(input.get(2) != Some(&0), "a zero in third place"),
         };
         let failure = fuzz(&planted, 7, 10_000).expect_err("the planted bug is found");

@@ -51,7 +51,7 @@ pub(super) const TARGETS: [Target; 6] = [
         what: "devices with well-formed metadata that contradicts itself",
         cost: COST,
         corpus: || vec![vec![0; 9], vec![0x5a; 9]],
-        mend: |_| (),
+        fix_checksums: |_| (),
         run: run_nonsense,
     },
 ];
@@ -62,7 +62,7 @@ const fn target(name: &'static str, what: &'static str, corpus: fn() -> Vec<Vec<
         what,
         cost: COST,
         corpus,
-        mend: |input| input.iter_mut().take(1).for_each(|flags| *flags |= 1),
+        fix_checksums: |input| input.iter_mut().take(1).for_each(|flags| *flags |= 1),
         run,
     }
 }

@@ -20,7 +20,7 @@ pub(super) const TARGETS: &[Target] = &[
         what: "frames of the data plane: header, control part and data",
         cost: 1,
         corpus: frames,
-        mend: samples::mend_frame,
+        fix_checksums: samples::fix_frame_checksums,
         run: run_frame,
     },
     super::views::TARGET,
@@ -29,7 +29,7 @@ pub(super) const TARGETS: &[Target] = &[
         what: "what an NBD client says before transmission",
         cost: 1,
         corpus: handshakes,
-        mend: |_| (),
+        fix_checksums: |_| (),
         run: run_handshake,
     },
     Target {
@@ -37,7 +37,7 @@ pub(super) const TARGETS: &[Target] = &[
         what: "what an NBD client says in transmission",
         cost: 1,
         corpus: transmissions,
-        mend: |_| (),
+        fix_checksums: |_| (),
         run: run_transmission,
     },
     Target {
@@ -49,7 +49,7 @@ pub(super) const TARGETS: &[Target] = &[
                 .map(|text| text.as_bytes().to_vec())
                 .to_vec()
         },
-        mend: |_| (),
+        fix_checksums: |_| (),
         run: |input| {
             let text = String::from_utf8_lossy(input);
             if let Ok(size) = text.parse::<ByteSize>() {

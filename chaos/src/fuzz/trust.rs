@@ -24,7 +24,7 @@ pub(super) const TARGETS: &[Target] = &[
         what: "capabilities and their signatures",
         cost: 50,
         corpus: || vec![encoded(|out| capability().encode(out))],
-        mend: |_| (),
+        fix_checksums: |_| (),
         run: |input| {
             if let Ok(read) = Capability::decode(&mut Reader::new(input)) {
                 assert!(input.starts_with(&encoded(|out| read.encode(out))), "one encoding");
@@ -37,7 +37,7 @@ pub(super) const TARGETS: &[Target] = &[
         what: "device cards and their signatures",
         cost: 50,
         corpus: || vec![encoded(|out| card().encode(out))],
-        mend: |_| (),
+        fix_checksums: |_| (),
         run: |input| {
             if let Ok(read) = DeviceCard::decode(&mut Reader::new(input)) {
                 assert!(input.starts_with(&encoded(|out| read.encode(out))), "one encoding");
@@ -50,7 +50,7 @@ pub(super) const TARGETS: &[Target] = &[
         what: "credential files",
         cost: 20,
         corpus: || vec![CREDENTIAL.text().as_bytes().to_vec()],
-        mend: |_| (),
+        fix_checksums: |_| (),
         run: |input| {
             if let Ok(read) = Credential::parse(input) {
                 assert_eq!(read.owner(), CREDENTIAL.owner());
@@ -64,7 +64,7 @@ pub(super) const TARGETS: &[Target] = &[
         what: "a TLS session whose bytes arrive in pieces, some of them changed",
         cost: 500,
         corpus: || vec![[9, 7, 0, 0].repeat(8), [200, 255, 0, 0].repeat(6), [0; 4].repeat(6)],
-        mend: |_| (),
+        fix_checksums: |_| (),
         run: run_tls,
     },
 ];

@@ -15,7 +15,7 @@ pub(super) const TARGETS: [Target; 2] = [
         what: "the control messages of vhost-user",
         cost: 4,
         corpus: || vec![conversation()],
-        mend: |_| (),
+        fix_checksums: |_| (),
         run: |input| drop(converse(input, &memory(READ))),
     },
     Target {
@@ -23,7 +23,7 @@ pub(super) const TARGETS: [Target; 2] = [
         what: "a guest's rings, descriptor tables and requests",
         cost: 4,
         corpus: || [READ, 1, 4, 8, 11, 13].map(memory).into(),
-        mend: |_| (),
+        fix_checksums: |_| (),
         run: |input| drop(converse(&conversation(), input)),
     },
 ];

@@ -11,7 +11,7 @@ pub(super) const TARGET: Target = Target {
     what: "tables of views, and each change of those that are accepted",
     cost: 2,
     corpus: || vec![table().to_bytes(), table().abort_attempt().to_bytes()],
-    mend: |_| (),
+    fix_checksums: |_| (),
     run,
 };
 

@@ -10,7 +10,7 @@ pub(super) const TARGET: Target = Target {
     what: "the wrapped key of an encrypted volume",
     cost: 4,
     corpus,
-    mend: |_| (),
+    fix_checksums: |_| (),
     run,
 };
 

@@ -369,7 +369,7 @@ fn control_bytes(frame: &[u8]) -> Option<usize> {
 }
 
 /// Makes the CRC of a changed frame right again.
-pub fn mend_frame(frame: &mut [u8]) {
+pub fn fix_frame_checksums(frame: &mut [u8]) {
     if let Some(control) = control_bytes(frame) {
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(&frame[..60]);

@@ -38,6 +38,13 @@ pub(crate) const IMAGE_TABLE_BYTES_MAX: u64 = 256 << 20;
 pub(crate) const IMAGE_TEXT_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of files inspected in an OVA archive.
 pub(crate) const OVA_FILES_MAX: usize = 1000;
+/// Maximum total size of the tar headers of an OVA archive, including long names and extended headers.
+pub(crate) const OVA_HEADER_BYTES_MAX: u64 = 4 << 20;
+/// Bound on the size of a compressed qcow2 cluster or VMDK grain, before and after decompression. Both formats limit
+/// the data to 2 MiB.
+pub(crate) const COMPRESSED_CLUSTER_BYTES_MAX: u64 = 4 << 20;
+/// Maximum memory for decompressing an xz file, whose header may demand 4 GiB. `xz -9` needs 65 MiB.
+pub(crate) const XZ_MEMORY_BYTES_MAX: u64 = 1 << 30;
 /// Maximum length of a chain of qcow2 backing files.
 pub(crate) const CHAIN_FILES_MAX: usize = 10_000;
 /// Maximum time for which a `cairn` command waits for a volume left locked or half-imported by another command that has

@@ -5,7 +5,7 @@ use cairn_proto::frame::{FrameError, FrameHeader};
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::{Empty, Envelope, Message};
 use cairn_testkit::golden::{OF_THIS_LEVEL, Samples, accepted_values};
-use cairn_testkit::samples::{frame, mend_frame, messages};
+use cairn_testkit::samples::{fix_frame_checksums, frame, messages};
 
 use crate::golden;
 
@@ -17,7 +17,7 @@ fn decode(frame: &[u8]) -> Option<Result<Envelope, FrameError>> {
 }
 
 fn decode_changed(mut frame: Vec<u8>) -> Option<Result<Envelope, FrameError>> {
-    mend_frame(&mut frame);
+    fix_frame_checksums(&mut frame);
     decode(&frame)
 }
 

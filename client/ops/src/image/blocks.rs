@@ -12,11 +12,11 @@ pub(super) const VHD_MAGIC: &[u8] = b"conectix";
 pub(super) const VHDX_MAGIC: &[u8] = b"vhdxfile";
 
 // The first eight bytes of the GUIDs of VHDX regions and metadata items, as stored in the file.
-const TABLE_REGION: u64 = 0x4200_f623_2dc2_7766;
-const METADATA_REGION: u64 = 0x4b9a_4790_8b7c_a206;
-const FILE_PARAMETERS: u64 = 0x4d43_fa36_caa1_6737;
-const DISK_SIZE: u64 = 0x4876_cd1b_2fa5_4224;
-const SECTOR_SIZE: u64 = 0x4709_a96f_8141_bf1d;
+pub(super) const TABLE_REGION: u64 = 0x4200_f623_2dc2_7766;
+pub(super) const METADATA_REGION: u64 = 0x4b9a_4790_8b7c_a206;
+pub(super) const FILE_PARAMETERS: u64 = 0x4d43_fa36_caa1_6737;
+pub(super) const DISK_SIZE: u64 = 0x4876_cd1b_2fa5_4224;
+pub(super) const SECTOR_SIZE: u64 = 0x4709_a96f_8141_bf1d;
 
 pub(super) struct BlockImage {
     pub(super) size_bytes: u64,
@@ -197,10 +197,14 @@ impl BlockImage {
     }
 }
 
-/// Verifies a VHD checksum: the 32-bit word at `at` must be the complement of the sum of all other bytes.
-fn has_vhd_checksum(bytes: &[u8], at: usize) -> bool {
+/// Computes the checksum of a VHD structure: the complement of the sum of all bytes but the 32-bit field at `at`.
+pub(super) fn vhd_checksum(bytes: &[u8], at: usize) -> u32 {
     let sum = |bytes: &[u8]| bytes.iter().copied().map(u32::from).sum::<u32>();
-    !(sum(bytes) - sum(&bytes[at..at + 4])) == u32::from_be_bytes(field(bytes, at))
+    !(sum(bytes) - sum(&bytes[at..at + 4]))
+}
+
+fn has_vhd_checksum(bytes: &[u8], at: usize) -> bool {
+    vhd_checksum(bytes, at) == u32::from_be_bytes(field(bytes, at))
 }
 
 /// Verifies a VHDX structure: it must start with `magic`, followed by its CRC-32C, computed with the CRC field zeroed.

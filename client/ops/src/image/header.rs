@@ -25,8 +25,8 @@ pub(super) const UNTOUCHED: u64 = 1 << 63;
 const DIRTY: u64 = 1;
 const CORRUPT: u64 = 1 << 1;
 const DATA_FILE: u64 = 1 << 2;
-const OTHER_COMPRESSION: u64 = 1 << 3;
-const SUBCLUSTERS: u64 = 1 << 4;
+pub(super) const OTHER_COMPRESSION: u64 = 1 << 3;
+pub(super) const SUBCLUSTERS: u64 = 1 << 4;
 
 // Bits of an entry in an L1 or L2 table.
 pub(super) const ZEROES: u64 = 1;

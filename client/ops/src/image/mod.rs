@@ -6,6 +6,8 @@
 
 mod blocks;
 mod digest;
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzz;
 mod header;
 mod input;
 mod layout;

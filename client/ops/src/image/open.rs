@@ -14,7 +14,7 @@ use super::read::{Reader, read_raw};
 use super::vmdk::Vmdk;
 use super::{Format, Header, Input, Sink, header, ova, truncated, vmdk};
 use crate::Failure;
-use crate::limits::COPY_PIECE_BYTES;
+use crate::limits::{COPY_PIECE_BYTES, XZ_MEMORY_BYTES_MAX};
 
 /// Byte offset and magic number by which each image format is recognized.
 const MAGICS: [(usize, &[u8], Format); 7] = [
@@ -91,7 +91,12 @@ impl Compression {
         let packed = input.into_reader();
         Ok(match self {
             Compression::Gzip => Input::pipe(flate2::bufread::MultiGzDecoder::new(packed)),
-            Compression::Xz => Input::pipe(liblzma::bufread::XzDecoder::new_multi_decoder(packed)),
+            Compression::Xz => {
+                let stream =
+                    liblzma::stream::Stream::new_stream_decoder(XZ_MEMORY_BYTES_MAX, liblzma::stream::CONCATENATED);
+                let stream = stream.map_err(|error| unreadable(error.into()))?;
+                Input::pipe(liblzma::bufread::XzDecoder::new_stream(packed, stream))
+            }
             Compression::Bzip2 => Input::pipe(bzip2::bufread::MultiBzDecoder::new(packed)),
             Compression::Zstd => Input::pipe(zstd::Decoder::with_buffer(packed).map_err(unreadable)?),
         })
@@ -381,7 +386,7 @@ impl Image {
                 _ => self.input.finish(),
             };
         }
-        let mut reader = Reader::new(self.input, sink);
+        let mut reader = Reader::new(self.input, self.size_bytes, sink);
         match &self.body {
             ImageBody::Qcow2(header) => header.read_data(&mut reader)?,
             ImageBody::Vmdk(vmdk) => vmdk.read_data(&mut reader)?,

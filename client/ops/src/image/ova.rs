@@ -1,15 +1,15 @@
 //! Finds the disk image in an OVA: a tar archive with a descriptor (`.ovf`), an optional manifest of checksums (`.mf`),
 //! and disks. The format is specified in DMTF DSP0243.
 
-use std::io::BufRead as _;
+use std::io::{self, BufRead as _, Read};
 use std::path::{Path, PathBuf};
 
 use ring::digest::{self, Context};
 
-use super::input::{needs_file, unreadable};
+use super::input::{SequentialReader, needs_file, unreadable};
 use super::{Compression, Format, Input, damaged, truncated, unsupported};
 use crate::Failure;
-use crate::limits::{IMAGE_TEXT_BYTES_MAX, OVA_FILES_MAX};
+use crate::limits::{IMAGE_TEXT_BYTES_MAX, OVA_FILES_MAX, OVA_HEADER_BYTES_MAX};
 
 /// Magic number of a tar archive, at byte offset 257.
 pub(super) const MAGIC: &[u8] = b"ustar";
@@ -67,8 +67,28 @@ pub(super) fn disk(
     Ok((name, input))
 }
 
+/// Limits how much of an archive the tar library reads. The library seeks over the files, but keeps a long name or an
+/// extended header in memory, whatever size the archive claims for it.
+struct HeaderReader(io::Take<SequentialReader>);
+
+impl Read for HeaderReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.0.limit() {
+            0 => Err(io::Error::other("the headers of the archive are too large")),
+            _ => self.0.read(buffer),
+        }
+    }
+}
+
+impl io::Seek for HeaderReader {
+    fn seek(&mut self, to: io::SeekFrom) -> io::Result<u64> {
+        self.0.get_mut().seek(to)
+    }
+}
+
 fn files(archive: &Input) -> Result<Vec<(PathBuf, Input)>, Failure> {
-    let mut tar = tar::Archive::new(archive.duplicate().ok_or_else(needs_file)?.into_reader().into_inner());
+    let reader = archive.duplicate().ok_or_else(needs_file)?.into_reader().into_inner();
+    let mut tar = tar::Archive::new(HeaderReader(reader.take(OVA_HEADER_BYTES_MAX)));
     let mut files = Vec::new();
     for entry in tar.entries_with_seek().map_err(unreadable)?.take(OVA_FILES_MAX) {
         let entry = entry.map_err(unreadable)?;

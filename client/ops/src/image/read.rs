@@ -10,7 +10,7 @@ use std::io::Read as _;
 use super::input::needs_file;
 use super::{Input, Sink, damaged, field};
 use crate::Failure;
-use crate::limits::{COPY_PIECE_BYTES, IMAGE_RUNS_MAX};
+use crate::limits::{COMPRESSED_CLUSTER_BYTES_MAX, COPY_PIECE_BYTES, IMAGE_RUNS_MAX};
 
 /// Reads up to `bytes_max` bytes of a raw image into `sink`, skipping holes. Returns the offset at which reading ended.
 pub(super) fn read_raw(input: &mut Input, bytes_max: u64, sink: &mut impl Sink) -> Result<u64, Failure> {
@@ -63,6 +63,8 @@ pub(super) enum ExtentEncoding {
 
 pub(super) struct Reader<'a, S> {
     input: Input,
+    /// Size of the virtual disk, in bytes.
+    size_bytes: u64,
     pub(super) sink: &'a mut S,
     /// The most recent extent queued for reading from the image file, kept so that an adjacent extent can be merged
     /// into the same read.
@@ -71,9 +73,10 @@ pub(super) struct Reader<'a, S> {
 }
 
 impl<'a, S: Sink> Reader<'a, S> {
-    pub(super) fn new(input: Input, sink: &'a mut S) -> Self {
+    pub(super) fn new(input: Input, size_bytes: u64, sink: &'a mut S) -> Self {
         Reader {
             input,
+            size_bytes,
             sink,
             last: None,
             waiting: BinaryHeap::new(),
@@ -133,8 +136,13 @@ impl<'a, S: Sink> Reader<'a, S> {
         let mut data = Vec::new();
         let length = u64::from(piece.length);
         // The last cluster may extend past the end of the disk, and a stream must be read to its end to verify its
-        // checksum.
-        let most = length + (4 << 20);
+        // checksum. Other clusters get no such allowance: each 8-byte table entry could then cost megabytes of work.
+        let is_last = piece.offset + length == self.size_bytes;
+        let most = if is_last {
+            COMPRESSED_CLUSTER_BYTES_MAX
+        } else {
+            length + 1
+        };
         let (unpacked, is_short) = match piece.encoding {
             ExtentEncoding::Plain => unreachable!("the caller reads it"),
             ExtentEncoding::Deflate(bytes) | ExtentEncoding::Zstd(bytes) => {
@@ -151,7 +159,7 @@ impl<'a, S: Sink> Reader<'a, S> {
             ExtentEncoding::Grain => {
                 let marker = self.input.read(piece.file_offset, 12)?;
                 let bytes = u64::from(u32::from_le_bytes(field(&marker, 8)));
-                if u64::from_le_bytes(field(&marker, 0)) != piece.offset / 512 || bytes > most {
+                if u64::from_le_bytes(field(&marker, 0)) != piece.offset / 512 || bytes > COMPRESSED_CLUSTER_BYTES_MAX {
                     return Err(damaged("a VMDK grain table entry points to the wrong grain"));
                 }
                 let packed = self.input.read(piece.file_offset + 12, bytes)?;
@@ -163,7 +171,8 @@ impl<'a, S: Sink> Reader<'a, S> {
                 )
             }
         };
-        if unpacked.is_err() || (data.len() as u64) < length {
+        // A stream that was cut off at `most` has an unverified checksum.
+        if unpacked.is_err() || !(length..most).contains(&(data.len() as u64)) {
             return Err(if is_short {
                 super::truncated()
             } else {

@@ -13,10 +13,10 @@ pub(super) const MAGIC: &[u8] = b"KDMV";
 /// First line of a descriptor: a text file that names the files with the data.
 pub(super) const DESCRIPTOR: &[u8] = b"# Disk DescriptorFile";
 /// VMDK header flags. `ZERO_GRAINS`: a table entry of 1 means zeroes. `STREAM`: grains are compressed and have markers.
-const ZERO_GRAINS: u32 = 1 << 2;
-const STREAM: u32 = 3 << 16;
+pub(super) const ZERO_GRAINS: u32 = 1 << 2;
+pub(super) const STREAM: u32 = 3 << 16;
 /// Special value of the grain directory offset, meaning that the real offset is in the footer.
-const AT_END: u64 = u64::MAX;
+pub(super) const AT_END: u64 = u64::MAX;
 
 /// Returns whether `name` is that of a flat extent, the raw content of a disk that VMware keeps beside its descriptor.
 pub(super) fn is_flat_extent(name: &Path) -> bool {

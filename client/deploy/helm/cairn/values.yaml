@@ -1,4 +1,4 @@
-# The image built by `build-packages --only csi`, in your registry. Required.
+# The cairn-csi image. A released chart has a default. Otherwise build one with `build-packages --only csi`.
 image: ""
 imagePullSecrets: []
 

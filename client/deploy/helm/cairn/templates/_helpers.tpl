@@ -1,5 +1,6 @@
 {{- define "cairn.image" -}}
-{{ required "the image is required: use --set image=REGISTRY/cairn-csi:VERSION" .Values.image | quote }}
+{{- $image := .Values.image | default (index .Chart.Annotations "image") -}}
+{{ required "the image is required: use --set image=REGISTRY/cairn-csi:VERSION" $image | quote }}
 {{- end }}
 
 {{- define "cairn.unprivileged" -}}

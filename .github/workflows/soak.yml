@@ -1,0 +1,31 @@
+name: Soak
+
+on:
+  schedule:
+    - cron: 17 1 * * *
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  soak:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [advisories, arm, backups, benches, e2e, flakes, fuzz, hosts, libfuzzer, live, machines, models, msrv,
+               planted, platforms, power, release, seeds, size, size-meta, upgrade]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container:
+      image: rust:1.95-bookworm
+      # The tests use io_uring, loop devices, mounts and network namespaces. Overlay mounts need a volume beneath them.
+      options: --privileged --init --volume /dev:/dev --volume /var/tmp
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The tests of upgrades build the commit in .ci/previous.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: .ci/soak ${{ matrix.part }}

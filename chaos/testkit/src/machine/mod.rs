@@ -33,6 +33,10 @@ const HOST_PROGRAMS: [&str; 2] = ["mke2fs", "e2fsck"];
 /// 384 MiB and two pages. If the size is a multiple of 256 KiB, QEMU 7.2 loses writes of emulated CPUs during a
 /// live migration, with any disk. The guest's kernel then crashes at the target.
 const MEMORY: &str = "393224K";
+/// `no_timer_check`: if an emulated CPU waits for a real one, the kernel's timer test fails and the kernel panics.
+const KERNEL_ARGUMENTS: &str = "console=ttyS0 quiet no_timer_check panic=-1 sysctl.kernel.hung_task_timeout_secs=30";
+/// Size of the file system of a bootable image, in bytes.
+pub const BOOT_IMAGE_BYTES: u64 = 64 << 20;
 /// A line of this start and the scenario's status ends its output.
 const END_MARK: &str = "GUEST-END status=";
 /// Before each line that a scenario says.
@@ -173,11 +177,7 @@ impl Guest {
             .arg(self.files.join("vmlinuz"))
             .arg("-initrd")
             .arg(&archive);
-        // Where an emulated CPU waits for a real one, a kernel that tests its timer takes it for broken and panics.
-        command.args([
-            "-append",
-            "console=ttyS0 quiet no_timer_check panic=-1 sysctl.kernel.hung_task_timeout_secs=30",
-        ]);
+        command.args(["-append", KERNEL_ARGUMENTS]);
         command.arg("-serial").arg(format!("file:{}", console.display()));
         if let Some(socket) = drive.strip_prefix(VHOST_USER) {
             command.args([
@@ -201,6 +201,29 @@ impl Guest {
             .stderr(log);
         let qemu = Guarded::new(command.spawn().expect("QEMU can be started"));
         Machine { qemu, console, errors }
+    }
+
+    /// Writes a raw disk image of [`BOOT_IMAGE_BYTES`] from which a BIOS boots this guest. The guest then runs the
+    /// scenario. Needs the packages mtools and syslinux.
+    pub fn write_boot_image(&self, image: &Path, scenario: &str) {
+        let initramfs = self.scratch.path().join("initrd");
+        let configuration = self.scratch.path().join("syslinux.cfg");
+        fs::write(&initramfs, self.archive(scenario, &[])).expect("the archive can be written");
+        let entry = format!("default guest\nlabel guest\nlinux vmlinuz\ninitrd initrd\nappend {KERNEL_ARGUMENTS}\n");
+        fs::write(&configuration, entry).expect("the boot loader's configuration can be written");
+        let sized = fs::File::create(image).and_then(|file| file.set_len(BOOT_IMAGE_BYTES));
+        sized.expect("the image can be created");
+        let files = [self.files.join("vmlinuz"), initramfs, configuration];
+        for command in [
+            Command::new("mformat").arg("-i").arg(image).arg("::"),
+            Command::new("mcopy").arg("-i").arg(image).args(files).arg("::"),
+            Command::new("syslinux").arg("--install").arg(image),
+        ] {
+            assert!(
+                command.status().is_ok_and(|status| status.success()),
+                "{command:?} failed"
+            );
+        }
     }
 
     fn archive(&self, scenario: &str, files: &[(&str, &str)]) -> Vec<u8> {

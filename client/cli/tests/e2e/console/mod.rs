@@ -10,6 +10,7 @@ mod refusals;
 mod selection;
 mod size;
 mod stories;
+mod tour;
 
 use std::fs;
 use std::process::{Command, Stdio};

@@ -214,14 +214,16 @@ impl Chunk {
             }
         }
         homes.sort_unstable();
-        let blocks = homes.chunk_by(|one, other| one.0 == other.0).map(|pages| {
-            let add = |(count, mask), (_, page): &(u64, u8)| (count + counts[usize::from(*page)], mask | 1 << page);
-            pages.iter().fold((0u32, 0u64), add)
-        });
-        let blocks = blocks.filter(|(count, _)| *count > 0);
-        let fullest = blocks.clone().max().map_or(0, |(_, mask)| mask);
+        let blocks = || {
+            let totals = homes.chunk_by(|one, other| one.0 == other.0).map(|pages| {
+                let add = |(count, mask), (_, page): &(u64, u8)| (count + counts[usize::from(*page)], mask | 1 << page);
+                pages.iter().fold((0u32, 0u64), add)
+            });
+            totals.filter(|(count, _)| *count > 0)
+        };
+        let fullest = blocks().max().map_or(0, |(_, mask)| mask);
         let single = |(_, mask): &(u32, u64)| *mask != fullest && (mask | fullest).count_ones() == 2;
-        homeless | fullest | blocks.filter(single).max().map_or(0, |(_, mask)| mask)
+        homeless | fullest | blocks().filter(single).max().map_or(0, |(_, mask)| mask)
     }
 }
 

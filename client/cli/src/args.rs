@@ -167,6 +167,9 @@ pub(crate) enum Command {
     /// Run a metadata server, storage node, export, backup mover or web console
     #[command(subcommand)]
     Serve(ServeCommand),
+    /// Run a step of the Helm chart, inside one of its pods
+    #[command(subcommand)]
+    Kubernetes(crate::kubernetes::KubernetesCommand),
     /// Generate key-encryption keys for encrypted volumes
     #[command(subcommand)]
     Key(KeyCommand),
@@ -193,6 +196,13 @@ pub(crate) struct Completion {
 pub(crate) struct Man {
     /// Output directory; created if it does not exist
     pub(crate) dir: PathBuf,
+}
+
+/// Parses `IP:PORT`. An IPv4 address may be in brackets too, so that one template of a pod fits both address families.
+pub(crate) fn ip_port(text: &str) -> Result<std::net::SocketAddr, std::net::AddrParseError> {
+    let unbracketed = || text.replace(['[', ']'], "").parse::<std::net::SocketAddrV4>();
+    text.parse()
+        .or_else(|error| unbracketed().map(Into::into).map_err(|_| error))
 }
 
 /// Validates a command-line address of the form `HOST:PORT`, and returns it without surrounding white space.

@@ -39,6 +39,19 @@ pub(crate) const REPLACE_BOUND: Duration = Duration::from_secs(300);
 /// to take over from the running one. A constant is needed because systemd passes the real value only to a service's
 /// first process.
 pub(crate) const REPLACE_WATCHDOG: Duration = Duration::from_secs(5);
+/// Interval at which a process with `--probes` checks that its I/O threads make progress.
+pub(crate) const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
+/// Time without such progress after which `/livez` fails.
+pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which a metadata server or storage node with `--probes` queries the leader for its readiness.
+pub(crate) const READINESS_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay between the attempts of a `cairn kubernetes` command.
+pub(crate) const KUBERNETES_RETRY: Duration = Duration::from_secs(1);
+/// Time for which a terminating pod can rely on its service account token. The kubelet renews a token of one hour when
+/// 12 minutes are left, but no longer once the pod terminates.
+pub(crate) const POD_TOKEN_LIFETIME_MIN: Duration = Duration::from_secs(600);
+/// Time without a leader after which a metadata server's pod may stop. The server is then not part of any quorum.
+pub(crate) const LEADERLESS_STOP_DELAY: Duration = Duration::from_secs(120);
 /// Delay between attempts to open a log file or to write a PID file.
 pub(crate) const OPTIONAL_PART_RETRY: Duration = Duration::from_secs(2);
 /// Time that `cairn support-bundle` waits for one server's diagnostics.

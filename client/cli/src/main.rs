@@ -14,6 +14,7 @@ mod context;
 mod dev;
 #[cfg(test)]
 mod guide;
+mod kubernetes;
 mod limits;
 mod members;
 mod output;
@@ -107,6 +108,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::SupportBundle(args) => commands::support::run(global, args),
         Command::Completion(args) => commands::completion::run(args),
         Command::Setup(command) => setup::run(global, command),
+        Command::Kubernetes(command) => kubernetes::run(global, command),
         Command::Doctor(args) => setup::doctor(global, args),
         Command::Dev(args) => dev::run(global, args),
         Command::Man(args) => commands::completion::man(args),

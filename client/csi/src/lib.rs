@@ -11,6 +11,7 @@ mod controller;
 pub mod errors;
 mod identity;
 pub mod ids;
+pub mod kubernetes;
 mod limits;
 pub mod locks;
 pub mod node;

@@ -22,10 +22,10 @@ pub(crate) const TOOL_MESSAGE_CHARS_MAX: usize = 500;
 pub(crate) const DETACH_TRIES_MAX: u32 = 10;
 /// Delay between attempts to remove a block device that is still in use.
 pub(crate) const DETACH_PAUSE: Duration = Duration::from_millis(200);
-/// Timeout for fetching a pod and its owner from the Kubernetes API server.
+/// Timeout for a request to the Kubernetes API server, and for fetching a pod together with its owner.
 pub(crate) const API_SERVER_TIME_MAX: Duration = Duration::from_secs(20);
-/// Maximum size of a pod's JSON from the Kubernetes API server, in bytes. The API server itself accepts up to 3 MiB.
-pub(crate) const POD_BYTES_MAX: usize = 8 << 20;
+/// Maximum size of a response of the Kubernetes API server, in bytes. The server itself accepts objects of up to 3 MiB.
+pub(crate) const API_RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of concurrent gRPC calls per connection. Further calls queue in the client.
 pub(crate) const CALLS_PER_CONNECTION_MAX: u32 = 1024;
 /// Maximum size of an HTTP/2 frame, and of the headers of one call, in bytes. This is the HTTP/2 default, which the

@@ -1,9 +1,13 @@
 //! gRPC server that serves the plugin's CSI services on a Unix socket.
 
+use axum::extract::Request;
+use axum::middleware::{self, Next};
+use axum::response::Response;
 use cairn_api::MetaClient;
 use tokio::net::UnixListener;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::UnixListenerStream;
+use tonic::Code;
 use tonic::service::Routes;
 use tonic::transport::{Error, Server};
 
@@ -53,9 +57,25 @@ impl Plugin {
             accepted.map(authority::strip)
         });
         let mut server = Server::builder().max_concurrent_streams(CALLS_PER_CONNECTION_MAX);
+        let routes = self.0.into_axum_router().layer(middleware::from_fn(count_call));
         server
-            .add_routes(self.0)
+            .add_routes(Routes::from(routes))
             .serve_with_incoming(connections.filter(Result::is_ok))
             .await
     }
+}
+
+async fn count_call(request: Request, next: Next) -> Response {
+    let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_string();
+    let response = next.run(request).await;
+    // A failed unary call has its status in the headers, and a successful one in the trailers.
+    let status = response.headers().get("grpc-status");
+    let code = status.map_or(Code::Ok, |value| Code::from_bytes(value.as_bytes()));
+    // The caller chooses the path, so only known methods may become a label.
+    let call = match code {
+        Code::Unimplemented => "other".to_string(),
+        _ => method,
+    };
+    metrics::counter!("cairn_csi_calls_total", "call" => call, "code" => format!("{code:?}")).increment(1);
+    response
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cairn_api::admin::{self, SetHostMaintenanceRequest};
-use cairn_proto::ids::DeviceId;
+use cairn_proto::ids::{DeviceId, NodeId};
 
 use super::ClusterView;
 use crate::convert;
@@ -76,7 +76,8 @@ impl ClusterView<'_> {
                 .clocks()
                 .agreed_ms()
                 .is_some_and(|now_ms| window.until_ms <= now_ms);
-            is_expired || (self.has_restarted(&window.processes) && self.has_caught_up(&window.processes))
+            let nodes = window.processes.nodes.keys().copied();
+            is_expired || (self.has_restarted(&window.processes) && self.has_caught_up(nodes))
         });
         let ends = over.map(|(host, window)| EndHostMaintenance {
             host: host.clone(),
@@ -107,8 +108,8 @@ impl ClusterView<'_> {
         !all.is_empty() && !all.contains(&false) && processes.stores.iter().all(|store| movers.serves_store(store))
     }
 
-    /// Whether no group lacks a replica because of the host's downtime.
-    fn has_caught_up(&self, processes: &HostProcesses) -> bool {
+    /// Whether no group lacks a replica because of a downtime of `nodes`.
+    pub(super) fn has_caught_up(&self, nodes: impl Iterator<Item = NodeId>) -> bool {
         let state = self.state;
         // A holder needs time to reconnect, and to report what the replica has missed.
         let settle = Duration::from_millis(HOST_SETTLE_MS);
@@ -127,7 +128,7 @@ impl ClusterView<'_> {
                     }
                 })
         };
-        !self.is_anything_unknown() && state.devices_of_nodes(processes.nodes.keys().copied()).all(is_complete)
+        !self.is_anything_unknown() && state.devices_of_nodes(nodes).all(is_complete)
     }
 
     /// Whether the node of `device` has had time to open it since its registration.

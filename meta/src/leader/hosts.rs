@@ -19,6 +19,7 @@ use crate::queries::stop::with_clones;
 use crate::state::access::{Access, Rpc};
 use crate::state::model::DeviceState;
 use crate::state::outage::Outage;
+use crate::state::restarts::Server;
 use crate::state::{Refusal, State};
 
 /// The leader's in-memory record of the shutdowns it has approved and the member ids it has offered to hosts. Advisory
@@ -76,7 +77,11 @@ impl Leader {
         let up = Vec::from_iter(up.map(|(id, _)| id));
         let io_engines = BTreeSet::from_iter(up.iter().filter_map(|id| self.io_engine(id)));
         let gets_id = request.wants_member_id && access.roles.has(Role::Operator);
+        // Until the reservation ends, the leader's observations are those of the node's previous run.
+        let has_restarted = |node: NodeId| !state.upgrade.reserved.contains_key(&Server::Node(node));
+        let has_caught_up = |node| has_restarted(node) && self.view(cx).has_caught_up([node].into_iter());
         Ok(CheckHostResponse {
+            has_caught_up: request.wants_caught_up && node.is_some_and(has_caught_up),
             unix_ms: self.view(cx).clocks().stamp_ms(),
             unreachable: None,
             credentials: self.view(cx).credential_uses(access, &request.credentials)?,

@@ -164,7 +164,7 @@ table! {
     RegisterHost:      All      No       All        No          No     All  No   All   "register a host";
     SetHostMaintenance: All     No       No         No          No     No   No   No    "put hosts in maintenance";
     RemoveHost:        All      No       No         No          No     No   No   No    "remove hosts";
-    ReserveRestart:    All      No       No         No          No     No   No   No    "reserve restarts";
+    ReserveRestart:    All      No       No         No          No     All  No   No    "reserve restarts";
     CancelRestart:     All      No       No         No          No     No   No   No    "cancel restarts";
     FinishUpgrade:     All      No       No         No          No     No   No   No    "finish upgrades";
     ChangeSettings:    All      No       No         No          No     No   No   No    "change settings";
@@ -580,7 +580,7 @@ impl State {
             Command::DrainHost(drain) if drain.by_key_owner => with_key(Rpc::RemoveHost),
             Command::RemoveHost(remove) if remove.by_key_owner => with_key(Rpc::RemoveHost),
             Command::DrainHost(_) | Command::RemoveHost(_) => access.check(Rpc::RemoveHost),
-            Command::ReserveRestart(_) => access.check(Rpc::ReserveRestart),
+            Command::ReserveRestart(reserve) => self.check_may_reserve(&access, reserve),
             Command::CancelRestart(_) => access.check(Rpc::CancelRestart),
             Command::RaiseFeatureLevel(_) => access.check(Rpc::FinishUpgrade),
             Command::SetProfile(_) | Command::SetProfileOnFull(_) => access.check(Rpc::SetProfile),

@@ -6,12 +6,19 @@ use std::collections::BTreeSet;
 use cairn_api::Code;
 use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
+use cairn_proto::level::Level;
+use cairn_trust::Role;
 
+use super::access::{Access, Rpc};
 use super::codec::{self, record};
 use super::events::{Event, EventCause, EventDetails};
 use super::outage::Outage;
 use super::upgrade::ProcessRef;
 use super::{Outcome, Refusal, State};
+
+/// First feature level at which a node may reserve its own restart. A member of level 1 would refuse the command, and
+/// so diverge.
+const OWN_RESTART_LEVEL: Level = Level(2);
 
 /// A metadata server or storage node. During a rolling upgrade its restart must be reserved first, so that too many do
 /// not go down at once.
@@ -86,6 +93,21 @@ impl State {
         match server {
             Server::Meta(id) => ProcessRef::Meta(id),
             Server::Node(id) => ProcessRef::Node(id, self.nodes.get(&id).map_or("?", |node| &node.name)),
+        }
+    }
+
+    /// Checks that the caller may reserve these restarts: as an operator, or as the node that restarts.
+    pub(super) fn check_may_reserve(&self, access: &Access, request: &ReserveRestart) -> Result<(), Refusal> {
+        access.check(Rpc::ReserveRestart)?;
+        let is_own = |server: &Server| match server {
+            Server::Node(id) => self.nodes.get(id).is_some_and(|node| node.principal == access.name),
+            Server::Meta(_) => false,
+        };
+        let is_allowed = access.roles.has(Role::Operator)
+            || (self.feature_level >= OWN_RESTART_LEVEL && request.servers.iter().all(is_own));
+        match is_allowed {
+            true => Ok(()),
+            false => Err(access.denied("reserve this restart: use a credential with role operator")),
         }
     }
 
@@ -195,5 +217,37 @@ impl State {
             }
         }
         Ok(Outcome::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::access_tests::{apply, cluster, principal};
+    use crate::state::tests::{device, node, registration};
+
+    #[test]
+    fn a_node_reserves_only_its_own_restart_and_only_from_level_2() {
+        let mut state = cluster();
+        let caller = Some(("n9", 9));
+        apply(&mut state, None, principal("n9", 9, &[Role::Node])).unwrap();
+        apply(&mut state, caller, node("n9", [""; 3], vec![registration(device(9))])).unwrap();
+        let own = Server::Node(state.devices[&device(9)].node);
+        let other = Server::Node(state.devices[&device(1)].node);
+        let reserve = |servers: &[Server]| ReserveRestart {
+            servers: servers.iter().copied().collect(),
+            token: 1,
+            duration_ms: 1000,
+            ..ReserveRestart::default()
+        };
+        state.feature_level = Level(1);
+        assert_eq!(apply(&mut state, caller, reserve(&[own])).err(), Some(Code::Denied));
+
+        state.feature_level = OWN_RESTART_LEVEL;
+        for servers in [&[other][..], &[own, other], &[Server::Meta(1), own]] {
+            assert_eq!(apply(&mut state, caller, reserve(servers)).err(), Some(Code::Denied));
+        }
+        apply(&mut state, caller, reserve(&[own])).unwrap();
+        assert!(state.is_in_maintenance(&device(9)));
     }
 }

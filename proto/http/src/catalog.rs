@@ -285,6 +285,9 @@ pub const ALL: &[(&str, &[Metric])] = &[
         counter("cairn_mover_sent_bytes_total", "Bytes uploaded to each backup `store`."),
         counter("cairn_mover_received_bytes_total", "Bytes downloaded from each backup `store`."),
     ]),
+    ("The CSI plugin, on the port of `--probes`.", &[
+        counter("cairn_csi_calls_total", "Finished CSI calls, by `call` and gRPC status `code`."),
+    ]),
     ("Every process.", &[
         gauge("cairn_build_info", "Always 1. The labels give the `service` and its `version`."),
         gauge("cairn_system_disk_free_bytes",

@@ -7,6 +7,7 @@ pub mod catalog;
 mod connection;
 mod limits;
 mod port;
+mod probes;
 mod registry;
 
 use std::net::SocketAddr;
@@ -20,6 +21,7 @@ use cairn_api::impairments::{self, OptionalPart};
 use cairn_trust::Identity;
 pub use connection::{Policy, serve_routes};
 pub use port::{HttpPort, TokenHash, header, is_loopback_host};
+pub use probes::{Probes, serve_probes};
 use registry::Registry;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;

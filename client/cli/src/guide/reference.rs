@@ -270,7 +270,7 @@ roles. An automated test verifies each cell against a real server.
 - *t*: only for volumes of the credential's tenants.
 - *r*: only for volumes that the caller has been assigned to repair or restore.
 - *meta* is a running metadata server. The `guest` role is not permitted to make any call.
-- The `node` role can list and retire only the devices of its own node.
+- The `node` role can list and retire only the devices of its own node, and reserve only its own restart.
 - A session in a shared console has the roles of its person. It can't create, rotate or refresh credentials, set
   passwords, request sign-in codes, or fetch a backup of the metadata.
 - The `backup` role can delete only snapshots that were created with the same credential.

@@ -9,7 +9,7 @@ use cairn_proto::units::ByteSize;
 use cairn_storage_node::driver::IoEngineSetting;
 use clap::{Args, Subcommand};
 
-use crate::args::host_port;
+use crate::args::{host_port, ip_port};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ServeCommand {
@@ -39,7 +39,7 @@ pub(crate) struct Meta {
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     /// Address to listen on, as IP:PORT
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = ip_port)]
     pub(crate) listen: Option<SocketAddr>,
     /// Address that clients and other servers connect to, if it differs from the listen address
     #[arg(long, value_name = "HOST:PORT", value_parser = host_port)]
@@ -70,7 +70,7 @@ pub(crate) struct Node {
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
     /// Address to listen on for clients and other nodes, as IP:PORT
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = ip_port)]
     pub(crate) listen: Option<SocketAddr>,
     /// Address that clients and other servers connect to, if it differs from the listen address
     #[arg(long, value_name = "HOST:PORT", value_parser = host_port)]
@@ -168,11 +168,14 @@ pub(crate) struct Mover {
 #[command(next_help_heading = "Process options")]
 pub(crate) struct Process {
     /// Serve Prometheus metrics at http://ADDR/metrics; a non-loopback address uses TLS and requires a token
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = ip_port)]
     pub(crate) metrics: Option<SocketAddr>,
     /// File with the bearer token that clients of the --metrics endpoint must present
     #[arg(long, value_name = "FILE")]
     pub(crate) http_token_file: Option<PathBuf>,
+    /// Serve liveness and readiness probes at http://ADDR/livez and /readyz, without authentication
+    #[arg(long, value_name = "ADDR", value_parser = ip_port)]
+    pub(crate) probes: Option<SocketAddr>,
     /// Append logs to this file instead of standard error
     #[arg(long, value_name = "FILE")]
     pub(crate) log_file: Option<PathBuf>,

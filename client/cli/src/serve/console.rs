@@ -18,7 +18,7 @@ use tokio::net::TcpListener;
 
 use super::credential::{self, CredentialWatcher};
 use super::{Settings, StopSignals, host_name, required, shutdown_requested};
-use crate::args::Global;
+use crate::args::{Global, ip_port};
 use crate::context;
 use crate::limits::{CREDENTIAL_INTERVAL, META_DEADLINE};
 use crate::output;
@@ -48,7 +48,7 @@ Examples:
   cairn serve console --credential console.cairn --listen 10.0.0.1:7480 --dir console")]
 pub(crate) struct TeamConsole {
     /// Address to listen on, as IP:PORT
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = ip_port)]
     listen: Option<SocketAddr>,
     /// Directory in which the console keeps its self-signed certificate
     #[arg(long, value_name = "DIR")]
@@ -64,6 +64,9 @@ pub(crate) struct TeamConsole {
     /// PEM file with the certificate's ECDSA or RSA private key
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
+    /// Serve probes at http://ADDR/livez and /readyz, and Prometheus metrics at /metrics, without authentication
+    #[arg(long, value_name = "ADDR", value_parser = ip_port)]
+    probes: Option<SocketAddr>,
 }
 
 pub(crate) fn run_local(global: &Global, args: &Console) -> Result<(), Failure> {
@@ -94,6 +97,7 @@ pub(crate) fn run_team(global: &Global, args: &TeamConsole) -> Result<(), Failur
         &Default::default(),
         &config.process_of("console"),
     );
+    let settings = settings.with_public_metrics(args.probes);
     super::run("console", &settings, |shutdown| async move {
         let listener = TcpListener::bind(listen).await.map_err(occupied(listen.port()))?;
         let address = listener.local_addr().map_err(occupied(listen.port()))?;

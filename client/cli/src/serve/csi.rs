@@ -1,6 +1,7 @@
 //! `cairn csi`: runs the Container Storage Interface (CSI) plugin on a Unix socket.
 
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -14,7 +15,7 @@ use clap::{ArgGroup, Args};
 use tokio::net::{UnixListener, UnixSocket};
 
 use super::{Settings, credential, shutdown_requested};
-use crate::args::Global;
+use crate::args::{Global, ip_port};
 use crate::commands::attach::Attachment;
 use crate::commands::block;
 use crate::context;
@@ -46,6 +47,9 @@ pub(crate) struct Csi {
     /// Block device driver: nbd, or loop for testing only
     #[arg(long, value_name = "DRIVER", default_value = "nbd", requires = "node")]
     block: Driver,
+    /// Serve probes at http://ADDR/livez and /readyz, and Prometheus metrics at /metrics, without authentication
+    #[arg(long, value_name = "ADDR", value_parser = ip_port)]
+    probes: Option<SocketAddr>,
 }
 
 pub(crate) fn run(global: &Global, args: &Csi) -> Result<(), Failure> {
@@ -67,6 +71,7 @@ pub(crate) fn run(global: &Global, args: &Csi) -> Result<(), Failure> {
         plugin = plugin.with_node(Node::new(name.clone(), dir, args.block));
     }
     let settings = Settings::new(global.log.as_deref(), &Default::default(), &Default::default());
+    let settings = settings.with_public_metrics(args.probes);
     super::run("csi", &settings, |shutdown| async move {
         let listener = listen(&args.endpoint)?;
         tracing::info!("serving CSI on unix://{}", args.endpoint.display());

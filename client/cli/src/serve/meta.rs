@@ -45,6 +45,7 @@ pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Fa
         let files = reloader.credential.files();
         reloader.spawn();
         super::check_level(&client).await?;
+        super::probes::follow_member(&client, meta.listen);
         tokio::spawn(super::systemd::ready_with_thread());
         // Commands on this host use the same file, so keep its list of metadata servers complete.
         if keeps_addresses {

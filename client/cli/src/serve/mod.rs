@@ -19,6 +19,7 @@ pub(crate) mod mover;
 pub(crate) mod node;
 mod parent;
 pub(crate) mod pid_file;
+mod probes;
 mod refresh;
 pub(crate) mod reload;
 mod replace;
@@ -62,6 +63,9 @@ pub(crate) struct Settings {
     pub(crate) log_file: Option<PathBuf>,
     metrics: Option<std::net::SocketAddr>,
     http_token_file: Option<PathBuf>,
+    probes: Option<std::net::SocketAddr>,
+    /// Whether the probe port also serves the metrics.
+    has_public_metrics: bool,
     pub(crate) pid_file: Option<PathBuf>,
     pub(crate) busy_poll: Duration,
 }
@@ -76,10 +80,21 @@ impl Settings {
                 .http_token_file
                 .clone()
                 .or_else(|| section.http_token_file.clone()),
+            probes: flags.probes,
+            has_public_metrics: false,
             pid_file: flags.pid_file.clone().or_else(|| section.pid_file.clone()),
             busy_poll: section
                 .busy_poll
                 .map_or(BUSY_POLL_DEFAULT, |span| span.0.min(BUSY_POLL_MAX)),
+        }
+    }
+
+    /// Serves probes and metrics on `address`, without authentication. For processes whose metrics contain no names.
+    fn with_public_metrics(self, address: Option<std::net::SocketAddr>) -> Settings {
+        Settings {
+            probes: address,
+            has_public_metrics: true,
+            ..self
         }
     }
 
@@ -133,6 +148,9 @@ where
             tracing::warn!(
                 "THIS PROCESS RUNS WITH THE INJECTED BUG {bug}: it is for testing only, and stored data will be lost"
             );
+        }
+        if let Some(address) = settings.probes {
+            probes::spawn(address, settings.has_public_metrics);
         }
         let (sender, shutdown) = watch::channel(false);
         let part = part(shutdown);
@@ -200,6 +218,7 @@ mod tests {
             check: false,
             metrics: None,
             http_token_file: None,
+            probes: None,
             log_file: log_file.map(PathBuf::from),
             pid_file: None,
         };

@@ -72,6 +72,7 @@ async fn serve(
     super::diagnostics::spawn_responder(meta.clone(), watch::channel(format!("node/{name}")).1);
     let mut node = Node::start(config).await.map_err(|error| failure(&error))?;
     node.watch_config(changes);
+    super::probes::follow_node(&meta, &name);
     super::systemd::ready();
     let mut repair_tasks = node.repair_tasks();
     let (sender, tasks) = watch::channel(Tasks::default());

@@ -8,7 +8,7 @@ use sd_notify::NotifyState;
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
-use crate::limits::{POLL_INTERVAL, WATCHDOG_LOOKS};
+use crate::limits::{LIVENESS_INTERVAL, POLL_INTERVAL, WATCHDOG_LOOKS};
 
 fn notify(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
@@ -16,19 +16,25 @@ fn notify(state: NotifyState<'_>) {
     }
 }
 
-/// Notifies systemd that the server's sockets are listening, and starts the watchdog task. Readiness does not require a
-/// metadata leader; otherwise the first host of a cluster could not finish booting.
+/// Notifies systemd and the probes that the server's sockets are listening, and starts the watchdog task. Readiness does
+/// not require a metadata leader; otherwise the first host of a cluster could not finish booting.
 pub(super) fn ready() {
     notify(NotifyState::Ready);
-    let Some(timeout) = sd_notify::watchdog_enabled() else {
+    super::probes::note_progress();
+    let watchdog = sd_notify::watchdog_enabled().map(|timeout| timeout / WATCHDOG_LOOKS);
+    let probes = super::probes::are_served().then_some(LIVENESS_INTERVAL);
+    let Some(interval) = watchdog.into_iter().chain(probes).min() else {
         return;
     };
     tokio::spawn(async move {
         loop {
             if liveness::take_progress() {
-                notify(NotifyState::Watchdog);
+                super::probes::note_progress();
+                if watchdog.is_some() {
+                    notify(NotifyState::Watchdog);
+                }
             }
-            tokio::time::sleep(timeout / WATCHDOG_LOOKS).await;
+            tokio::time::sleep(interval).await;
         }
     });
 }

@@ -33,6 +33,7 @@ async fn query_host_check(meta: &MetaClient, plan: &Plan, wants_member_id: bool)
         wants_member_id,
         credentials: Vec::new(),
         wants_paths: false,
+        wants_caught_up: false,
     };
     meta.check_host(request).await.map_err(failed(meta))
 }

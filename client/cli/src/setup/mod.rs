@@ -17,10 +17,10 @@ mod host;
 mod leave;
 mod paths;
 mod plan;
-mod refresh;
+pub(crate) mod refresh;
 mod rejoin;
 mod split;
-mod steps;
+pub(crate) mod steps;
 pub(crate) mod store;
 
 use std::net::IpAddr;

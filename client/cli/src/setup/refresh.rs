@@ -8,6 +8,7 @@
 use std::path::{Path, PathBuf};
 
 use cairn_api::admin::RefreshCredentialRequest;
+use cairn_api::{ClientError, MetaClient};
 use cairn_cli::config::Config;
 use cairn_ops::Failure;
 use cairn_proto::keys::Roots;
@@ -64,20 +65,30 @@ pub(super) fn run(global: &Global, args: &Refresh) -> Result<(), Failure> {
     })
 }
 
+/// Returns `file` with the current roots and certificate, if they differ from its own, and the addresses of the metadata
+/// servers. `meta` must authenticate with `file`.
+pub(crate) async fn query_refresh(
+    meta: &MetaClient,
+    file: &Credential,
+) -> Result<(Option<Credential>, Vec<String>), ClientError> {
+    let request = RefreshCredentialRequest {
+        public_key: file.key.public().0.to_vec(),
+        ..Default::default()
+    };
+    let response = meta.refresh_credential(request).await?;
+    let certificate = response.certificate.map(Certificate);
+    let refreshed = file.refreshed(&Roots::from_bytes(&response.roots), certificate.as_ref());
+    Ok((refreshed, response.members))
+}
+
 /// Updates the credential file at `path`. Returns whether it has changed.
 async fn refresh(host: &Host, config: &Config, path: &Path) -> Result<bool, Failure> {
     let client = |file: &Credential| client_of(&host.addressed(config, file)).with_deadline(META_DEADLINE);
     let file = Credential::load(path)?;
     let meta = client(&file);
-    let request = RefreshCredentialRequest {
-        public_key: file.key.public().0.to_vec(),
-        ..Default::default()
-    };
-    let response = meta.refresh_credential(request).await.map_err(failed(&meta))?;
-    let certificate = response.certificate.map(Certificate);
-    let refreshed = file.refreshed(&Roots::from_bytes(&response.roots), certificate.as_ref());
+    let (refreshed, current_members) = query_refresh(&meta, &file).await.map_err(failed(&meta))?;
     let has_new_step = refreshed.is_some();
-    let addresses = members::updated(&file.meta, &response.members).filter(|_| config.cluster.meta.is_empty());
+    let addresses = members::updated(&file.meta, &current_members).filter(|_| config.cluster.meta.is_empty());
     if !has_new_step && addresses.is_none() {
         return Ok(false);
     }

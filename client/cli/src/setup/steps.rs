@@ -4,9 +4,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use cairn_api::admin::{CreatePrincipalRequest, RemoveMemberRequest, RevokePrincipalRequest};
+use cairn_api::admin::{CreatePrincipalRequest, IssuedCredential, RemoveMemberRequest, RevokePrincipalRequest};
 use cairn_meta_server::Bootstrap;
 use cairn_ops::Failure;
+use cairn_proto::ids::ClusterId;
 use cairn_proto::keys::{Roots, SecretKey};
 use cairn_trust::{Certificate, Credential, atomic_file, generate_key, secret_file};
 
@@ -153,10 +154,7 @@ impl Step {
             Step::Credential(service) => install(plan, *service).await,
             Step::Split => super::split::request(plan).await,
             Step::RevokeShared(_) => super::split::finish(plan).await,
-            Step::Token(path) => {
-                let halves = [(); 2].map(|()| format!("{:032x}", u128::from_le_bytes(*cairn_trust::random())));
-                plan.host.write_secret(path, "cairn", &(halves.concat() + "\n"))
-            }
+            Step::Token(path) => plan.host.write_secret(path, "cairn", &(new_http_token() + "\n")),
             Step::Revoke(name) => {
                 let meta = plan.client().expect("a check has found the cluster key");
                 let request = RevokePrincipalRequest {
@@ -261,17 +259,33 @@ async fn issue(plan: &Plan, service: Service) -> Result<Credential, Failure> {
         ..Default::default()
     };
     let issued = meta.create_principal(request).await.map_err(failed(&meta))?;
-    Ok(Credential {
-        cluster: own.cluster,
+    Ok(issued_credential(own.cluster, plan.principal(service), key, issued))
+}
+
+/// Builds the credential of a service from its private `key` and the response of the metadata servers.
+pub(crate) fn issued_credential(
+    cluster: ClusterId,
+    name: String,
+    key: SecretKey,
+    issued: IssuedCredential,
+) -> Credential {
+    Credential {
+        cluster,
         meta: issued.members,
         roots: Roots::from_bytes(&issued.roots),
-        name: plan.principal(service),
+        name,
         key,
         certificate: Certificate(issued.certificate),
         cluster_key: None,
         old_cluster_key: None,
         former_roots: Vec::new(),
-    })
+    }
+}
+
+/// Returns a random bearer token for the metrics ports.
+pub(crate) fn new_http_token() -> String {
+    let halves = [(); 2].map(|()| format!("{:032x}", u128::from_le_bytes(*cairn_trust::random())));
+    halves.concat()
 }
 
 pub(super) fn remove(path: &Path) -> Result<(), Failure> {

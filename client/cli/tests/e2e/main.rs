@@ -60,6 +60,7 @@ mod paths;
 mod pools;
 mod ports;
 mod power;
+mod probes;
 mod programs;
 mod reads;
 mod rebuild;

@@ -1,42 +1,47 @@
 {{- $sidecars := dict "provisioner" (list "--default-fstype=ext4" "--extra-create-metadata") }}
 {{- $_ := set $sidecars "resizer" (list "--handle-volume-inuse-error=false") }}
-{{- if .Values.controller.groupSnapshots }}
-{{- $_ := set $sidecars "snapshotter" (list "--feature-gates=CSIVolumeGroupSnapshot=true") }}
-{{- else if .Values.controller.snapshots }}
-{{- $_ := set $sidecars "snapshotter" list }}
+{{- if or .Values.controller.snapshots .Values.controller.groupSnapshots }}
+{{- $gate := printf "--feature-gates=CSIVolumeGroupSnapshot=%t" .Values.controller.groupSnapshots }}
+{{- $_ := set $sidecars "snapshotter" (list "--extra-create-metadata" $gate) }}
+{{- end }}
+{{- $replicas := .Values.controller.replicas }}
+{{- with (lookup "v1" "Node" "" "").items }}
+{{- $replicas = min $replicas (len .) }}
 {{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: cairn-controller
 spec:
-  replicas: {{ .Values.controller.replicas }}
+  replicas: {{ $replicas }}
+  # There may be no spare node for an additional pod.
+  strategy:
+    rollingUpdate: {maxSurge: 0, maxUnavailable: 1}
   selector:
     matchLabels: {app.kubernetes.io/name: cairn-controller}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: cairn-controller}
+      labels: {{ include "cairn.labels" "cairn-controller" }}
     spec:
       serviceAccountName: cairn-controller
-      # The controller reaches the metadata servers the same way as the exports.
-      hostNetwork: true
+      {{- include "cairn.stateless" . | nindent 6 }}
       priorityClassName: system-cluster-critical
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
       nodeSelector: {{ toJson .Values.controller.nodeSelector }}
       tolerations: {{ toJson .Values.controller.tolerations }}
-      securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532}
-      topologySpreadConstraints:
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {app.kubernetes.io/name: cairn-controller}
+      # The sidecars elect their leader by host name, which pods in the host's network share. Two would both lead.
+      {{- include "cairn.onePerHost" "cairn-controller" | nindent 6 }}
       containers:
         - name: plugin
           image: {{ include "cairn.image" . }}
-          args: [csi, --controller, "--endpoint=unix:///csi/csi.sock", --credential=/etc/cairn/..data/credential]
-          env: {{ toJson .Values.env }}
+          args:
+            - csi
+            - --controller
+            - --endpoint=unix:///csi/csi.sock
+            - --credential=/etc/cairn/..data/credential
+            - --probes=[$(HOST_IP)]:9415
+          {{- include "cairn.env" (list .) | nindent 10 }}
+          {{- include "cairn.probes" 60 | nindent 10 }}
+          ports: [{name: probes, containerPort: 9415}]
           {{- include "cairn.unprivileged" . | nindent 10 }}
           resources: {{ toJson .Values.controller.resources }}
           volumeMounts:

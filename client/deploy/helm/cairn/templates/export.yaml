@@ -1,16 +1,12 @@
 {{- if .Values.export.enabled }}
+{{- $hasMetrics := or .Values.cluster.enabled .Values.monitoring.podMonitor }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: cairn-export
 data:
   cairn.toml: |
-    version = 1
-    # Cairn does not follow symlinks to secret files. The kubelet keeps the real files in `..data`.
-    kek_dir = "/etc/cairn/..data"
-    [cluster]
-    credential = "/etc/cairn/..data/credential"
-    state_dir = "/var/lib/cairn"
+    {{- include "cairn.config" . | nindent 4 }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -23,7 +19,7 @@ spec:
   updateStrategy: {type: OnDelete}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: cairn-export}
+      labels: {{ include "cairn.labels" "cairn-export" }}
     spec:
       {{- include "cairn.daemon" . | nindent 6 }}
       automountServiceAccountToken: false
@@ -33,8 +29,23 @@ spec:
         - name: export
           image: {{ .Values.export.image | default (include "cairn.image" .) }}
           imagePullPolicy: IfNotPresent
-          args: [serve, export, --dir=/run/cairn-block, --block-devices, --config=/etc/cairn/cairn.toml]
-          env: {{ toJson .Values.env }}
+          args:
+            - serve
+            - export
+            - --dir=/run/cairn-block
+            - --block-devices
+            - --config=/etc/cairn/cairn.toml
+            - --probes=[$(HOST_IP)]:9413
+            {{- if $hasMetrics }}
+            - --metrics=[$(HOST_IP)]:9403
+            {{- end }}
+          {{- include "cairn.env" (list .) | nindent 10 }}
+          {{- include "cairn.probes" 60 | nindent 10 }}
+          ports:
+            - {name: probes, containerPort: 9413}
+            {{- if $hasMetrics }}
+            - {name: metrics, containerPort: 9403}
+            {{- end }}
           securityContext: {privileged: true}
           resources: {{ toJson .Values.export.resources }}
           volumeMounts:
@@ -54,6 +65,7 @@ spec:
             sources:
               - configMap: {name: cairn-export}
               - secret: {name: {{ quote .Values.export.secret }}}
+              - {{ include "cairn.token" . }}
               {{- with .Values.keysSecret }}
               - secret: {name: {{ quote . }}}
               {{- end }}

@@ -1,5 +1,6 @@
 {{- $kubelet := .Values.kubeletDir }}
 {{- $sockets := printf "%s/plugins/cairn.csi" $kubelet }}
+{{- $loadsModule := and (eq .Values.node.block "nbd") .Values.node.loadModule }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -11,13 +12,13 @@ spec:
     rollingUpdate: {maxUnavailable: 10%}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: cairn-node}
+      labels: {{ include "cairn.labels" "cairn-node" }}
     spec:
       {{- include "cairn.daemon" . | nindent 6 }}
       serviceAccountName: cairn-node
       nodeSelector: {{ toJson .Values.node.nodeSelector }}
       securityContext: {runAsUser: 0, runAsGroup: 0}
-      {{- if eq .Values.node.block "nbd" }}
+      {{- if $loadsModule }}
       initContainers:
         - name: module
           image: {{ include "cairn.image" . }}
@@ -35,11 +36,10 @@ spec:
             - --node=$(NODE)
             - --dir=/run/cairn-block
             - --block={{ .Values.node.block }}
-          env:
-            - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            {{- range .Values.env }}
-            - {{ toJson . }}
-            {{- end }}
+            - --probes=[$(HOST_IP)]:9416
+          {{- include "cairn.env" (list .) | nindent 10 }}
+          {{- include "cairn.probes" 60 | nindent 10 }}
+          ports: [{name: probes, containerPort: 9416}]
           securityContext: {privileged: true}
           resources: {{ toJson .Values.node.resources }}
           volumeMounts:
@@ -59,5 +59,7 @@ spec:
         - {name: dev, hostPath: {path: /dev}}
         - {name: export, hostPath: {path: {{ quote .Values.export.dir }}, type: DirectoryOrCreate}}
         - {name: kubelet, hostPath: {path: {{ quote $kubelet }}, type: Directory}}
+        {{- if $loadsModule }}
         - {name: modules, hostPath: {path: /lib/modules}}
+        {{- end }}
         - {name: registration, hostPath: {path: "{{ $kubelet }}/plugins_registry", type: Directory}}

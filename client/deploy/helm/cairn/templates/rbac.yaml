@@ -34,8 +34,10 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [storageclasses, csinodes, volumeattributesclasses]
     verbs: [get, list, watch]
+  # The provisioner protects the source of a restore with a finalizer.
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list, watch, update]}
   - apiGroups: [snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
-    resources: [volumesnapshots, volumesnapshotclasses, volumegroupsnapshotclasses]
+    resources: [volumesnapshotclasses, volumegroupsnapshotclasses]
     verbs: [get, list, watch]
   - apiGroups: [snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
     resources:

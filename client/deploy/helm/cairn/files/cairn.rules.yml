@@ -1,0 +1,1 @@
+../../../prometheus/cairn.rules.yml

@@ -253,6 +253,14 @@ pub const ROOM_FREE_PERCENT: u64 = 10;
 /// Minimum interval between the leader's early deletions of trashed volumes and snapshots from full devices (the
 /// setting `purge-when-full`). Gives devices time to free the space and report it.
 pub const ROOM_INTERVAL_MS: u64 = 2 * REPORT_INTERVAL_MS;
+/// Maximum number of volumes in the trash, oldest first, that one plan of early purges considers (rule TR1). As many
+/// clones of the request's own volumes are considered in addition.
+pub const RECLAIM_CANDIDATES_MAX: usize = 1024;
+/// Maximum number of plans of early purges for one request. Each level of a chain of deleted clones needs one, and so
+/// does each concurrent request that takes the freed resources first.
+pub const RECLAIM_ROUNDS_MAX: usize = 24;
+/// Minimum interval between the leader's plans of early purges for scheduled snapshots. They run on the Raft thread.
+pub const RECLAIM_INTERVAL_MS: u64 = 5_000;
 /// Default time for which a deleted volume stays in the trash.
 pub const TRASH_KEEP_MS: u64 = 86_400_000;
 /// Maximum configurable time for which a deleted volume stays in the trash.

@@ -270,6 +270,8 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: the metadata leader empties the trash and expires snapshots by its own wall clock, even if the
     /// other servers' clocks disagree.
     ExpiryByOwnClock = ("expiry-by-own-clock", "meta"),
+    /// Planted bug: a request that lacks quota also purges volumes that were deleted without `when_unused` (rule TR1).
+    ReclaimsAnyTrash = ("reclaims-any-trash", "meta"),
     /// Planted bug: the metadata leader lets backups age by its own wall clock, even if the other servers' clocks
     /// disagree (rule SC3).
     RetentionByOwnClock = ("retention-by-own-clock", "meta"),

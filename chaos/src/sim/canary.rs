@@ -238,9 +238,10 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         Planted::ReturnedIgnored => Options::with_plot(seed, Plot::LostStandIn),
         Planted::NoEarlyIo | Planted::WholeRejoin | Planted::Impatient => Options::at_size(seed),
         Planted::LimitIgnored | Planted::FloorIgnored | Planted::WeightIgnored => Options::saturated(seed),
-        Planted::ExpiryByOwnClock | Planted::MoverLeaseKept | Planted::WrongClockRemembered => {
-            Options::with_schedules(seed)
-        }
+        Planted::ExpiryByOwnClock
+        | Planted::MoverLeaseKept
+        | Planted::WrongClockRemembered
+        | Planted::ReclaimsAnyTrash => Options::with_schedules(seed),
         Planted::RetentionByOwnClock
         | Planted::DaylightSavingIgnored
         | Planted::RepeatedHourRunsTwice

@@ -4,7 +4,7 @@
 //! movers are killed, and a minority of the metadata servers has wall clocks that are wrong by up to days. The checkers
 //! measure by the true time:
 //!
-//! 1. Nothing is deleted before its time.
+//! 1. Nothing is deleted before its time, except a volume deleted with `when_unused` whose quota is needed (rule TR1).
 //! 2. Once everything has healed, each due snapshot, backup and deletion happens.
 //!
 //! `health` then checks that all problems clear.
@@ -15,11 +15,15 @@ use std::time::Duration;
 use cairn_meta::leader::snapshot_jobs::JobRequest;
 use cairn_meta::limits::{CLOCK_TOLERANCE_MS, SCHEDULE_EVERY_MS};
 use cairn_meta::state::backups::JobKind;
-use cairn_meta::state::command::{ChangeSettings, Command, RestoreVolume, TrashVolume, UpdateVolume, VolumeRef};
+use cairn_meta::state::command::{
+    ChangeSettings, Command, CreateVolume, RestoreVolume, SetTenant, TrashVolume, UpdateVolume, VolumeRef,
+};
 use cairn_meta::state::history::{RequestId, SnapshotKind, SnapshotOptions};
 use cairn_meta::state::model::{State, Volume};
+use cairn_meta::state::reclaim::{Demand, ReclaimPlanner};
 use cairn_meta::state::samples::create_volume;
 use cairn_meta::state::schedules::Schedule;
+use cairn_meta::state::tenants::Quotas;
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_proto::time::Time;
@@ -43,6 +47,10 @@ const SNAPSHOTS: &str = "minutely";
 const BACKUPS: &str = "backups";
 /// Prefix of the names of the snapshots that users take with a lifetime.
 const EXPIRING: &str = "expiring-";
+/// Tenant of the volumes without a guest, which users delete and restore.
+const SPARE_TENANT: &str = "spare";
+/// Quota of volumes of `SPARE_TENANT`.
+const SPARE_VOLUMES: u64 = 3;
 /// Time for which a deleted volume stays in the trash, and for which a snapshot with a lifetime stays.
 const KEPT: Duration = Duration::from_secs(150);
 /// Time by which a deletion may be early: clocks that differ by less count as agreeing, and either may be used.
@@ -147,6 +155,20 @@ fn scheduled(volume: &Volume) -> impl Iterator<Item = Layer> {
         .map(|(layer, _)| *layer)
 }
 
+/// Returns the command that creates a volume without a guest.
+fn spare_volume(number: u32) -> Command {
+    CreateVolume {
+        tenant: SPARE_TENANT.into(),
+        ..create_volume(&format!("{SPARE_TENANT}/v{number}"), CHUNK_BYTES)
+    }
+    .into()
+}
+
+/// Returns whether users delete volume `id` as a platform does, which allows an early purge.
+fn is_deleted_when_unused(id: VolumeId) -> bool {
+    id.0.is_multiple_of(3)
+}
+
 fn exists(state: &State, (id, layer): Object) -> bool {
     state
         .volumes()
@@ -204,7 +226,7 @@ impl World {
             .map_or(Ok(()), |leader| self.deliver(leader, Input::Order(0, order)))
     }
 
-    /// Returns the next command that gives the cluster its trash period, or a guest's volume its schedules.
+    /// Returns the next command that gives the cluster its trash period or its tenant, or a volume its schedules.
     fn missing_configuration(&self) -> Option<Command> {
         let state = &self.schedules.checked.1;
         let trash_keep_ms = KEPT.as_millis() as u64;
@@ -216,6 +238,19 @@ impl World {
                 }
                 .into(),
             );
+        }
+        if !state.tenants().contains_key(SPARE_TENANT) {
+            let quotas = Quotas {
+                volumes: Some(SPARE_VOLUMES),
+                ..Quotas::default()
+            };
+            let tenant = SetTenant {
+                name: SPARE_TENANT.into(),
+                create: true,
+                qos: None,
+                quotas,
+            };
+            return Some(tenant.into());
         }
         let mut ids = self.volumes.iter().map(|volume| volume.created.id);
         let id = ids.find(|id| state.volumes()[id].attributes.schedules.is_empty())?;
@@ -301,9 +336,9 @@ impl World {
         let schedules = &mut self.schedules;
         let has_guest = |id: &VolumeId| self.volumes.iter().any(|volume| volume.created.id == *id);
         let others = Vec::from_iter(schedules.checked.1.volumes().iter().filter(|(id, _)| !has_guest(id)));
-        let command: Command = if others.len() < 3 {
+        let command: Command = if (others.len() as u64) < SPARE_VOLUMES {
             schedules.requested += 1;
-            create_volume(&format!("spare-{}", schedules.requested), CHUNK_BYTES).into()
+            spare_volume(schedules.requested)
         } else {
             let (id, volume) = *schedules.rng.pick(&others);
             let selector = VolumeRef::Id(*id);
@@ -314,7 +349,7 @@ impl World {
                     TrashVolume {
                         volume: selector,
                         force: false,
-                        when_unused: false,
+                        when_unused: is_deleted_when_unused(*id),
                         dead: None,
                     }
                     .into()
@@ -324,10 +359,23 @@ impl World {
                     name: None,
                 }
                 .into(),
-                Some(_) => return Ok(()),
+                Some(_) => return self.reclaim_quota(),
             }
         };
         self.tell_leader(Order::Command(command))
+    }
+
+    /// Proposes the early purges that one more volume needs, as the server does after a refusal. The plan may be based
+    /// on a state that is out of date.
+    fn reclaim_quota(&mut self) -> Result<(), Broken> {
+        let planner = ReclaimPlanner {
+            demand: &Demand::Command(Box::new(spare_volume(self.schedules.requested + 1))),
+            by: None,
+            time_ms: true_unix_ms(self.now()),
+            planted: self.options.planted,
+        };
+        let mut purges = planner.plan(&self.schedules.checked.1).into_iter();
+        purges.try_for_each(|purge| self.tell_leader(Order::Command(purge.into())))
     }
 
     /// Checks what has been deleted, if the metadata server `process` has applied entries that no other has.
@@ -387,6 +435,10 @@ impl World {
     fn check_deletion(&mut self, object: Object, volume: &Volume) -> Result<(), Broken> {
         let requested_at = self.schedules.requested_at.remove(&object);
         let age = requested_at.map(|at| self.now().saturating_since(at));
+        if object.1.is_none() && volume.trash.is_some() && is_deleted_when_unused(object.0) {
+            self.count_for_schedules("reclaimed");
+            return Ok(());
+        }
         let is_deletable = object.1.is_some() || volume.trash.is_some();
         if !is_deletable || age.is_none_or(|age| age + TOLERANCE < KEPT) {
             let message = format!("{object:?} of `{}` is deleted after {age:?}, not {KEPT:?}", volume.name);

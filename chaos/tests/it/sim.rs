@@ -654,6 +654,7 @@ fn schedules_the_trash_and_backups_run_with_wrong_clocks_and_the_same_twice() {
         "scheduled-deleted",
         "expired",
         "purged",
+        "reclaimed",
         "jobs-ended",
     ] {
         let has_it = |report: &Report| report.stats.snapshots.contains_key(name);

@@ -51,6 +51,7 @@ pub mod profiles;
 mod properties;
 pub mod protection;
 pub mod qos;
+pub mod reclaim;
 pub mod recovery;
 pub mod redundancy;
 pub mod restarts;

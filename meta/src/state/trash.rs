@@ -19,6 +19,7 @@ use super::command::{DeleteVolume, VolumeRef};
 use super::events::{ClientName, Event, EventCause, EventDetails};
 use super::history::SnapshotKind;
 use super::model::{State, Volume};
+use super::reclaim::RECLAIM_LEVEL;
 use super::tenants::check_volume_name;
 use super::{Outcome, Refusal};
 
@@ -32,7 +33,8 @@ record! {
         /// which may have missed that the volume was restored.
         pub until_ms: Option<u64>,
         /// Whether the deleted volume is kept, with its snapshots still usable, for as long as it has snapshots. The
-        /// countdown to its purge restarts when the last one is deleted.
+        /// countdown to its purge restarts when the last one is deleted. From [`RECLAIM_LEVEL`] on, the flag remains
+        /// set without snapshots, and allows an early purge (rule TR1).
         pub when_unused: bool,
     }
 }
@@ -165,18 +167,26 @@ impl State {
         (self.volumes.get(&id)?.api_name(id) == name).then_some(id)
     }
 
+    /// Returns whether the deletion of a snapshot or clone of volume `id` must be followed by
+    /// [`end_retention`](Self::end_retention). Call it before the deletion.
+    pub(super) fn may_end_retention(&self, id: VolumeId) -> bool {
+        self.feature_level < RECLAIM_LEVEL || self.volumes.get(&id).is_some_and(Volume::is_retained)
+    }
+
     /// Called after a snapshot of volume `id` was deleted. If the volume itself was deleted earlier and kept only for
     /// its snapshots, and this was the last of them, starts the normal countdown to its purge from the trash.
     pub(super) fn end_retention(&mut self, time_ms: u64, id: VolumeId) {
+        let is_reclaimable = self.feature_level >= RECLAIM_LEVEL;
         if let Some(volume) = self.volumes.get_mut(&id)
             && let Some(stay) = volume.trash.filter(|stay| stay.when_unused && !volume.is_retained())
         {
             volume.trash = Some(TrashRecord {
-                since_ms: time_ms,
+                // Early purges follow the order of the deletions.
+                since_ms: if is_reclaimable { stay.since_ms } else { time_ms },
                 until_ms: stay
                     .until_ms
                     .and(Some(time_ms.saturating_add(self.settings.trash_keep_ms))),
-                when_unused: false,
+                when_unused: is_reclaimable,
             });
             volume.revise();
             let event = Event::new(time_ms, EventDetails::RetentionEnded).of_volume(id, &volume.name);
@@ -195,7 +205,8 @@ impl State {
         } else if !(command.force || is_dead || volume.is_evicted()) {
             volume.check_unused(&format!(", or run `cairn volume evict {}`", volume.name))?;
         }
-        let when_unused = command.when_unused && volume.has_lasting_snapshots();
+        let is_retained = command.when_unused && volume.has_lasting_snapshots();
+        let when_unused = is_retained || (command.when_unused && self.feature_level >= RECLAIM_LEVEL);
         let until_ms = Some(time_ms.saturating_add(self.settings.trash_keep_ms));
         let (_, volume) = self.find_mut(&command.volume)?;
         volume.trash = Some(TrashRecord {
@@ -215,7 +226,7 @@ impl State {
         volume.revise_urgently();
         let volume = volume.clone();
         self.names.remove(&volume.name);
-        let details = match when_unused {
+        let details = match is_retained {
             true => EventDetails::VolumeRetained {
                 retained_as: volume.api_name(id),
             },
@@ -337,7 +348,7 @@ pub(crate) mod tests {
         assert_eq!(fixture.refused(purge(&fixture, V)), Code::SnapshotInUse);
         assert_eq!(State::decode(&fixture.0.encode()).as_ref(), Ok(&fixture.0));
         fixture.apply(purge(&fixture, W)).unwrap();
-        assert!(!fixture.0.volumes[&V].trash.unwrap().when_unused);
+        assert!(!fixture.0.volumes[&V].is_retained());
         fixture.apply(purge(&fixture, V)).unwrap();
     }
 

@@ -28,7 +28,7 @@ pub(crate) struct DeleteVolume {
     #[arg(long)]
     pub(crate) now: bool,
     /// Release the volume's name now, but keep its snapshots and clones usable. The volume moves to the trash after its
-    /// last snapshot is deleted
+    /// last snapshot is deleted, and is purged early if a new volume or snapshot needs its quota
     #[arg(long, conflicts_with = "now")]
     pub(crate) when_unused: bool,
     /// Delete the volume even if it is in use; all further I/O of its guest fails

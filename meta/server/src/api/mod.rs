@@ -33,6 +33,7 @@ mod nodes;
 pub(crate) mod problems;
 
 mod receivers;
+mod reclaim;
 mod recovery;
 mod root;
 mod router;

@@ -18,6 +18,7 @@ use cairn_meta::state::access::{Access, Rpc};
 use cairn_meta::state::codec::Codec as _;
 use cairn_meta::state::command::VolumeRef;
 use cairn_meta::state::history::{RequestId, RollbackTarget, SnapshotOptions};
+use cairn_meta::state::reclaim::Demand;
 use cairn_meta::state::{Refusal, command};
 use cairn_proto::ids::{Layer, VolumeId};
 use tokio::time::Instant;
@@ -25,6 +26,7 @@ use tonic::Status;
 
 use crate::api::call::Call;
 use crate::api::internal::tasks::submit_and_wait;
+use crate::api::reclaim::with_reclaim;
 
 service! {
     "cairn.admin.v1.Snapshots" {
@@ -73,15 +75,12 @@ async fn create_snapshots(call: Call, request: CreateSnapshotsRequest) -> Result
     });
     let (names, details) = read.await?;
     let end = Instant::now() + Duration::from_millis(JOB_REQUEST_WAIT_MS);
-    if let Some(waits_for) = submit_and_wait(
-        &call,
-        JobRequest::Snapshots {
-            names: names.clone(),
-            details,
-        },
-    )
-    .await?
-    {
+    let demand = Demand::Snapshots(names.clone(), details.clone());
+    let job = JobRequest::Snapshots {
+        names: names.clone(),
+        details,
+    };
+    if let Some(waits_for) = with_reclaim(&call, demand, || submit_and_wait(&call, job.clone())).await? {
         return Ok(CreateSnapshotsResponse {
             waits_for: Some(waits_for),
             ..Default::default()
@@ -128,7 +127,8 @@ async fn roll_back(call: Call, request: RollBackRequest) -> Result<RollBackRespo
         Ok(rollback)
     });
     let rollback = read.await?;
-    if let Some(waits_for) = submit_and_wait(&call, JobRequest::RollBack(rollback.clone())).await? {
+    let attempt = || submit_and_wait(&call, JobRequest::RollBack(rollback.clone()));
+    if let Some(waits_for) = with_reclaim(&call, Demand::RollBack(rollback.clone()), attempt).await? {
         return Ok(RollBackResponse {
             waits_for: Some(waits_for),
             ..Default::default()

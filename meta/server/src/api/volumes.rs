@@ -18,6 +18,7 @@ use cairn_meta::queries::volumes::with_usage;
 use cairn_meta::state::access::{Access, Rpc};
 use cairn_meta::state::command::{Command, VolumeRef};
 use cairn_meta::state::labels::Edits;
+use cairn_meta::state::reclaim::{Demand, is_shortage};
 use cairn_meta::state::{Outcome, Refusal, command, history};
 use cairn_meta::{health, queries};
 use cairn_proto::ids::{Layer, VolumeId};
@@ -28,6 +29,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::api::call::{Call, refusal_status};
+use crate::api::reclaim::with_reclaim;
 use crate::api::recovery;
 
 service! {
@@ -66,9 +68,31 @@ pub(crate) async fn change_volume(call: &Call, command: impl Into<Command>) -> R
 
 async fn create_volume(call: Call, request: CreateVolumeRequest) -> Result<Volume, Status> {
     let level = call.level();
+    let first = request.clone();
     let create =
-        move |cluster: &ClusterView<'_>, access: &Access| creation(request, level, cluster, access).map(Command::from);
-    call.propose(create, created).await
+        move |cluster: &ClusterView<'_>, access: &Access| creation(first, level, cluster, access).map(Command::from);
+    // Only a request that lacks resources pays for the additional read.
+    match call.propose(create, created).await {
+        Err(status) if cairn_api::client::code_of(&status).is_some_and(is_shortage) => {
+            let read = call.read(move |cluster, access| creation(request, level, cluster, access));
+            let command = read.await?.into();
+            propose_with_reclaim(&call, command, created).await
+        }
+        result => result,
+    }
+}
+
+/// Proposes `command`, and purges volumes from the trash if it needs their resources (rule TR1).
+async fn propose_with_reclaim(
+    call: &Call,
+    command: Command,
+    respond: fn(Outcome, &ClusterView<'_>) -> Volume,
+) -> Result<Volume, Status> {
+    let attempt = || {
+        let command = command.clone();
+        call.propose(|_, _| Ok(command), respond)
+    };
+    with_reclaim(call, Demand::Command(Box::new(command.clone())), attempt).await
 }
 
 fn creation(
@@ -199,7 +223,7 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
         })
     });
     let command = read.await?;
-    call.propose(|_, _| Ok(command), created).await
+    propose_with_reclaim(&call, command, created).await
 }
 
 async fn flatten_volume(mut call: Call, request: FlattenVolumeRequest) -> Result<FlattenVolumeResponse, Status> {
@@ -283,7 +307,7 @@ async fn resize_volume(mut call: Call, request: ResizeVolumeRequest) -> Result<V
             ..volume
         }
     };
-    call.propose(|_, _| Ok(grow.into()), resized).await
+    propose_with_reclaim(&call, grow.into(), resized).await
 }
 
 async fn set_volume_limits(mut call: Call, request: SetVolumeLimitsRequest) -> Result<Volume, Status> {

@@ -9,7 +9,8 @@
 //!    lock.
 //! 3. Each command targets one volume or snapshot, so a rejected command blocks nothing else.
 //! 4. Nothing expires, and no schedule runs, unless a majority of the metadata servers' clocks agree.
-//! 5. Nothing is deleted early, unless the operator has allowed that and two nodes are full.
+//! 5. Nothing is deleted early, unless the operator has allowed that and two nodes are full. The exception is a volume
+//!    that was deleted with `when_unused` (rules TR1 and TR2).
 
 mod domains;
 mod policy;
@@ -28,9 +29,12 @@ pub use usage::{Usage, ViewBytes};
 
 pub use crate::leader::backups::due::Queues;
 use crate::leader::snapshot_jobs::SnapshotJobs;
-use crate::limits::{FIRST_REPORTS_MS, LOCK_CLOCK_STEP_MS, RETENTION_COMMANDS_MAX, ROOM_INTERVAL_MS, UNHEALTHY_MAX};
+use crate::limits::{
+    FIRST_REPORTS_MS, LOCK_CLOCK_STEP_MS, RECLAIM_INTERVAL_MS, RETENTION_COMMANDS_MAX, ROOM_INTERVAL_MS, UNHEALTHY_MAX,
+};
 use crate::state::State;
 use crate::state::command::{AdvanceLockClock, Command};
+use crate::state::reclaim::is_shortage;
 use crate::state::watchlist::SweepCursor;
 
 /// The inputs to one round of retention planning: what the leader knows at that time.
@@ -87,6 +91,10 @@ pub struct Retention {
     /// Earliest time for the next early deletion of trashed volumes or snapshots from full devices. Before then,
     /// devices may not have reported the space freed by the last such purge, including one by an earlier leader.
     next_purge_at: Time,
+    /// Id of the volume at which the next search for scheduled snapshots that the trash blocks resumes.
+    blocked_from: VolumeId,
+    /// Earliest time for the next plan of early purges for a scheduled snapshot.
+    next_unblock_at: Time,
 }
 
 impl Retention {
@@ -140,11 +148,27 @@ impl Retention {
         if moment.now >= self.next_purge_at && moment.state.settings().purge_when_full {
             self.next_purge_at = moment.now + Duration::from_millis(ROOM_INTERVAL_MS);
             commands.extend(moment.free_space(&mut self.full_from));
+            commands.extend(moment.free_quotas());
         }
+        commands.extend(self.unblock_schedule(moment));
         let failures = self.scheduler.step(moment, &mut self.domains, snapshot_jobs);
         // Reads end after the scheduler's step, so that a domain is recorded before its set is snapshotted.
         commands.extend(self.domains.finish(moment.state, moment.now));
         Plan { commands, failures }
+    }
+
+    /// Returns the early purges for one volume whose scheduled snapshot has failed for lack of resources.
+    fn unblock_schedule(&mut self, moment: &PlanInputs<'_>) -> Vec<Command> {
+        if moment.now < self.next_unblock_at {
+            return Vec::new();
+        }
+        let mut failing = self.scheduler.failing.range(std::mem::take(&mut self.blocked_from)..);
+        let Some((id, _)) = failing.find(|(_, (_, why))| is_shortage(why.code)) else {
+            return Vec::new();
+        };
+        self.next_unblock_at = moment.now + Duration::from_millis(RECLAIM_INTERVAL_MS);
+        self.blocked_from = VolumeId(id.0 + 1);
+        moment.free_snapshot_place(*id)
     }
 
     /// Returns a command, if one is due, that adds the elapsed time to the lock clock: the replicated counter by which

@@ -6,12 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_calendar::RestorePoint;
 use cairn_proto::ids::{DeviceId, Layer, VolumeId};
+use cairn_proto::planted::Planted;
 
 use super::PlanInputs;
 use crate::limits::{RETENTION_COMMANDS_MAX, ROOM_FREE_PERCENT, ROOM_REPLICAS_MAX};
 use crate::state::command::{Command, DeleteSnapshots, DropFormerKeys, EndLocks, PurgeVolume, UndoImport, VolumeRef};
-use crate::state::history::{Snapshot, SnapshotKind};
+use crate::state::history::{Snapshot, SnapshotKind, SnapshotOptions};
 use crate::state::model::{Device, DeviceState};
+use crate::state::reclaim::{Demand, ReclaimPlanner};
 use crate::state::schedules::Schedule;
 
 /// A candidate for automatic deletion: a volume id and the number of one of its snapshots. Without a snapshot number,
@@ -140,6 +142,59 @@ impl PlanInputs<'_> {
             }
         }
         commands
+    }
+
+    /// Returns commands that purge just enough volumes deleted with `when_unused`, oldest first, for each full tenant
+    /// to fall below its quota of used bytes (rule TR2).
+    pub(super) fn free_quotas(&self) -> Vec<Command> {
+        let state = self.state;
+        let full = state.tenants().iter().filter(|(_, tenant)| tenant.is_full);
+        let mut used = BTreeMap::from_iter(full.map(|(name, _)| (name, self.usage.tenants.used_bytes(name))));
+        if used.is_empty() {
+            return Vec::new();
+        }
+        let candidates = state.watchlist().ageing.iter().filter_map(|id| {
+            let volume = &state.volumes()[id];
+            let since_ms = volume.trash.filter(|_| used.contains_key(&volume.tenant))?.since_ms;
+            let may_purge = state.is_reclaimable(*id) && !volume.is_retained() && !(self.is_in_doubt)(*id);
+            may_purge.then_some((since_ms, *id))
+        });
+        let cause = "it was deleted with --when-unused, its tenant was full, and purge-when-full is enabled";
+        let mut commands = Vec::new();
+        for (_, id) in BTreeSet::from_iter(candidates) {
+            let tenant = &state.volumes()[&id].tenant;
+            let bytes = self.usage.sum(state, id, None, None).unwrap_or_default().new;
+            if let Some(used) = used.get_mut(tenant)
+                && state.tenants()[tenant].quotas.is_filled_by(*used)
+                && bytes > 0
+                && commands.len() < RETENTION_COMMANDS_MAX
+            {
+                *used = used.saturating_sub(bytes);
+                commands.push(self.delete((id, None), cause));
+            }
+        }
+        commands
+    }
+
+    /// Returns the early purges after which volume `id` can get one more snapshot (rule TR1).
+    pub(super) fn free_snapshot_place(&self, id: VolumeId) -> Vec<Command> {
+        let Some((volume, time_ms)) = self.state.volumes().get(&id).zip(self.unix_ms) else {
+            return Vec::new();
+        };
+        let names = vec![(id, volume.history.free_name("scheduled"))];
+        let planner = ReclaimPlanner {
+            demand: &Demand::Snapshots(names, SnapshotOptions::default()),
+            by: None,
+            time_ms,
+            planted: Planted::Nothing,
+        };
+        let purges = planner.plan(self.state);
+        let is_in_doubt = |it: &PurgeVolume| self.state.find(&it.volume).is_ok_and(|(id, _)| (self.is_in_doubt)(id));
+        if purges.iter().any(is_in_doubt) {
+            return Vec::new();
+        }
+        let purges = purges.into_iter().take(RETENTION_COMMANDS_MAX);
+        purges.map(Command::from).collect()
     }
 
     /// Returns the deletions known to free space on `device`, with the bytes that each frees. Snapshots of the

@@ -283,6 +283,7 @@ impl State {
     /// snapshot `origin`. If that snapshot was already deleted and kept only for its clones, it is removed together
     /// with the last one.
     pub(in crate::state) fn release_origin(&mut self, time_ms: u64, clone: VolumeId, origin: &CloneOrigin) {
+        let may_end_retention = self.may_end_retention(origin.volume);
         self.change_source(origin, |source| {
             source.clones.remove(&clone);
         });
@@ -299,7 +300,9 @@ impl State {
             };
             self.log_volume_event(origin.volume, time_ms, details);
         }
-        self.end_retention(time_ms, origin.volume);
+        if may_end_retention {
+            self.end_retention(time_ms, origin.volume);
+        }
     }
 
     /// Checks that `volume` can be deleted: fails if a clone may still need one of its snapshots.

@@ -91,12 +91,15 @@ impl State {
                 events.push(event.of_volume(*id, &volume.name).with_cause(cause.clone()));
             }
         }
+        let mut retained = Vec::new();
+        for (id, _) in &command.snapshots {
+            if self.may_end_retention(*id) && !retained.contains(id) {
+                retained.push(*id);
+            }
+        }
         self.volumes.extend(changed);
         events.into_iter().for_each(|event| self.log_event(event));
-        command
-            .snapshots
-            .iter()
-            .for_each(|(id, _)| self.end_retention(time_ms, *id));
+        retained.into_iter().for_each(|id| self.end_retention(time_ms, id));
         Ok(Outcome::Done)
     }
 

@@ -4,6 +4,7 @@
 use tonic::Status;
 
 use crate::errors::missing;
+use crate::mount_options;
 use crate::v1::VolumeCapability;
 use crate::v1::volume_capability::AccessType;
 pub use crate::v1::volume_capability::access_mode::Mode;
@@ -97,6 +98,7 @@ impl Capability {
                     return Err(CapabilityError::Unsupported(why));
                 }
                 let flags = mount.mount_flags.clone();
+                mount_options::check_safe(&flags).map_err(CapabilityError::Unsupported)?;
                 Some(Mount { file_system, flags })
             }
         };
@@ -106,8 +108,8 @@ impl Capability {
                 "readers on other nodes would see stale cached data. Give them a clone of the volume instead"
             }
             Mode::MultiNodeMultiWriter if mount.is_some() => {
-                "ext4 and XFS can be mounted on only one node. Use a single-node access mode, or a raw block volume \
-                 for KubeVirt"
+                "ext4 and XFS can be mounted on only one node. Use a single-node access mode (ReadWriteOnce), or a raw \
+                 block volume (volumeMode: Block) for KubeVirt"
             }
             _ => return Ok(Capability { mode, mount }),
         };

@@ -19,6 +19,17 @@ pub fn required<'a>(field: &str, text: &'a str) -> Result<&'a str, Status> {
     if text.is_empty() { Err(missing(field)) } else { Ok(text) }
 }
 
+/// Prepares `status` for the events of a claim or pod. Their reader has no credential for Cairn, so a message that
+/// advises a command or one of its flags must say who can follow that advice.
+pub fn for_platform_user(status: Status) -> Status {
+    let message = status.message();
+    if !message.contains("cairn ") || message.contains("administrator") {
+        return status;
+    }
+    let message = format!("{message} (`cairn` commands are for the storage administrator)");
+    Status::new(status.code(), message)
+}
+
 /// Converts an error or timeout of a metadata server request into a gRPC status.
 pub fn from_meta_error(error: ClientError) -> Status {
     let code = match error.code {

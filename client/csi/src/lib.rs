@@ -13,6 +13,7 @@ mod identity;
 pub mod ids;
 mod limits;
 pub mod locks;
+mod mount_options;
 pub mod node;
 pub mod server;
 

@@ -42,6 +42,12 @@ pub(crate) const NAME_BYTES_MAX: usize = 128;
 pub(crate) const LABEL_BYTES_MAX: usize = 256;
 /// Size of a new volume if the request specifies none, in bytes.
 pub(crate) const VOLUME_BYTES_DEFAULT: u64 = 1 << 30;
+/// Smallest size of a new volume for ext4, in bytes. Below 8 MiB `mke2fs` creates no journal, or fails, and the file
+/// system would not get a journal when it grows. The journal takes 4 MiB.
+pub(crate) const EXT4_BYTES_MIN: u64 = 16 << 20;
+/// Space at the end of a device that a fully grown file system may leave unused, in bytes. ext4 and XFS omit a last
+/// group that is too small for its own metadata.
+pub(crate) const UNUSED_TAIL_BYTES_MAX: u64 = 32 << 20;
 /// Smallest device size that `mkfs.xfs` accepts, in bytes.
 pub(crate) const XFS_BYTES_MIN: u64 = 300 << 20;
 /// Maximum number of the controller's in-flight requests to the metadata servers, excluding requests that create

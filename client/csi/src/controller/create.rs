@@ -13,9 +13,10 @@ use crate::capability::{Capability, CapabilityError, FileSystem};
 use crate::errors::{from_meta_error, missing};
 use crate::ids::{SnapshotHandle, VolumeHandle};
 use crate::limits::{
-    ATTEMPTS_MAX, CLONE_SNAPSHOT_LIFETIME_MS, FLATTEN_AT_ORIGINS, VOLUME_BYTES_DEFAULT, XFS_BYTES_MIN,
+    ATTEMPTS_MAX, CLONE_SNAPSHOT_LIFETIME_MS, EXT4_BYTES_MIN, FLATTEN_AT_ORIGINS, VOLUME_BYTES_DEFAULT, XFS_BYTES_MIN,
 };
 use crate::locks::{Call, VolumeGuard};
+use crate::mount_options;
 use crate::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
 use crate::v1::*;
 
@@ -23,6 +24,9 @@ use crate::v1::*;
 const NAME_LABEL: &str = "csi/name";
 /// Key of the volume label that stores the CSI id of the snapshot or volume that the volume was created from.
 const SOURCE_LABEL: &str = "csi/source";
+/// Key of the volume label that stores the file system that the volume was created for. The controller can't read a
+/// volume, and needs the label to refuse a clone that could never be mounted (rule C13).
+const FILE_SYSTEM_LABEL: &str = "csi/file-system";
 
 /// A parsed and validated CSI `CreateVolume` request.
 struct VolumeSpec {
@@ -32,6 +36,7 @@ struct VolumeSpec {
     /// Minimum volume size required by the requested file system, in bytes.
     min_size: u64,
     source: Option<Source>,
+    capabilities: Vec<Capability>,
 }
 
 #[derive(Clone, Copy)]
@@ -86,15 +91,22 @@ impl Controller {
 
     fn parse_request(&self, request: &CreateVolumeRequest) -> Result<VolumeSpec, Status> {
         names::check(&request.name)?;
-        let floor = min_size_of(&request.volume_capabilities).map_err(|it| it.status(tonic::Code::InvalidArgument))?;
+        let invalid = |error: CapabilityError| error.status(tonic::Code::InvalidArgument);
+        let mut floor = min_size_of(&request.volume_capabilities).map_err(invalid)?;
+        let capabilities = request.volume_capabilities.iter().map(|it| Capability::parse(Some(it)));
+        let capabilities = capabilities.collect::<Result<Vec<_>, _>>().map_err(invalid)?;
         let mut volume = parameters::of_volume(&request.parameters, &request.mutable_parameters)?;
-        let sizes = Sizes::parse(request.capacity_range.unwrap_or_default())?.admitting(floor, "XFS")?;
+        let mut sizes = Sizes::parse(request.capacity_range.unwrap_or_default())?.admitting(floor, "XFS")?;
         let source = match request.volume_content_source.as_ref().map(|it| &it.r#type) {
             None => None,
             Some(None) => return Err(missing("volume_content_source.type")),
             Some(Some(Type::Snapshot(it))) => Some(Source::Snapshot(SnapshotHandle::parse(&it.snapshot_id)?)),
             Some(Some(Type::Volume(it))) => Some(Source::Volume(VolumeHandle::parse("volume_id", &it.volume_id)?)),
         };
+        if source.is_none() && capabilities.iter().any(|it| it.mount.is_some()) {
+            floor = floor.max(EXT4_BYTES_MIN);
+            sizes = sizes.admitting(floor, "ext4")?;
+        }
         volume.tenant = self.tenant(&volume.tenant);
         volume.name = names::clean(&full_name(&volume.tenant, ""), &request.name);
         volume
@@ -109,6 +121,7 @@ impl Controller {
             sizes,
             min_size: floor,
             source,
+            capabilities,
         })
     }
 
@@ -129,17 +142,19 @@ impl Controller {
             return wanted.check_matches(&found).map(|()| Some(found));
         }
         match wanted.source {
-            None => if_certain(
-                self.acquire_permit()
-                    .await
-                    .create_volume(wanted.sized(0, VOLUME_BYTES_DEFAULT))
-                    .await,
-            ),
+            None => {
+                let mut request = wanted.sized(0, VOLUME_BYTES_DEFAULT);
+                label_file_system(&mut request, wanted.file_system(None)?);
+                if_certain(self.acquire_permit().await.create_volume(request).await)
+            }
             Some(Source::Snapshot(handle)) => {
                 let source = self.snapshot(handle).await?;
+                // The volume of a public snapshot may not be visible to this credential.
+                let origin = if_found(self.record(handle.volume).await)?;
+                let contents = origin.as_ref().and_then(labelled_file_system);
                 let request = admin::CloneVolumeRequest {
                     source: Some(by_id(&source)),
-                    volume: Some(wanted.clone_of(&source.volume, source.size_bytes)?),
+                    volume: Some(wanted.clone_of(&source.volume, source.size_bytes, contents)?),
                     present_state: false,
                 };
                 if_certain(self.acquire_permit().await.clone_volume(request).await)
@@ -147,7 +162,7 @@ impl Controller {
             Some(Source::Volume(handle)) => {
                 let turns = [turn.clone(), self.lock_source(call, turn, handle).await?];
                 let source = self.volume(handle).await?;
-                let clone = wanted.clone_of(&source.name, source.size_bytes)?;
+                let clone = wanted.clone_of(&source.name, source.size_bytes, labelled_file_system(&source))?;
                 match self.clone_present_state(&turns, source.id, clone).await {
                     // Another plugin instance deleted the temporary snapshot as a leftover, so retry.
                     Err(error) if error.code == Code::SnapshotNotFound => Ok(None),
@@ -240,6 +255,15 @@ pub(super) fn min_size_of(capabilities: &[VolumeCapability]) -> Result<u64, Capa
     })
 }
 
+fn labelled_file_system(volume: &admin::Volume) -> Option<FileSystem> {
+    FileSystem::named(volume.labels.get(FILE_SYSTEM_LABEL)?)
+}
+
+fn label_file_system(volume: &mut admin::CreateVolumeRequest, file_system: Option<FileSystem>) {
+    let label = file_system.map(|it| (FILE_SYSTEM_LABEL.to_string(), it.name().to_string()));
+    volume.labels.extend(label);
+}
+
 impl VolumeSpec {
     fn sized(&self, floor: u64, default: u64) -> admin::CreateVolumeRequest {
         admin::CreateVolumeRequest {
@@ -248,7 +272,45 @@ impl VolumeSpec {
         }
     }
 
-    fn clone_of(&self, source: &str, size_bytes: u64) -> Result<admin::CreateVolumeRequest, Status> {
+    /// Returns the file system that the volume will have, after checking that all capabilities can mount it. `contents`
+    /// is the file system of the source, if known. The result is `None` for a raw volume, and if it is unknown.
+    fn file_system(&self, contents: Option<FileSystem>) -> Result<Option<FileSystem>, Status> {
+        let mounts = self.capabilities.iter().filter_map(|it| Some((it, it.mount.as_ref()?)));
+        if mounts.clone().next().is_none() {
+            return Ok(None);
+        }
+        let requested = mounts.clone().find_map(|(_, mount)| mount.file_system);
+        let default = self.source.is_none().then(FileSystem::default);
+        let expected = contents.or(requested).or(default);
+        for (capability, mount) in mounts {
+            if let Some((wanted, expected)) = mount.file_system.zip(expected).filter(|(one, other)| one != other) {
+                let wanted = wanted.name();
+                let expected = expected.name();
+                return Err(Status::invalid_argument(match contents {
+                    Some(_) => format!(
+                        "the source contains {expected}, and can't be mounted as {wanted}: use a storage class with \
+                         the file system type {expected}"
+                    ),
+                    None => format!("a volume can't have both {expected} and {wanted}: request one file system type"),
+                }));
+            }
+            let check = |file_system| mount_options::check_known(&mount.flags, file_system, capability.is_read_only());
+            let checked = match expected {
+                Some(file_system) => check(file_system),
+                None => check(FileSystem::Xfs).or_else(|_| check(FileSystem::Ext4)),
+            };
+            checked.map_err(Status::invalid_argument)?;
+        }
+        // The clone of an unlabelled source may contain anything, whatever its class requests.
+        Ok(expected.filter(|_| self.source.is_none() || contents.is_some()))
+    }
+
+    fn clone_of(
+        &self,
+        source: &str,
+        size_bytes: u64,
+        contents: Option<FileSystem>,
+    ) -> Result<admin::CreateVolumeRequest, Status> {
         // The clone would inherit the source's tenant, so a retried call would not find it under the expected name.
         if let Some((tenant, _)) = source.split_once('/').filter(|_| self.volume.tenant.is_empty()) {
             let message = format!(
@@ -257,7 +319,9 @@ impl VolumeSpec {
             return Err(Status::invalid_argument(message));
         }
         self.sizes.admitting(size_bytes, "the source")?;
-        Ok(self.sized(size_bytes, size_bytes))
+        let mut clone = self.sized(size_bytes, size_bytes);
+        label_file_system(&mut clone, self.file_system(contents)?);
+        Ok(clone)
     }
 
     fn check_matches(&self, found: &admin::Volume) -> Result<(), Status> {

@@ -18,7 +18,7 @@ use cairn_proto::ids::{ClusterId, VolumeId};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{Request, Response, Status};
 
-use crate::errors::{RpcResult, from_meta_error};
+use crate::errors::{RpcResult, for_platform_user, from_meta_error};
 use crate::ids::VolumeHandle;
 use crate::limits::{PAGE_MAX, REQUESTS_MAX};
 use crate::locks::{Call, VolumeGuard, VolumeLocks};
@@ -59,7 +59,7 @@ macro_rules! service {
         impl $service for Controller {
             $(async fn $method(&self, request: Request<$request>) -> RpcResult<$response> {
                 let (call, request) = Call::of(stringify!($request).trim_end_matches("Request"), request);
-                self.$handler(call, request).await.map(Response::new)
+                self.$handler(call, request).await.map(Response::new).map_err(for_platform_user)
             })*
         }
     };

@@ -4,6 +4,7 @@ mod family;
 mod file_system;
 mod format;
 mod mounts;
+mod superblock;
 mod volume;
 
 use std::fmt::Display;
@@ -16,7 +17,7 @@ use tonic::{Code, Request, Response, Status};
 
 use self::volume::Volume;
 use crate::capability::Capability;
-use crate::errors::{RpcResult, required};
+use crate::errors::{RpcResult, for_platform_user, required};
 use crate::ids::VolumeHandle;
 use crate::locks::{Call, VolumeGuard, VolumeLocks};
 use crate::v1::node_service_capability::{Rpc, Type, rpc};
@@ -63,6 +64,7 @@ impl Node {
         self.locks
             .run(call, id, |turn| on_thread(self.volume(id, turn), work))
             .await
+            .map_err(for_platform_user)
     }
 }
 

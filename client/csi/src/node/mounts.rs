@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::CWD;
-use rustix::mount::{MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
+use rustix::mount::{FsOpenFlags, MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 use tonic::Status;
 
 use super::internal_error;
@@ -105,6 +105,15 @@ impl Entry {
     }
 }
 
+/// Replays the log of the XFS file system on `device`. The file system is never attached to a directory, and the kernel
+/// releases it with the descriptor, so killing the plugin leaves no mount behind.
+pub(super) fn replay_xfs_log(device: &Path) -> io::Result<()> {
+    let context = rustix::mount::fsopen(FileSystem::Xfs.name(), FsOpenFlags::FSOPEN_CLOEXEC)?;
+    rustix::mount::fsconfig_set_string(&context, "source", device)?;
+    rustix::mount::fsconfig_set_flag(&context, "nouuid")?;
+    Ok(rustix::mount::fsconfig_create(&context)?)
+}
+
 /// Decodes a path from `mountinfo`, in which the kernel escapes whitespace and `\` as `\` followed by three octal
 /// digits.
 fn unescape(text: &str) -> PathBuf {
@@ -145,9 +154,14 @@ impl Options {
     }
 
     pub(super) fn mount(&self, device: &Path, path: &Path, file_system: FileSystem) -> io::Result<()> {
-        // A clone has the same XFS UUID as its origin, so `nouuid` is needed to mount both (C9).
-        let own = (file_system == FileSystem::Xfs).then_some("nouuid");
-        let data = Vec::from_iter(self.data.iter().map(String::as_str).chain(own)).join(",");
+        let own = match file_system {
+            // A clone has the same XFS UUID as its origin, so `nouuid` is needed to mount both (C9).
+            FileSystem::Xfs => "nouuid",
+            // Without this option the superblock decides, and may choose a kernel panic (C12).
+            FileSystem::Ext4 => "errors=remount-ro",
+        };
+        // The plugin's option comes first, because the kernel silently truncates a long list.
+        let data = Vec::from_iter([own].into_iter().chain(self.data.iter().map(String::as_str))).join(",");
         Ok(rustix::mount::mount(
             device,
             path,

@@ -13,9 +13,9 @@ use rustix::mount::UnmountFlags;
 use tokio::runtime::Handle;
 use tonic::Status;
 
-use super::mounts::{Entry, Options, Table};
+use super::mounts::{self, Entry, Options, Table};
 use super::{family, file_system, internal_error};
-use crate::capability::{Capability, Mode, Mount};
+use crate::capability::{Capability, FileSystem, Mode, Mount};
 use crate::ids::VolumeHandle;
 use crate::limits::{DETACH_PAUSE, DETACH_TRIES_MAX};
 use crate::locks::VolumeGuard;
@@ -155,6 +155,9 @@ impl Volume {
                 return Err(Status::failed_precondition(why));
             };
             file_system::grow(&self.guard, writable)?;
+            if let Some(shortfall) = file_system::find_shortfall(writable, device.size) {
+                return Err(Status::internal(format!("can't expand volume `{name}`: {shortfall}")));
+            }
         }
         Ok(NodeExpandVolumeResponse { capacity_bytes })
     }
@@ -170,8 +173,10 @@ impl Volume {
                         "the block device has failed permanently: {}. Recreate the pod",
                         device.reason
                     )),
-                    _ if self.is_alive(&entry, &device) => None,
-                    _ => Some("the file system has failed: see the kernel log. Recreate the pod".into()),
+                    _ if self.is_alive(&entry, &device) => find_failed_growth(&entry, &device)?,
+                    _ => {
+                        Some("the file system has failed: recreate the pod. The node's kernel log has the cause".into())
+                    }
                 };
                 (entry, device.size, trouble)
             }
@@ -223,29 +228,66 @@ impl Volume {
             MountState::Orphan(entry) => entry.unmount(UnmountFlags::DETACH)?,
         }
         fs::create_dir_all(staging).map_err(internal_error(format!("create {}", staging.display())))?;
-        let attached = self.attach(MOUNTED, capability.is_read_only(), None)?;
-        let file_system = file_system::prepare(self, &attached, mount.file_system)?;
-        let Device { path, name, .. } = &attached.device;
-        self.guard.waits_for(format!("the kernel to mount {}", path.display()));
-        options.mount(path, staging, file_system).map_err(|error| {
-            let hint = match error.kind() {
-                ErrorKind::ReadOnlyFilesystem => {
-                    "The journal must be replayed: mount the volume once with a read-write access mode"
-                }
-                _ => "Check the mount options and the kernel log",
-            };
-            Status::failed_precondition(format!(
-                "can't mount `{name}` as {}: {error}. {hint}",
-                file_system.name()
-            ))
-        })?;
+        let try_mount = || self.try_mount(staging, &options, capability.is_read_only(), mount.file_system);
+        if !try_mount()? {
+            self.prepare_for_readers(mount.file_system)?;
+            if !try_mount()? {
+                return Err(Status::unavailable(format!(
+                    "volume `{}` was written while it was being prepared for read-only use: stop the pod that writes \
+                     to it",
+                    self.id
+                )));
+            }
+        }
         let entry = Table::read()?.at(staging).cloned();
         Ok((entry.ok_or_else(|| self.not_at(staging))?, true))
     }
 
+    /// Attaches the volume and mounts it at `staging`. Returns `false` if the device is read-only, and the volume must
+    /// first be formatted or have its journal replayed.
+    fn try_mount(
+        &self,
+        staging: &Path,
+        options: &Options,
+        is_read_only: bool,
+        wanted: Option<FileSystem>,
+    ) -> Result<bool, Status> {
+        let attached = self.attach(MOUNTED, is_read_only, None)?;
+        let Some(file_system) = file_system::prepare(self, &attached, wanted)? else {
+            return Ok(false);
+        };
+        let Device { path, name, .. } = &attached.device;
+        self.guard.waits_for(format!("the kernel to mount {}", path.display()));
+        match options.mount(path, staging, file_system) {
+            Ok(()) => Ok(true),
+            Err(error) if is_read_only && error.kind() == ErrorKind::ReadOnlyFilesystem => Ok(false),
+            Err(error) => Err(mount_failure(name, file_system, &error)),
+        }
+    }
+
+    /// Formats the volume, or replays its journal, on a writable device that exists only during this call (rule C13). A
+    /// claim's access modes can't be changed, so its user could not do that with a writable mount.
+    fn prepare_for_readers(&self, wanted: Option<FileSystem>) -> Result<(), Status> {
+        self.remove_unused_devices()?;
+        let attached = self.attach(MOUNTED, false, None)?;
+        let Device { path, name, .. } = &attached.device;
+        if Table::read()?.of(path).next().is_some() {
+            return Err(Status::failed_precondition(format!(
+                "volume `{name}` is mounted read-write on this node: stop the pod that writes to it, or use a clone"
+            )));
+        }
+        // For ext4, `e2fsck` replays the journal.
+        if file_system::prepare(self, &attached, wanted)? == Some(FileSystem::Xfs) {
+            self.guard
+                .waits_for(format!("the kernel to replay the log of {}", path.display()));
+            mounts::replay_xfs_log(path).map_err(|error| mount_failure(name, FileSystem::Xfs, &error))?;
+        }
+        self.remove_unused_devices()
+    }
+
     /// Grows the file system to fill its device, since the volume may be larger than its file system after a clone or
-    /// an interrupted expansion (rule C9). A failure is only logged, so that the pod can still access its data;
-    /// `expand` reports such failures.
+    /// an interrupted expansion (rule C9). A failure does not fail the call, so that the pod can still access its
+    /// data. The volume's condition is then abnormal.
     fn try_to_grow(&self, entry: &Entry) {
         if !entry.is_read_only
             && let Err(status) = file_system::grow(&self.guard, entry)
@@ -421,6 +463,27 @@ impl Volume {
     }
 }
 
+/// Returns the volume condition of a file system that should have grown to the size of `device`, but has not.
+fn find_failed_growth(entry: &Entry, device: &Device) -> Result<Option<String>, Status> {
+    // A file system without a writable mount can't grow, and has no use for more space.
+    if Table::read()?.of(&device.path).all(|it| it.is_read_only) {
+        return Ok(None);
+    }
+    let shortfall = file_system::find_shortfall(entry, device.size);
+    Ok(shortfall.map(|it| format!("{it}. Expand the claim to try again: its events then show the cause")))
+}
+
+fn mount_failure(name: &str, file_system: FileSystem, error: &std::io::Error) -> Status {
+    let advice = match error.kind() {
+        ErrorKind::InvalidInput => "Check the mount options of the volume. The node's kernel log has the cause",
+        _ => file_system::REPAIR_ADVICE,
+    };
+    Status::failed_precondition(format!(
+        "can't mount `{name}` as {}: {error}. {advice}",
+        file_system.name()
+    ))
+}
+
 fn fits(entry: &Entry, capability: &Capability, options: &Options) -> bool {
     let is_same_kind = match (&capability.mount, entry.file_system) {
         (Some(mount), Some(found)) => mount.file_system.is_none_or(|it| it == found),
@@ -447,8 +510,8 @@ fn refusal(error: AttachError) -> Status {
         AttachError::NotFound(_) | AttachError::NotAttached => Status::not_found(message),
         AttachError::Held(_) | AttachError::InUse(_) | AttachError::Refused(_) => Status::failed_precondition(message),
         AttachError::Unavailable(_) => Status::unavailable(message),
-        AttachError::NoExport(_) => {
-            Status::unavailable(format!("{message}: see the log of the export process on this node"))
-        }
+        AttachError::NoExport(_) => Status::unavailable(format!(
+            "{message}: ask the storage administrator to check the export on this node"
+        )),
     }
 }

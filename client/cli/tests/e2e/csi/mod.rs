@@ -5,6 +5,7 @@ mod kills;
 mod node;
 mod requests;
 mod specification;
+mod trash;
 
 use std::ops::Deref;
 use std::os::unix::net::UnixStream;

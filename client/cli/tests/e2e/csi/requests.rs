@@ -8,7 +8,7 @@ use cairn_csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
 use cairn_csi::v1::*;
 use tonic::{Code, Status};
 
-use super::{Client, mount};
+use super::{Client, block};
 
 pub(super) const MIB: i64 = 1 << 20;
 
@@ -155,12 +155,12 @@ pub(super) fn texts(line: &str) -> BTreeMap<String, String> {
     pairs.map(|(key, value)| (key.into(), value.into())).collect()
 }
 
-/// For a volume of 4 MiB.
+/// For a raw volume of 4 MiB.
 pub(super) fn create(name: &str) -> CreateVolumeRequest {
     CreateVolumeRequest {
         name: name.into(),
         capacity_range: range(4 * MIB, 0),
-        volume_capabilities: vec![mount("", Mode::SingleNodeWriter)],
+        volume_capabilities: vec![block(Mode::SingleNodeWriter)],
         ..Default::default()
     }
 }

@@ -1,11 +1,12 @@
 //! The Node service, with real mounts. `.ci/soak platforms` runs these tests in a guest too, on NBD devices.
 
+mod claims;
+mod hazards;
 mod rig;
 
 use std::time::{Duration, Instant};
 
 use cairn_csi::capability::Mode;
-use cairn_csi::v1::volume_capability::AccessType;
 use cairn_csi::v1::*;
 use cairn_testkit::dev::READY_BOUND;
 use cairn_testkit::process;
@@ -112,8 +113,6 @@ fn assert_fills(statistics: &NodeGetVolumeStatsResponse, size: i64) {
 fn bad_requests_get_their_codes(rig: &Rig) {
     let csi = &rig.csi;
     let disk = rig.disk("bad", "");
-    let reader = disk.used_as("ext4", Mode::MultiNodeReaderOnly);
-    csi.refuses(&reader.stage(), FailedPrecondition, "no file system yet");
     ends(&rig.dev, 0, "volume delete bad --yes");
     csi.refuses(&disk.stage(), NotFound, "volume");
     csi.refuses(&disk.used_as("raw", SHARED).publish("a"), NotFound, "volume");
@@ -217,13 +216,7 @@ fn c2_a_failed_format_leaves_nothing(rig: &mut Rig) {
 
 fn c3_a_failed_stage_leaves_no_device(rig: &Rig) {
     let disk = rig.disk("held", "ext4");
-    let with_option = |option: &str| {
-        let mut disk = disk.clone();
-        if let Some(AccessType::Mount(mount)) = &mut disk.capability.access_type {
-            mount.mount_flags = vec!["noatime".into(), option.into()];
-        }
-        disk
-    };
+    let with_option = |option: &str| disk.with_options(&format!("noatime {option}"));
     rig.csi
         .refuses(&with_option("nonsense").stage(), FailedPrecondition, "mount options");
     let host = rig.sh("is_gone held; start_export /run/other

@@ -93,7 +93,7 @@ impl Rig {
         }
     }
 
-    fn try_sh(&self, script: &str) -> Result<String, String> {
+    pub(super) fn try_sh(&self, script: &str) -> Result<String, String> {
         let script = format!("source {TESTS}/csi/node/plugin.sh\n{script}");
         let programs = Path::new(cairn()).parent().unwrap().display();
         let dev = self.dev.path().display();
@@ -194,6 +194,14 @@ impl Disk {
             capability: if kind == "raw" { block(mode) } else { mount(kind, mode) },
             ..self.clone()
         }
+    }
+
+    pub(super) fn with_options(&self, options: &str) -> Disk {
+        let mut disk = self.clone();
+        if let Some(volume_capability::AccessType::Mount(mount)) = &mut disk.capability.access_type {
+            mount.mount_flags = options.split_whitespace().map(String::from).collect();
+        }
+        disk
     }
 
     fn staging(&self) -> String {

@@ -14,6 +14,7 @@ pub mod ids;
 pub mod kubernetes;
 mod limits;
 pub mod locks;
+mod mount_options;
 pub mod node;
 pub mod server;
 

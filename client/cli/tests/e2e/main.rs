@@ -61,6 +61,7 @@ mod pools;
 mod ports;
 mod power;
 mod programs;
+mod proxmox;
 mod reads;
 mod rebuild;
 mod recording;

@@ -398,8 +398,10 @@ async fn reattach(keeper: &Supervisor, wanted: &Device) -> Result<AttachOutcome,
         }
         keeper.grow_to(wanted.size).await?;
     }
+    let has_data = keeper.has_data().await?;
+    keeper.update_link().await?;
     Ok(AttachOutcome {
-        has_data: keeper.has_data().await?,
+        has_data,
         device: keeper.device(),
         is_new: false,
     })

@@ -1,4 +1,4 @@
-//! Exposes volumes as block devices of this host, using the kernel's NBD client. See rules BD1 to BD7 in `DESIGN.md`.
+//! Exposes volumes as block devices of this host, using the kernel's NBD client. See rules BD1 to BD8 in `DESIGN.md`.
 //!
 //! Reading order: this file (public types), `control_client` (client side of the control requests), `devices` (server
 //! side), `supervisor` (lifecycle of one device), `connection` (its I/O), `record` (its persistent state), and

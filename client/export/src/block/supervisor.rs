@@ -97,8 +97,18 @@ impl Supervisor {
         let scratch = self.records.0.clone();
         let path = self.in_kernel(move |it| kernel::create(it, socket, &scratch)).await?;
         self.update_record(|record| record.device.path = path)?;
+        self.update_link().await?;
         self.resize().await?;
         Ok((hangup, has_data))
+    }
+
+    /// Points the link in `/dev/cairn` that has the volume's current name to this block device (BD8).
+    pub(super) async fn update_link(&self) -> io::Result<()> {
+        self.in_kernel(|device| {
+            kernel::links::update(device);
+            Ok(())
+        })
+        .await
     }
 
     /// Waits until the block device is being served and its status satisfies `is_met`. Fails if the device has failed

@@ -7,6 +7,7 @@
 )]
 
 mod fuse_loop;
+pub(super) mod links;
 pub(super) mod nbd;
 mod netlink;
 
@@ -57,6 +58,8 @@ pub(super) fn socket_pair(device: &Device) -> io::Result<(UnixStream, UnixStream
 
 /// Creates a kernel block device on `socket`, whose other end must already be served. Returns the device's path.
 pub(super) fn create(device: &Device, socket: UnixStream, scratch: &Path) -> io::Result<PathBuf> {
+    // A device that disappeared while its export was down has left its link, and the new device may get its number.
+    links::remove(device);
     match device.driver {
         Driver::Nbd => nbd::connect(device, &socket),
         Driver::Loop => fuse_loop::create(device, socket, scratch),
@@ -81,14 +84,24 @@ pub(super) fn release(device: &Device) -> Result<(), AttachError> {
         }
         opened => opened?,
     };
-    match device.driver == Driver::Loop || nbd::close_last(device, file)? {
+    if device.driver == Driver::Loop {
+        return Ok(());
+    }
+    // Closing the file removes the device unless it has another user, so the link must go first (BD8).
+    let removed_links = links::remove(device);
+    let is_removed = nbd::close_last(device, file);
+    if !matches!(is_removed, Ok(true)) {
+        links::restore(device, &removed_links);
+    }
+    match is_removed? {
         true => Ok(()),
         false => in_use("the block device is held open by a process or a loop device"),
     }
 }
 
-/// Removes a block device if it still exists. Its in-flight requests fail.
+/// Removes a block device's link, and then the device if it still exists. Its in-flight requests fail.
 pub(super) fn remove(device: &Device) -> io::Result<()> {
+    links::remove(device);
     match device.driver {
         Driver::Nbd => nbd::disconnect(device),
         Driver::Loop if is_ours(device)? => fuse_loop::remove(device),

@@ -62,6 +62,7 @@ mod ports;
 mod power;
 mod probes;
 mod programs;
+mod proxmox;
 mod reads;
 mod rebuild;
 mod recording;

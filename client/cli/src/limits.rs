@@ -47,9 +47,12 @@ pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const READINESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay between the attempts of a `cairn kubernetes` command.
 pub(crate) const KUBERNETES_RETRY: Duration = Duration::from_secs(1);
-/// Time for which a terminating pod can rely on its service account token. The kubelet renews a token of one hour when
-/// 12 minutes are left, but no longer once the pod terminates.
-pub(crate) const POD_TOKEN_LIFETIME_MIN: Duration = Duration::from_secs(600);
+/// Time for which the API server must deny a pod's StatefulSet before the pod concludes that it was uninstalled. An API
+/// server that has just started may deny requests for a moment.
+pub(crate) const UNINSTALL_CONFIRMATION: Duration = Duration::from_secs(15);
+/// Time after which a pod stops although that pauses a volume with too few replicas, which would otherwise block each
+/// update for good. During a drain, the volume's own pod needs this time to unmount it.
+pub(crate) const PAUSE_DELAY: Duration = Duration::from_secs(120);
 /// Time without a leader after which a metadata server's pod may stop. The server is then not part of any quorum.
 pub(crate) const LEADERLESS_STOP_DELAY: Duration = Duration::from_secs(120);
 /// Delay between attempts to open a log file or to write a PID file.

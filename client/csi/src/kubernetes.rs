@@ -64,6 +64,19 @@ pub async fn apply(path: &str, object: &Value) -> Result<Value, ApiError> {
     request(Method::PATCH, &path, Some(("application/apply-patch+yaml", object))).await
 }
 
+/// Returns the current token of this pod's service account, which the kubelet rotates.
+///
+/// # Errors
+/// The pod has no service account.
+pub fn token() -> Result<String, ApiError> {
+    Ok(read("token")?.trim().to_string())
+}
+
+fn read(name: &str) -> Result<String, ApiError> {
+    let path = format!("{SERVICE_ACCOUNT}/{name}");
+    std::fs::read_to_string(&path).map_err(|error| ApiError::Failed(format!("{path}: {error}")))
+}
+
 async fn request(method: Method, path: &str, body: Option<(&str, &Value)>) -> Result<Value, ApiError> {
     let (status, response) = match tokio::time::timeout(API_SERVER_TIME_MAX, exchange(method, path, body)).await {
         Ok(Ok(exchanged)) => exchanged,
@@ -91,11 +104,6 @@ async fn exchange(
     let variable = |name: &str| std::env::var(name).map_err(|_| format!("{name} is not set: run this in a pod"));
     let host = variable("KUBERNETES_SERVICE_HOST")?;
     let port: u16 = variable("KUBERNETES_SERVICE_PORT")?.parse()?;
-    // Read the files on every request, because the kubelet rotates the token.
-    let read = |name: &str| {
-        let path = format!("{SERVICE_ACCOUNT}/{name}");
-        std::fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))
-    };
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::pem_slice_iter(read("ca.crt")?.as_bytes()).flatten());
     #[expect(deprecated, reason = "`ring` has no post-quantum key exchange")]
@@ -112,7 +120,7 @@ async fn exchange(
         .method(method)
         .uri(path)
         .header(HOST, "kubernetes.default.svc")
-        .header(AUTHORIZATION, format!("Bearer {}", read("token")?.trim()));
+        .header(AUTHORIZATION, format!("Bearer {}", token()?));
     let request = match body {
         Some((content_type, object)) => head.header(CONTENT_TYPE, content_type).body(object.to_string())?,
         None => head.body(String::new())?,

@@ -56,8 +56,8 @@ impl DataDir<'_> {
                     own.cluster, credential.cluster
                 );
                 Err(Failure::new(FailureKind::Refused, what).hint(
-                    "Label another host for the metadata server. If nothing of the old cluster is needed, delete \
-                     `cluster.dataDir` on this host instead.",
+                    "Decide which of the two you need. For the host's cluster, delete the Secrets and run `helm upgrade`. \
+                     For that of the Secret, move `cluster.dataDir` away on this host.",
                 ))
             }
             _ => self.save(credential),

@@ -67,7 +67,8 @@ async fn check_unused(global: &Global) -> Result<String, Failure> {
     let what = format!("volumes are still attached, among them {}", volumes.join(", "));
     Err(Failure::new(FailureKind::Refused, what).hint(
         "Without Cairn, their I/O would block indefinitely. Stop the pods that use them, and uninstall again. If \
-         their hosts are gone, use `helm uninstall --no-hooks`.",
+         their hosts are gone, use `helm uninstall --no-hooks`. To keep the cluster instead, run `helm rollback` with \
+         the current revision.",
     ))
 }
 

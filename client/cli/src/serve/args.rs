@@ -182,6 +182,9 @@ pub(crate) struct Process {
     /// File that contains the process ID while the process is running
     #[arg(long, value_name = "FILE")]
     pub(crate) pid_file: Option<PathBuf>,
+    /// Reload the configuration file whenever it changes, as on SIGHUP
+    #[arg(long)]
+    pub(crate) watch_config: bool,
     /// Validate the configuration and the credential, as a reload by SIGHUP would, and exit
     #[arg(long)]
     pub(crate) check: bool,

@@ -216,6 +216,7 @@ mod tests {
     fn flags_go_before_the_file_and_the_file_before_defaults() {
         let flags = |log_file: Option<&str>| Process {
             check: false,
+            watch_config: false,
             metrics: None,
             http_token_file: None,
             probes: None,

@@ -46,12 +46,24 @@ pub(super) struct Reloader {
     pub(super) reload_fn: ReloadFn,
 }
 
+/// The progress of `--watch-config`.
+struct WatchedFile {
+    /// The configuration that was last applied.
+    applied: Config,
+    /// Why the current file can't be applied, if that has been logged.
+    last_error: Option<String>,
+}
+
 impl Reloader {
     /// Spawns a task that reloads the configuration on SIGHUP and periodically synchronises with the credential file.
     pub(super) fn spawn(mut self) {
         diagnostics::note_config(&self.started);
         let mut hangup = signal(SignalKind::hangup()).expect("the process listens for this signal already");
         let mut key = self.credential.identity().watch_key();
+        let mut watched = WatchedFile {
+            applied: self.started.clone(),
+            last_error: None,
+        };
         tokio::spawn(async move {
             loop {
                 let is_hangup = tokio::select! {
@@ -59,10 +71,12 @@ impl Reloader {
                     _ = key.changed() => false,
                 };
                 // Run on a blocking thread, so that a hung disk cannot delay heartbeats.
-                let Ok(next) = tokio::task::spawn_blocking(move || self.step(is_hangup)).await else {
-                    return;
-                };
-                self = next;
+                let stepped = tokio::task::spawn_blocking(move || {
+                    self.reload_if_changed(&mut watched);
+                    (self.step(is_hangup), watched)
+                });
+                let Ok(next) = stepped.await else { return };
+                (self, watched) = next;
             }
         });
     }
@@ -70,6 +84,25 @@ impl Reloader {
     /// Implements `--check`: fails if a SIGHUP reload would reject the current configuration files.
     pub(super) fn check(mut self) -> Result<(), Failure> {
         self.reload()
+    }
+
+    /// Implements `--watch-config`. A failed reload is repeated, because a device that it names may still appear.
+    fn reload_if_changed(&mut self, watched: &mut WatchedFile) {
+        let Some(path) = self.started.path.as_ref().filter(|_| self.flags.watch_config) else {
+            return;
+        };
+        let reloaded = match Config::load(path) {
+            Ok(config) if config == watched.applied => return,
+            Ok(config) => self.reload().map(|()| watched.applied = config),
+            Err(error) => Err(error.into()),
+        };
+        let error = reloaded.err().map(|failure| failure.to_string());
+        match &error {
+            None => tracing::info!("the configuration file has changed, and is reloaded"),
+            Some(_) if error == watched.last_error => {}
+            Some(why) => tracing::error!(target: diagnostics::PRIVATE_LOG, "can't reload the configuration: {why}"),
+        }
+        watched.last_error = error;
     }
 
     fn step(mut self, is_hangup: bool) -> Reloader {

@@ -33,9 +33,9 @@ cluster:
   storage:
     # As above, for the label cairn/storage=true.
     hosts: []
-    # The disks of each host. A disk that is not empty is never formatted.
+    # The disks of each host, by names that survive a reboot. A disk that is not empty is never formatted.
     devices: []
-    # The memory for the index of each node. It needs 64 MiB more, and 192 MiB for each device.
+    # The memory for the index of each node. Request 64 MiB more in `resources`, and 192 MiB for each device.
     memory: 2GiB
     # Other `devices` or `memory`, or a `rack` or `room`, by the name of the host.
     overrides: {}

@@ -1,6 +1,10 @@
 {{- if .Values.cluster.enabled }}
 {{- $storage := .Values.cluster.storage }}
 {{- $hosts := include "cairn.hosts" (list . "storage") | fromJsonArray }}
+{{- $locations := dict }}
+{{- range $host, $own := $storage.overrides }}
+  {{- with pick $own "rack" "room" }}{{ $_ := set $locations $host . }}{{ end }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -38,8 +42,8 @@ spec:
     metadata:
       labels: {{ include "cairn.labels" "cairn-storage" }}
       annotations:
-        # A node reads its configuration at the start.
-        cairn/config: {{ pick $storage "devices" "memory" "overrides" | toJson | sha256sum | quote }}
+        # A node reloads its disks and its memory, but reads its location only at the start.
+        cairn/locations: {{ toJson $locations | sha256sum | quote }}
     spec:
       {{- include "cairn.onOwnHost" (list . "storage") | nindent 6 }}
       {{- include "cairn.onePerHost" "cairn-storage" | nindent 6 }}
@@ -51,6 +55,7 @@ spec:
           args:
             - serve
             - node
+            - --watch-config
             - --listen=[$(HOST_IP)]:7402
             - --metrics=[$(HOST_IP)]:9402
             - --probes=[$(HOST_IP)]:9412

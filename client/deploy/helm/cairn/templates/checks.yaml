@@ -68,7 +68,7 @@
   {{- end }}
   {{- $domains := dict "device" list "host" $hosts.storage "rack" list "room" list }}
   {{- range $host := $hosts.storage }}
-    {{- $own := get $storage.overrides $host | default dict }}
+    {{- $own := get ($storage.overrides | default dict) $host | default dict }}
     {{- $devices := $own.devices | default $storage.devices }}
     {{- if not $devices }}
       {{- fail (printf "the storage host %s has no disks: name them in cluster.storage.devices" $host) }}

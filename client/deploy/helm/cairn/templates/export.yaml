@@ -23,7 +23,8 @@ spec:
     spec:
       {{- include "cairn.daemon" . | nindent 6 }}
       automountServiceAccountToken: false
-      nodeSelector: {{ merge dict .Values.export.nodeSelector .Values.node.nodeSelector | toJson }}
+      {{- $selector := merge dict (.Values.export.nodeSelector | default dict) }}
+      nodeSelector: {{ merge $selector (.Values.node.nodeSelector | default dict) | toJson }}
       securityContext: {runAsUser: 0, runAsGroup: 0}
       containers:
         - name: export

@@ -1,6 +1,6 @@
 {{- with .Values.cluster.mover }}
 {{- if and $.Values.cluster.enabled .enabled }}
-{{- $stores := deepCopy .stores }}
+{{- $stores := deepCopy (.stores | default dict) }}
 {{- range $store := $stores }}
   {{- range $key, $file := pick $store "secret_file" "ca_file" }}
     {{- $_ := set $store $key (print "/etc/cairn/..data/" $file) }}

@@ -11,7 +11,7 @@ metadata:
   name: cairn-storage
 data:
   {{- range $host := $hosts }}
-  {{- $section := merge (dict "name" $host) (get $storage.overrides $host | default dict) }}
+  {{- $section := merge (dict "name" $host) (get ($storage.overrides | default dict) $host | default dict) }}
   {{ $host }}.toml: |
     {{- include "cairn.config" $ | nindent 4 }}
     [node]

@@ -133,5 +133,11 @@ fn api_failure(error: ApiError) -> Failure {
 }
 
 fn meta_failure(meta: &MetaClient) -> impl Fn(ClientError) -> Failure {
-    |error| Failure::of_meta("query the cluster", &meta.endpoints(), &error)
+    |error| match Failure::of_meta("query the cluster", &meta.endpoints(), &error) {
+        failure if failure.kind == FailureKind::Unreachable => failure.hint(
+            "A new Secret needs up to two minutes to reach its pods. If this lasts, see the logs of cairn-meta, and \
+             of its init container `prepare`.",
+        ),
+        failure => failure,
+    }
 }

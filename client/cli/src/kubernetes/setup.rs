@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use cairn_api::MetaClient;
 use cairn_api::admin::{CreatePrincipalRequest, Principal, RotatePrincipalRequest};
+use cairn_api::{Code, MetaClient};
 use cairn_csi::kubernetes as api;
 use cairn_ops::{Failure, FailureKind};
 use cairn_trust::{Certificate, Credential, Role, generate_key};
@@ -111,28 +111,23 @@ async fn attempt(args: &Setup) -> Result<String, Failure> {
 
     write_metrics_secret(&meta, Secret::read(namespace, &args.metrics_secret).await?).await?;
     let principals = meta.all_principals().await.map_err(meta_failure(&meta))?.principals;
+    // One Secret must not hold back the others. After a recovery, for example, the console's credential can be issued
+    // only when the storage nodes have reported.
+    let mut outcome = Ok(());
     for (name, role) in &args.secrets {
-        let mut secret = Secret::read(namespace, name).await?;
         let known = principals.iter().find(|principal| principal.name == *name);
-        let accepted = match secret.credential()? {
-            Some(stored) if stored.cluster != key.cluster => {
-                let what = format!(
-                    "the Secret {name} has a credential of another cluster, {}",
-                    stored.cluster
-                );
-                return Err(Failure::new(FailureKind::Exists, what).hint("Delete that Secret, or name another one."));
-            }
-            Some(stored) => refresh(stored, &key.meta).await?,
-            None => None,
+        let written = async {
+            let mut secret = Secret::read(namespace, name).await?;
+            let mut credential = match accepted_credential(&secret, name, &key).await? {
+                Some(credential) => credential,
+                None => issue(&meta, &key, name, *role, known).await?,
+            };
+            credential.meta.clone_from(&key.meta);
+            secret.write_credential(&credential).await
         };
-        let mut credential = match accepted {
-            Some(credential) => credential,
-            None => issue(&meta, &key, name, *role, known).await?,
-        };
-        credential.meta.clone_from(&key.meta);
-        secret.write_credential(&credential).await?;
+        outcome = outcome.and(written.await);
     }
-    Ok(format!("the Secrets of cluster {} are up to date", key.cluster))
+    outcome.map(|()| format!("the Secrets of cluster {} are up to date", key.cluster))
 }
 
 /// Returns the cluster key when there is no Secret with it: this host's copy, or else that of a new cluster.
@@ -170,13 +165,28 @@ fn check_all_unused(pods: &[MetaPod], servers: usize) -> Result<(), Failure> {
     }
 }
 
-/// Returns `stored` with the current roots and certificate, or `None` if the cluster no longer accepts it.
-async fn refresh(mut stored: Credential, addresses: &[String]) -> Result<Option<Credential>, Failure> {
-    stored.meta = addresses.to_vec();
+/// Returns the credential in the Secret `name` with the current roots and certificate, or `None` if there is none that
+/// the cluster accepts.
+async fn accepted_credential(
+    secret: &Secret,
+    name: &str,
+    cluster_key: &Credential,
+) -> Result<Option<Credential>, Failure> {
+    let Some(mut stored) = secret.credential()? else {
+        return Ok(None);
+    };
+    if stored.cluster != cluster_key.cluster {
+        let what = format!(
+            "the Secret {name} has a credential of another cluster, {}",
+            stored.cluster
+        );
+        return Err(Failure::new(FailureKind::Exists, what).hint("Delete that Secret, or name another one."));
+    }
+    stored.meta.clone_from(&cluster_key.meta);
     let meta = MetaClient::of(&stored).with_deadline(META_DEADLINE);
     match query_refresh(&meta, &stored).await {
         Ok((refreshed, _)) => Ok(Some(refreshed.unwrap_or(stored))),
-        Err(error) if error.is_access_error() => Ok(None),
+        Err(error) if matches!(error.code, Code::Unauthenticated | Code::Denied) => Ok(None),
         Err(error) => Err(meta_failure(&meta)(error)),
     }
 }
@@ -214,7 +224,10 @@ async fn issue(
             meta.create_principal(request).await
         }
     };
-    let issued = issued.map_err(meta_failure(meta))?;
+    let issued = issued.map_err(|error| match error.code {
+        Code::FeatureLevel => pending(error.message),
+        _ => meta_failure(meta)(error),
+    })?;
     Ok(issued_credential(cluster_key.cluster, name.to_string(), key, issued))
 }
 

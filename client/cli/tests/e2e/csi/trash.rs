@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cairn_meta::limits::ROOM_INTERVAL_MS;
+use cairn_meta::limits::{ROOM_INTERVAL_MS, SCHEDULE_PAUSE_MS};
 use cairn_testkit::dev::Dev;
 use cairn_testkit::wait::wait_until;
 use tonic::Code::ResourceExhausted;
@@ -94,9 +94,9 @@ fn a_scheduled_snapshot_takes_the_place_of_a_deleted_clone() {
     let source = csi.made(&create("source"));
     csi.twice(&delete(&csi.made(&clone("clone", &source))));
     ends(&dev, 0, "schedule set often --volume alpha/source --every 1m --keep 1");
-    wait_for(&dev, "snapshot list alpha/source", |it| {
-        it["snapshots"][0]["schedule"] == "often"
-    });
+    // The first attempt fails and causes the purge. The second follows after a pause.
+    let is_taken = || ask(&dev, "snapshot list alpha/source")["snapshots"][0]["schedule"] == "often";
+    assert!(wait_until(Duration::from_millis(3 * SCHEDULE_PAUSE_MS), is_taken));
 }
 
 #[test]

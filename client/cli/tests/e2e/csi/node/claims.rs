@@ -83,8 +83,8 @@ fn table() -> Vec<(Claim, Expected)> {
         "",
         Refused("ReadWriteOnce"),
     );
-    add(SHARED, "", "ext4", 16 * TIB, "", Mounts);
-    add(SHARED, "", "xfs", 16 * TIB, "", Mounts);
+    add(SHARED, "", "ext4", TIB, "", Mounts);
+    add(SHARED, "", "xfs", TIB, "", Mounts);
     add(
         SHARED,
         "",

@@ -253,6 +253,7 @@ mod tests {
     /// The tenants `a` and `b` may each provision 8 GiB. The volumes get the ids 1, 2 and so on.
     fn cluster(volumes: &[(&str, u64)]) -> Fixture {
         let mut fixture = Fixture::new(3);
+        fixture.0.feature_level = RECLAIM_LEVEL;
         for name in ["a", "b"] {
             let quotas = Quotas {
                 provisioned_bytes: Some(8 * GIB),
@@ -302,6 +303,15 @@ mod tests {
         for (size_gib, ids) in expected {
             assert_eq!(victims(&fixture, &demand(volume("a/new", size_gib))), ids, "{size_gib}");
         }
+    }
+
+    #[test]
+    fn a_volume_deleted_at_level_1_stays() {
+        let mut fixture = cluster(&[("a/x", 8)]);
+        fixture.0.feature_level = Level::FIRST;
+        fixture.apply(retain("a/x")).unwrap();
+        fixture.0.feature_level = RECLAIM_LEVEL;
+        assert!(plan(&fixture, &demand(volume("a/new", 1))).is_empty());
     }
 
     #[test]
@@ -370,6 +380,7 @@ mod tests {
     #[test]
     fn a_snapshot_takes_the_place_of_the_oldest_deleted_clone() {
         let mut fixture = Fixture::with_volume();
+        fixture.0.feature_level = RECLAIM_LEVEL;
         fixture.apply(create("unrelated", GIB)).unwrap();
         fixture.apply(retain("unrelated")).unwrap();
         for _ in 0..ORDINARY_SNAPSHOTS_MAX {

@@ -348,7 +348,7 @@ pub(crate) mod tests {
         assert_eq!(fixture.refused(purge(&fixture, V)), Code::SnapshotInUse);
         assert_eq!(State::decode(&fixture.0.encode()).as_ref(), Ok(&fixture.0));
         fixture.apply(purge(&fixture, W)).unwrap();
-        assert!(!fixture.0.volumes[&V].is_retained());
+        assert!(!fixture.0.volumes[&V].trash.unwrap().when_unused);
         fixture.apply(purge(&fixture, V)).unwrap();
     }
 

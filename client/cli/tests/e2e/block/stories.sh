@@ -317,6 +317,47 @@ b6_all_threads_are_flushers() {
   done
 }
 
+links_are() { says "^$1$" find /dev/cairn -mindepth 1 -printf '%f=%l'; }
+
+b8_a_link_never_leads_to_another_volume() {
+  create b8 8M
+  create b8-other 8M
+  device=$(attach b8)
+  links_are "b8=$device"
+  reader=$(attach b8 --read-only)
+  links_are "b8=$device"
+  detach "$reader"
+  refused 'held open' detach b8 <"$device"
+  links_are "b8=$device"
+  take_over
+  links_are "b8=$device"
+
+  # Of two devices the last has the link, and only its detach removes the link.
+  second=$(attach b8 --family other --force)
+  links_are "b8=$second"
+  detach "$device"
+  links_are "b8=$second"
+  cairn volume rename b8 b8-renamed --force >/dev/null
+  says "^$second$" attach b8-renamed --family other
+  links_are "b8-renamed=$second"
+
+  # Without an export, the detach removes the link itself.
+  kill_export
+  detach /dev/cairn/b8-renamed --force
+  links_are ''
+  start_export
+
+  # As if another tool had removed a device while its export was down. The next device gets the same number.
+  device=$(attach b8-other)
+  detach "$device"
+  ln -s "$device" /dev/cairn/stale
+  await has_no_guest b8-renamed
+  says "^$device$" attach b8-renamed
+  links_are "b8-renamed=$device"
+  detach /dev/cairn/b8-renamed
+  links_are ''
+}
+
 d7_a_device_takes_the_disk_only_from_the_dead() {
   cairn setting set dead-after 30s >/dev/null
   create d7 8M

@@ -95,12 +95,11 @@ my sub capture {
     };
     my $interruption = $@;
     kill('KILL', $pid) if $pipes->count();
-    local $?;
     waitpid($pid, 0);
     die $interruption if !$is_uninterrupted;
     return if $pipes->count();
     # The output of `cairn` is trusted, and Proxmox passes parts of it to other programs (PV8).
-    return (0 + $?, map { /\A(.*)\z/s } @output{ $stdout, $stderr });
+    return ($?, map { /\A(.*)\z/s } @output{ $stdout, $stderr });
 }
 
 # Runs `cairn --json`. Returns the decoded response, or undef and an error with the fields `kind` and `line`.
@@ -173,11 +172,11 @@ my sub disk {
     };
 }
 
-# Whether Proxmox has the disk's guest on this node (PV3).
+# Whether Proxmox has the disk's guest on this node (PV3). Without quorum, the node's list of guests may be outdated.
 my sub is_owner {
     my ($disk) = @_;
     my $guest = (PVE::Cluster::get_vmlist() // {})->{ids}->{ $disk->{vmid} };
-    return $guest && $guest->{node} eq PVE::INotify::nodename();
+    return $guest && $guest->{node} eq PVE::INotify::nodename() && PVE::Cluster::check_cfs_quorum(1);
 }
 
 my sub new_family {
@@ -457,7 +456,7 @@ my sub delete_volume {
             . " `cairn volume evict $disk->{volume}`\n";
     }
     delete_snapshots($scfg, $disk, @snapshots);
-    # Nobody restores a backup's scratch disk or a partial import, and in the trash they would use the tenant's quota.
+    # Nobody restores a backup's scratch disk or a partial import, and in the trash they would use space for a day.
     my $is_scratch = !@snapshots && $disk->{name} =~ /\Avm-\d+-fleece-\d+\z|\.importing\z/;
     on_cluster($scfg, 'volume', 'delete', $disk->{volume}, '--yes', $is_scratch ? '--now' : '--when-unused');
     return;
@@ -793,7 +792,8 @@ sub volume_rollback_is_possible {
     my ($class, $scfg, $storeid, $volname, $snapname) = @_;
     my $disk = disk($scfg, $volname, $snapname);
     die "can't roll back the template disk '$disk->{name}': make a full clone of the snapshot\n" if $disk->{is_base};
-    die "snapshot `$disk->{source}` not found: see `cairn snapshot list`\n" if !find_snapshot($scfg, $disk);
+    my $snapshot = find_snapshot($scfg, $disk);
+    die "snapshot `$disk->{source}` not found: see `cairn snapshot list`\n" if !$snapshot || $snapshot->{bookmark};
     return 1;
 }
 

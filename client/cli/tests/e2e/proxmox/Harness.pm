@@ -21,7 +21,7 @@ use Test::More;
 use Time::HiRes qw(sleep);
 
 our @EXPORT = qw(
-    $cfg $here $plugin $scratch $tenant $driver
+    $cfg $driver $here $plugin $scratch $tenant
     admin await case commands_of configure devices error_of get links on place put read_file run run_cases spawn
     storage with_cluster_frozen with_export_stopped write_file
 );
@@ -34,6 +34,7 @@ our $driver = untainted($ENV{CAIRN_PVE_DRIVER} // 'loop');
 our $scratch = '/run/test';
 our $tenant;
 our $cfg;
+our $has_quorum = 1;
 
 my ($program, $cluster_dir, $api_version, @selected_cases) = map { untainted($_) } @ARGV;
 my $WAIT_SECONDS = 180;
@@ -211,6 +212,7 @@ sub fake_cluster {
     *PVE::Cluster::cfs_register_file = sub { };
     *PVE::Cluster::cfs_read_file = sub { $cfg };
     *PVE::Cluster::cfs_lock_storage = sub { scalar(eval { $_[2]->() }) };
+    *PVE::Cluster::check_cfs_quorum = sub { $has_quorum };
     *PVE::Cluster::get_vmlist = sub { +{ ids => {%guests} } };
     return;
 }

@@ -215,6 +215,18 @@ case pv3_a_disk_without_a_guest_is_never_forced => sub {
     deactivate($volid);
 };
 
+case pv3_a_node_without_quorum_takes_nothing => sub {
+    my $volid = alloc(100);
+    my $path = activate($volid);
+    on('b');
+    place(100, 'b');
+    local $Harness::has_quorum = 0;
+    export_stream($volid);
+    on('a');
+    ok(put($path, 'alive'));
+    deactivate($volid);
+};
+
 case pv3_parallel_activations_share_a_device => sub {
     my $volid = alloc(100);
     is_deeply([map { wait_status($_) } map { in_child(sub { activate($volid) }) } 1 .. 3], [0, 0, 0]);
@@ -548,7 +560,9 @@ case bad_input => sub {
     $refused->('must be positive', sub { storage('vdisk_alloc', 'fast', 100, 'raw', undef, 0) });
     $refused->('cannot be shrunk.*cairn volume copy', sub { storage('volume_resize', $volid, 1024, 0) });
     $refused->('invalid snapshot name', sub { storage('volume_snapshot', $volid, 'pve.base') });
-    $refused->('not found', sub { storage('volume_rollback_is_possible', $volid, 'missing') });
+    storage('volume_snapshot', $volid, 'bookmark');
+    admin('snapshot', 'delete', in_cairn($volid) . '@bookmark', '--keep-bookmark', '--yes');
+    $refused->('not found', sub { storage('volume_rollback_is_possible', $volid, $_) }) for qw(missing bookmark);
     $refused->('not found', sub { activate('fast:vm-100-missing') });
     $refused->('not found', sub { storage('rename_volume', 'fast:vm-100-missing', 101) });
     $refused->('needs a template', sub { storage('vdisk_clone', $volid, 101) });
@@ -566,7 +580,7 @@ case bad_input => sub {
     $refused->('other.cairn', sub { storage('vdisk_list', 'other') });
     unlink("$scratch/other.cairn");
     is_deeply(listed(), [$volid], 'nothing is left');
-    is_deeply(snapshots($volid), []);
+    is_deeply(snapshots($volid), ['bookmark']);
 };
 
 # This case is the last, because the cluster needs some time to recover from it.
@@ -581,6 +595,12 @@ case pv7_without_metadata_servers => sub {
         } \&status, \&listed;
         is(error_of(sub { activate($volid) }), '', 'an active disk stays usable');
         is_deeply([map { wait_status($_) } @children], [0, 0], 'status and lists time out');
+
+        my $other_children = read_file("/proc/$$/task/$$/children");
+        local $SIG{ALRM} = sub { die "the storage lock has expired\n" };
+        alarm(1);
+        like(error_of(sub { storage('volume_size_info', $volid) }), qr/lock has expired/, 'Proxmox can abort a call');
+        is(read_file("/proc/$$/task/$$/children"), $other_children, 'and no command outlives it');
         is(error_of(sub { deactivate($volid) }), '', 'a disk is deactivated');
     });
 }, real_timeout => 1;

@@ -402,12 +402,16 @@ my sub release {
     return;
 }
 
+# Returns the option with which the owner overrides other nodes. A rollback or rename needs it even after `release`,
+# because an evicted device keeps its volume attached until its export notices.
+my sub force_if_owner { return is_owner(@_) ? '--force' : () }
+
 my sub delete_snapshots {
     my ($scfg, $disk, @snapshots) = @_;
     return if !@snapshots;
     # `--force` disconnects readers that were left active on other nodes. It would also delete a snapshot whose clones a
     # metadata recovery may have missed, which only an administrator may decide.
-    my @force = is_owner($disk) && !(any { $_->{may_have_clones} } @snapshots) ? '--force' : ();
+    my @force = (any { $_->{may_have_clones} } @snapshots) ? () : force_if_owner($disk);
     my @names = map { "$disk->{volume}\@$_->{name}" } @snapshots;
     on_cluster($scfg, 'snapshot', 'delete', @names, '--when-unused', '--yes', @force);
     return;
@@ -731,7 +735,7 @@ sub rename_volume {
         }
         release($scfg, $source);
         on_cluster($scfg, 'volume', 'set', $source->{volume}, "--label=$FORMER_NAME_LABEL=$source->{name}");
-        on_cluster($scfg, 'volume', 'rename', $source->{volume}, $target->{volume});
+        on_cluster($scfg, 'volume', 'rename', $source->{volume}, $target->{volume}, force_if_owner($source));
         return "$storeid:$source->{origin_prefix}$target->{name}";
     });
 }
@@ -752,7 +756,7 @@ sub create_base {
         my $holder = release($scfg, $disk);
         die "can't make a template of $disk->{volume}: it is in use by $holder. Stop the guest first\n" if $holder;
         create_base_snapshot($scfg, $disk);
-        on_cluster($scfg, 'volume', 'rename', $disk->{volume}, $base->{volume});
+        on_cluster($scfg, 'volume', 'rename', $disk->{volume}, $base->{volume}, force_if_owner($disk));
     });
     return "$disk->{origin_prefix}$base->{name}";
 }
@@ -802,7 +806,7 @@ sub volume_snapshot_rollback {
     my $disk = disk($scfg, $volname, $snapname);
     with_lock($disk, sub {
         release($scfg, $disk);
-        on_cluster($scfg, 'snapshot', 'rollback', $disk->{source}, '--yes', '--no-undo');
+        on_cluster($scfg, 'snapshot', 'rollback', $disk->{source}, '--yes', '--no-undo', force_if_owner($disk));
     });
     return;
 }

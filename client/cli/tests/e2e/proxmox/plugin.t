@@ -196,7 +196,7 @@ case pv3_the_owner_takes_the_disk => sub {
     isnt(only_device()->{guest}, $first->{guest}, 'to a new device');
     on('b');
     ok(!put($path, 'late'), 'the former owner is fenced');
-    is(only_device()->{state}, 'lost');
+    await('its device is lost', sub { only_device()->{state} eq 'lost' });
     is(get(activate($volid)), 'a', 'a migration replaces the lost device');
     deactivate($volid);
     on('a');
@@ -311,6 +311,19 @@ case pv5_active_disks_are_released => sub {
     on('a');
     is(content($renamed), 'two');
     deactivate($volid);
+};
+
+case pv5_the_owner_overrides_a_forgotten_device => sub {
+    for my $call (['rename_volume', 101], ['vdisk_create_base'], ['vdisk_free']) {
+        my ($function, @arguments) = @$call;
+        my $volid = alloc(100);
+        on('b');
+        put(activate($volid), 'data');
+        on('a');
+        is(error_of(sub { storage($function, $volid, @arguments) }), '', $function);
+        on('b');
+        deactivate($volid);
+    }
 };
 
 case pv5_a_mounted_disk_stays => sub {
@@ -475,7 +488,7 @@ my %kills = (
     ],
 );
 for my $method (sort keys %kills) {
-    case("pv9_kill_$method", sub { kill_at_each_command(@{ $kills{$method} }) }, on_request => $method ne 'activate');
+    case("pv9_kill_$method", sub { kill_at_each_command(@{ $kills{$method} }) }, on_request => 1);
 }
 
 case pv9_leftovers_are_replaced_and_data_is_not => sub {

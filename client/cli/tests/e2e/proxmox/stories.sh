@@ -2,9 +2,9 @@
 # Runs the Perl tests in the guest, on NBD devices. A story is FILE:CASE[,CASE...]; FILE alone has its default cases.
 
 default_stories="vms:migration vms:resize vms:fencing,export_restart plugin"
-for method in alloc,alloc_named,clone create_base deactivate,export free import rename resize rollback snapshot \
-  snapshot_delete; do
-  default_stories+=" plugin:pv9_kill_${method//,/,pv9_kill_}"
+for method in activate alloc alloc_named clone create_base deactivate export free import rename resize rollback \
+  snapshot snapshot_delete; do
+  default_stories+=" plugin:pv9_kill_$method"
 done
 
 tell() {

@@ -3,7 +3,8 @@ package Harness;
 # Two Proxmox nodes, `a` and `b`, with a Cairn storage named `fast`. Each node is a mount namespace with its own export
 # and its own /dev/cairn, and this process moves between them.
 #
-# Arguments of a test file: PROGRAM CLUSTER_DIR API_VERSION [CASE...]
+# Arguments of a test file: PROGRAM CLUSTER_DIR API_VERSION [CASE...]. A CASE selects all cases that begin with it.
+#   CAIRN_PVE_CASES=CASES   further cases, separated by spaces
 #   CAIRN_PVE_LIB=DIR:DIR   use the `src` directories of pve-storage and pve-common, with their API version
 #   CAIRN_PVE_DRIVER=nbd    use the kernel's NBD client instead of loop devices
 
@@ -23,7 +24,7 @@ use Time::HiRes qw(sleep);
 our @EXPORT = qw(
     $cfg $driver $here $plugin $scratch $tenant
     admin await case commands_of configure devices error_of get links on place put read_file run run_cases spawn
-    storage with_cluster_frozen with_export_stopped write_file
+    storage with_cluster_frozen with_export_frozen with_export_stopped write_file
 );
 
 sub untainted { return $_[0] =~ /\A(.*)\z/s ? $1 : undef }
@@ -181,6 +182,16 @@ sub with_export_stopped {
     return;
 }
 
+# Runs `$code` while the export of a node does not respond, and so can't give up its volumes.
+sub with_export_frozen {
+    my ($name, $code) = @_;
+    kill('STOP', $exports{$name});
+    my $error = eval { $code->(); 1 } ? undef : $@;
+    kill('CONT', $exports{$name});
+    die $error if $error;
+    return;
+}
+
 # Runs `$code` while the metadata servers don't respond. In a guest, they are processes of its host.
 sub with_cluster_frozen {
     my ($code) = @_;
@@ -240,7 +251,7 @@ sub load_library {
     return;
 }
 
-# Declares a case. One with `on_request` runs only if the command line names it.
+# Declares a case. One with `on_request` runs only if it is selected.
 sub case {
     my ($name, $code, %options) = @_;
     push @cases, { name => $name, code => $code, %options };
@@ -292,8 +303,11 @@ sub run_cases {
         start_export();
     }
 
-    my %by_name = map { $_->{name} => $_ } @cases;
-    my @selected = map { $by_name{$_} // die "there is no case '$_'\n" } @selected_cases;
+    my @selected;
+    for my $prefix (@selected_cases, split(' ', $ENV{CAIRN_PVE_CASES} // '')) {
+        my @matches = grep { index($_->{name}, $prefix) == 0 } @cases or die "there is no case '$prefix'\n";
+        push @selected, @matches;
+    }
     for my $case (@selected ? @selected : grep { !$_->{on_request} } @cases) {
         no warnings 'once';
         # A busy test machine can miss the real timeout, so only the case for that timeout uses it.

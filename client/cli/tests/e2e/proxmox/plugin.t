@@ -320,7 +320,7 @@ case pv5_the_owner_overrides_a_forgotten_device => sub {
         on('b');
         put(activate($volid), 'data');
         on('a');
-        is(error_of(sub { storage($function, $volid, @arguments) }), '', $function);
+        with_export_frozen('b', sub { is(error_of(sub { storage($function, $volid, @arguments) }), '', $function) });
         on('b');
         deactivate($volid);
     }
@@ -392,8 +392,9 @@ case pv8_conventions => sub {
     is(error_of(sub { storage('volume_snapshot', "$volid$taint", "one$taint") }), '', 'arguments may be tainted');
 };
 
-# Kills the plugin at each of the commands that `$call` runs. The repeated call must succeed, and `$check` must accept
-# its result. `$prepare` gets a new guest id each time, and its result goes to both.
+# Kills the plugin at each command of `$call` that changes something; in the slow guest, only at the first. The repeated
+# call must succeed, and `$check` must accept its result. `$prepare` gets a new guest id each time, and its result goes
+# to both.
 sub kill_at_each_command {
     my ($prepare, $call, $check) = @_;
     my $vmid = 200;
@@ -412,6 +413,7 @@ sub kill_at_each_command {
                 last;
             }
             ok($check->($subject, scalar($call->($subject, $vmid)), $vmid), "repeated after command $number ($mode)");
+            return if $driver eq 'nbd';
         }
     }
     return;

@@ -1,5 +1,5 @@
-//! The directory that the chart keeps on each metadata host. It has the metadata, and a copy of the cluster key, so that
-//! the hosts alone are enough to install the cluster again (rule KU2).
+//! The directory that the chart keeps on each metadata host. It has the metadata, and a copy of the cluster key, so
+//! that the hosts alone are enough to install the cluster again (rule KU2).
 
 use std::path::{Path, PathBuf};
 
@@ -56,7 +56,7 @@ impl DataDir<'_> {
                     own.cluster, credential.cluster
                 );
                 Err(Failure::new(FailureKind::Refused, what).hint(
-                    "Decide which of the two you need. For the host's cluster, delete the Secrets and run `helm upgrade`. \
+                    "For the host's cluster, delete the Secrets and run `helm upgrade`. \
                      For that of the Secret, move `cluster.dataDir` away on this host.",
                 ))
             }

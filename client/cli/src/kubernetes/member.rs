@@ -94,7 +94,7 @@ fn write_config(base: &Config, args: &PrepareMeta, id: Option<u64>) -> Result<()
     atomic_file::write(&args.out, 0o644, &config.to_toml()).map_err(|error| Failure::unwritable(&args.out, &error))
 }
 
-/// Returns an unused id for a new server at `address`, after removing the server of an earlier installation of its host.
+/// Returns an unused id for a new server at `address`, after removing the one that its host had before.
 async fn request_id(mut credential: Credential, address: &str) -> Result<u64, Failure> {
     // The leader offers one id to each name, and all hosts share this credential.
     credential.name = format!("{META_CREDENTIAL}-{:08x}", crc32fast::hash(address.as_bytes()));

@@ -16,8 +16,8 @@ fn notify(state: NotifyState<'_>) {
     }
 }
 
-/// Notifies systemd and the probes that the server's sockets are listening, and starts the watchdog task. Readiness does
-/// not require a metadata leader; otherwise the first host of a cluster could not finish booting.
+/// Notifies systemd and the probes that the server's sockets are listening, and starts the watchdog task. Readiness
+/// does not require a metadata leader; otherwise the first host of a cluster could not finish booting.
 pub(super) fn ready() {
     notify(NotifyState::Ready);
     super::probes::note_progress();

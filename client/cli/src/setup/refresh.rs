@@ -65,8 +65,8 @@ pub(super) fn run(global: &Global, args: &Refresh) -> Result<(), Failure> {
     })
 }
 
-/// Returns `file` with the current roots and certificate, if they differ from its own, and the addresses of the metadata
-/// servers. `meta` must authenticate with `file`.
+/// Returns `file` with the current roots and certificate, if they differ from its own, and the addresses of the
+/// metadata servers. `meta` must authenticate with `file`.
 pub(crate) async fn query_refresh(
     meta: &MetaClient,
     file: &Credential,

@@ -110,7 +110,12 @@ affinity:
 lifecycle:
   preStop:
     exec:
-      command: [cairn, kubernetes, await-stop, --namespace={{ (first .).Release.Namespace }}, --stateful-set={{ last . }}]
+      command:
+        - cairn
+        - kubernetes
+        - await-stop
+        - --namespace={{ (first .).Release.Namespace }}
+        - --stateful-set={{ last . }}
 {{- end }}
 
 {{/* A service account with a role in the chart's namespace. Its arguments are the root context, a name and rules. */}}

@@ -20,7 +20,8 @@
   {{- $old := lookup "storage.k8s.io/v1" "StorageClass" "" .name }}
   {{- if and $old (ne (toJson (list $old.parameters $old.reclaimPolicy)) (toJson (list .parameters .reclaimPolicy))) }}
     {{- fail (print "Kubernetes can't change fsType, parameters or reclaimPolicy of the storage class " .name ". "
-      "Add a class with a new name, or first run `kubectl delete storageclass " .name "`. Volumes keep their settings.") }}
+      "Add a class with a new name, or first run `kubectl delete storageclass " .name "`. "
+      "Volumes keep their settings.") }}
   {{- end }}
   {{- if and .parameters.kek $.Values.export.enabled (not $.Values.keysSecret) }}
     {{- fail (printf "the storage class %s encrypts its volumes, so the exports need the key: set keysSecret" .name) }}
@@ -38,8 +39,8 @@
   {{- range $kind := list "meta" "storage" }}
     {{- $_ := set $hosts $kind (include "cairn.hosts" (list $ $kind) | fromJsonArray) }}
     {{- if not (get $hosts $kind) }}
-      {{- fail (print "no node has the label cairn/" $kind "=true: run `kubectl label node NAME… cairn/" $kind "=true`. "
-        "If Helm has no access to the cluster, also list the nodes in cluster." $kind ".hosts") }}
+      {{- fail (print "no node has the label cairn/" $kind "=true: run `kubectl label node NAME… cairn/" $kind
+        "=true`. If Helm has no access to the cluster, also list the nodes in cluster." $kind ".hosts") }}
     {{- end }}
   {{- end }}
   {{- if not (has (len $hosts.meta) (list 1 3 4 5)) }}
@@ -83,7 +84,8 @@
     {{- $count := len (get $domains $domain) }}
     {{- if and (not .parameters.profile) (lt $count $replicas) }}
       {{- fail (print "the storage class " .name " keeps " $replicas " replicas, each on another " $domain ", but the "
-        "cluster has only " $count ": label more hosts with cairn/storage=true, or lower `replicas` in its parameters") }}
+        "cluster has only " $count ": label more hosts with cairn/storage=true, "
+        "or lower `replicas` in its parameters") }}
     {{- end }}
   {{- end }}
 {{- end }}

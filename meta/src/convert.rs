@@ -21,6 +21,7 @@ use crate::leader::heal::condition::{GroupCondition, Repair, RepairState, Volume
 use crate::leader::heal::{AttachmentReport, GroupReport, Progress};
 use crate::limits::{PAGE_MAX, REPORTED_MEMBERS_MAX, TEXT_BYTES_MAX};
 use crate::state::command::{DeviceReport, VolumeRef};
+use crate::state::compression::{COMPRESSION_LEVEL, Compression};
 use crate::state::model::{DeviceState, Group, Holder, Node, Spread, Volume};
 use crate::state::on_full::ON_FULL_LEVEL;
 use crate::state::principals::Principal;
@@ -224,6 +225,39 @@ fn to_device_ids(ids: &[DeviceId]) -> Vec<internal::DeviceId> {
     ids.iter().copied().map(internal::DeviceId::from).collect()
 }
 
+/// Converts a volume's own compression setting to its API value.
+pub fn to_compression(compression: Compression) -> admin::Compression {
+    match compression {
+        Compression::Auto => admin::Compression::Auto,
+        Compression::On => admin::Compression::On,
+        Compression::Off => admin::Compression::Off,
+    }
+}
+
+/// Returns whether devices compress `volume`, as `on` or `off`.
+pub fn effective_compression(state: &State, volume: &Volume) -> admin::Compression {
+    match state.feature_level() >= COMPRESSION_LEVEL && state.may_compress(volume) {
+        true => admin::Compression::On,
+        false => admin::Compression::Off,
+    }
+}
+
+/// Parses the `compression` field of a request; `None` if it is unspecified.
+///
+/// # Errors
+/// The number is unknown.
+pub fn compression(number: i32) -> Result<Option<Compression>, Refusal> {
+    match admin::Compression::try_from(number) {
+        Ok(admin::Compression::Unspecified) => Ok(None),
+        Ok(admin::Compression::Auto) => Ok(Some(Compression::Auto)),
+        Ok(admin::Compression::On) => Ok(Some(Compression::On)),
+        Ok(admin::Compression::Off) => Ok(Some(Compression::Off)),
+        Err(_) => Err(invalid(
+            "invalid value for `compression`: expected `on`, `off` or `auto`",
+        )),
+    }
+}
+
 /// Converts an `on_full` setting to its API value.
 pub fn to_on_full(on_full: OnFull) -> admin::OnFull {
     match on_full {
@@ -294,6 +328,10 @@ pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
             .filter(|_| !volume.is_retained()),
         retained: volume.is_retained(),
         used_bytes: None,
+        stored_bytes: None,
+        compression: to_compression(volume.compression).into(),
+        effective_compression: admin::Compression::Unspecified.into(),
+        compaction: None,
         size_bytes: volume.size_bytes,
         group_count: volume.group_count().into(),
         first_groups: volume.layout.stripes().into(),
@@ -549,6 +587,7 @@ pub fn to_device(id: &DeviceId, cluster: &ClusterView<'_>) -> Option<admin::Devi
         scrub: cluster.leader.scrub(id),
         memory: cluster.leader.memory(id),
         performance: cluster.leader.performance(id),
+        compression: cluster.leader.device_compression(id),
         disks: cluster.disk_health(id).to_vec(),
         error: reported.or_else(|| non_empty(&device.problem)),
     })

@@ -869,6 +869,20 @@ pub const POLICY_FULL_MAX: usize = 262_144;
 /// Number of groups that the leader inspects per second to compute each storage node's lists of over-quota volumes and
 /// public snapshots.
 pub const POLICY_GROUPS_MAX: usize = 8192;
+/// Maximum number of volumes that a node's compression policy excludes. A node with more compresses nothing.
+pub const POLICY_EXCLUDED_MAX: usize = 131_072;
+/// Number of records that one update of the compression policies visits, five times a second.
+pub const COMPRESSION_VISITS_MAX: usize = 4096;
+/// Maximum number of volumes that are being compacted at a time.
+pub const COMPACTIONS_MAX: usize = 64;
+/// Maximum number of one tenant's volumes that are being compacted at a time, so that it can't block the others.
+pub const TENANT_COMPACTIONS_MAX: usize = 8;
+/// Time without progress after which a compaction fails. It is long, because a device works on one replica at a time.
+pub const COMPACTION_STALL_MS: u64 = 24 * 3_600_000;
+/// Time for which a replica may be due for compression before its device has the problem `compression-behind`.
+pub const COMPRESSION_LAG_MS_MAX: u64 = 24 * 3_600_000;
+/// Like [`COMPRESSION_LAG_MS_MAX`], for a device that is nearly full.
+pub const NEARLY_FULL_COMPRESSION_LAG_MS_MAX: u64 = 3_600_000;
 /// Maximum time that a new leader waits for usage reports from all devices before it may declare a tenant below its
 /// quota again.
 pub const USAGE_WAIT_MS: u64 = 600_000;

@@ -18,6 +18,9 @@ pub(super) fn check(cluster: &ClusterView<'_>, report: &mut impl FnMut(Problem))
             let extent = damage.map_or(1, |it| it.damaged_blocks.saturating_add(it.damaged_metadata));
             report(Problem::new(code, message).about(id.uuid).with_extent(extent));
         }
+        if let Some(problem) = super::compression::lag_problem(cluster, id, device) {
+            report(problem);
+        }
     }
 }
 

@@ -71,6 +71,8 @@ fn update_pools(cluster: &ClusterView<'_>) {
         let set = |name: &'static str, value: f64| metrics::gauge!(name, "medium" => medium).set(value);
         set("cairn_meta_pool_capacity_bytes", pool.capacity_bytes as f64);
         set("cairn_meta_pool_used_bytes", pool.used_bytes as f64);
+        set("cairn_meta_pool_data_bytes", pool.data_bytes as f64);
+        set("cairn_meta_pool_saved_bytes", pool.saved_bytes as f64);
         set("cairn_meta_pool_promised_bytes", pool.promised_bytes as f64);
         set("cairn_meta_pool_writable_bytes", pool.writable_bytes as f64);
         set("cairn_meta_pool_fullest_ratio", f64::from(pool.fullest_percent) / 100.0);

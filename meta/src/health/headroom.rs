@@ -186,7 +186,12 @@ impl<'a> Pool<'a, '_> {
     }
 
     fn bytes_of(&self, group: GroupId) -> u64 {
-        self.cluster.leader.observations().usage.of_group(group).unwrap_or(0)
+        self.cluster
+            .leader
+            .observations()
+            .usage
+            .stored_bytes(group)
+            .unwrap_or(0)
     }
 
     /// Returns the free bytes of those devices of `hosts` that `rule` allows.

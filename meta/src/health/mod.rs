@@ -7,6 +7,7 @@
 mod admission;
 mod affected;
 pub(crate) mod backups;
+mod compression;
 pub(crate) mod devices;
 mod disk_space;
 mod disks;

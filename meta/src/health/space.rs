@@ -6,6 +6,7 @@ use cairn_api::admin::*;
 use cairn_proto::ids::DeviceId;
 use cairn_proto::units::ByteSize;
 
+use super::compression::{Savings, overwrite_problem};
 use crate::leader::ClusterView;
 use crate::leader::heal::HealSettings;
 use crate::leader::heal::balance::{BalanceResult, Phase};
@@ -23,9 +24,11 @@ pub(crate) fn survey(cluster: &ClusterView<'_>) -> (Vec<Pool>, Vec<Problem>) {
     let mut pools = Vec::new();
     let mut problems = Vec::new();
     let leftover = |device: &_| view.usage.leftover_bytes(state, device);
+    let all_savings = Savings::by_medium(cluster, |device| standings.is_lost(device));
     for pool in state.pools(|device| standings.is_lost(device), leftover) {
         let verdict = view.balancing.pools.get(&pool.medium);
         let (balance, balance_message) = balance_of(state, verdict);
+        let savings = all_savings.get(&pool.medium).copied().unwrap_or_default();
         let shown = Pool {
             medium: pool.medium.map(|medium| medium.to_string()),
             capacity_bytes: pool.capacity_bytes,
@@ -40,8 +43,14 @@ pub(crate) fn survey(cluster: &ClusterView<'_>) -> (Vec<Pool>, Vec<Problem>) {
             balance: balance.into(),
             balance_message,
             balance_remaining_bytes: verdict.map_or(0, |verdict| verdict.remaining_bytes),
+            data_bytes: savings.data_bytes,
+            compressed_bytes: savings.compressed_bytes,
+            saved_bytes: savings.saved_bytes,
+            uncompressed_used_bytes: pool.used_bytes.saturating_add(savings.saved_bytes),
+            estimated_writable_bytes: savings.data_fitting(pool.writable_bytes),
         };
         problems.extend(problem(state, &pool, &shown).map(|it| it.about(shown.medium())));
+        problems.extend(overwrite_problem(&shown));
         pools.push(shown);
     }
     (pools, problems)

@@ -63,6 +63,8 @@ impl Leader {
             Command::SetProfile(set) | Command::SetProfileOnFull(command::SetProfileOnFull { set, .. }) => {
                 self.check_profile_change(state, set)?;
             }
+            Command::SetProfileCompression(set) => self.check_profile_change(state, &set.profile.set)?,
+            Command::StartCompaction(start) => self.check_compactable(cx, state.find(&start.volume)?.0)?,
             Command::UpdateVolume(update) => self.check_profile_assignment(state, update)?,
             Command::AssignDevice(assign) => self.twins.forget(&state.identities_of_device(assign.device)),
             Command::RegisterNode(register) => {

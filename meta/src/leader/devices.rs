@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_api::Code;
-use cairn_api::admin::{DeviceMemory, DevicePerformance, DeviceScrub, WriteCache};
+use cairn_api::admin::{DeviceCompression, DeviceMemory, DevicePerformance, DeviceScrub, WriteCache};
 use cairn_proto::ids::{DeviceId, NodeId};
 use cairn_proto::time::Time;
 
@@ -31,6 +31,7 @@ struct DeviceStatus {
     scrub: Option<DeviceScrub>,
     memory: Option<DeviceMemory>,
     performance: Option<DevicePerformance>,
+    compression: Option<DeviceCompression>,
     /// The digest and change counters as of the leader's last complete read of the device's list of replicas, and the
     /// time of that read. Compared with the current values to decide when to read the list again.
     inventory: Option<(InventoryStamp, Time)>,
@@ -133,6 +134,7 @@ impl Leader {
             scrub: None,
             memory: None,
             performance: None,
+            compression: None,
             inventory: None,
             pages: (0, stamp),
             written: Time::ZERO,
@@ -180,6 +182,18 @@ impl Leader {
     /// Returns the performance that `device` last reported.
     pub(crate) fn performance(&self, device: &DeviceId) -> Option<DevicePerformance> {
         self.devices.all.get(device)?.performance
+    }
+
+    /// Records the state of compression that a known device reports.
+    pub(crate) fn record_compression(&mut self, device: &DeviceId, compression: Option<DeviceCompression>) {
+        if let Some(device) = self.devices.all.get_mut(device) {
+            device.compression = compression;
+        }
+    }
+
+    /// Returns the state of compression that `device` last reported.
+    pub(crate) fn device_compression(&self, device: &DeviceId) -> Option<DeviceCompression> {
+        self.devices.all.get(device)?.compression
     }
 
     /// Records the memory usage that a known device reports.

@@ -105,6 +105,9 @@ impl Leader {
         if cx.now >= self.duties.housekeeping_at {
             self.duties.housekeeping_at = cx.now + HOUSEKEEPING_INTERVAL;
             tick = self.run_long_duties(cx);
+            if cx.is_leader {
+                self.compression_policies.step(cx.state);
+            }
             if cx.is_leader
                 && !self.duties.is_waiting(Proposer::Recording)
                 && let Some(command) = self.due_recording(cx)
@@ -227,6 +230,7 @@ impl Leader {
         commands.extend(self.enforce_quotas(cx));
         commands.extend(self.plan_backups(cx, &queues));
         commands.extend(self.plan_hosts(cx));
+        commands.extend(self.plan_compactions(cx));
         for command in commands {
             self.propose(cx, Proposer::Round, None, command);
         }

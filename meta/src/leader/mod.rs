@@ -5,6 +5,7 @@ mod attachments;
 pub mod backups;
 pub mod clocks;
 mod commands;
+mod compression;
 mod context;
 mod credential_use;
 pub mod deliveries;
@@ -140,6 +141,8 @@ pub struct Leader {
 
     snapshot_jobs: SnapshotJobs,
     retention: Retention,
+    compression_policies: compression::CompressionPolicies,
+    compactions: compression::Compactions,
     backups: BackupMonitor,
     hosts: hosts::HostApprovals,
     keys: keys::KeyUse,
@@ -178,12 +181,14 @@ impl Leader {
         let discarded = (
             std::mem::take(&mut self.observations),
             std::mem::take(&mut self.load),
+            std::mem::take(&mut self.compression_policies),
             std::mem::replace(&mut self.backups, BackupMonitor::new(cx.now, self.config.planted)),
         );
         self.observations.planted = self.config.planted;
         self.observations.reset(cx.now);
         self.snapshot_jobs.reset(cx.state);
         self.retention = Retention::new(cx.now);
+        self.compactions = Default::default();
         self.devices = Default::default();
         self.disks = Default::default();
         self.twins = Default::default();

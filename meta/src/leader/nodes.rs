@@ -136,6 +136,7 @@ impl Leader {
             locate: self.disks.sync_leds(state, node, &request.lights, now),
             members: convert::addresses(&self.view(cx)),
             policy_digest: self.retention.policies.of(node).map(|policy| policy.digest),
+            compression_digest: self.compression_policies.digest(state, node),
             relay: relay_of(&self.view(cx), node).unwrap_or_default(),
             leader: leader.map(|member| member.address.clone()).unwrap_or_default(),
             revoked: Some(revoked_list(state)),
@@ -177,6 +178,7 @@ impl Leader {
             self.record_io_engine(&id, single_line(&device.io_engine, crate::limits::TEXT_BYTES_MAX));
             self.record_memory(&id, device.memory);
             self.record_performance(&id, device.performance);
+            self.record_compression(&id, device.compression);
             response
                 .send_found
                 .extend(state.awaits_replica_report(&id).then(|| id.into()));
@@ -292,10 +294,14 @@ impl Leader {
                     [view.new_blocks, view.exclusive_blocks].map(|blocks| blocks.saturating_mul(BLOCK_BYTES as u64));
                 (Layer(view.layer), ViewBytes { new, exclusive })
             });
+            let stored_bytes = replica
+                .stored_blocks
+                .map(|blocks| blocks.saturating_mul(BLOCK_BYTES as u64));
             self.observations
                 .usage
-                .record(cx.state, &device, id, views.collect(), cx.now);
+                .record(cx.state, &device, id, views.collect(), stored_bytes, cx.now);
         }
+        self.compactions.record(cx.state, device, &request.compactions, cx.now);
         if request.last {
             self.observations.usage.end_report(device);
         }
@@ -318,8 +324,8 @@ impl Leader {
 }
 
 impl ClusterView<'_> {
-    /// Returns the lists that a node must enforce: the volumes of tenants that are over quota, and the public
-    /// snapshots.
+    /// Returns the lists that a node must enforce: the volumes of tenants that are over quota, the public
+    /// snapshots, and the compression policy.
     ///
     /// # Errors
     /// This server is not the leader, or has not computed the lists yet.
@@ -341,6 +347,7 @@ impl ClusterView<'_> {
             digest: policy.digest,
             full_volume_ids: policy.full.iter().map(|id| id.0).collect(),
             public: policy.public.iter().map(key).collect(),
+            compression: self.leader.compression_policies.of(self.state, node),
         })
     }
 }

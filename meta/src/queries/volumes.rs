@@ -6,7 +6,7 @@ use std::ops::{Bound, RangeBounds as _};
 use cairn_api::admin::*;
 use cairn_proto::ids::VolumeId;
 
-use crate::convert::{to_failure_domain, to_on_full, to_volume};
+use crate::convert::{effective_compression, to_failure_domain, to_on_full, to_volume};
 use crate::leader::ClusterView;
 use crate::state::access::{Access, Rpc};
 use crate::state::lookup::{Audience, Listing};
@@ -20,6 +20,9 @@ pub fn with_usage(cluster: &ClusterView<'_>, id: VolumeId) -> Volume {
     }
     Volume {
         used_bytes: cluster.leader.observations().usage.of_volume(cluster.state, id),
+        stored_bytes: cluster.leader.observations().usage.stored_of_volume(cluster.state, id),
+        effective_compression: effective_compression(cluster.state, &cluster.state.volumes()[&id]).into(),
+        compaction: cluster.leader.compaction_of(cluster.state, id),
         medium: cluster.state.medium_of(id).map(|medium| medium.to_string()),
         failure_domain: to_failure_domain(cluster.state.spread_of(&cluster.state.volumes()[&id])).into(),
         effective_on_full: to_on_full(cluster.state.on_full_of(&cluster.state.volumes()[&id])).into(),

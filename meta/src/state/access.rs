@@ -120,6 +120,7 @@ table! {
     RollBack:          All      No       No         Own         No     No   No   No    "roll volumes back";
     CloneVolume:       All      No       No         Own         No     No   No   No    "clone snapshots";
     FlattenVolume:     All      No       No         Own         No     No   No   No    "flatten clones";
+    CompactVolume:     All      No       No         Own         No     No   No   No    "compact volumes";
     OpenSnapshot:      All      No       Own        No          Own    Task No   All   "read snapshots";
     ReportReading:     All      No       Own        No          Own    No   No   All   "read snapshots";
     CreateBackups:     All      No       No         Own         Own    No   No   No    "create backups";
@@ -551,6 +552,8 @@ impl State {
             Command::ChangeSchedules(_) | Command::CancelExpiry(_) => access.check(Rpc::ChangeSchedules),
             Command::ArbitrateClaim(claim) => on(Rpc::ClaimVolume, &claim.volume, false),
             Command::SetTcpTakeover(set) => on(Rpc::UpdateVolume, &set.volume, false),
+            Command::SetCompression(set) => on(Rpc::UpdateVolume, &set.volume, false),
+            Command::StartCompaction(start) => on(Rpc::CompactVolume, &start.volume, false),
             Command::ClaimVolume(claim) => on(Rpc::ClaimVolume, &claim.volume, false),
             Command::DeleteVolume(delete) => on(Rpc::DeleteVolume, &delete.volume, false),
             Command::RekeyVolume(rekey) => on(Rpc::RekeyVolume, &rekey.volume, false),
@@ -583,7 +586,9 @@ impl State {
             Command::ReserveRestart(reserve) => self.check_may_reserve(&access, reserve),
             Command::CancelRestart(_) => access.check(Rpc::CancelRestart),
             Command::RaiseFeatureLevel(_) => access.check(Rpc::FinishUpgrade),
-            Command::SetProfile(_) | Command::SetProfileOnFull(_) => access.check(Rpc::SetProfile),
+            Command::SetProfile(_) | Command::SetProfileOnFull(_) | Command::SetProfileCompression(_) => {
+                access.check(Rpc::SetProfile)
+            }
             Command::SetVolumeLimits(_) if access.roles.has(Role::Operator) => Ok(()),
             // A member of level 1 would refuse the command of a mover, and so diverge.
             Command::SetVolumeLimits(_) if self.feature_level < super::backups::SETTINGS_LEVEL => {
@@ -666,6 +671,7 @@ impl State {
             | Command::DropFormerKeys(_)
             | Command::ConfirmSnapshots(_)
             | Command::NoteTenantUsage(_)
+            | Command::EndCompaction(_)
             | Command::MoveMember(_)
             | Command::NumberLayers(_)
             | Command::UndoImport(_)

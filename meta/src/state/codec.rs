@@ -308,29 +308,60 @@ impl<K: Codec + Ord, V: Codec> Codec for std::collections::BTreeMap<K, V> {
     }
 }
 
+/// Encodes two values in one byte. The encoding of each must be one byte below 16.
+pub(crate) fn encode_nibbles(low: &impl Codec, high: &impl Codec, out: &mut Vec<u8>) {
+    let start = out.len();
+    low.encode(out);
+    high.encode(out);
+    let [low @ 0..16, high @ 0..16] = out[start..] else {
+        panic!("{:?} do not fit into one byte", &out[start..]);
+    };
+    out.truncate(start);
+    out.push(high << 4 | low);
+}
+
+/// Decodes the output of [`encode_nibbles`].
+pub(crate) fn decode_nibbles<L: Codec, H: Codec>(reader: &mut Reader<'_>) -> Result<(L, H), DecodeError> {
+    let byte = reader.u8()?;
+    Codec::decode(&mut Reader::new(&[byte & 15, byte >> 4]))
+}
+
 /// Defines a struct that is encoded as its fields in declaration order. The field order is part of the persistent
 /// format.
 /// The fields in the optional block `derived` are copies of other parts of the state. They are not encoded.
+///
+/// A field in a block `high_nibble` shares the byte of the field before it. Its default must encode as 0, so that a
+/// record of an earlier feature level can get a setting and keep its bytes.
 macro_rules! record {
-    ($(#[$doc:meta])* pub struct $name:ident { $($(#[$field_doc:meta])* pub $field:ident: $type:ty,)* }
+    (@encode $out:ident, $value:expr) => { $crate::state::codec::Codec::encode($value, $out) };
+    (@encode $out:ident, $low:expr, $high:expr) => { $crate::state::codec::encode_nibbles($low, $high, $out) };
+    (@decode $reader:ident, $field:ident) => { let $field = $crate::state::codec::Codec::decode($reader)?; };
+    (@decode $reader:ident, $low:ident, $high:ident) => {
+        let ($low, $high) = $crate::state::codec::decode_nibbles($reader)?;
+    };
+    ($(#[$doc:meta])* pub struct $name:ident {
+        $($(#[$field_doc:meta])* pub $field:ident: $type:ty,
+          $(high_nibble { $(#[$high_doc:meta])* pub $high:ident: $high_type:ty, })?)*
+     }
      $(derived { $($(#[$derived_doc:meta])* pub $derived:ident: $derived_type:ty,)* })?) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, Debug)]
         pub struct $name {
-            $($(#[$field_doc])* pub $field: $type,)*
+            $($(#[$field_doc])* pub $field: $type, $($(#[$high_doc])* pub $high: $high_type,)?)*
             $($($(#[$derived_doc])* pub $derived: $derived_type,)*)?
         }
 
-        $crate::state::samples::sample_fields! { $name { $($field)* } $($($derived)*)? }
+        $crate::state::samples::sample_fields! { $name { $($field)* } $($($high)?)* $($($derived)*)? }
 
         impl $crate::state::codec::Codec for $name {
             fn encode(&self, out: &mut Vec<u8>) {
-                $($crate::state::codec::Codec::encode(&self.$field, out);)*
+                $($crate::state::codec::record!(@encode out, &self.$field $(, &self.$high)?);)*
             }
 
             fn decode(reader: &mut cairn_proto::codec::Reader<'_>) -> Result<Self, cairn_proto::codec::DecodeError> {
+                $($crate::state::codec::record!(@decode reader, $field $(, $high)?);)*
                 Ok($name {
-                    $($field: $crate::state::codec::Codec::decode(reader)?,)*
+                    $($field, $($high,)?)*
                     $($($derived: Default::default(),)*)?
                 })
             }

@@ -23,6 +23,8 @@ pub use crate::state::backups::usage::{NoteUsage, QueueSweep};
 pub use crate::state::backups::{CancelJob, DropSeries, ExpectBackups, FinishJob, ForgetStore, QueueJob};
 pub use crate::state::backups::{ClaimTarget, QueueRestoreInPlace, SaveCheckpoint};
 use crate::state::codec::{Codec, record};
+use crate::state::compression::Compression;
+pub use crate::state::compression::{EndCompaction, SetCompression, SetProfileCompression, StartCompaction};
 pub use crate::state::events::NoteWaits;
 pub use crate::state::exports::{RegisterExport, RemoveExport};
 pub use crate::state::guest_errors::{AcknowledgeGuestErrors, NoteGuestErrors};
@@ -209,6 +211,10 @@ record! {
         pub allow_single_replica: bool,
         /// Treatment of writes for which the devices have no room.
         pub on_full: OnFull,
+        high_nibble {
+            /// The volume's own compression setting. Values other than `Auto` need feature level 2.
+            pub compression: Compression,
+        }
         /// Name of the key-encryption key (KEK) that will wrap the volume's key; `None` for an unencrypted volume.
         pub kek: Option<String>,
         /// Smallest failure domain that must separate the replicas of a group.
@@ -492,7 +498,7 @@ macro_rules! commands {
             /// of a field needs a higher level.
             pub fn level(&self) -> Level {
                 let of_tag = match self { $(Command::$name(_) => Level::FIRST$(.max(Level($level)))?,)* };
-                of_tag.max(self.on_full_level()).max(self.schedule_level())
+                of_tag.max(self.on_full_level()).max(self.schedule_level()).max(self.compression_level())
             }
 
             /// Returns one sample value of each command.
@@ -777,6 +783,14 @@ commands! {
     SetProfile = 181,
     /// Creates or replaces a placement profile, together with its treatment of writes on full devices.
     SetProfileOnFull = 184 since 2,
+    /// Sets whether a volume is compressed.
+    SetCompression = 640 since 2,
+    /// Creates or replaces a placement profile, together with its compression setting.
+    SetProfileCompression = 641 since 2,
+    /// Asks the devices to compress all data of a volume now.
+    StartCompaction = 642 since 2,
+    /// Records the end of a compaction.
+    EndCompaction = 643 since 2,
     /// Replaces the QoS limits set directly on a volume.
     SetVolumeLimits = 216,
     /// Applies changed default QoS limits to the next batch of volumes that inherit them.

@@ -167,6 +167,10 @@ numbered! {
         VolumeLimited = 216,
         /// A higher default IOPS floor could not be applied to some volumes, which keep their old floor.
         FloorRefused = 217,
+        /// An operator asked the devices to compress all data of a volume.
+        CompactionStarted = 218,
+        /// The compaction of a volume has finished or failed.
+        CompactionEnded = 219,
         /// A tenant was created, changed or deleted.
         TenantChanged = 222,
         /// A tenant reached its quota of used space.
@@ -383,6 +387,8 @@ impl EventKind {
             EventKind::RestartReserved => "restart-reserved",
             EventKind::UpgradeFinished => "upgrade-finished",
             EventKind::VolumeLimited => "volume-limited",
+            EventKind::CompactionStarted => "compaction-started",
+            EventKind::CompactionEnded => "compaction-ended",
             EventKind::FloorRefused => "floor-refused",
             EventKind::TenantChanged => "tenant-changed",
             EventKind::TenantFull => "tenant-full",

@@ -12,6 +12,7 @@ mod audit_events;
 pub mod backups;
 pub mod codec;
 pub mod command;
+pub mod compression;
 pub mod devices;
 mod drain;
 pub mod events;
@@ -275,6 +276,10 @@ impl State {
             Command::SetProfile(command) => self.set_profile(time_ms, command),
             Command::SetBackupQuota(command) => self.set_backup_quota(time_ms, command),
             Command::SetProfileOnFull(command) => self.set_profile_on_full(time_ms, command),
+            Command::SetCompression(command) => self.set_compression(time_ms, command),
+            Command::SetProfileCompression(command) => self.set_profile_compression(time_ms, command),
+            Command::StartCompaction(command) => self.start_compaction(time_ms, command),
+            Command::EndCompaction(command) => self.end_compaction(time_ms, command),
             Command::SetVolumeLimits(command) => self.set_volume_limits(time_ms, command),
             Command::InheritLimits(command) => self.inherit_limits(time_ms, command),
             Command::SetTenant(command) => self.set_tenant(time_ms, command),

@@ -13,6 +13,7 @@ use cairn_proto::quorum::Quorums;
 use cairn_proto::replication::{self, GroupConfig, OnFull, Provenance};
 
 use crate::state::codec::{Codec, numbered, record};
+use crate::state::compression::Compression;
 use crate::state::events::Event;
 use crate::state::guests::Guests;
 use crate::state::history::History;
@@ -172,6 +173,10 @@ record! {
         pub allow_single_replica: bool,
         /// Treatment of writes for which the devices have no room.
         pub on_full: OnFull,
+        high_nibble {
+            /// The volume's own compression setting. Values other than `Auto` need feature level 2.
+            pub compression: Compression,
+        }
         /// The volume's QoS settings: rate limits, guaranteed minimum IOPS, and its relative share of a busy device.
         pub qos: VolumeQos,
         /// Algorithm used for the volume's block checksums.
@@ -398,6 +403,8 @@ pub struct State {
     pub(crate) versions: Vec<(u64, super::versions::NoteVersion)>,
     /// The `on_full` setting of each profile whose setting is not `auto`.
     pub(crate) profile_on_full: BTreeMap<String, OnFull>,
+    /// The compression settings of profiles, and the compactions. Stored from feature level 2 on.
+    pub(crate) compression: super::compression::CompressionState,
     /// Maximum bytes of backups in each store, by tenant.
     pub(crate) backup_quotas: Map<String, u64>,
     /// Id of the most recently created volume. See [`State::is_deleted`].

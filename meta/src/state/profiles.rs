@@ -256,6 +256,7 @@ impl State {
         }
         self.settings.profiles.remove(name);
         self.profile_on_full.remove(name);
+        self.compression.profiles_off.remove(name);
         let details = EventDetails::ProfileDeleted {
             profile: name.to_string(),
         };

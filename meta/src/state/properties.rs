@@ -128,6 +128,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                     write_quorum,
                     allow_single_replica,
                     on_full: Default::default(),
+                    compression: Default::default(),
                     kek,
                     spread,
                     shared: false,

@@ -77,6 +77,7 @@ pub fn state(level: Level, facts: &mut SchemaFacts) -> State {
     fill! { store_usage }
     fill! { hosts }
     fill! { replica_changes }
+    fill! { compression }
     state
 }
 
@@ -159,6 +160,7 @@ pub fn create_volume(name: &str, size_bytes: u64) -> CreateVolume {
         write_quorum: 2,
         allow_single_replica: false,
         on_full: Default::default(),
+        compression: Default::default(),
         kek: None,
         tenant: String::new(),
         spread: Spread::Host,

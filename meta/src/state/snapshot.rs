@@ -12,6 +12,7 @@ use crate::state::backups::BackupState;
 use crate::state::backups::CHECKPOINTS_LEVEL;
 use crate::state::backups::quota::BACKUP_SHARES_LEVEL;
 use crate::state::backups::usage::{USAGE_LEVEL, Usage};
+use crate::state::compression::{COMPRESSION_LEVEL, CompressionState};
 use crate::state::events;
 use crate::state::guest_errors::GUEST_ERRORS_LEVEL;
 use crate::state::guests::ARBITRATION_LEVEL;
@@ -190,6 +191,9 @@ impl State {
         if self.feature_level >= REDUNDANCY_LEVEL {
             out.map(&self.replica_changes)?;
         }
+        if self.feature_level >= COMPRESSION_LEVEL {
+            self.compression.write(&mut out)?;
+        }
         out.finish()
     }
 
@@ -295,6 +299,9 @@ impl State {
         }
         if feature_level >= REDUNDANCY_LEVEL {
             state.replica_changes = reader.map()?;
+        }
+        if feature_level >= COMPRESSION_LEVEL {
+            state.compression = CompressionState::read(&mut reader)?;
         }
         reader.finish()?;
         if let Some(id) = state.groups.keys().find(|id| !state.volumes.contains_key(&id.volume)) {

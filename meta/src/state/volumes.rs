@@ -149,6 +149,7 @@ impl State {
             write_quorum: command.write_quorum,
             allow_single_replica: command.allow_single_replica,
             on_full: command.on_full,
+            compression: command.compression,
             qos: Default::default(),
             checksum: ChecksumAlgorithm::Crc32,
             key,
@@ -240,6 +241,7 @@ impl State {
         self.remove_from_sets(id);
         self.forget_tcp_takeover(id);
         self.replica_changes.remove(&id);
+        self.compression.forget_volume(id);
         self.protection.forget_volume(id);
         if volume.trash.is_none() {
             self.names.remove(&volume.name);

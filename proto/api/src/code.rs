@@ -129,6 +129,8 @@ codes! {
     Overcommitted = "overcommitted" / ResourceExhausted,
     /// A device of the volume is nearly full, or too few devices have free space for the volume.
     NoSpace = "no-space" / ResourceExhausted,
+    /// The volume can't be compacted, for example because its compression is off or a replica is down.
+    CannotCompact = "cannot-compact" / FailedPrecondition,
     /// The volumes' clients did not respond in time to take all snapshots at the same instant.
     NotAtOneInstant = "not-at-one-instant" / Aborted,
     /// A group of the volume is waiting for its replicas to become available.

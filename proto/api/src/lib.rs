@@ -13,6 +13,7 @@
 mod checkpoint;
 pub mod client;
 mod code;
+mod compression;
 mod convert;
 mod disk_health;
 pub mod held;

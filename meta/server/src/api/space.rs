@@ -3,7 +3,7 @@
 
 use cairn_api::Code;
 use cairn_api::admin::*;
-use cairn_meta::convert::{invalid, on_full, spread, to_failure_domain, to_on_full};
+use cairn_meta::convert::{compression, invalid, on_full, spread, to_failure_domain, to_on_full};
 use cairn_meta::limits::DEFAULT_REPLICAS;
 use cairn_meta::queries;
 use cairn_meta::state::labels::edited;
@@ -47,6 +47,10 @@ fn to_profiles(state: &State) -> Profiles {
         volumes: state.volumes_in_profile(name),
         limits: Limits::of(profile.qos),
         on_full: to_on_full(state.profile_on_full(name)).into(),
+        compression: match state.profile_compresses(name) {
+            true => Compression::On.into(),
+            false => Compression::Off.into(),
+        },
     });
     Profiles {
         profiles: profiles.collect(),
@@ -110,10 +114,12 @@ fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command:
         old_on_full
     };
     let on_full = on_full(request.on_full, ON_FULL_LEVEL)?.unwrap_or(unspecified);
+    let compresses = compression(request.compression)?.map(|it| it != cairn_meta::state::compression::Compression::Off);
+    let has_other_compression = compresses.unwrap_or(true) != state.profile_compresses(&name);
     if request.create
         && state
             .profile(&name)
-            .is_ok_and(|known| *known != new || on_full != old_on_full)
+            .is_ok_and(|known| *known != new || on_full != old_on_full || has_other_compression)
     {
         let message = format!(
             "profile `{name}` already exists with different settings: change it with `cairn profile set {name}`"
@@ -122,6 +128,10 @@ fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command:
     }
     let profile = Some(new);
     let set = command::SetProfile { name, profile };
+    if let Some(is_on) = compresses {
+        let profile = command::SetProfileOnFull { set, on_full };
+        return Ok(command::SetProfileCompression { profile, is_on }.into());
+    }
     Ok(match on_full == old_on_full {
         true => set.into(),
         false => command::SetProfileOnFull { set, on_full }.into(),

@@ -7,8 +7,8 @@ use cairn_api::admin;
 use cairn_api::admin::*;
 
 use cairn_meta::convert::{
-    from_cluster_schedule, from_schedule, invalid, on_full, page_size, parse, spread, to_failure_domain, to_on_full,
-    to_placement, to_schedules, to_volume, volume_key,
+    compression, effective_compression, from_cluster_schedule, from_schedule, invalid, on_full, page_size, parse,
+    spread, to_failure_domain, to_on_full, to_placement, to_schedules, to_volume, volume_key,
 };
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::readers::check_not_open;
@@ -44,6 +44,7 @@ service! {
         RekeyVolume: unary(rekey_volume),
         CloneVolume: unary(clone_volume),
         FlattenVolume: unary(flatten_volume),
+        CompactVolume: unary(compact_volume),
         TrashVolume: unary(trash_volume),
         RestoreVolume: unary(restore_volume),
         PurgeVolume: unary(purge_volume),
@@ -141,6 +142,7 @@ fn creation(
         write_quorum: to_u8(quorum, "write quorum")?,
         allow_single_replica: request.allow_single_replica,
         on_full: on_full(request.on_full, level)?.unwrap_or_default(),
+        compression: compression(request.compression)?.unwrap_or_default(),
         kek: request.kek,
         spread: spread(request.failure_domain)?,
         shared: request.shared,
@@ -161,11 +163,12 @@ fn created(outcome: Outcome, cluster: &ClusterView<'_>) -> Volume {
     }
 }
 
-/// Like [`volume_of`], and applies the `on_full` setting of the volume's profile.
+/// Like [`volume_of`], and applies the `on_full` and compression settings of the volume's profile.
 fn volume_with_profile(outcome: Outcome, cluster: &ClusterView<'_>) -> Volume {
     let mut volume = volume_of(outcome);
     if let Some(record) = cluster.state.volumes().get(&VolumeId(volume.id)) {
         volume.set_effective_on_full(to_on_full(cluster.state.on_full_of(record)));
+        volume.set_effective_compression(effective_compression(cluster.state, record));
     }
     volume
 }
@@ -203,9 +206,13 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
         let has_spread = new.failure_domain != 0 || !new.profile.is_empty();
         let spread = cluster.state.spread_of(source);
         let inherits_on_full = new.on_full == 0;
+        let inherits_compression = new.compression == 0;
         let mut volume = creation(new, level, cluster, access)?;
         if inherits_on_full {
             volume.on_full = source.on_full;
+        }
+        if inherits_compression {
+            volume.compression = source.compression;
         }
         if !has_spread {
             volume.spread = spread;
@@ -250,6 +257,20 @@ async fn flatten_volume(mut call: Call, request: FlattenVolumeRequest) -> Result
         volume: Some(volume),
         flattened_bytes,
     })
+}
+
+async fn compact_volume(mut call: Call, request: CompactVolumeRequest) -> Result<Volume, Status> {
+    let volume = call.target_volume(request.volume)?;
+    let respond = |outcome: Outcome, cluster: &ClusterView<'_>| {
+        let volume = volume_of(outcome);
+        // A later command of the same batch may have deleted the volume.
+        match cluster.state.volumes().contains_key(&VolumeId(volume.id)) {
+            true => with_usage(cluster, VolumeId(volume.id)),
+            false => volume,
+        }
+    };
+    call.propose(|_, _| Ok(command::StartCompaction { volume }.into()), respond)
+        .await
 }
 
 async fn get_volume(mut call: Call, request: GetVolumeRequest) -> Result<Volume, Status> {
@@ -412,6 +433,9 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
     if let Some(is_allowed) = request.tcp_takeover {
         return set_tcp_takeover(call, request, is_allowed).await;
     }
+    if let Some(value) = compression(request.compression).map_err(refusal_status)? {
+        return set_compression(call, request, value).await;
+    }
     super::backups::check_stores(&call, &request.set_schedules).await?;
     let step = |step: ImportStep| {
         let import = history::Import {
@@ -510,6 +534,27 @@ async fn set_tcp_takeover(mut call: Call, request: UpdateVolumeRequest, is_allow
     let mut changed = change_volume(&call, command::SetTcpTakeover { volume, is_allowed }).await?;
     changed.tcp_takeover = Some(is_allowed);
     Ok(changed)
+}
+
+/// Changes a volume's compression setting. Like `shared`, it has a Raft command of its own.
+async fn set_compression(
+    mut call: Call,
+    request: UpdateVolumeRequest,
+    compression: cairn_meta::state::compression::Compression,
+) -> Result<Volume, Status> {
+    let alone = UpdateVolumeRequest {
+        volume: request.volume.clone(),
+        compression: request.compression,
+        ..Default::default()
+    };
+    if request != alone {
+        return Err(refusal_status(invalid(
+            "`compression` can't be changed together with other settings: send a separate request",
+        )));
+    }
+    let volume = call.target_volume(request.volume)?;
+    let set = command::SetCompression { volume, compression };
+    call.propose(|_, _| Ok(set.into()), volume_with_profile).await
 }
 
 async fn trash_volume(mut call: Call, request: TrashVolumeRequest) -> Result<Volume, Status> {

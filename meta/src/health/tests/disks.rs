@@ -139,6 +139,7 @@ fn report_first_group(rig: &mut Rig, number: u8) {
         run_id: node.heartbeat.run_id.clone(),
         device: Some(device(number).into()),
         replicas: vec![ReplicaUsage {
+            stored_blocks: None,
             volume_id: 1,
             index: 0,
             views: vec![ViewUsage {
@@ -149,6 +150,7 @@ fn report_first_group(rig: &mut Rig, number: u8) {
         }],
         first: true,
         last: true,
+        compactions: Vec::new(),
     };
     rig.call_as(&caller, |leader, cx, access| leader.handle_usage(cx, access, &request))
         .unwrap();

@@ -3,6 +3,7 @@
 
 mod admission;
 mod backups;
+mod compression;
 mod devices;
 mod disk_space;
 mod disks;
@@ -90,6 +91,8 @@ scenarios! {
 
     NearlyFull => space::a_pool_is_nearly_full_while_a_device_is_at_the_threshold,
     PoolFull => space::a_pool_is_full_until_space_is_freed,
+    NoOverwriteRoom => compression::overwrites_lack_room_while_the_saving_exceeds_the_free_space,
+    CompressionBehind => compression::a_nearly_full_device_is_behind_sooner_until_it_has_caught_up,
     ReplicasMisplaced => space::a_replica_on_the_wrong_medium_is_misplaced_until_a_suitable_device_is_added,
     TenantFull => space::a_tenant_is_full_while_it_uses_its_whole_quota,
 

@@ -23,6 +23,7 @@ fn report_usage(rig: &mut Rig, blocks: u64) {
             run_id: node.heartbeat.run_id.clone(),
             device: Some(device(number).into()),
             replicas: vec![ReplicaUsage {
+                stored_blocks: None,
                 volume_id: V.0,
                 index: 0,
                 views: vec![ViewUsage {
@@ -33,6 +34,7 @@ fn report_usage(rig: &mut Rig, blocks: u64) {
             }],
             first: true,
             last: true,
+            compactions: Vec::new(),
         };
         rig.call_as(&caller, |leader, cx, access| leader.handle_usage(cx, access, &request))
             .unwrap();

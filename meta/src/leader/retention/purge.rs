@@ -228,6 +228,7 @@ impl PlanInputs<'_> {
             let Some((time_ms, layer, bytes)) = victim.filter(|(.., bytes)| *bytes > 0) else {
                 continue;
             };
+            let bytes = self.usage.estimate_stored(self.state, id, bytes);
             if growing == Some(id) {
                 // No other volume loses anything while the fastest-growing one has a snapshot to delete.
                 return vec![((id, layer), bytes)].into_iter();

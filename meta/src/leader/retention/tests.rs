@@ -133,7 +133,8 @@ impl Leader {
                 },
             )
         });
-        self.usage.record(&self.fixture.0, &device(1), id, views.collect(), now);
+        self.usage
+            .record(&self.fixture.0, &device(1), id, views.collect(), None, now);
     }
 
     /// Three scheduled snapshots, and three volumes in the trash. Each frees 20 bytes, but the first volume nothing.

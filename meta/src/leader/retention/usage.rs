@@ -51,6 +51,8 @@ impl Growth {
 pub struct Usage {
     groups: BTreeMap<GroupId, Vec<(Layer, ViewBytes)>>,
     growth: BTreeMap<GroupId, Growth>,
+    /// The bytes that compression saves in a replica, for the groups in which it saves any.
+    saved: BTreeMap<GroupId, u64>,
     /// Devices that have started a full usage report of all their replicas. The value is true once the report is
     /// complete.
     devices: BTreeMap<DeviceId, bool>,
@@ -68,27 +70,38 @@ impl Usage {
             if !state.volumes().contains_key(&id.volume) {
                 self.groups.remove(&id);
                 self.growth.remove(&id);
+                self.saved.remove(&id);
             }
         }
     }
 
     /// Records the space that each snapshot and the volume's current contents use in the replica of group `id` on
     /// `device`. The sizes in `views` count as the group's usage only if the replica is in sync and reports at most one
-    /// snapshot more than the volume is known to have.
-    pub fn record(&mut self, state: &State, device: &DeviceId, id: GroupId, views: Vec<(Layer, ViewBytes)>, now: Time) {
+    /// snapshot more than the volume is known to have. `stored_bytes` is the size after compression, if there is any.
+    pub fn record(
+        &mut self,
+        state: &State,
+        device: &DeviceId,
+        id: GroupId,
+        views: Vec<(Layer, ViewBytes)>,
+        stored_bytes: Option<u64>,
+        now: Time,
+    ) {
         let Some(group) = state.groups().get(&id) else { return };
         let is_in_sync = group.in_sync.contains(device);
+        let raw_bytes = views.iter().map(|(_, bytes)| *bytes).sum::<ViewBytes>().new;
+        let stored_bytes = stored_bytes.unwrap_or(raw_bytes);
         if !is_in_sync || group.moving.as_ref().is_some_and(|moving| moving.from == *device) {
-            self.record_leaving(
-                *device,
-                id,
-                views.iter().map(|(_, bytes)| *bytes).sum::<ViewBytes>().new,
-            );
+            self.record_leaving(*device, id, stored_bytes);
         }
         let is_short = self.is_short_of_writes(state, device, id, &views);
         if is_in_sync && !is_short && views.len() <= state.volumes()[&id.volume].history.table.views().len() + 1 {
             let before = self.of_group(id).or(self.has_full_report(device).then_some(0));
             self.groups.insert(id, views);
+            match raw_bytes.saturating_sub(stored_bytes) {
+                0 => self.saved.remove(&id),
+                saved => self.saved.insert(id, saved),
+            };
             self.tenants.record(state, id, self.of_group(id).unwrap_or(0));
             let grown = self
                 .of_group(id)
@@ -181,22 +194,43 @@ impl Usage {
     }
 
     /// Returns the bytes used by group `id` including its snapshots, or `None` if it has not been reported yet.
+    /// This is the size before compression, which quotas count and copies transfer (rule CA1).
     pub fn of_group(&self, id: GroupId) -> Option<u64> {
         let views = self.groups.get(&id)?.iter().map(|(_, bytes)| *bytes);
         Some(views.sum::<ViewBytes>().new)
     }
 
-    /// Like [`of_group`](Self::of_group), but returns 0 for a group that is missing from the complete report of one of
-    /// its in-sync devices, because it was never written.
+    /// Like [`of_group`](Self::of_group), but after compression: the room that a replica needs (rule CA2).
+    pub(crate) fn stored_bytes(&self, id: GroupId) -> Option<u64> {
+        Some(self.of_group(id)? - self.saved.get(&id).unwrap_or(&0))
+    }
+
+    /// Like [`of_volume`](Self::of_volume), but after compression.
+    pub(crate) fn stored_of_volume(&self, state: &State, volume: VolumeId) -> Option<u64> {
+        state.groups_of(volume).try_fold(0, |sum: u64, (index, _)| {
+            Some(sum.saturating_add(self.known_bytes(state, GroupId { volume, index })?))
+        })
+    }
+
+    /// Estimates the device space of `raw_bytes` of `volume`, assuming that they compress like the whole volume.
+    pub(super) fn estimate_stored(&self, state: &State, volume: VolumeId, raw_bytes: u64) -> u64 {
+        match self.stored_of_volume(state, volume).zip(self.of_volume(state, volume)) {
+            Some((stored, raw @ 1..)) => (u128::from(raw_bytes) * u128::from(stored)).div_ceil(raw.into()) as u64,
+            _ => raw_bytes,
+        }
+    }
+
+    /// Like [`stored_bytes`](Self::stored_bytes), but returns 0 for a group that is missing from the complete report of
+    /// one of its in-sync devices, because it was never written.
     pub(crate) fn known_bytes(&self, state: &State, id: GroupId) -> Option<u64> {
         let is_unwritten = || {
             let mut members = state.groups().get(&id)?.in_sync.iter();
             members.any(|device| self.has_full_report(device)).then_some(0)
         };
-        self.of_group(id).or_else(is_unwritten)
+        self.stored_bytes(id).or_else(is_unwritten)
     }
 
-    /// Returns the reported size in bytes of group `id`, capped at the used bytes of its fullest in-sync device plus 1
+    /// Returns the stored size in bytes of group `id`, capped at the used bytes of its fullest in-sync device plus 1
     /// % of that device's capacity (to allow for reporting delay). The cap keeps an exaggerated last report from a lost
     /// node from making the group seem too large for any spare device. `None` if no size was reported.
     pub(crate) fn credible_bytes(&self, state: &State, id: GroupId) -> Option<u64> {
@@ -207,7 +241,7 @@ impl Usage {
             .iter()
             .map(|device| &state.devices()[device]);
         let bounds = devices.map(|device| device.used_bytes.saturating_add(device.capacity_bytes / 100));
-        Some(self.of_group(id)?.min(bounds.max()?))
+        Some(self.stored_bytes(id)?.min(bounds.max()?))
     }
 
     /// Returns the space used by `view`, which is a snapshot of `volume` or its current contents. `None` if one of the
@@ -266,7 +300,7 @@ mod tests {
         let mut usage = Usage::default();
         let mut report = |number, new| {
             let views = vec![(Layer(0), ViewBytes { new, exclusive: new })];
-            usage.record(rig.state(), &device(number), group, views, Time::ZERO);
+            usage.record(rig.state(), &device(number), group, views, None, Time::ZERO);
             usage.of_group(group)
         };
         assert_eq!(report(2, 100), Some(100));
@@ -296,6 +330,7 @@ mod tests {
                     index: GroupIndex(0),
                 },
                 views.into(),
+                None,
                 Time::ZERO,
             );
         }

@@ -33,6 +33,7 @@ impl Volume {
             && self.attributes == other.attributes
             && self.qos.own == other.qos.own
             && self.on_full == other.on_full
+            && self.compression == other.compression
             && self.profile == other.profile
             && self.target_redundancy() == other.target_redundancy()
             && self.guests.shared == other.guests.shared

@@ -13,6 +13,7 @@ use super::EventKind;
 use super::variants::{Truncate, truncate_fields, variants};
 use crate::state::backups::JobKind;
 use crate::state::codec::record;
+use crate::state::compression::{CompactionFailure, Compression};
 use crate::state::guest_errors::ErrorCause;
 use crate::state::model::Holder;
 use crate::state::notifications::{ProblemKey, ReceiverKind};
@@ -67,6 +68,9 @@ variants! {
         VolumeProfileSet { profile: String } = 5,
         VolumeProfileCleared = 6,
         VolumeOnFullSet { value: String } = 7,
+        VolumeCompressionSet { value: Compression } = 240,
+        CompactionStarted = 241,
+        CompactionEnded { failure: Option<CompactionFailure> } = 242,
         VolumeReplicasSet { replicas: u8, write_quorum: u8 } = 190,
         VolumeReplicasChanged { replicas: u8, write_quorum: u8 } = 191,
         VolumeLabelsSet = 8,
@@ -262,6 +266,8 @@ impl Truncate for u8 {}
 impl Truncate for u32 {}
 impl Truncate for u64 {}
 impl Truncate for CommitSeq {}
+impl Truncate for CompactionFailure {}
+impl Truncate for Compression {}
 impl Truncate for ErrorCause {}
 impl Truncate for EventKind {}
 impl Truncate for Fingerprint {}
@@ -303,6 +309,7 @@ impl EventDetails {
             Self::VolumeProfileSet { .. }
             | Self::VolumeProfileCleared
             | Self::VolumeOnFullSet { .. }
+            | Self::VolumeCompressionSet { .. }
             | Self::VolumeReplicasSet { .. }
             | Self::VolumeReplicasChanged { .. }
             | Self::VolumeLabelsSet
@@ -310,6 +317,8 @@ impl EventDetails {
             | Self::VolumeSchedulesSet
             | Self::VolumeSharingSet { .. } => EventKind::VolumeSet,
             Self::VolumeLimited { .. } => EventKind::VolumeLimited,
+            Self::CompactionStarted => EventKind::CompactionStarted,
+            Self::CompactionEnded { .. } => EventKind::CompactionEnded,
             Self::FloorRefused { .. } => EventKind::FloorRefused,
             Self::VolumeKeySet { .. } => EventKind::VolumeKeySet,
             Self::VolumeRekeyed { .. } => EventKind::VolumeRekeyed,

@@ -61,6 +61,10 @@ impl fmt::Display for Message<'_> {
             VolumeProfileSet { profile } => write!(f, "volume `{volume}` now uses profile `{profile}`"),
             VolumeProfileCleared => write!(f, "volume `{volume}` no longer has a profile"),
             VolumeOnFullSet { value } => write!(f, "volume `{volume}` now has `on_full = {value}`"),
+            VolumeCompressionSet { value } => write!(f, "volume `{volume}` now has `compression = {value}`"),
+            CompactionStarted => write!(f, "the compaction of volume `{volume}` has started"),
+            CompactionEnded { failure: None } => write!(f, "the compaction of volume `{volume}` has finished"),
+            CompactionEnded { failure: Some(why) } => write!(f, "the compaction of volume `{volume}` has ended: {why}"),
             VolumeReplicasSet { replicas, write_quorum } => write!(
                 f,
                 "replicas of volume `{volume}` are changing to {replicas} (write quorum {write_quorum})"

@@ -16,6 +16,7 @@ impl Event {
             }
             (EventDetails::ClientTookOver { .. }, Some(EventCause::WorkerPreempted)) => Severity::Routine,
             (EventDetails::JobCancelled { .. }, _) => Severity::Notice,
+            (EventDetails::CompactionEnded { failure: Some(_) }, _) => Severity::Warning,
             _ => self.severity_of_kind(),
         }
     }

@@ -387,11 +387,11 @@ impl State {
         self.find_mut(selector)
     }
 
-    fn log_volume_event(&mut self, id: VolumeId, time_ms: u64, details: EventDetails) {
+    pub(super) fn log_volume_event(&mut self, id: VolumeId, time_ms: u64, details: EventDetails) {
         self.log_event(Event::new(time_ms, details).of_volume(id, &self.volumes[&id].name));
     }
 
-    fn outcome_of(&self, id: VolumeId) -> Outcome {
+    pub(super) fn outcome_of(&self, id: VolumeId) -> Outcome {
         Outcome::Volume(id, self.volumes[&id].clone())
     }
 

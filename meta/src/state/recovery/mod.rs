@@ -208,6 +208,7 @@ impl State {
         }
         self.groups = Default::default();
         self.replica_changes = Default::default();
+        self.compression.forget_compactions();
         self.reindex();
     }
 

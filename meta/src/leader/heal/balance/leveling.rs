@@ -199,7 +199,11 @@ impl<'a> Pool<'a> {
                 volume: moved.volume,
                 index: moved.index,
             };
-            self.shift(moved.from, moved.to, round.observations.usage.of_group(id).unwrap_or(0));
+            self.shift(
+                moved.from,
+                moved.to,
+                round.observations.usage.stored_bytes(id).unwrap_or(0),
+            );
         }
         let (low, high) = self.planned_extremes();
         let is_due = self.is_uneven && high - low > BALANCE_POINTS.1 * POINT;
@@ -232,7 +236,7 @@ impl<'a> Pool<'a> {
             _ if is_wide(self.extremes) => Phase::Freeing,
             _ => unwritten_awaits.unwrap_or(Phase::Balanced),
         };
-        let under_way = moves_in(round, self.medium).filter_map(|id| round.observations.usage.of_group(id));
+        let under_way = moves_in(round, self.medium).filter_map(|id| round.observations.usage.stored_bytes(id));
         let to_come = if is_due && !matches!(phase, Phase::Blocked | Phase::Balanced | Phase::Freeing) {
             self.surplus_bytes(round)
         } else {
@@ -387,7 +391,13 @@ fn gain(
 
 /// Returns a sample of the non-empty replicas on device `from`.
 pub(super) fn replicas_with_data(round: &Round<'_>, from: &DeviceId) -> Vec<GroupId> {
-    let has_data = |id: &GroupId| round.observations.usage.of_group(*id).is_some_and(|bytes| bytes > 0);
+    let has_data = |id: &GroupId| {
+        round
+            .observations
+            .usage
+            .stored_bytes(*id)
+            .is_some_and(|bytes| bytes > 0)
+    };
     let groups = Vec::from_iter(round.state.groups_on(from).iter().copied().filter(has_data));
     sample(groups.into_iter(), BALANCE_REPLICAS_MAX, round.number).collect()
 }
@@ -427,7 +437,7 @@ fn planned_bytes(round: &Round<'_>, device: &DeviceId) -> Option<u64> {
     let usage = &round.observations.usage;
     let has_reported = usage.has_full_report(device);
     planned_replicas(round.state, device).try_fold(0u64, |sum, id| {
-        Some(sum.saturating_add(usage.of_group(id).or(has_reported.then_some(0))?))
+        Some(sum.saturating_add(usage.stored_bytes(id).or(has_reported.then_some(0))?))
     })
 }
 

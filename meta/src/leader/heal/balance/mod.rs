@@ -182,7 +182,7 @@ pub(super) fn balance(
     {
         let id = GroupId { volume, index };
         view.usage
-            .record_leaving(from, id, view.usage.of_group(id).unwrap_or(0));
+            .record_leaving(from, id, view.usage.stored_bytes(id).unwrap_or(0));
     }
     begun.into_iter().map(Command::from).collect()
 }
@@ -232,7 +232,7 @@ impl<'a> Round<'a> {
     fn vacancy(&self, id: GroupId, from: DeviceId) -> Vacancy<'a> {
         self.spares
             .vacancy(id, from)
-            .of_size(self.observations.usage.of_group(id))
+            .of_size(self.observations.usage.stored_bytes(id))
     }
 
     fn begin(&mut self, id: GroupId, (from, to): (DeviceId, DeviceId), purpose: MovePurpose, cause: String) {

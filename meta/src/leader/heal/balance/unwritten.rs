@@ -57,7 +57,11 @@ impl Load<'_> {
 #[derive(Clone, Copy)]
 struct Replica {
     id: GroupId,
+    /// The bytes after compression.
     used: u64,
+    /// The bytes before compression, which a move copies.
+    raw: u64,
+    /// The bytes by which the replica can grow. They include what compression saves, since overwrites can undo that.
     unwritten: u64,
 }
 
@@ -66,11 +70,17 @@ impl Replica {
         let used = round.observations.usage.known_bytes(round.state, id)?;
         let size = round.state.volumes()[&id.volume].group_bytes(id.index);
         let unwritten = size.saturating_sub(used);
-        Some(Replica { id, used, unwritten })
+        let raw = round.observations.usage.of_group(id).unwrap_or(0);
+        Some(Replica {
+            id,
+            used,
+            raw,
+            unwritten,
+        })
     }
 
     fn is_nearly_empty(&self) -> bool {
-        self.used <= self.used.saturating_add(self.unwritten) / NEARLY_EMPTY_DIVISOR
+        self.raw <= self.used.saturating_add(self.unwritten) / NEARLY_EMPTY_DIVISOR
     }
 
     /// Returns a rank under which the first replicas are evenly spaced over their volume (Fibonacci hashing), so that

@@ -1,0 +1,249 @@
+use cairn_api::admin;
+use cairn_api::internal::{CompactionProgress, CompressionPolicy, ReplicaUsage, ReportUsageRequest, ViewUsage};
+use cairn_proto::ids::{GroupId, GroupIndex, NodeId, VolumeId};
+
+use super::CompressionPolicies;
+use crate::leader::testing::{OWN_ID, Rig};
+use crate::limits::{COMPACTION_STALL_MS, COMPRESSION_VISITS_MAX};
+use crate::queries::volumes::with_usage;
+use crate::state::State;
+use crate::state::command::*;
+use crate::state::compression::{COMPRESSION_LEVEL, CompactionFailure, Compression};
+use crate::state::redundancy::tests::profile;
+use crate::state::tests::{Fixture, GIB, by_name, create, device};
+
+const V: VolumeId = VolumeId(1);
+
+fn cluster() -> Rig {
+    let mut rig = Rig::new(3);
+    rig.fixture.0.feature_level = COMPRESSION_LEVEL;
+    rig
+}
+
+fn compacting() -> Rig {
+    let mut rig = cluster();
+    rig.apply(create("v", GIB));
+    rig.apply(StartCompaction { volume: by_name("v") });
+    rig.pass(2);
+    rig
+}
+
+fn policy(rig: &mut Rig, node: u64) -> CompressionPolicy {
+    rig.pass(1);
+    rig.leader.compression_policies.of(rig.state(), NodeId(node)).unwrap()
+}
+
+fn shown(rig: &mut Rig) -> admin::Volume {
+    rig.pass(2);
+    rig.call(|leader, cx| with_usage(&leader.view(cx), V))
+}
+
+fn report(rig: &mut Rig, number: u8, content: ReportUsageRequest) {
+    let node = rig.node(number);
+    let caller = node.caller.clone();
+    let request = ReportUsageRequest {
+        node_id: node.heartbeat.node_id,
+        run_id: node.heartbeat.run_id.clone(),
+        device: Some(device(number).into()),
+        first: true,
+        last: true,
+        ..content
+    };
+    rig.call_as(&caller, |leader, cx, access| leader.handle_usage(cx, access, &request))
+        .unwrap();
+}
+
+fn report_progress(rig: &mut Rig, number: u8, id: u64, percent: u64) {
+    let compactions = vec![CompactionProgress {
+        volume_id: V.0,
+        id,
+        examined_blocks: percent,
+        total_blocks: 100,
+        done: percent == 100,
+    }];
+    report(
+        rig,
+        number,
+        ReportUsageRequest {
+            compactions,
+            ..Default::default()
+        },
+    );
+}
+
+#[test]
+fn the_policy_follows_settings_profiles_and_deletions() {
+    let set_profile = |is_on| SetProfileCompression {
+        profile: SetProfileOnFull {
+            set: profile(3),
+            on_full: Default::default(),
+        },
+        is_on,
+    };
+    let mut rig = cluster();
+    rig.apply(set_profile(true));
+    for (name, compression) in [
+        ("auto", Compression::Auto),
+        ("on", Compression::On),
+        ("off", Compression::Off),
+        ("secret", Compression::On),
+    ] {
+        rig.apply(CreateVolume {
+            compression,
+            profile: "p".into(),
+            kek: (name == "secret").then(|| "key".into()),
+            ..create(name, GIB)
+        });
+    }
+    let first = policy(&mut rig, 1);
+    assert_eq!(first.excluded_volume_ids, [3, 4]);
+    rig.apply(set_profile(false));
+    assert_eq!(policy(&mut rig, 1).excluded_volume_ids, [1, 3, 4]);
+    rig.apply(DeleteVolume {
+        volume: by_name("off"),
+        force: false,
+    });
+    let last = policy(&mut rig, 1);
+    assert_eq!(last.excluded_volume_ids, [1, 4]);
+    assert_ne!(last.digest, first.digest);
+    rig.elect(OWN_ID);
+    assert_eq!(policy(&mut rig, 1), last);
+}
+
+#[test]
+fn a_spare_learns_of_an_excluded_volume_when_it_is_chosen() {
+    let mut rig = Rig::new(3);
+    rig.apply(CreateVolume {
+        kek: Some("key".into()),
+        ..create("v", GIB)
+    });
+    rig.add_node(4);
+    assert_eq!(policy(&mut rig, 4), CompressionPolicy::default());
+    let index = GroupIndex(0);
+    rig.apply(MoveMember {
+        volume: V,
+        index,
+        epoch: rig.state().groups()[&GroupId { volume: V, index }].epoch,
+        from: device(1),
+        to: device(4),
+        purpose: crate::state::model::MovePurpose::Safety,
+        cause: String::new(),
+    });
+    assert_eq!(policy(&mut rig, 4).excluded_volume_ids, [V.0]);
+}
+
+#[test]
+fn a_new_leader_gives_no_policy_until_it_has_seen_all_volumes() {
+    let mut fixture = Fixture::new(3);
+    fixture
+        .apply(CreateVolume {
+            kek: Some("key".into()),
+            ..create("v", 1 << 20)
+        })
+        .unwrap();
+    // Each volume costs four visits: one group and three devices.
+    let count = COMPRESSION_VISITS_MAX / 4 + 1;
+    fixture.0.repeat_volumes(count);
+    let state = State::decode(&fixture.0.encode()).unwrap();
+    let mut policies = CompressionPolicies::default();
+    for expected in [None, Some(count)] {
+        policies.step(&state);
+        assert_eq!(
+            policies.of(&state, NodeId(1)).map(|it| it.excluded_volume_ids.len()),
+            expected
+        );
+    }
+}
+
+#[test]
+fn a_compaction_outlasts_its_leader_and_ends_with_its_last_device() {
+    let mut rig = compacting();
+    let id = policy(&mut rig, 1).compactions[&V.0];
+    rig.elect(OWN_ID);
+    assert_eq!(policy(&mut rig, 1).compactions[&V.0], id);
+    for (number, id, percent) in [(1, id, 100), (2, id, 100), (3, id, 40), (3, id - 1, 100)] {
+        report_progress(&mut rig, number, id, percent);
+    }
+    let progress = |running, percent| {
+        Some(admin::Compaction {
+            id,
+            running,
+            percent,
+            error: None,
+        })
+    };
+    assert_eq!(shown(&mut rig).compaction, progress(true, 80));
+    report_progress(&mut rig, 3, id, 100);
+    assert_eq!(shown(&mut rig).compaction, progress(false, 100));
+    assert_eq!(policy(&mut rig, 1), CompressionPolicy::default());
+    rig.apply(StartCompaction { volume: by_name("v") });
+    assert!(shown(&mut rig).compaction.is_some_and(|it| it.running && it.id != id));
+}
+
+#[test]
+fn a_compaction_that_cannot_finish_ends_with_its_reason() {
+    let fails = |expected: CompactionFailure, cause: fn(&mut Rig)| {
+        let mut rig = compacting();
+        cause(&mut rig);
+        rig.pass(6);
+        assert_eq!(shown(&mut rig).compaction.unwrap().error, Some(expected.to_string()));
+    };
+    fails(CompactionFailure::ReplicaDown, |rig| rig.stop_node(2));
+    fails(CompactionFailure::CompressionOff, |rig| {
+        rig.apply(SetCompression {
+            volume: by_name("v"),
+            compression: Compression::Off,
+        });
+    });
+    fails(CompactionFailure::Stalled, |rig| {
+        rig.now += std::time::Duration::from_millis(COMPACTION_STALL_MS)
+    });
+}
+
+#[test]
+fn a_quota_counts_raw_bytes_and_a_rebuild_counts_stored_bytes() {
+    let mut rig = cluster();
+    rig.apply(SetTenant {
+        name: "t".into(),
+        create: true,
+        qos: None,
+        quotas: Default::default(),
+    });
+    rig.apply(CreateVolume {
+        tenant: "t".into(),
+        ..create("t/v", GIB)
+    });
+    for (stored_blocks, expected_mib) in [(Some(256), 1), (None, 4), (Some(u64::MAX), 4)] {
+        let views = vec![ViewUsage {
+            layer: 0,
+            new_blocks: 1024,
+            exclusive_blocks: 1024,
+        }];
+        let replicas = vec![ReplicaUsage {
+            volume_id: V.0,
+            index: 0,
+            views,
+            stored_blocks,
+        }];
+        report(
+            &mut rig,
+            1,
+            ReportUsageRequest {
+                replicas,
+                ..Default::default()
+            },
+        );
+        let volume = shown(&mut rig);
+        assert_eq!(
+            (volume.used_bytes, volume.stored_bytes),
+            (Some(4 << 20), Some(expected_mib << 20))
+        );
+        let usage = &rig.leader.observations.usage;
+        assert_eq!(usage.tenants.used_bytes("t"), 4 << 20);
+        let group = GroupId {
+            volume: V,
+            index: GroupIndex(0),
+        };
+        assert_eq!(usage.credible_bytes(rig.state(), group), volume.stored_bytes);
+    }
+}

@@ -76,6 +76,8 @@ pub(crate) struct Reporter {
     /// The most recently fetched tenant policy (volumes over quota, public snapshots), with the digest that identifies
     /// its version.
     policy: (u64, crate::host::Policy),
+    /// The digest of the compression policy in `policy`; `None` until one has been fetched.
+    compression_digest: Option<u64>,
     /// The part of the list of revoked keys that has been fetched so far, and its signed pages.
     revoked: (internal::RevokedList, Vec<bytes::Bytes>),
     /// The metadata leader's queries from the last heartbeat response, to be answered in the next heartbeat. Each asks
@@ -120,6 +122,7 @@ impl Reporter {
             usage: BTreeMap::new(),
             heartbeats: Heartbeats::default(),
             policy: Default::default(),
+            compression_digest: None,
             revoked: Default::default(),
             mark_queries: Vec::new(),
             is_meta_unresponsive: false,
@@ -319,7 +322,7 @@ impl Reporter {
         self.publish_repair_tasks(node_id, &response.repair_tasks);
         self.disks.set_leds(&response.locate);
         self.load.tick(&self.meta, devices);
-        self.follow_policy(node_id, response.policy_digest, devices).await?;
+        self.follow_policy(node_id, &response, devices).await?;
         for wanted in &response.scrub {
             let is_wanted = |device: &&Device| id_of(device).map(internal::DeviceId::from).as_ref() == Some(wanted);
             if let Some(Phase::Running(thread)) = devices.iter().find(is_wanted).map(|device| &device.phase) {
@@ -508,6 +511,7 @@ fn report_of(device: &Device, disks: &DiskHardware, smart: &SmartMonitor) -> Opt
         io_engine: device.opened.map_or("", |opened| opened.io_engine.as_str()).to_string(),
         scrub: Some(wire_scrub(&status.scrub)),
         performance: Some(wire_performance(&status.profile)),
+        compression: Some(wire_compression(status)),
         memory: Some(admin::DeviceMemory {
             used_bytes: status.memory.used_bytes,
             limit_bytes: status.memory.limit_bytes,
@@ -549,6 +553,17 @@ fn damaged_volumes(devices: &[Device]) -> Vec<u64> {
         .flat_map(|status| status.damaged_volumes.iter().map(|volume| volume.0))
         .collect();
     damaged.into_iter().take(DAMAGED_VOLUMES_MAX).collect()
+}
+
+fn wire_compression(status: &HostStatus) -> admin::DeviceCompression {
+    let space = status.space;
+    admin::DeviceCompression {
+        data_bytes: bytes((space.data + space.compressed).saturating_sub(space.containers)),
+        compressed_bytes: bytes(space.compressed),
+        saved_bytes: bytes(space.compressed.saturating_sub(space.containers)),
+        lag_ms: u64::try_from(status.compression_lag.as_millis()).unwrap_or(u64::MAX),
+        disabled: status.compression_rate == 0,
+    }
 }
 
 fn write_cache(cache: WriteCache) -> admin::WriteCache {
@@ -664,6 +679,9 @@ mod tests {
             last_volume: None,
             capacity_blocks: 10,
             used_blocks: 1,
+            space: Default::default(),
+            compression_rate: 0,
+            compression_lag: Duration::ZERO,
             commit: CommitSeq(1),
             failed: None,
             inventory_digest: 0,

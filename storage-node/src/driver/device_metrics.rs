@@ -51,6 +51,7 @@ pub(super) struct DeviceMetrics {
     index_hits: MirroredCounter,
     index_misses: MirroredCounter,
     scrub: ScrubMetrics,
+    compression: CompressionMetrics,
 }
 
 /// Latency histograms for the stages of reads and writes.
@@ -73,6 +74,58 @@ struct ScrubMetrics {
     damaged_metadata: Gauge,
     repaired: MirroredCounter,
     moved: MirroredCounter,
+}
+
+/// Metrics of compression: what it saves, and the work that it takes.
+struct CompressionMetrics {
+    held: Gauge,
+    saved: Gauge,
+    lag: Gauge,
+    compressed: MirroredCounter,
+    repacked: MirroredCounter,
+    incompressible: MirroredCounter,
+    written: MirroredCounter,
+    decompressed: MirroredCounter,
+    mismatches: MirroredCounter,
+}
+
+impl CompressionMetrics {
+    fn new(device: &str) -> CompressionMetrics {
+        let gauge = |name: &'static str| gauge!(name, "device" => device.to_string());
+        let total = |name: &'static str| MirroredCounter::new(counter!(name, "device" => device.to_string()));
+        let outcome = |outcome: &'static str| {
+            let labels = [("device", device.to_string()), ("outcome", outcome.into())];
+            MirroredCounter::new(counter!("cairn_node_compression_bytes_total", &labels))
+        };
+        CompressionMetrics {
+            held: gauge("cairn_node_compressed_data_bytes"),
+            saved: gauge("cairn_node_compression_saved_bytes"),
+            lag: gauge("cairn_node_compression_lag_seconds"),
+            compressed: outcome("compressed"),
+            repacked: outcome("repacked"),
+            incompressible: outcome("incompressible"),
+            written: total("cairn_node_compression_written_bytes_total"),
+            decompressed: total("cairn_node_decompressed_bytes_total"),
+            mismatches: total("cairn_node_codec_mismatches_total"),
+        }
+    }
+
+    fn count(&mut self, counters: &Counters) {
+        self.compressed.set(bytes(counters.blocks_compressed));
+        self.repacked.set(bytes(counters.blocks_repacked));
+        self.incompressible.set(bytes(counters.blocks_incompressible));
+        self.written.set(bytes(counters.containers_written));
+        self.decompressed.set(bytes(counters.blocks_decompressed));
+        self.mismatches.set(counters.codec_mismatches);
+    }
+
+    fn status(&self, status: &HostStatus) {
+        let space = status.space;
+        self.held.set(bytes(space.compressed) as f64);
+        self.saved
+            .set(bytes(space.compressed.saturating_sub(space.containers)) as f64);
+        self.lag.set(status.compression_lag.as_secs_f64());
+    }
 }
 
 /// Mirrors a running total into a Prometheus counter. The total is kept elsewhere, and restarts from zero whenever the
@@ -153,6 +206,7 @@ unused: gauge("cairn_node_unused_bytes"),
             index_memory_limit: gauge("cairn_node_index_memory_limit_bytes"),
             index_hits: MirroredCounter::new(counter!("cairn_node_index_hits_total", "device" => device.clone())),
             index_misses: MirroredCounter::new(counter!("cairn_node_index_misses_total", "device" => device.clone())),
+            compression: CompressionMetrics::new(&device),
             scrub: ScrubMetrics {
                 overdue: gauge("cairn_node_scrub_overdue"),
                 pass: gauge("cairn_node_scrub_pass"),
@@ -231,6 +285,7 @@ unused: gauge("cairn_node_unused_bytes"),
             total.set(blocks * BLOCK_BYTES as u64);
         }
         self.index_loads.set(counters.index_loads);
+        self.compression.count(counters);
         self.slices.set(counters.device_slices);
         self.staged.set(bytes(counters.blocks_staged));
         self.discarded.set(bytes(counters.blocks_discarded));
@@ -270,6 +325,7 @@ unused: gauge("cairn_node_unused_bytes"),
         self.index_memory_limit.set(status.memory.limit_bytes as f64);
         self.index_hits.set(status.memory.hits);
         self.index_misses.set(status.memory.misses);
+        self.compression.status(status);
         let meters = &mut self.scrub;
         let scrub = &status.scrub;
         meters.overdue.set(f64::from(u8::from(scrub.is_overdue)));

@@ -1,9 +1,10 @@
-//! Reports to the metadata leader how much data each view (head or snapshot) of each replica holds.
+//! Reports to the metadata leader how much data each view (head or snapshot) of each replica holds, and the
+//! progress of compactions.
 
 use std::time::Duration;
 
 use cairn_api::{ClientError, internal};
-use cairn_proto::ids::CommitSeq;
+use cairn_proto::ids::{CommitSeq, GroupId, GroupIndex, VolumeId};
 use tokio::time::{Instant, timeout};
 
 use super::{INTERVAL, Reporter, id_of};
@@ -42,7 +43,12 @@ impl Reporter {
         if wanted.contains(&id.into()) {
             self.usage.remove(&id);
         }
-        let is_current = |last: &ReportedUsage| last.commit == status.commit || last.at.elapsed() < USAGE_INTERVAL;
+        let policy = self.policy.1.compression.clone().unwrap_or_default();
+        // A compaction advances without commits, and a caller waits for it.
+        let is_current = |last: &ReportedUsage| match policy.compact.is_empty() {
+            true => last.commit == status.commit || last.at.elapsed() < USAGE_INTERVAL,
+            false => last.at.elapsed() < INTERVAL,
+        };
         // Skip an unresponsive device, which would delay the heartbeats of the whole node.
         if device.unresponsive_since.is_some() || self.usage.get(&id).is_some_and(is_current) {
             return Ok(());
@@ -51,7 +57,8 @@ impl Reporter {
             return Ok(());
         };
         let last = self.usage.remove(&id).map(|last| last.usage);
-        for page in pages(&usage, last.as_ref()) {
+        let compactions = policy.compact.iter().map(|(volume, id)| progress(&usage, *volume, *id));
+        for page in pages(&usage, last.as_ref(), compactions.collect()) {
             let request = internal::ReportUsageRequest {
                 node_id,
                 run_id: self.run.to_vec(),
@@ -67,9 +74,43 @@ impl Reporter {
     }
 }
 
+/// Sums up the progress of the compaction `id` over the replicas of `volume`. A device without any is done. The leader
+/// could not conclude that itself, because it may not have heard of a replica that was just written.
+fn progress(usage: &Usage, volume: VolumeId, id: u64) -> internal::CompactionProgress {
+    let mut sum = internal::CompactionProgress {
+        volume_id: volume.0,
+        id,
+        done: true,
+        ..Default::default()
+    };
+    let [first, last] = [0, u8::MAX].map(|index| GroupId {
+        volume,
+        index: GroupIndex(index),
+    });
+    for (_, replica) in usage.range(first..=last) {
+        let blocks: u64 = replica.views.iter().map(|view| view.new).sum();
+        let pass = replica.compact.as_ref().filter(|it| it.request == id);
+        sum.total_blocks += blocks;
+        sum.examined_blocks += pass.map_or(0, |it| {
+            if it.is_done {
+                blocks
+            } else {
+                it.examined_blocks.min(blocks)
+            }
+        });
+        sum.done &= pass.is_some_and(|it| it.is_done);
+    }
+    sum
+}
+
 /// Builds the pages of a space usage report for the replicas whose `usage` differs from `last`, the previously reported
 /// usage. If a replica is gone, builds a full report, since only a full report can express a removal.
-fn pages(usage: &Usage, last: Option<&Usage>) -> Vec<internal::ReportUsageRequest> {
+/// `compactions` go into the final page, so that the leader has the new sizes when it ends a compaction.
+fn pages(
+    usage: &Usage,
+    last: Option<&Usage>,
+    compactions: Vec<internal::CompactionProgress>,
+) -> Vec<internal::ReportUsageRequest> {
     let last = last.filter(|last| last.keys().all(|group| usage.contains_key(group)));
     let mut page = internal::ReportUsageRequest {
         first: last.is_none(),
@@ -77,10 +118,11 @@ fn pages(usage: &Usage, last: Option<&Usage>) -> Vec<internal::ReportUsageReques
     };
     let mut pages = Vec::new();
     let mut items = 0;
-    for (group, views) in usage
+    for (group, replica) in usage
         .iter()
-        .filter(|(group, views)| last.and_then(|last| last.get(group)) != Some(views))
+        .filter(|(group, replica)| last.and_then(|last| last.get(group)) != Some(replica))
     {
+        let views = &replica.views;
         if items + 1 + views.len() > USAGE_PAGE {
             pages.push(std::mem::take(&mut page));
             items = 0;
@@ -95,18 +137,55 @@ fn pages(usage: &Usage, last: Option<&Usage>) -> Vec<internal::ReportUsageReques
             volume_id: group.volume.0,
             index: group.index.0.into(),
             views: views.iter().map(wire).collect(),
+            stored_blocks: (replica.compressed_blocks > 0).then_some(replica.stored_blocks),
         });
     }
     page.last = last.is_none();
-    pages.extend((page.last || items > 0).then_some(page));
+    page.compactions = compactions;
+    pages.extend((page.last || items > 0 || !page.compactions.is_empty()).then_some(page));
     pages
 }
 
 #[cfg(test)]
 mod tests {
-    use cairn_proto::ids::{GroupId, GroupIndex, Layer, VolumeId};
+    use cairn_proto::ids::Layer;
 
     use super::*;
+    use crate::host::{CompactProgress, ReplicaUsage};
+
+    #[test]
+    fn a_compaction_is_done_when_each_replica_has_finished_that_request() {
+        let replica = |index, request| {
+            let usage = ReplicaUsage {
+                views: vec![ViewUsage {
+                    view: Layer(0),
+                    new: 10,
+                    exclusive: 10,
+                }],
+                compact: Some(CompactProgress {
+                    request,
+                    examined_blocks: 9,
+                    is_done: true,
+                }),
+                ..Default::default()
+            };
+            (
+                GroupId {
+                    volume: VolumeId(1),
+                    index: GroupIndex(index),
+                },
+                usage,
+            )
+        };
+        let reported = |volume, second_request| {
+            let usage = Usage::from([replica(0, 7), replica(1, second_request)]);
+            let sum = pages(&usage, Some(&usage), vec![progress(&usage, VolumeId(volume), 7)])[0].compactions[0];
+            (sum.examined_blocks, sum.total_blocks, sum.done)
+        };
+        assert_eq!(reported(1, 6), (10, 20, false));
+        assert_eq!(reported(1, 7), (20, 20, true));
+        assert_eq!(reported(2, 6), (0, 0, true));
+    }
 
     #[test]
     fn only_changes_are_reported_until_a_replica_is_gone() {
@@ -119,9 +198,13 @@ mod tests {
             volume: VolumeId(id),
             index: GroupIndex(0),
         };
-        let usage = |count| -> Usage { (0..count).map(|id| (group(id), vec![view; 255])).collect() };
+        let replica = ReplicaUsage {
+            views: vec![view; 255],
+            ..Default::default()
+        };
+        let usage = |count| -> Usage { (0..count).map(|id| (group(id), replica.clone())).collect() };
         let shapes = |now, last: Option<u64>| -> Vec<_> {
-            pages(&usage(now), last.map(usage).as_ref())
+            pages(&usage(now), last.map(usage).as_ref(), Vec::new())
                 .iter()
                 .map(|page| (page.first, page.replicas.len(), page.last))
                 .collect()

@@ -13,7 +13,8 @@ macro_rules! pages {
 
 /// The embedded guide pages, as `(name, Markdown)` pairs. The first entry is the runbook.
 pub(crate) const PAGES: &[(&str, &str)] = pages! {
-    "operate": "troubleshooting" "monitoring" "slow" "replace-disk" "add-node" "maintenance" "space" "qos" "tenants";
+    "operate": "troubleshooting" "monitoring" "slow" "replace-disk" "add-node" "maintenance" "space" "qos" "tenants"
+        "compression";
     "operate": "credentials" "new-root" "lost-metadata" "console" "notifications" "changes";
     "install": "upgrade";
     "use": "qemu" "snapshots" "backups" "import-export" "encryption";

@@ -413,6 +413,19 @@ tests:
               runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#no-rebuild-room
   - interval: 1m
     input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="no-overwrite-room"}', values: 0 1x30 0}
+    alert_rule_test:
+      - {alertname: CairnNoOverwriteRoom, eval_time: 30m}
+      - {alertname: CairnNoOverwriteRoom, eval_time: 32m}
+      - alertname: CairnNoOverwriteRoom
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: no-overwrite-room, severity: notice}
+            exp_annotations:
+              summary: The data fits only because it is compressed, so overwrites can fill the devices
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#no-overwrite-room
+  - interval: 1m
+    input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="device-damaged"}', values: 0 1x1 0}
     alert_rule_test:
       - {alertname: CairnDeviceDamaged, eval_time: 1m}
@@ -476,6 +489,19 @@ tests:
             exp_annotations:
               summary: A device scrub did not finish within scrub_interval
               runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#scrub-overdue
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="compression-behind"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnCompressionBehind, eval_time: 1m}
+      - {alertname: CairnCompressionBehind, eval_time: 3m}
+      - alertname: CairnCompressionBehind
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: compression-behind, severity: warning}
+            exp_annotations:
+              summary: Cold data has waited too long for compression on a device
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#compression-behind
   - interval: 1m
     input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="volumes-unavailable"}', values: 0 1x1 0}

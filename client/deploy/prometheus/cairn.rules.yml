@@ -215,6 +215,13 @@ groups:
         annotations:
           summary: The other hosts lack the space to rebuild the replicas of a lost host
           runbook_url: *runbook
+      - alert: CairnNoOverwriteRoom
+        expr: max by (job, code, subject) (cairn_meta_problem{code="no-overwrite-room"}) > 0
+        for: 30m
+        labels: {code: no-overwrite-room, severity: notice}
+        annotations:
+          summary: The data fits only because it is compressed, so overwrites can fill the devices
+          runbook_url: *runbook
       - alert: CairnDeviceDamaged
         expr: max by (job, code, subject) (cairn_meta_problem{code="device-damaged"}) > 0
         for: 1m
@@ -249,6 +256,13 @@ groups:
         labels: {code: scrub-overdue, severity: warning}
         annotations:
           summary: A device scrub did not finish within scrub_interval
+          runbook_url: *runbook
+      - alert: CairnCompressionBehind
+        expr: max by (job, code, subject) (cairn_meta_problem{code="compression-behind"}) > 0
+        for: 1m
+        labels: {code: compression-behind, severity: warning}
+        annotations:
+          summary: Cold data has waited too long for compression on a device
           runbook_url: *runbook
       - alert: CairnVolumesUnavailable
         expr: max by (job, code, subject) (cairn_meta_problem{code="volumes-unavailable"}) > 0

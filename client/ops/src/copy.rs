@@ -25,6 +25,8 @@ pub struct CopyJob {
     /// Name of the profile (a named set of volume settings) for the new volume. `None` inherits the source's profile,
     /// unless `failure_domain` is set.
     pub profile: Option<String>,
+    /// Compression setting of the new volume; `None` uses that of the source.
+    pub compression: Option<admin::Compression>,
     /// Whether to encrypt the new volume; `None` encrypts it if the source is encrypted.
     pub encrypt: Option<bool>,
     /// Name of the new volume's key-encryption key; `None` uses the source's key, or else the default key.
@@ -77,6 +79,7 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<CopyResult, Failure> {
         write_quorum: source.write_quorum,
         allow_single_replica: source.allow_single_replica,
         on_full: source.on_full,
+        compression: args.compression.map_or(source.compression, Into::into),
         shared: source.shared,
         failure_domain: args.failure_domain.map_or(source.failure_domain, Into::into),
         kek: match (args.encrypt, source.key.as_ref().map(|key| key.kek.clone())) {

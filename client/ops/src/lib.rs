@@ -8,6 +8,7 @@
 #![allow(clippy::disallowed_methods, reason = "jobs wait for a real cluster in real time")]
 
 pub mod clones;
+pub mod compact;
 pub mod copy;
 mod failure;
 pub mod image;

@@ -97,6 +97,11 @@ pub async fn look_up_same(meta: &MetaClient, wanted: &admin::CreateVolumeRequest
         admin::OnFull::Unspecified => has.on_full(),
         value => value,
     };
+    let compression = |it: admin::Compression| format!("{it:?}").to_lowercase();
+    let wanted_compression = match wanted.compression() {
+        admin::Compression::Unspecified => has.compression(),
+        value => value,
+    };
     let facts = [
         ("size", [has.size_bytes, wanted.size_bytes].map(size)),
         ("--replicas", [has.replicas, wanted.replicas].map(|it| it.to_string())),
@@ -106,6 +111,10 @@ pub async fn look_up_same(meta: &MetaClient, wanted: &admin::CreateVolumeRequest
             [has.allow_single_replica, wanted.allow_single_replica].map(|it| it.to_string()),
         ),
         ("--on-full", [has.on_full(), wanted_on_full].map(on_full)),
+        (
+            "--compression",
+            [has.compression(), wanted_compression].map(compression),
+        ),
         ("--shared", [has.shared, wanted.shared].map(|it| it.to_string())),
         (
             "--failure-domain",

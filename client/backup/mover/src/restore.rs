@@ -121,6 +121,7 @@ pub(crate) fn settings_of(volume: &admin::Volume) -> BTreeMap<String, String> {
         ("shared", volume.shared.to_string()),
         ("on_full", volume.on_full().as_str_name().to_string()),
         ("knows_on_full_auto", true.to_string()),
+        ("compression", volume.compression().as_str_name().to_string()),
         ("failure_domain", volume.failure_domain().as_str_name().to_string()),
         ("profile", volume.profile().to_string()),
         ("kek", volume.key.clone().unwrap_or_default().kek),
@@ -147,6 +148,9 @@ async fn create(
         allow_single_replica: setting("allow_single_replica") == "true",
         shared: setting("shared") == "true",
         on_full: on_full.unwrap_or_default().into(),
+        compression: admin::Compression::from_str_name(setting("compression"))
+            .unwrap_or_default()
+            .into(),
         kek: options.kek.clone().or(old_kek),
         profile: options.profile.as_deref().unwrap_or(setting("profile")).to_string(),
         ..Default::default()

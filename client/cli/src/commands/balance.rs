@@ -89,8 +89,20 @@ pub(super) fn add_rows(table: &mut Table, pools: &[Pool], if_balanced_too: bool)
         let forecast = pool
             .full_in_days
             .map(|days| format!(", full in about {}", count(days, "day")));
+        let mut estimate = String::new();
+        if pool.compressed_bytes > 0 {
+            let data = ByteSize(pool.data_bytes);
+            table.row([
+                "data",
+                &format!("{medium}{data} in all replicas, {}", pool.compression_summary()),
+            ]);
+            estimate = format!(
+                " (about {} if it compresses like the rest)",
+                ByteSize(pool.estimated_writable_bytes)
+            );
+        }
         let space = format!(
-            "{medium}{} with {}{}; the fullest device is at {} % ({})",
+            "{medium}{} with {}{estimate}{}; the fullest device is at {} % ({})",
             ByteSize(pool.writable_bytes),
             count(pool.replicas.into(), "replica"),
             forecast.unwrap_or_default(),

@@ -477,7 +477,7 @@ mod tests {
     fn nodes_have_stable_keys_for_programs() {
         insta::assert_snapshot!(output::keys(&Json(&node(1, "node-1", State::Up))), @"
         devices draining heard_ms_ago id labels location maintenance_until_unix_ms name principal state version
-        addresses by_id capacity_bytes disks draining error floor_iops floor_iops_max groups incarnation io_engine iops location measured_iops medium memory model node node_id path performance scrub serial size_bytes state used_bytes uuid weight write_cache
+        addresses by_id capacity_bytes compression disks draining error floor_iops floor_iops_max groups incarnation io_engine iops location measured_iops medium memory model node node_id path performance scrub serial size_bytes state used_bytes uuid weight write_cache
         begun_unix_ms checked_blocks compacted_bytes damaged_blocks damaged_metadata data_blocks finished_pass finished_unix_ms overdue pass under_way
 
         host rack room

@@ -7,7 +7,7 @@ use cairn_ops::Failure;
 use clap::{Args, Subcommand};
 
 use super::limit::{self, LimitArgs};
-use super::volume::{DomainArg, OnFullArg};
+use super::volume::{CompressionArg, DomainArg, OnFullArg};
 use super::{call, label, labels};
 use crate::args::Global;
 use crate::output::{self, Table};
@@ -59,6 +59,9 @@ pub(crate) struct SetProfile {
     /// Handling of writes when devices are full, for volumes with `--on-full auto`; auto in a new profile
     #[arg(long, value_enum)]
     on_full: Option<OnFullArg>,
+    /// Whether devices compress cold data, for volumes with `--compression auto`; on in a new profile
+    #[arg(long, value_enum)]
+    compression: Option<CompressionArg>,
     #[command(flatten)]
     limits: LimitArgs,
 }
@@ -94,6 +97,7 @@ fn set(global: &Global, args: &SetProfile, create: bool, remove_labels: &[String
         failure_domain: args.failure_domain.map(i32::from).unwrap_or_default(),
         limits: args.limits.changes(),
         on_full: args.on_full.map_or(0, |it| it as i32),
+        compression: args.compression.map_or(0, i32::from),
     };
     let doing = format!("{} profile `{}`", if create { "create" } else { "change" }, args.name);
     let profile = call(global, &doing, async |meta| meta.set_profile(request).await)?;
@@ -124,6 +128,7 @@ fn table(profiles: &[Profile]) -> String {
         "FAILURE DOMAIN",
         "VOLUMES",
         "ON FULL",
+        "COMPRESSION",
         "LIMITS",
     ];
     let mut table = Table::new(&headings).right(&[3, 4, 6]);
@@ -137,6 +142,7 @@ fn table(profiles: &[Profile]) -> String {
             format!("{:?}", profile.failure_domain()).to_lowercase(),
             profile.volumes.to_string(),
             format!("{:?}", profile.on_full()).to_lowercase(),
+            format!("{:?}", profile.compression()).to_lowercase(),
             limit::text(profile.limits),
         ]);
     }

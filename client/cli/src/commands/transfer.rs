@@ -16,7 +16,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde_json::json;
 
 use super::qemu;
-use super::volume::{DomainArg, EncryptArgs, encryption};
+use super::volume::{CompressionArg, DomainArg, EncryptArgs, encryption};
 use crate::args::Global;
 use crate::output;
 
@@ -49,6 +49,9 @@ pub(crate) struct CopyVolume {
     /// Placement profile of the new volume [default: same as the source]
     #[arg(long, value_name = "NAME", conflicts_with_all = ["failure_domain"])]
     pub(crate) profile: Option<String>,
+    /// Whether devices compress cold data [default: same as the source]
+    #[arg(long, value_enum)]
+    pub(crate) compression: Option<CompressionArg>,
     /// Do not copy the labels, description, limits and schedules of the source
     #[arg(long)]
     pub(crate) no_settings: bool,
@@ -99,6 +102,9 @@ pub(crate) struct ImportVolume {
     /// Placement profile of the new volume
     #[arg(long, value_name = "NAME", conflicts_with_all = ["onto", "replicas", "failure_domain"])]
     pub(crate) profile: Option<String>,
+    /// Whether devices compress cold data; auto by default
+    #[arg(long, value_enum, conflicts_with = "onto")]
+    pub(crate) compression: Option<CompressionArg>,
     #[command(flatten)]
     pub(crate) encrypt: EncryptArgs,
 }
@@ -145,6 +151,7 @@ pub(super) async fn copy(global: &Global, ops: &Ops, args: &CopyVolume) -> Resul
         size: args.size,
         failure_domain: args.failure_domain.map(Into::into),
         profile: args.profile.clone(),
+        compression: args.compression.map(Into::into),
         encrypt: (args.encrypt.encrypt || args.decrypt).then_some(args.encrypt.encrypt),
         kek: args.encrypt.kek.clone(),
         no_wait: args.no_wait,
@@ -189,6 +196,7 @@ pub(super) async fn import(global: &Global, ops: &Ops, args: &ImportVolume) -> R
             admin::CreateVolumeRequest {
                 tenant: args.tenant.clone().unwrap_or_default(),
                 failure_domain: args.failure_domain.into(),
+                compression: args.compression.map_or(0, i32::from),
                 kek: args.encrypt.kek(None),
                 ..create_request(
                     &cairn_ops::volumes::new_name(&ops.meta, args.tenant.as_deref(), name),

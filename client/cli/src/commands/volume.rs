@@ -1,5 +1,5 @@
 //! `cairn volume`: argument definitions and dispatch for all volume subcommands. Implements create, list, show, resize,
-//! rename, set, clone, flatten and rekey.
+//! rename, set, clone, flatten, compact and rekey.
 
 use std::str::FromStr;
 
@@ -35,7 +35,8 @@ pub(crate) enum VolumeCommand {
     #[command(
         visible_alias = "ls",
         after_help = "\
-DATA is the space used by one replica, including snapshots. It is updated with a delay.
+DATA is the data in one replica, including snapshots. STORED is the space that it takes after compression. Both are
+updated with a delay.
 
 Example:
   cairn volume list --json
@@ -58,6 +59,8 @@ Example:
     Clone(CloneVolume),
     /// Make a clone independent of its origin snapshot
     Flatten(FlattenVolume),
+    /// Compress all data of a volume now, without waiting until it is cold
+    Compact(CompactVolume),
     /// Import an image file as a new volume
     Import(ImportVolume),
     /// Export a snapshot or volume to an image file
@@ -118,6 +121,9 @@ pub(crate) struct CreateVolume {
     /// Handling of writes when devices are full; auto by default
     #[arg(long, value_enum)]
     pub(crate) on_full: Option<OnFullArg>,
+    /// Whether devices compress cold data; auto by default
+    #[arg(long, value_enum)]
+    pub(crate) compression: Option<CompressionArg>,
     #[command(flatten)]
     pub(crate) encrypt: EncryptArgs,
     /// Failure domain across which replicas are spread
@@ -163,6 +169,33 @@ pub(crate) enum OnFullArg {
     Error = OnFull::Error as isize,
     /// Block the write until there is room
     Wait = OnFull::Wait as isize,
+}
+
+/// Whether devices compress cold data.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum CompressionArg {
+    /// Compress, unless the volume is encrypted
+    On,
+    /// Compress no more data
+    Off,
+    /// On, unless the volume's profile has it off
+    Auto,
+}
+
+impl From<CompressionArg> for Compression {
+    fn from(value: CompressionArg) -> Compression {
+        match value {
+            CompressionArg::On => Compression::On,
+            CompressionArg::Off => Compression::Off,
+            CompressionArg::Auto => Compression::Auto,
+        }
+    }
+}
+
+impl From<CompressionArg> for i32 {
+    fn from(value: CompressionArg) -> i32 {
+        Compression::from(value).into()
+    }
 }
 
 /// Whether a new volume is encrypted.
@@ -239,7 +272,7 @@ pub(crate) struct RenameVolume {
     pub(crate) force: bool,
 }
 
-/// The arguments of `volume set` that can't be changed in one request with the number of replicas.
+/// The arguments of `volume set` that can't be changed in one request with the number of replicas or compression.
 const OTHER_SETTINGS: [&str; 8] = [
     "labels",
     "remove_labels",
@@ -291,6 +324,10 @@ pub(crate) struct SetVolume {
     #[arg(conflicts_with_all = ["labels", "remove_labels", "description", "shared"])]
     #[arg(conflicts_with_all = ["profile", "no_profile", "on_full"])]
     pub(crate) tcp_takeover: Option<bool>,
+    /// Whether devices compress cold data; turning it off expands nothing
+    #[arg(long, value_enum, group = "change", conflicts_with_all = OTHER_SETTINGS)]
+    #[arg(conflicts_with_all = ["replicas", "write_quorum"])]
+    pub(crate) compression: Option<CompressionArg>,
     /// Change the number of replicas, in the background and while the guest runs
     #[arg(long, group = "change", value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64), conflicts_with_all = OTHER_SETTINGS)]
@@ -332,6 +369,9 @@ pub(crate) struct CloneVolume {
     /// Placement profile of the new volume [default: same as the source]
     #[arg(long, value_name = "NAME", conflicts_with_all = ["replicas", "failure_domain"])]
     pub(crate) profile: Option<String>,
+    /// Whether devices compress cold data [default: same as the source]
+    #[arg(long, value_enum)]
+    pub(crate) compression: Option<CompressionArg>,
     /// Proceed even if the provisioned space would exceed the ratio in the `overcommit` setting
     #[arg(long)]
     pub(crate) force: bool,
@@ -350,6 +390,21 @@ pub(crate) struct FlattenVolume {
     /// Name of the clone
     pub(crate) name: String,
     /// Start flattening and return immediately; `cairn volume show` lists the origin snapshot until all data is copied
+    #[arg(long)]
+    pub(crate) no_wait: bool,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+The guest keeps running, and the cluster continues even if this command exits. To stop it, turn the volume's
+compression off. All replicas must be up. Snapshots are included, but the origin of a clone is not.
+
+Example:
+  cairn volume compact demo")]
+pub(crate) struct CompactVolume {
+    /// Volume name
+    pub(crate) name: String,
+    /// Start and return immediately; `cairn volume show` has the progress
     #[arg(long)]
     pub(crate) no_wait: bool,
 }
@@ -403,6 +458,7 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
             VolumeCommand::Limit(args) => limit::run(global, meta, args).await,
             VolumeCommand::Clone(args) => clone(global, meta, args).await,
             VolumeCommand::Flatten(args) => flatten(global, ops, args).await,
+            VolumeCommand::Compact(args) => compact(global, ops, args).await,
             VolumeCommand::Rekey(args) => rekey(global, ops, args).await,
             VolumeCommand::Evict(args) => evict::run(global, meta, args).await,
             VolumeCommand::Copy(args) => transfer::copy(global, ops, args).await,
@@ -428,6 +484,7 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
         write_quorum: args.write_quorum.unwrap_or(0),
         allow_single_replica: args.allow_single_replica,
         on_full: args.on_full.map_or(0, |it| it as i32),
+        compression: args.compression.map_or(0, i32::from),
         failure_domain: args.failure_domain.into(),
         kek: args.encrypt.kek(None),
         shared: args.shared,
@@ -537,7 +594,8 @@ fn table(volumes: &[Volume]) -> String {
     if volumes.is_empty() {
         return "no volumes: create one with `cairn volume create NAME SIZE`\n".to_string();
     }
-    let mut table = Table::new(&["NAME", "SIZE", "DATA", "REPLICAS", "KEY", "CLIENT", "HOST"]).right(&[1, 2, 3]);
+    let mut table =
+        Table::new(&["NAME", "SIZE", "DATA", "STORED", "REPLICAS", "KEY", "CLIENT", "HOST"]).right(&[1, 2, 3, 4]);
     for volume in volumes {
         let guest = volume.guest.as_ref().map(describe_guest);
         let attached = volume.attachment.as_ref().map(|it| owner::client(&it.address));
@@ -546,6 +604,7 @@ fn table(volumes: &[Volume]) -> String {
             volume.name.as_str(),
             &ByteSize(volume.size_bytes).to_string(),
             &size_if_known(volume.used_bytes),
+            &size_if_known(volume.stored_bytes),
             &volume.replicas.to_string(),
             volume.key.as_ref().map_or("-", |key| &key.kek),
             &client,
@@ -610,6 +669,15 @@ fn facts(volume: &Volume) -> Table {
     table.row(["size", &ByteSize(volume.size_bytes).to_string()]);
     if let Some(bytes) = volume.used_bytes {
         table.row(["used", &format!("{} per replica, including snapshots", ByteSize(bytes))]);
+    }
+    if let Some(bytes) = volume.stored_bytes {
+        table.row(["stored", &format!("{} per replica", ByteSize(bytes))]);
+    }
+    if let Some(text) = volume.compression_summary() {
+        table.row(["compression", text]);
+    }
+    if let Some(text) = volume.compaction_summary() {
+        table.row(["compaction", &text]);
     }
     table.row(["data", &encryption(volume)]);
     if let Some(until_ms) = volume.former_keys.first().map(|it| it.expires_unix_ms) {
@@ -784,6 +852,7 @@ async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(),
     let request = UpdateVolumeRequest {
         volume: VolumeSelector::name(&args.name),
         on_full: args.on_full.map_or(0, |it| it as i32),
+        compression: args.compression.map_or(0, i32::from),
         profile: args.profile.clone().or(args.no_profile.then(String::new)),
         description: args.description.clone(),
         set_labels: args.labels.iter().cloned().collect(),
@@ -831,6 +900,7 @@ async fn clone(global: &Global, meta: &MetaClient, args: &CloneVolume) -> Result
         size_bytes: args.size.unwrap_or_default().0,
         replicas: args.replicas.unwrap_or_default(),
         profile: args.profile.clone().unwrap_or_default(),
+        compression: args.compression.map_or(0, i32::from),
         force: args.force,
         failure_domain: args.failure_domain.map(i32::from).unwrap_or_default(),
         kek: args.encrypt.kek(None),
@@ -857,6 +927,22 @@ async fn flatten(global: &Global, ops: &Ops, args: &FlattenVolume) -> Result<(),
         (Some(_), Some(_)) => "is encrypted, so flattening only progresses while a guest has it attached",
     };
     output::show(global.json, &Json(&volume), || format!("volume {} {how}\n", args.name))
+}
+
+async fn compact(global: &Global, ops: &Ops, args: &CompactVolume) -> Result<(), Failure> {
+    let volume = cairn_ops::compact::run(ops, &args.name, !args.no_wait).await?;
+    output::show(global.json, &Json(&volume), || match args.no_wait {
+        true => format!(
+            "volume {0} is being compacted: see `cairn volume show {0}`\n",
+            volume.name
+        ),
+        false => format!(
+            "compacted volume {}: {} of data take {} per replica\n",
+            volume.name,
+            size_if_known(volume.used_bytes),
+            size_if_known(volume.stored_bytes)
+        ),
+    })
 }
 
 async fn rekey(global: &Global, Ops { meta, keys, .. }: &Ops, args: &RekeyVolume) -> Result<(), Failure> {
@@ -914,17 +1000,17 @@ mod tests {
             ..volume("b", Some("export on host-1"))
         };
         insta::assert_snapshot!(table(&[volume("demo", None), volume("a", Some("export on host-1")), with_guest]), @"
-        NAME    SIZE  DATA  REPLICAS  KEY  CLIENT  HOST
-        demo  10 GiB     ?         3  -    -       -
-        a     10 GiB     ?         3  -    export  host-1
-        b     10 GiB     ?         3  -    qemu    host-1
+        NAME    SIZE  DATA  STORED  REPLICAS  KEY  CLIENT  HOST
+        demo  10 GiB     ?       ?         3  -    -       -
+        a     10 GiB     ?       ?         3  -    export  host-1
+        b     10 GiB     ?       ?         3  -    qemu    host-1
         ");
         assert!(table(&[]).contains("cairn volume create"));
     }
 
     #[test]
     fn volumes_have_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm coverage created_unix_ms description effective_on_full failure_domain first_groups flatten former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium name on_full origin own_limits placement profile purge_unix_ms replica_change replicas replicas_missing retained schedules shared size_before_import size_bytes tcp_takeover tenant trashed_unix_ms used_bytes write_quorum");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm compaction compression coverage created_unix_ms description effective_compression effective_on_full failure_domain first_groups flatten former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium name on_full origin own_limits placement profile purge_unix_ms replica_change replicas replicas_missing retained schedules shared size_before_import size_bytes stored_bytes tcp_takeover tenant trashed_unix_ms used_bytes write_quorum");
     }
 
     #[test]

@@ -96,6 +96,10 @@ pub struct NodeSection {
     /// compaction. Overwritten blocks return to their places in the device's spare time at any other value.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub compaction_rate: Option<ByteSize>,
+    /// Maximum compression rate per device, in bytes per second; by default `"64MiB"`. It does not limit a device that
+    /// is more than 80 % full. With `"0"`, the node compresses only for `cairn volume compact`.
+    #[serde(skip_serializing_if = "Option::is_none", with = "size")]
+    pub compression_rate: Option<ByteSize>,
     /// Name of the node's host failure domain; by default the node name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,

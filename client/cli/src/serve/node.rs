@@ -187,6 +187,11 @@ fn node_config(
             scrub_rate: rate("scrub_rate", section.scrub_rate, background.scrub_rate)?,
             scrub_interval: interval(section.scrub_interval)?.unwrap_or(background.scrub_interval),
             compaction_rate: rate("compaction_rate", section.compaction_rate, background.compaction_rate)?,
+            compression_rate: rate(
+                "compression_rate",
+                section.compression_rate,
+                background.compression_rate,
+            )?,
             ..background
         },
         limits,
@@ -286,6 +291,8 @@ mod tests {
         };
         let usual = configured("").unwrap();
         assert_eq!((usual.scrub_rate, usual.compaction_rate), (256 << 20, 8 << 20));
+        assert_eq!(usual.compression_rate, 64 << 20);
+        assert_eq!(configured("compression_rate = '0'\n").unwrap().compression_rate, 0);
         assert_eq!(usual.scrub_interval, Duration::from_secs(7 * 24 * 3600));
         let config = configured("scrub_rate = '100MiB'\nscrub_interval = '30d'\ncompaction_rate = '0'\n").unwrap();
         assert_eq!((config.scrub_rate, config.compaction_rate), (100 << 20, 0));

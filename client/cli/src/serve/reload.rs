@@ -17,7 +17,7 @@ use crate::limits::CREDENTIAL_INTERVAL;
 use crate::serve::args::Process;
 
 /// Configuration keys whose changes take effect on SIGHUP, without a restart.
-pub(crate) const LIVE_KEYS: [&str; 9] = [
+pub(crate) const LIVE_KEYS: [&str; 10] = [
     "cluster.meta",
     "process.log",
     "process.http_token_file",
@@ -27,6 +27,7 @@ pub(crate) const LIVE_KEYS: [&str; 9] = [
     "node.scrub_rate",
     "node.scrub_interval",
     "node.compaction_rate",
+    "node.compression_rate",
 ];
 
 /// Reload callback of one kind of server: validates the server's configuration section and applies the settings that

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::support::cluster::{ends, events, json, leader, metric, says, settled_hosts, wait_healthy};
 use crate::support::runbook::Runbook;
-use crate::support::{cairn, start_with};
+use crate::support::{cairn, noise, start_with};
 
 const MIB: u64 = 1 << 20;
 const ENOSPC: u32 = 28;
@@ -193,7 +193,7 @@ fn grown_volumes_fill_unequal_devices_as_far_as_status_says() {
     wait(&dev, || pool(&dev)["medium"] == "file");
     let writable = || json(&dev, &["status"])["pools"][0]["writable_bytes"].as_f64().unwrap();
     let mut guests = ["a", "b"].map(|name| Connection::open(&dev.socket(), name).unwrap());
-    let data = vec![7; MIB as usize];
+    let data = noise(7, MIB as usize);
     let mut written = 0;
     let mut promises = vec![(0, writable())];
     let error = loop {
@@ -262,7 +262,7 @@ fn a_write_to_a_full_device_waits_for_the_move_that_makes_room() {
     let dev = start_with(options.args(&["--metas", "1", "--nodes", "1"]));
     ends(&dev, 0, "volume resize v 384M");
     let mut guest = Connection::open(&dev.socket(), "v").unwrap();
-    let mut write = |mib: u64| guest.try_write(mib * MIB, &vec![7; MIB as usize]).unwrap();
+    let mut write = |mib: u64| guest.try_write(mib * MIB, &noise(7, MIB as usize)).unwrap();
     let full_at = (0..).find(|mib| write(*mib).is_err()).unwrap();
     grow(&dev, 2, "256M");
     // The new device takes no replica in its first seconds.

@@ -11,7 +11,7 @@ use cairn_testkit::process::run;
 use cairn_testkit::wait::wait_until;
 
 use crate::support::cluster::{WHOLE_BOUND, device_file, ends, held_on, json, log_of, metric, wait_healthy};
-use crate::support::{cairn, start_with};
+use crate::support::{cairn, noise, start_with};
 
 const MIB: u32 = 1 << 20;
 const ENOSPC: u32 = 28;
@@ -41,7 +41,7 @@ fn is_last_superblock_current(file: &Path) -> bool {
 
 /// Returns the content of the volume's mebibyte number `mib`.
 fn content(mib: u64) -> Vec<u8> {
-    vec![mib as u8 + 1; MIB as usize]
+    noise(mib, MIB as usize)
 }
 
 #[test]

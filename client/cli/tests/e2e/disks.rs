@@ -17,7 +17,7 @@ use crate::balance::grow;
 use crate::recover::disk;
 use crate::support::cluster::{WHOLE_BOUND, device_file, ends, json, metric, says};
 use crate::support::runbook::Runbook;
-use crate::support::{cairn, start_with};
+use crate::support::{cairn, noise, start_with};
 
 const SAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../storage-node/src/smart/samples");
 const MIB: usize = 1 << 20;
@@ -170,7 +170,7 @@ fn four_hosts_that_could_not_rebuild_one_get_a_notice() {
         ends(&dev, 0, &format!("volume create v{number} 8M"));
         let mut guest = disk(&dev, &format!("v{number}"));
         for start in (0..volume_bytes).step_by(MIB) {
-            guest.write(start as u64, &vec![1; MIB.min(volume_bytes - start)]);
+            guest.write(start as u64, &noise(1, MIB.min(volume_bytes - start)));
         }
     }
     let seen = Runbook::of(&dev).sees("no-rebuild-room");

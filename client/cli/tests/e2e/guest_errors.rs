@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::support::cluster::{WHOLE_BOUND, ends, events, is_healthy, json, leader, metric, says, wait_healthy};
 use crate::support::export::Export;
 use crate::support::runbook::Runbook;
-use crate::support::{cairn, start_with};
+use crate::support::{cairn, noise, start_with};
 use crate::tenants::{self, by, run_all};
 
 const MIB: u32 = 1 << 20;
@@ -27,7 +27,7 @@ fn start(metas: &str) -> Dev {
 
 /// Writes until the device is full, and then discards everything, so that only the guest's error remains.
 fn cause_error(guest: &mut Connection) {
-    let data = vec![1; MIB as usize];
+    let data = noise(1, MIB as usize);
     let error = (0..128).find_map(|mib| guest.try_write(mib << 20, &data).unwrap().err());
     assert_eq!(error, Some(ENOSPC));
     guest.trim(0, 128 * MIB);
@@ -139,7 +139,7 @@ fn an_error_of_a_program_that_exits_at_once_is_reported() {
         let volume = client.open("v").await.unwrap();
         let mut offset = 0;
         let error = loop {
-            match volume.write(offset, vec![1; MIB as usize].into()).await {
+            match volume.write(offset, noise(1, MIB as usize).into()).await {
                 Ok(()) => offset += u64::from(MIB),
                 Err(error) => break error,
             }

@@ -16,6 +16,7 @@ mod block;
 mod cli;
 mod clocks;
 mod clones;
+mod compression;
 mod console;
 mod csi;
 mod damage;

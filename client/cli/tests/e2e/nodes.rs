@@ -11,7 +11,7 @@ use crate::support::cluster::{
     WHOLE_BOUND, device_file, ends, events, json, log_of, says, settled_hosts, wait_healthy,
 };
 use crate::support::runbook::Runbook;
-use crate::support::{cairn, start, start_with, start_with_one_group};
+use crate::support::{cairn, noise, start, start_with, start_with_one_group};
 
 /// Waits for a status of which `holds` is true.
 #[track_caller]
@@ -171,7 +171,7 @@ fn a_copy_on_a_full_device_is_not_in_sync() {
     let mut filler = Connection::open(&dev.socket(), "filler").unwrap();
     let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     guest.write(0, &[1; 4096]);
-    let data = vec![2; 1 << 20];
+    let data = noise(2, 1 << 20);
     assert!((0..64).any(|mib| filler.try_write(mib << 20, &data).unwrap().is_err()));
     // More than the device keeps for copies.
     (0..8).for_each(|mib| guest.write(mib << 20, &data));

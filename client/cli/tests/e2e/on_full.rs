@@ -12,14 +12,14 @@ use cairn_testkit::wait::wait_until;
 
 use crate::support::cluster::{WHOLE_BOUND, ends, events, json, metric};
 use crate::support::export::Export;
-use crate::support::{cairn, cluster_dir, start_with};
+use crate::support::{cairn, cluster_dir, noise, start_with};
 
 const MIB: u32 = 1 << 20;
 const ENOSPC: u32 = 28;
 
 /// Writes until the first error. Returns how many MiB were written.
 fn fill(guest: &mut Connection) -> u64 {
-    let data = vec![1; MIB as usize];
+    let data = noise(1, MIB as usize);
     let mut results = (0..).map(|mib| (mib, guest.try_write(mib << 20, &data).unwrap()));
     let (written, error) = results.find(|(_, result)| result.is_err()).unwrap();
     assert_eq!(error, Err(ENOSPC));
@@ -47,9 +47,9 @@ fn a_device_refuses_new_data_at_95_percent_of_what_it_reports() {
         );
         assert!(written * 100 <= mib * 95, "{written} of {mib} MiB");
         println!("{written} of {mib} MiB, level {}", level());
-        guest.write(0, &vec![2; 32 * MIB as usize]);
+        guest.write(0, &noise(2, 32 * MIB as usize));
         guest.trim(0, 8 * MIB);
-        guest.write(written << 20, &vec![2; 4 * MIB as usize]);
+        guest.write(written << 20, &noise(2, 4 * MIB as usize));
     }
 }
 
@@ -57,7 +57,7 @@ fn a_device_refuses_new_data_at_95_percent_of_what_it_reports() {
 fn write_until_it_waits(dev: &Dev, guest: &mut Connection, mib: u64) {
     let wait = || json(dev, &["status"])["waits"][0].clone();
     assert!(wait_until(WHOLE_BOUND, || wait().is_null()));
-    let data = vec![3; 8 * MIB as usize];
+    let data = noise(3, 8 * MIB as usize);
     assert!(wait_until(WHOLE_BOUND, || {
         if guest.under_way() == 0 {
             guest
@@ -92,7 +92,7 @@ fn a_write_waits_for_space_while_its_volume_says_so() {
         [(); 2].map(|()| guest.poll(WHOLE_BOUND).unwrap().unwrap().error),
         [0, 0]
     );
-    assert!(guest.read(64 << 20, 8 * MIB).iter().all(|byte| *byte == 3));
+    assert!(guest.read(64 << 20, 8 * MIB) == noise(3, 8 * MIB as usize));
 
     // The write of a guest that has died does not keep the next one from making room.
     write_until_it_waits(&dev, &mut guest, 80);
@@ -118,7 +118,7 @@ fn fill_cluster(dev: &Dev) -> Connection {
     let mut filler = Connection::open(&dev.socket(), "filler").unwrap();
     let mut offset = (fill(&mut filler) + 1) << 20;
     for bytes in [128 << 10, 16 << 10, 4 << 10] {
-        while filler.try_write(offset, &vec![1; bytes]).unwrap().is_ok() {
+        while filler.try_write(offset, &noise(1, bytes)).unwrap().is_ok() {
             offset += bytes as u64;
         }
     }
@@ -175,7 +175,7 @@ fn a_profile_sets_what_its_volumes_do_on_full_devices() {
     let _filler = fill_cluster(&dev);
     let mut guest = Connection::open(&dev.socket(), "v").unwrap();
     guest
-        .submit(Command::Write { fua: false }, 0, MIB, &vec![3; MIB as usize])
+        .submit(Command::Write { fua: false }, 0, MIB, &noise(3, MIB as usize))
         .unwrap();
     expect_wait_for_space(&dev, "v");
     set("auto");
@@ -223,7 +223,7 @@ fn waiting_writes_leave_the_memory_of_their_thread_to_other_volumes() {
     let options = options.args(&["--metas", "1", "--nodes", "1", "--export-threads", "1"]);
     let dev = Dev::start(options, cluster_dir()).unwrap_or_else(|error| panic!("{error}"));
     let mut reader = Connection::open(&dev.socket(), "v").unwrap();
-    reader.write(0, &vec![4; 4 * MIB as usize]);
+    reader.write(0, &noise(4, 4 * MIB as usize));
     let open = |number| {
         ends(
             &dev,
@@ -234,7 +234,7 @@ fn waiting_writes_leave_the_memory_of_their_thread_to_other_volumes() {
     };
     let mut waiting = Vec::from_iter((0..9).map(open));
     let _filler = fill_cluster(&dev);
-    let data = vec![3; 30 * MIB as usize];
+    let data = noise(3, 30 * MIB as usize);
     for guest in &mut waiting {
         guest.submit(Command::Write { fua: false }, 0, 30 * MIB, &data).unwrap();
     }
@@ -264,6 +264,8 @@ fn a_migration_completes_before_the_source_has_reconnected_after_a_take_over() {
 fn take_over_and_migrate_with_waiting_writes(reconnect_seconds: u32) {
     let Some(guest) = Guest::new() else { return };
     let mut dev = small_cluster("128M");
+    // Compressing the data of the guest would make room for its writes.
+    ends(&dev, 0, "volume set v --compression off");
     let dir = dev.path().join("x");
     let _there = Export::start(dev.cairn(&["serve", "export", "--dir"]).arg(&dir));
     run(dev.cairn(&["attach", "v", "--dir"]).arg(&dir)).expect_success();

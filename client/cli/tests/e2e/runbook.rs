@@ -14,7 +14,7 @@ use crate::balance::grow;
 use crate::recover::{ask, copy, disk, recover, wait_for, wait_heard};
 use crate::support::cluster::{WHOLE_BOUND, device_file, ends, is_held, metric, says, wait_healthy};
 use crate::support::runbook::{Runbook, section};
-use crate::support::{cairn, start_with};
+use crate::support::{cairn, noise, start_with};
 
 const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/prometheus");
 const MIB: usize = 1 << 20;
@@ -374,7 +374,7 @@ fn a_device_is_full() {
     for (name, mib) in [("large", capacity_mib * 85 / 100), ("rest", 64)] {
         ask(&dev, &format!("volume create {name} 64M --replicas 1"));
         let mut guest = disk(&dev, name);
-        let is_full = (0..mib * 16).any(|at| guest.try_write(at << 16, &[2; 1 << 16]).unwrap().is_err());
+        let is_full = (0..mib * 16).any(|at| guest.try_write(at << 16, &noise(2, 1 << 16)).unwrap().is_err());
         assert_eq!(is_full, name == "rest");
         ask(&dev, &format!("volume delete {name} --yes --force"));
     }

@@ -12,7 +12,7 @@ use crate::clocks::wrong_by;
 use crate::recover::{recover, wait_heard};
 use crate::support::cluster::{WHOLE_BOUND, ends, json, says};
 use crate::support::export::Export;
-use crate::support::{cairn, start_with};
+use crate::support::{cairn, noise, start_with};
 
 const MIB: u32 = 1 << 20;
 const ENOSPC: u32 = 28;
@@ -54,7 +54,7 @@ fn disk(dev: &Dev, name: &str) -> Connection {
 }
 
 fn data(byte: u8) -> Vec<u8> {
-    vec![byte; MIB as usize]
+    noise(byte.into(), MIB as usize)
 }
 
 #[test]

@@ -193,6 +193,18 @@ const ALL: &[Action] = &[
         danger: Danger::Low, ..PLAIN
     },
     Action {
+        id: "compression", label: "Set compression", call: "UpdateVolume", redirect_to: "volume",
+        about: "Whether devices compress cold data. Turning it off expands nothing. With auto, the profile decides.",
+        command: "volume set {on} --compression {compression}", fields: &[("compression", "Compression", "auto")],
+        ..PLAIN
+    },
+    Action {
+        id: "compact", label: "Compact", call: "CompactVolume", redirect_to: "volume",
+        about: "Compresses all data of the volume in the background, without waiting until it is cold.",
+        command: "volume compact {on} --no-wait",
+        ..PLAIN
+    },
+    Action {
         id: "evict", label: "Evict", call: "EvictVolume", redirect_to: "volume",
         about: "The current guest permanently loses access to the volume and gets I/O errors. Another guest can use \
              the volume immediately.",

@@ -27,6 +27,7 @@ pub(super) async fn of_field(visit: &PageContext<'_>, action: &Action, key: &str
     match key {
         "replicas" => menu("default", 1..=REPLICAS_MAX),
         "allow" => menu("unchanged", ["false", "true"]),
+        "compression" => menu("", ["auto", "on", "off"]),
         "medium" => menu("unchanged", ["auto", "nvme", "ssd", "hdd", "file"]),
         "weekday" => menu("any", ["mon", "tue", "wed", "thu", "fri", "sat", "sun"]),
         "value" => menu("", setting_choices(params.get("on"))?),

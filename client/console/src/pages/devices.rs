@@ -250,6 +250,7 @@ fn details(device: &Device) -> Markup {
     html! { dl {
         (fact("Error", prose(device.error())))
         (fact("Used", format!("{} of {}", bytes(device.used_bytes), bytes(device.capacity_bytes))))
+        @if let Some(it) = &device.compression { (fact("Data", prose(&it.summary()))) }
         (fact("Replicas", device.groups))
         (fact("Medium", device.medium()))
         (fact("Model", device.model()))

@@ -192,6 +192,10 @@ fn pool(pool: &Pool) -> Markup {
         }
         dl {
             (fact("Available for guest writes", bytes(pool.writable_bytes)))
+            @if pool.compressed_bytes > 0 {
+                (fact("If they compress alike", format!("about {}", bytes(pool.estimated_writable_bytes))))
+                (fact("Data", pool.compression_summary()))
+            }
             (fact("Forecast", forecast.as_deref().unwrap_or("no daily growth measured yet")))
             (fact("Provisioned to volumes", format!("{} %", text::percent(pool.promised_bytes, pool.capacity_bytes))))
             (fact("Fullest device", html! { (pool.fullest_percent) " % on " (named("node", &pool.fullest_node)) }))

@@ -79,7 +79,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
                 (events::recent(&recent, name))
             }
             div.stack {
-                (card("Details", "", details(&volume)))
+                (card("Details", compression_buttons(visit, &volume), details(&volume)))
                 @if let Some(it) = &volume.placement {
                     (card("Replicas", replica_buttons(visit, &volume), replicas(it)))
                 }
@@ -87,6 +87,16 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         }
     };
     Ok(Page::new("Volumes", name, body))
+}
+
+fn compression_buttons(visit: &PageContext<'_>, volume: &Volume) -> Markup {
+    let setting = word(volume.compression());
+    html! {
+        @if volume.key.is_none() {
+            (button_with(visit, "compression", "Set compression", &volume.name, &[("compression", &setting)]))
+        }
+        @if volume.effective_compression() == Compression::On { " " (button(visit, "compact", &volume.name)) }
+    }
 }
 
 fn replica_buttons(visit: &PageContext<'_>, volume: &Volume) -> Markup {
@@ -129,6 +139,9 @@ fn details(volume: &Volume) -> Markup {
         (fact("Medium", volume.medium()))
         (fact("Profile", volume.profile()))
         (fact("On full devices", word(volume.effective_on_full())))
+        (fact("Stored per replica", volume.stored_bytes.map(bytes).unwrap_or_default()))
+        (fact("Compression", volume.compression_summary().unwrap_or_default()))
+        @if let Some(text) = volume.compaction_summary() { (fact("Compaction", prose(&text))) }
         (fact("Tenant", volume.tenant()))
         (fact("Encryption key", volume.key.as_ref().map_or("", |it| it.kek.as_str())))
         (fact("Labels", html! { @for (key, value) in &volume.labels { span.tag { (key) "=" (value) } } }))

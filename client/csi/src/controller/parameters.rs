@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn_api::admin::{self, FailureDomain, OnFull};
+use cairn_api::admin::{self, Compression, FailureDomain, OnFull};
 use cairn_proto::limits::{BLOCK_BYTES, REPLICAS_MAX, VOLUME_BYTES_MAX};
 use tonic::Status;
 
@@ -50,10 +50,14 @@ pub(super) fn of_volume(parameters: &StringMap, mutable: &StringMap) -> Result<a
             ("onFull", "error") => class.set_on_full(OnFull::Error),
             ("onFull", "wait") => class.set_on_full(OnFull::Wait),
             ("onFull", _) => return Err(wrong("auto, wait or error")),
+            ("compression", "auto") => class.set_compression(Compression::Auto),
+            ("compression", "on") => class.set_compression(Compression::On),
+            ("compression", "off") => class.set_compression(Compression::Off),
+            ("compression", _) => return Err(wrong("on, off or auto")),
             _ => {
                 return Err(unknown(
                     key,
-                    "the valid parameters are profile, replicas, failureDomain, tenant, kek and onFull",
+                    "the valid parameters are profile, replicas, failureDomain, tenant, kek, onFull and compression",
                 ));
             }
         }
@@ -108,6 +112,7 @@ pub(super) fn difference(class: &admin::CreateVolumeRequest, volume: &admin::Vol
         ("replicas", differs(class.replicas, volume.replicas)),
         ("failureDomain", differs(class.failure_domain, volume.failure_domain)),
         ("onFull", differs(class.on_full, volume.on_full)),
+        ("compression", differs(class.compression, volume.compression)),
     ];
     all.into_iter().find_map(|(key, differs)| differs.then_some(key))
 }

@@ -102,6 +102,7 @@ storageClasses:
     fsType: ext4
     reclaimPolicy: Delete
     mountOptions: [discard]
+    # For example `{replicas: 2, compression: "off"}`. Without the quotes, YAML reads `off` as a boolean.
     parameters: {}
 
 # Created with `controller.snapshots`, and with `controller.groupSnapshots`.

@@ -317,6 +317,7 @@ fn show(global: &Global, device: &Device) -> Result<(), Failure> {
         or_dash(&device.size_bytes.map(|size| ByteSize(size).to_string())),
     ]);
     table.row(["used", &share(device.used_bytes, device.capacity_bytes)]);
+    table.row(["data", or_dash(&device.compression.map(|it| it.summary()))]);
     table.row(["index memory", or_dash(&memory)]);
     table.row(["groups", &device.groups.to_string()]);
     table.row(["error", or_dash(&device.error)]);

@@ -167,13 +167,13 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
     assert!(text.contains("`demo`"), "{text}");
     assert_eq!(
         cluster.succeeds(&["volume", "list"]),
-        "NAME   SIZE  DATA  REPLICAS  KEY  CLIENT  HOST\ndemo  1 GiB     ?         3  -    -       -\n"
+        "NAME   SIZE  DATA  STORED  REPLICAS  KEY  CLIENT  HOST\ndemo  1 GiB     ?       ?         3  -    -       -\n"
     );
     let shown = cluster.succeeds(&["volume", "show", "demo"]);
     for words in [
-        "size      1 GiB\n",
-        "replicas  3 (write quorum 2)\n",
-        "client    none\n",
+        "size         1 GiB\n",
+        "replicas     3 (write quorum 2)\n",
+        "client       none\n",
         "node-1",
         "node-2",
         "node-3",

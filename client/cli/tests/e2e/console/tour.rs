@@ -16,7 +16,7 @@ use cairn_testkit::tools;
 use cairn_testkit::wait::wait_until;
 
 use super::{Server, Session, word_after};
-use crate::support::{cairn, cluster, start_with};
+use crate::support::{cairn, cluster, noise, start_with};
 
 const MARKER: &str = "<!-- run by the_tour_shows_what_it_claims -->\n```sh\n";
 const DIRECTORY: &str = "/var/tmp/cairn";
@@ -73,7 +73,7 @@ fn write_image(guest: &Guest, path: &Path) {
     guest.write_boot_image(path, SCENARIO);
     let image = File::options().write(true).open(path).unwrap();
     image.set_len(IMAGE_BYTES).unwrap();
-    let data = vec![0xa5; 1 << 20];
+    let data = noise(0xa5, 1 << 20);
     for mib in 0..IMAGE_DATA_MIB {
         image.write_all_at(&data, BOOT_IMAGE_BYTES + (mib << 20)).unwrap();
     }

@@ -104,7 +104,8 @@ fn a_class_sets_profile_tenant_and_key_and_quotas_and_locks_hold() {
     ends(&dev, 0, "tenant create alpha --provisioned 12M");
     ends(&dev, 0, "profile create gold --replicas 2 --iops 500");
     let csi = Plugin::controller(&dev, "csi", &[], &[]);
-    let class = texts("profile=gold tenant=alpha kek=default onFull=wait csi.storage.k8s.io/pvc/name=data");
+    let class =
+        texts("profile=gold tenant=alpha kek=default onFull=wait compression=off csi.storage.k8s.io/pvc/name=data");
     let in_class = |request: CreateVolumeRequest| request.but(|it| it.parameters = class.clone());
     let volume = csi.made(&in_class(create("v")));
     let shown = ask(&dev, "volume show alpha/v");
@@ -113,10 +114,11 @@ fn a_class_sets_profile_tenant_and_key_and_quotas_and_locks_hold() {
         "/limits/iops",
         "/key/kek",
         "/on_full",
+        "/compression",
         "/labels/csi~1object",
     ]
     .map(|it| shown.pointer(it));
-    assert_eq!(json!(facts), json!([2, 500, "default", "wait", "data"]));
+    assert_eq!(json!(facts), json!([2, 500, "default", "wait", "off", "data"]));
     write(&mut disk(&dev, "alpha/v"), 7);
     let taken = csi.taken("s", &volume);
     ends(&dev, 0, "snapshot lock alpha/v@s --until 1h");

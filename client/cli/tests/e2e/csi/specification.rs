@@ -56,6 +56,7 @@ fn bad_creations(csi: &Client, a: &str, b: &str) {
         it.parameters = texts("replicas=0") => InvalidArgument "1 to 5";
         it.parameters = texts("replicas=5") => ResourceExhausted "5 replicas";
         it.parameters = texts("failureDomain=town") => InvalidArgument "rack";
+        it.parameters = texts("compression=false") => InvalidArgument "on, off or auto";
         it.parameters = texts("kek=") => InvalidArgument "`kek`";
         it.parameters = texts("kek=a/b") => InvalidArgument "a key name must";
         it.parameters = texts("profile=none") => InvalidArgument "profile `none` not found";

@@ -13,6 +13,16 @@ pub(crate) fn cairn() -> &'static str {
     env!("CARGO_BIN_EXE_cairn")
 }
 
+/// Returns `length` bytes that do not compress, for tests that fill a device or count its used space.
+pub(crate) fn noise(seed: u64, length: usize) -> Vec<u8> {
+    // Each block is compressed alone, so one random block can be repeated.
+    let mut block = [0; 4096];
+    cairn_testkit::rng::Rng::new(seed).fill(&mut block);
+    let mut data = block.repeat(length.div_ceil(block.len()));
+    data.truncate(length);
+    data
+}
+
 /// A directory for a cluster, on the disk that the build is on.
 pub(crate) fn cluster_dir() -> DevDir {
     DevDir::new(Path::new(env!("CARGO_TARGET_TMPDIR"))).expect("a directory for a cluster can be made")

@@ -56,6 +56,12 @@ planted! {
     MoveUnchecked = ("move-unchecked", "store"),
     /// Planted bug: a block returns to its home although that place is in use, for example by a snapshot (rule HM3).
     HomeInUse = ("home-in-use", "store"),
+    /// Planted bug: compressed blocks are committed without being decoded and checked first (rule CP2).
+    CompressUnverified = ("compress-unverified", "store"),
+    /// Planted bug: a block is pointed to its container even though it was overwritten after being read (rule CP3).
+    CompressStale = ("compress-stale", "store"),
+    /// Planted bug: a container is freed with the first of its blocks, although others still need it (rule CP4).
+    ContainerFreedEarly = ("container-freed-early", "store"),
     /// Planted bug: a page of the free-space map is evicted from memory before the checkpoint that writes it is
     /// durable.
     MapPageLeavesEarly = ("map-page-leaves-early", "store"),

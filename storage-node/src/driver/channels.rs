@@ -40,6 +40,7 @@ impl DeviceLoop {
         for mail in self.mail.0.take() {
             match mail {
                 DeviceMessage::Accepted(_) | DeviceMessage::Opened(..) if self.stop_deadline.is_some() => {}
+                DeviceMessage::Codec(result) => self.host.handle_codec(self.now, result),
                 DeviceMessage::Accepted(accepted) => self.network.admit(accepted),
                 DeviceMessage::Opened(back, remote, address, _charge) => {
                     let conn = back.id;

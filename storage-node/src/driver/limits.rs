@@ -7,6 +7,9 @@ use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 
 use super::engine::IoEngineSetting;
 
+/// Maximum number of threads that decode compressed blocks for the large reads of one device, at some 400 MB/s each.
+pub(super) const DECODE_THREADS_MAX: usize = 4;
+
 /// Time after a device is opened in which its profile is not logged, because its figures rest on few samples.
 pub(super) const PROFILE_SETTLING_TIME: Duration = Duration::from_secs(30);
 /// Minimum time between two log lines about the performance profile of a device.

@@ -11,10 +11,13 @@ use cairn_trust::pool::Charge;
 
 use super::listeners::AcceptedSocket;
 use crate::host::{ConnId, RemotePeer};
+use crate::store::CodecResult;
 
 /// A message from the accepting thread or a relay thread to a device thread. Each channel (a client session that a
 /// relay forwards to the device) is identified by its own [`ConnId`].
 pub(super) enum DeviceMessage {
+    /// A codec thread of the device has finished a job.
+    Codec(CodecResult),
     /// A new connection for the device thread to serve directly, because the node has no other device.
     Accepted(AcceptedSocket),
     /// A relay thread has opened a channel (a client session with this device). Holds the route for responses, the

@@ -6,6 +6,7 @@ mod auth;
 mod bare;
 mod budget;
 mod channels;
+mod codec;
 mod connection;
 mod control;
 mod device;

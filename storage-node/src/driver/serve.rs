@@ -20,6 +20,7 @@ use cairn_wire::clock;
 
 use super::budget::Budget;
 use super::channels::Channel;
+use super::codec::CodecWorkers;
 use super::connection::TrustLevel;
 use super::control::{ControlMessage, ControlQueue};
 use super::device_metrics::DeviceMetrics;
@@ -81,6 +82,7 @@ pub(super) struct DeviceLoop {
     pub(super) unsent: usize,
     pub(super) mail: Receiver<DeviceMessage>,
     pub(super) batch: WakeBatch<RelayMessage>,
+    codec: CodecWorkers,
     event: Rc<OwnedFd>,
     pub(super) control: Arc<ControlQueue>,
     pub(super) limits: DriverLimits,
@@ -112,7 +114,7 @@ impl DeviceLoop {
     pub(super) fn new(
         engine: Engine,
         file: Arc<OwnedFd>,
-        host: DeviceHost,
+        mut host: DeviceHost,
         device: DeviceId,
         (mail, identity): (Receiver<DeviceMessage>, Identity),
         limits: DriverLimits,
@@ -123,6 +125,7 @@ impl DeviceLoop {
             error,
         };
         let now = clock::now();
+        host.offload_codec();
         Ok(DeviceLoop {
             engine,
             file,
@@ -136,6 +139,7 @@ impl DeviceLoop {
             ),
             channels: BTreeMap::new(),
             unsent: 0,
+            codec: CodecWorkers::new(&mail.0),
             mail,
             batch: WakeBatch::default(),
             event: Rc::new(control.event().map_err(prepare)?),
@@ -387,6 +391,9 @@ impl DeviceLoop {
                 HostAction::SendPeer { peer, envelope } => self.send_peer(peer, &envelope),
                 HostAction::ClosePeer { peer } => self.close_peer(peer),
             }
+        }
+        while let Some(job) = self.host.poll_codec_job() {
+            self.codec.start(job);
         }
     }
 

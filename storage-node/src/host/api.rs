@@ -231,6 +231,10 @@ pub struct HostStatus {
     pub capacity_blocks: u64,
     /// Number of blocks in use, out of `capacity_blocks`.
     pub used_blocks: u64,
+    /// The store's accounts of space, which show what compression saves.
+    pub space: crate::store::Space,
+    /// The configured `BackgroundConfig::compression_rate`.
+    pub compression_rate: u64,
     /// Current commit sequence number of the store.
     pub commit: CommitSeq,
     /// Error that stops the device from acknowledging writes, or `None` if it is healthy.
@@ -268,6 +272,8 @@ pub struct HostStatus {
     pub damaged_volumes: Vec<VolumeId>,
     /// Progress of the scrub and of compaction.
     pub scrub: ScrubStatus,
+    /// Time for which the oldest cold data has been waiting for compression. Zero if none is waiting.
+    pub compression_lag: Duration,
     /// Memory use and cache statistics of the store's index.
     pub memory: MemoryStatus,
     /// Measured performance of the device.

@@ -2,7 +2,7 @@
 //! are rate-limited and use the queues of the scrub class. Compaction runs only while guest load is low, or for data
 //! that reads find fragmented (see `compact_read.rs`). When large free extents run short, *region clearing* moves data
 //! out of the way to create more, at the pace of the writes. *Homing* returns overwritten blocks to their neighbours in
-//! the time that requests leave; see `homing.rs`.
+//! the time that requests leave; see `homing.rs`. Compression of cold data is paced in `compression.rs`.
 //!
 //! The scrub's position is stored on the device, so a pass resumes after a restart. The next pass is scheduled from the
 //! start of the previous one, using the wall-clock time passed in at startup; without one, it is scheduled from
@@ -14,6 +14,7 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 
+use super::compression::CompressionPacer;
 use super::homing::HomingPacer;
 use super::limits::{
     CLEAR_CREDIT_BLOCKS, COMPACT_GUEST_REQUESTS_MAX, COMPACT_PAUSE, COMPACT_READ_PAUSE, COMPACTION_RATE_DEFAULT,
@@ -32,6 +33,9 @@ pub struct BackgroundConfig {
     pub scrub_interval: Duration,
     /// Maximum compaction rate in bytes per second while guest load is low. Zero disables all compaction.
     pub compaction_rate: u64,
+    /// Maximum compression rate in bytes per second, unless the device is nearly full. Zero disables automatic
+    /// compression.
+    pub compression_rate: u64,
     /// Wall-clock time at startup, since the Unix epoch. `None` if the clock cannot be trusted.
     pub wall_clock: Option<Duration>,
 }
@@ -43,6 +47,7 @@ impl Default for BackgroundConfig {
             scrub_rate: SCRUB_RATE_DEFAULT,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
             compaction_rate: COMPACTION_RATE_DEFAULT,
+            compression_rate: super::limits::COMPRESSION_RATE_DEFAULT,
             wall_clock: None,
         }
     }
@@ -54,6 +59,7 @@ impl BackgroundConfig {
         scrub_rate: 0,
         scrub_interval: Duration::MAX,
         compaction_rate: 0,
+        compression_rate: 0,
         wall_clock: None,
     };
 }
@@ -96,6 +102,7 @@ pub(super) enum BackgroundTask {
     CompactRead,
     ClearRegions,
     ReturnHome,
+    Compress,
 }
 
 /// Returns the reserved pseudo volume id of the scheduler queue that `task` uses.
@@ -105,7 +112,8 @@ pub(super) fn queue_of(task: BackgroundTask) -> VolumeId {
         BackgroundTask::Compact
         | BackgroundTask::CompactRead
         | BackgroundTask::ClearRegions
-        | BackgroundTask::ReturnHome => VolumeId(u64::MAX - 1),
+        | BackgroundTask::ReturnHome
+        | BackgroundTask::Compress => VolumeId(u64::MAX - 1),
     }
 }
 
@@ -145,18 +153,22 @@ impl Pacer {
 
     fn finish_step_at_rate(&mut self, now: Time, blocks: u64, rate: u64) {
         let since = self.since.take().expect("a step is under way");
-        let bytes = blocks.max(STEP_BLOCKS_MIN) * BLOCK_BYTES as u64;
-        let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(rate.max(1));
-        let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        self.next = now.max(since + cost);
+        self.next = now.max(since + transfer_time(blocks, rate));
     }
+}
+
+/// Returns the time that a background step of `blocks` blocks may take at `rate` bytes per second.
+pub(super) fn transfer_time(blocks: u64, rate: u64) -> Duration {
+    let bytes = blocks.max(STEP_BLOCKS_MIN) * BLOCK_BYTES as u64;
+    let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(rate.max(1));
+    Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
 /// Schedules a device's background work: scrub, compaction, and region clearing (moving data to create large free
 /// extents).
 #[derive(Debug)]
 pub(super) struct BackgroundScheduler {
-    config: BackgroundConfig,
+    pub(super) config: BackgroundConfig,
     started: Time,
     scrub: Pacer,
     state: ScrubState,
@@ -184,6 +196,7 @@ pub(super) struct BackgroundScheduler {
     clears_from: u64,
     /// Pace of homing, which has priority over compaction.
     pub(super) homing: HomingPacer,
+    pub(super) compression: CompressionPacer,
     cursor: ScrubCursor,
     /// Whether the next compaction step starts a new round over the whole device. The cursor alone does not show this,
     /// because a round may return to the start of the device after freeing space for the data to be moved.
@@ -223,6 +236,7 @@ impl BackgroundScheduler {
             written: None,
             clears_from: 0,
             homing: HomingPacer::new(now, medium),
+            compression: CompressionPacer::default(),
             cursor: ScrubCursor::START,
             begins_round: true,
             round_moved: false,
@@ -429,6 +443,7 @@ impl BackgroundScheduler {
             self.scrub.next_wake(),
             self.compaction.next_wake(),
             self.homing.next_wake(),
+            self.compression.next_wake(),
             self.written.and(self.clearing.next_wake()),
         ]
         .into_iter()
@@ -490,6 +505,7 @@ impl BackgroundScheduler {
             }
             (BackgroundTask::ClearRegions, reply) => self.handle_cleared(now, reply),
             (BackgroundTask::ReturnHome, reply) => self.handle_returned(now, reply),
+            (BackgroundTask::Compress, reply) => self.handle_compressed(now, reply),
             (BackgroundTask::CompactRead, reply) => {
                 self.compacting_reads -= 1;
                 match reply {
@@ -536,6 +552,17 @@ impl BackgroundScheduler {
         }
     }
 
+    fn handle_compressed(&mut self, now: Time, reply: StoreReply) {
+        let mut blocks = 0;
+        if let StoreReply::Compressed { examined, damaged, .. } = reply {
+            blocks = examined.into();
+            self.note_damage(damaged);
+        }
+        let load = self.homing.load(now);
+        self.compression
+            .finish_step(now, blocks, self.config.compression_rate, load);
+    }
+
     fn handle_scrub_failure(&mut self, now: Time) {
         self.scrub.finish_step(now, 0);
         self.scrub.next = now + RETRY_PAUSE;
@@ -580,7 +607,10 @@ impl BackgroundScheduler {
     pub(super) fn steps_in_flight(&self) -> usize {
         let steps = [&self.scrub, &self.compaction, &self.clearing];
         let paced = steps.iter().filter(|pace| pace.since.is_some()).count();
-        paced + self.compacting_reads + usize::from(self.homing.is_in_flight())
+        paced
+            + self.compacting_reads
+            + usize::from(self.homing.is_in_flight())
+            + usize::from(self.compression.is_in_flight())
     }
 
     pub(super) fn damage(&self) -> &[DamagedBlock] {

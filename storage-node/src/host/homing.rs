@@ -6,7 +6,7 @@ use cairn_proto::time::Time;
 use super::limits::{HOMING_LOAD_INTERVAL, HOMING_PAUSE_MAX, HOMING_PAUSE_MIN, Medium, RETRY_PAUSE};
 
 /// Load of a device that has no time left. Loads and shares of time are fractions of this.
-const FULL_LOAD: u64 = 1024;
+pub(super) const FULL_LOAD: u64 = 1024;
 
 /// Measures the load that clients put on a device, and derives from it when the next step of homing may start.
 #[derive(Debug)]
@@ -100,6 +100,12 @@ impl HomingPacer {
             return FULL_LOAD;
         }
         (self.read_cost * FULL_LOAD / self.medium.heavy_cost()).min(FULL_LOAD)
+    }
+
+    /// Returns the recent average load of clients, as a fraction of [`FULL_LOAD`].
+    pub(super) fn load(&mut self, now: Time) -> u64 {
+        self.measure(now);
+        self.load
     }
 
     fn measure(&mut self, now: Time) {

@@ -214,6 +214,8 @@ pub const SCRUB_PLANNED_PERCENT: u32 = 75;
 pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Default maximum compaction rate in bytes per second.
 pub const COMPACTION_RATE_DEFAULT: u64 = 8 << 20;
+/// Default maximum compression rate in bytes per second.
+pub const COMPRESSION_RATE_DEFAULT: u64 = 64 << 20;
 /// Number of blocks requested per scrub step. The store may check up to 255 more.
 pub const SCRUB_STEP_BLOCKS: u32 = 256;
 /// Minimum number of blocks that a scrub or compaction step counts as against its rate limit, because even a step that
@@ -245,6 +247,14 @@ pub const HOMING_LOAD_INTERVAL: Duration = Duration::from_millis(20);
 pub const HOMING_PAUSE_MIN: Duration = Duration::from_micros(500);
 /// Maximum pause between two steps of homing, while the device has time for it.
 pub const HOMING_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Beside busy guests, compression takes 1/`COMPRESSION_BUSY_PART` of the time.
+pub const COMPRESSION_BUSY_PART: u64 = 8;
+/// Beside busy guests on a device with little free space, compression takes 1/`COMPRESSION_TIGHT_PART` of the time.
+pub const COMPRESSION_TIGHT_PART: u64 = 4;
+/// Minimum pause between two steps of compression, in which the thread serves requests.
+pub const COMPRESSION_PAUSE_MIN: Duration = Duration::from_micros(100);
+/// Maximum pause that the load of guests imposes between two steps of compression.
+pub const COMPRESSION_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Delay before a failed background step is retried.
 pub const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Maximum number of entries in each of a device's two in-memory lists of damage found: damaged blocks and damaged

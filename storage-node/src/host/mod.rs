@@ -6,6 +6,7 @@ mod access;
 mod api;
 mod background;
 mod compact_read;
+mod compression;
 mod control;
 mod damage;
 mod data;
@@ -54,9 +55,10 @@ use seals::PendingSeals;
 use session::Connection;
 pub use session::Peer;
 pub use store::{Membership, ReplicaStore};
-pub use views::Usage;
+pub use views::{ReplicaUsage, Usage};
 
-use crate::store::api::{DamagedBlock, DamagedMetadata};
+use crate::store::api::{ApplyMode, DamagedBlock, DamagedMetadata};
+pub use crate::store::{CompactProgress, CompressionPolicy};
 use crate::store::{Origin, Store, StoreAction, StoreRequest, Ticket};
 
 /// Context of a request that has not been answered yet. It counts against its connection's in-flight limits until the
@@ -291,7 +293,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             match self.store.poll_action() {
                 Some(StoreAction::Disk(op)) => return Some(HostAction::Disk(op)),
                 Some(StoreAction::Reply(ticket, reply)) => self.handle_store_reply(ticket, reply),
-                None => return self.actions.pop_front(),
+                None => {
+                    // Building a batch may have found that a write needs compression to free space.
+                    self.background.compression.demand = self.store.compression_demand(self.now);
+                    return self.actions.pop_front();
+                }
             }
         }
     }
@@ -338,6 +344,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         HostStatus {
             capacity_blocks: self.store.capacity_blocks(),
             used_blocks: self.store.used_blocks(),
+            space: self.store.space(),
+            compression_rate: self.background.config.compression_rate,
             commit: self.store.commit(),
             failed: self.store.failed().map(|error| error.to_string()),
             incarnation: self.cards.durable.clone(),
@@ -360,6 +368,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             damaged_volumes: self.damaged_volumes(),
             memory: self.store.memory(),
             profile: self.store.profile(),
+            compression_lag: self.store.compression_lag(self.now),
             scrub: ScrubStatus {
                 blocks: self.store.data_blocks(),
                 damaged_blocks: self.store.damaged_blocks(),
@@ -652,6 +661,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
             self.queues.set_copies_stall_guests(stalls);
             self.background.homing.set_serial(stalls);
         }
+        if self.background.compression.begin_step(self.now) {
+            self.submit(
+                None,
+                Task::Background(BackgroundTask::Compress),
+                None,
+                StoreRequest::Compress,
+            );
+        }
         let is_quiet = self.queues.len() == 0;
         self.background.note_clearing_wanted(self.store.wants_regions_cleared());
         while let Some((kind, work)) = self.background.poll(self.now, is_quiet) {
@@ -666,12 +683,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
         loop {
             let connections = &self.connections;
             let tables = &self.tables;
+            let store = &self.store;
             let must_wait = |request: &Request| {
                 connections.get(&request.conn).is_some_and(|it| it.congested)
                     || tables.holds_readers(request.holder.volume)
             };
             let is_blocked = |queued: &QueuedRequest| match queued.task {
                 Task::Walk(group, _) => tables.holds_readers(group.volume),
+                Task::Copy { .. } if queued.is_resync() && store.throttles_copies() => true,
                 _ => queued.request.as_ref().is_some_and(must_wait),
             };
             let Some((mut queued, permit)) = self.queues.next(self.now, is_blocked) else {
@@ -716,6 +735,19 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
         self.walks.note(&work);
         self.store.submit(self.now, ticket, work);
+    }
+}
+
+impl QueuedRequest {
+    /// Whether the request copies data to a joining replica. Unlike a repair, such a copy blocks no guest.
+    fn is_resync(&self) -> bool {
+        matches!(
+            self.work,
+            StoreRequest::Copy {
+                apply: ApplyMode::Resync(_),
+                ..
+            }
+        )
     }
 }
 

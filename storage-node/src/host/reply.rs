@@ -74,7 +74,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 let commit = host.store.commit();
                 Message::Collected(Collected { commit, runs, next })
             })),
-            StoreReply::Scrubbed { .. } | StoreReply::Compacted { .. } => {
+            StoreReply::Scrubbed { .. } | StoreReply::Compacted { .. } | StoreReply::Compressed { .. } => {
                 unreachable!("no peer asks for it")
             }
         };

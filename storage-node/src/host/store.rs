@@ -1,6 +1,7 @@
 //! The interface through which the `DeviceHost` uses a store, and its implementation for `Store`.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use cairn_proto::disk::{DiskCompletion, DiskError};
 use cairn_proto::frame::Class;
@@ -14,8 +15,8 @@ use super::api::{HeldReplica, MemoryStatus};
 use super::{DeviceHost, Task};
 use crate::store::api::{DamagedBlock, Note, NoteSubject, ScrubState};
 use crate::store::{
-    Counters, DeviceProfile, MemoryShare, Origin, ReplicaInfo, Store, StoreAction, StoreRequest, StoreState, Ticket,
-    ViewUsage,
+    CodecJob, CodecResult, CompactProgress, CompressedUsage, CompressionDemand, Counters, DeviceProfile, MemoryShare,
+    Origin, ReplicaInfo, Space, Store, StoreAction, StoreRequest, StoreState, Ticket, ViewUsage,
 };
 
 /// A replica's role in its group, and the configuration epoch that assigned it.
@@ -85,11 +86,15 @@ pub trait ReplicaStore {
     fn capacity_blocks(&self) -> u64;
     /// Returns the number of blocks in use, out of `capacity_blocks`.
     fn used_blocks(&self) -> u64;
+    /// Returns the details of the space in use, such as the amount of compressed data.
+    fn space(&self) -> Space {
+        Space::default()
+    }
     /// Returns the disk error that has stopped the store from acknowledging writes, or `None` if it is healthy.
     fn failed(&self) -> Option<DiskError>;
     /// Returns the saved progress of the device's scrub.
     fn scrub_state(&self) -> ScrubState;
-    /// Returns the number of blocks that hold data.
+    /// Returns the number of volume blocks with data, whether raw or compressed.
     fn data_blocks(&self) -> u64;
     /// Returns the number of blocks known to be damaged.
     fn damaged_blocks(&self) -> u64;
@@ -120,6 +125,26 @@ pub trait ReplicaStore {
     fn wants_homing(&self) -> bool {
         false
     }
+    /// Returns when the next step of compression is due. See [`Store::compression_demand`].
+    fn compression_demand(&self, _now: Time) -> Option<CompressionDemand> {
+        None
+    }
+    /// Returns how far compression is behind. See [`Store::compression_lag`].
+    fn compression_lag(&self, _now: Time) -> Duration {
+        Duration::ZERO
+    }
+    /// Whether the copies of rebuilds must wait for compression. See [`Store::throttles_copies`].
+    fn throttles_copies(&self) -> bool {
+        false
+    }
+    /// Returns the amount of compressed data in a replica. See [`Store::compressed_usage`].
+    fn compressed_usage(&self, _group: GroupId) -> CompressedUsage {
+        CompressedUsage::default()
+    }
+    /// Returns the progress of `volume compact` on a replica. See [`Store::compact_progress`].
+    fn compact_progress(&self, _group: GroupId) -> Option<CompactProgress> {
+        None
+    }
     /// Whether part of the index of the group's replica is known to be lost, so that the replica's contents are
     /// unknown.
     fn is_index_lost(&self, _group: GroupId) -> bool {
@@ -128,6 +153,22 @@ pub trait ReplicaStore {
 }
 
 impl DeviceHost {
+    /// Makes the caller responsible for running the store's codec jobs. See [`Store::offload_codec`].
+    pub fn offload_codec(&mut self) {
+        self.store.offload_codec();
+    }
+
+    /// Returns the store's next codec job. See [`Store::poll_codec_job`].
+    pub fn poll_codec_job(&mut self) -> Option<CodecJob> {
+        self.store.poll_codec_job()
+    }
+
+    /// Passes the result of a codec job to the store. The resulting actions are collected with `poll_action`.
+    pub fn handle_codec(&mut self, now: Time, result: CodecResult) {
+        self.now = now;
+        self.store.handle_codec(now, result);
+    }
+
     /// Returns the block range of the device file that the caller should preallocate now. See
     /// [`Store::prealloc_request`].
     pub fn room_wanted(&self, now: Time) -> Option<Range<u64>> {
@@ -191,6 +232,26 @@ impl DeviceHost {
 impl ReplicaStore for Store {
     fn wants_homing(&self) -> bool {
         Store::wants_homing(self)
+    }
+
+    fn compression_demand(&self, now: Time) -> Option<CompressionDemand> {
+        Store::compression_demand(self, now)
+    }
+
+    fn compression_lag(&self, now: Time) -> Duration {
+        Store::compression_lag(self, now)
+    }
+
+    fn throttles_copies(&self) -> bool {
+        Store::throttles_copies(self)
+    }
+
+    fn compressed_usage(&self, group: GroupId) -> CompressedUsage {
+        Store::compressed_usage(self, group)
+    }
+
+    fn compact_progress(&self, group: GroupId) -> Option<CompactProgress> {
+        Store::compact_progress(self, group)
     }
 
     fn wants_regions_cleared(&self) -> Option<u64> {
@@ -290,14 +351,15 @@ impl ReplicaStore for Store {
     }
 
     fn capacity_blocks(&self) -> u64 {
-        let space = self.space();
-        space.capacity.saturating_sub(space.reserved)
+        self.space().usable()
     }
 
     fn used_blocks(&self) -> u64 {
-        let space = self.space();
-        self.capacity_blocks()
-            .saturating_sub(space.free.saturating_sub(space.reserved))
+        self.space().used()
+    }
+
+    fn space(&self) -> Space {
+        Store::space(self)
     }
 
     fn failed(&self) -> Option<DiskError> {
@@ -312,7 +374,7 @@ impl ReplicaStore for Store {
     }
 
     fn data_blocks(&self) -> u64 {
-        self.space().data
+        self.space().raw_data()
     }
 
     fn damaged_blocks(&self) -> u64 {

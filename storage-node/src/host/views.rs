@@ -19,10 +19,23 @@ use cairn_proto::views::{StampedTable, TableStamp};
 
 use super::access::Access;
 use super::{DeviceHost, QueuedRequest, ReplicaStore, Request, Task};
-use crate::store::api::{StoreRequest, ViewUsage};
+use crate::store::api::{CompactProgress, StoreRequest, ViewUsage};
 
-/// Space usage of each replica on a device: the data block counts of each snapshot and of the volume's current state.
-pub type Usage = BTreeMap<GroupId, Vec<ViewUsage>>;
+/// Space usage of each replica on a device.
+pub type Usage = BTreeMap<GroupId, ReplicaUsage>;
+
+/// Space usage of one replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaUsage {
+    /// The data block counts of each snapshot and of the volume's current state, regardless of compression.
+    pub views: Vec<ViewUsage>,
+    /// Number of device blocks that this data occupies.
+    pub stored_blocks: u64,
+    /// Number of its blocks that are stored compressed.
+    pub compressed_blocks: u64,
+    /// Progress of the volume's `volume compact` request, while the policy has one.
+    pub compact: Option<CompactProgress>,
+}
 
 /// The volumes' new snapshot tables that have been received but are not yet durable, and the requests that wait for
 /// them.
@@ -95,7 +108,19 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// state.
     pub fn usage(&self) -> Usage {
         let groups = self.store.replicas().into_iter().map(|held| held.group);
-        groups.map(|group| (group, self.store.usage(group))).collect()
+        groups.map(|group| (group, self.usage_of(group))).collect()
+    }
+
+    fn usage_of(&self, group: GroupId) -> ReplicaUsage {
+        let views = self.store.usage(group);
+        let blocks: u64 = views.iter().map(|view| view.new).sum();
+        let compressed = self.store.compressed_usage(group);
+        ReplicaUsage {
+            views,
+            stored_blocks: blocks.saturating_sub(compressed.blocks) + compressed.containers,
+            compressed_blocks: compressed.blocks,
+            compact: self.store.compact_progress(group),
+        }
     }
 
     /// Handles a request immediately, unless a new snapshot table for its volume is waiting to be stored. In that case

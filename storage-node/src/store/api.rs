@@ -1,10 +1,13 @@
 //! Requests, responses, errors and actions of the store.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 pub use cairn_proto::block::{ApplyMode, BlockState, Content, Cursor, Run};
 use cairn_proto::checksum::Checksums;
 use cairn_proto::disk::{DiskError, DiskOp};
 use cairn_proto::ids::{ChunkIndex, CommitSeq, Epoch, Generation, GroupId, GroupIndex, Layer, Version, VolumeId};
+use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::StampedTable;
 
@@ -199,6 +202,10 @@ pub enum StoreRequest {
     /// blocks of a few index pages back into the holes among their neighbours. Has the same response as
     /// [`StoreRequest::Compact`], without extents and cursor. Only one such request may be in flight.
     ReturnHome,
+    /// Runs one step of compression, when [the store has such work](super::Store::compression_demand): compresses the
+    /// cold blocks of at most one index page, or rewrites its containers without their garbage. Only one such request
+    /// may be in flight.
+    Compress,
     /// Defragments data that a read has found scattered, reusing the content returned by that read, provided that large
     /// free extents are available. Blocks overwritten since the read are not moved. Has the same response as
     /// [`StoreRequest::Compact`]. At most `COMPACT_READS_MAX` may be in flight.
@@ -243,6 +250,54 @@ pub struct ViewUsage {
     /// Number of data blocks that deleting this snapshot would free; a subset of the `new` blocks. Zero if it has
     /// several children in the snapshot tree, because deletion then only hides it (rule V4).
     pub exclusive: u64,
+}
+
+/// The amount of compressed data in a view, a replica or a device.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct CompressedUsage {
+    /// Number of volume blocks that are stored compressed.
+    pub blocks: u64,
+    /// Number of device blocks that hold them, including garbage.
+    pub containers: u64,
+}
+
+/// The metadata service's instructions about which volumes to compress.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CompressionPolicy {
+    /// Volumes whose raw blocks stay raw, because they are encrypted or have compression turned off.
+    pub excluded: BTreeSet<VolumeId>,
+    /// The id of each volume's open `volume compact` request. A new id starts a pass that treats all data as cold.
+    pub compact: BTreeMap<VolumeId, u64>,
+}
+
+/// Progress of a `volume compact` request on one replica. A restart of the device starts the pass again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CompactProgress {
+    /// Id of the request, from [`CompressionPolicy::compact`].
+    pub request: u64,
+    /// Number of the replica's volume blocks that the pass has visited.
+    pub examined_blocks: u64,
+    /// Whether the pass has reached the end of the replica.
+    pub is_done: bool,
+}
+
+/// The time and the priority of the next step of compression.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CompressionDemand {
+    /// Time from which [`StoreRequest::Compress`] has work. It may be in the past.
+    pub due_at: Time,
+    pub urgency: Urgency,
+}
+
+/// How much a device depends on the space that compression frees.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Urgency {
+    /// The device has ample space.
+    Routine,
+    /// The device is over 80 % full.
+    Tight,
+    /// Writes or copies are waiting for the pass.
+    Blocking,
 }
 
 /// Response to a `StoreRequest`.
@@ -294,6 +349,15 @@ pub enum StoreReply {
         damaged: Vec<DamagedBlock>,
         /// Cursor for the next request, or `None` if the scan is complete and further compaction would gain nothing.
         next: Option<ScrubCursor>,
+    },
+    /// Response to `StoreRequest::Compress`.
+    Compressed {
+        /// Number of data blocks read, plus one for each index page visited.
+        examined: u32,
+        /// Number of blocks moved into new containers.
+        moved: u32,
+        /// Blocks that were found damaged and therefore not moved. The store has recorded the damage.
+        damaged: Vec<DamagedBlock>,
     },
     /// Response to `StoreRequest::Scrub`.
     Scrubbed {

@@ -2,6 +2,7 @@
 //! they run.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use cairn_proto::disk::{DiskCompletion, DiskError};
 use cairn_proto::ids::{GroupId, Version};
@@ -9,25 +10,26 @@ use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
-use crate::store::api::{StoreAction, StoreRequest, Ticket};
-use crate::store::background::compaction::Compaction;
+use crate::store::api::{CompressionPolicy, StoreAction, StoreRequest, Ticket};
+use crate::store::background::compaction::{Compaction, Compression};
 use crate::store::background::reclaim::Reclaim;
 use crate::store::background::scrub::Scrub;
 use crate::store::background::window::Walker;
+use crate::store::codec::{CodecResult, CodecUser};
 use crate::store::commit::LogPosition;
 use crate::store::commit::batch::Log;
 use crate::store::commit::checkpoint::{Checkpoints, RecoveredCheckpoint};
 use crate::store::commit::staging::has_ample_space;
 use crate::store::context::Context;
 use crate::store::format::record::Target;
-use crate::store::format::superblock::GROWTH_LEVEL;
+use crate::store::format::superblock::{COMPRESSION_LEVEL, GROWTH_LEVEL};
 use crate::store::index::load::{EVICTION_LOOKS_MAX, EVICTION_LOOKS_PER_LOAD, LoadKey, RequestKind};
 use crate::store::io::{Origin, Purpose};
 use crate::store::limits::{DEVICE_BLOCKS_MAX, GROWTH_BLOCKS_MIN, MemoryShare, REQUEST_BLOCKS_MAX, SHRINK_PAUSE};
 use crate::store::profile::Benchmark;
 use crate::store::read::{CollectRequest, Reads};
 use crate::store::space::{PageRead, PreallocReason};
-use crate::store::status::LostParts;
+use crate::store::status::{LostParts, Space};
 
 /// Error with which the store stops when its index is inconsistent: `EUCLEAN`, "structure needs cleaning".
 const CONTRADICTION: DiskError = DiskError { errno: 117 };
@@ -65,6 +67,8 @@ pub(crate) struct Engine {
     compaction: Compaction,
     reclaim: Reclaim,
     benchmark: Option<Benchmark>,
+    /// Whether the owner runs the codec jobs. Otherwise `poll_action` does.
+    pub(crate) is_codec_offloaded: bool,
     /// Origin of the next request.
     pub(crate) next_origin: Origin,
     opening: OpenStage,
@@ -111,14 +115,15 @@ pub(crate) struct RecoveredState {
 impl Engine {
     pub(crate) fn new(found: RecoveredState) -> Engine {
         Engine {
+            compaction: Compaction::new(&found.cx.limits),
             cx: found.cx,
             log: Log::new(found.log),
             checkpoints: Checkpoints::new(found.checkpoint),
             reads: Reads::default(),
             scrub: found.scrub,
-            compaction: Compaction::default(),
             reclaim: Reclaim::default(),
             benchmark: None,
+            is_codec_offloaded: false,
             next_origin: Origin::Other,
             opening: OpenStage::Batch,
             lost_parts: found.lost_parts,
@@ -131,6 +136,7 @@ impl Engine {
     /// that recovery did not choose, if any.
     pub(crate) fn open(&mut self, now: Time, erase: Option<u64>) {
         self.cx.io.start_sharing(now, self.cx.limits.slices);
+        self.compaction.compression.backlog.scan_containers(now, &self.cx.index);
         if self.cx.limits.preallocates && !self.cx.space.limit_to_preallocated() {
             self.opening = OpenStage::Preallocate(erase);
         } else {
@@ -221,6 +227,7 @@ impl Engine {
                 self.compaction.submit(cx, checkpoints, ticket, from);
             }
             StoreRequest::ReturnHome => self.compaction.homing.submit(cx, checkpoints, ticket),
+            StoreRequest::Compress => self.compaction.compression.submit(cx, ticket),
             StoreRequest::ClearRegions => self.compaction.submit_clearing(cx, checkpoints, ticket),
             StoreRequest::CompactRead {
                 group,
@@ -270,6 +277,7 @@ impl Engine {
                 let homing = &mut self.compaction.homing;
                 homing.read_done(cx, checkpoints, page, (piece, done.result));
             }
+            Purpose::Walk(Walker::Compression, piece) => self.compaction.compression.read_done(cx, piece, done.result),
             Purpose::MapLoad(page) => {
                 if cx.space.page_read(page, done.result, &mut cx.io) == PageRead::Lost {
                     cx.index.set_has_orphans(true);
@@ -284,6 +292,18 @@ impl Engine {
                 Ok(_) => self.handle_write_done(now, purpose),
                 Err(error) => self.stop(error),
             },
+        }
+        self.pump_due_at = Some(now);
+    }
+
+    /// Dispatches the result of a codec job to the component that issued it.
+    pub(crate) fn handle_codec(&mut self, now: Time, result: CodecResult) {
+        let cx = &mut self.cx;
+        cx.io.set_now(now);
+        match result.user {
+            CodecUser::Read(key) => self.reads.codec_done(cx, key, result.output),
+            CodecUser::Scrub => self.scrub.codec_done(cx, &self.checkpoints, result.output),
+            CodecUser::Compression => self.compaction.compression.codec_done(cx, result.output),
         }
         self.pump_due_at = Some(now);
     }
@@ -311,6 +331,7 @@ impl Engine {
             Purpose::ZeroAhead => cx.io.counters.zeroed_ahead += cx.space.zeroes_written(),
             Purpose::SuperblockFlush => self.scrub.superblock_rewrites.durable(cx),
             Purpose::MoveWrite(ticket) => self.compaction.write_done(ticket),
+            Purpose::ContainerWrite => self.compaction.compression.write_done(cx),
             Purpose::StagedWrite(ticket) => self.log.staged_write_done(cx, ticket),
             Purpose::BenchmarkWrite | Purpose::BenchmarkFlush => {
                 self.benchmark.iter_mut().for_each(Benchmark::operation_done)
@@ -334,9 +355,59 @@ impl Engine {
         let records = self.log.in_flight().expect("a batch was in flight").records();
         self.reclaim.batch_durable(records);
         self.compaction.homing.note_records(&self.cx, records);
+        self.compaction
+            .compression
+            .backlog
+            .note_records(now, &self.cx.index, records);
         let batch = self.log.apply(now, &mut self.cx, &mut self.checkpoints);
         self.compaction.batch_durable(&mut self.cx, &mut self.checkpoints);
         self.log.respond(now, &mut self.cx, batch);
+        self.update_fullness();
+    }
+
+    /// Passes the device's fullness to compression, which becomes more eager with it.
+    fn update_fullness(&mut self) {
+        let space = self.space();
+        let used = space.used().saturating_sub(self.cx.space.quarantined());
+        let backlog = &mut self.compaction.compression.backlog;
+        backlog.set_used_percent(used * 100 / space.usable().max(1));
+        self.cx.space.allocator.spares_for_containers = backlog.is_tight() && space.containers > 0;
+    }
+
+    /// Returns the capacity and space usage of the device.
+    pub(crate) fn space(&self) -> Space {
+        let space = &self.cx.space;
+        let all = space.allocator.space();
+        let compressed = self.cx.index.compressed().usage;
+        Space {
+            capacity: all.end - all.start,
+            // Blocks that hold the list of recent changes count as free, because they are released when data needs the
+            // space.
+            free: space.free() + space.being_discarded() + space.expected_prealloc() + self.cx.index.recent().blocks(),
+            reserved: self.reserve() + self.cx.limits.overwrite_reserve_blocks,
+            data: space.data_blocks(),
+            compressed: compressed.blocks,
+            containers: compressed.containers,
+        }
+    }
+
+    /// Returns the state of compression, or `None` if the store has stopped.
+    pub(crate) fn compression(&self) -> Option<&Compression> {
+        self.cx.io.failed().is_none().then_some(&self.compaction.compression)
+    }
+
+    /// Adopts a compression policy. See [`Store::set_compression`](super::Store::set_compression).
+    pub(crate) fn set_compression(&mut self, now: Time, policy: Option<Arc<CompressionPolicy>>, is_automatic: bool) {
+        if self.cx.level < COMPRESSION_LEVEL {
+            return;
+        }
+        self.update_fullness();
+        let backlog = &mut self.compaction.compression.backlog;
+        backlog.set_policy(now, &self.cx.index, policy, is_automatic);
+        // Blocks that buffered changes have replaced would otherwise still count after the request.
+        if backlog.start_requests(now, &self.cx.index) && self.cx.index.changes_buffered() > 0 {
+            self.log.merges.begin_pass();
+        }
     }
 
     fn checkpoint_durable(&mut self) {
@@ -397,13 +468,19 @@ impl Engine {
     /// Returns the next action. New work is started only when no action is queued, so that all requests from one
     /// iteration of the caller's loop share a batch.
     pub(crate) fn poll_action(&mut self) -> Option<StoreAction> {
-        let action = self.cx.io.pop();
-        if action.is_some() {
-            return action;
+        loop {
+            if let Some(action) = self.cx.io.pop() {
+                return Some(action);
+            }
+            if !self.is_codec_offloaded
+                && let Some(job) = self.cx.io.codec_jobs.pop_front()
+            {
+                self.handle_codec(self.cx.io.now(), job.run());
+                continue;
+            }
+            let now = self.pump_due_at.take()?;
+            self.pump(now);
         }
-        let now = self.pump_due_at.take()?;
-        self.pump(now);
-        self.cx.io.pop()
     }
 
     /// Returns the next queued action, without starting new work.
@@ -417,6 +494,7 @@ impl Engine {
             .filter(|_| self.may_write())
             .into_iter()
             .chain(self.checkpoints.stable_due())
+            .chain(self.compaction.compression.wait_deadline())
             .chain(
                 self.cx
                     .space
@@ -510,6 +588,7 @@ impl Engine {
     fn pump(&mut self, now: Time) {
         self.cx.io.set_now(now);
         self.schedule_shrink(now);
+        self.compaction.compression.expire_wait(now);
         if self.cx.space.take_double_free() {
             self.stop(CONTRADICTION);
         }
@@ -564,8 +643,13 @@ impl Engine {
         }
         let compaction = &mut self.compaction;
         let reclaim = &mut self.reclaim;
+        let borrowed = compaction.compression.borrowed_blocks();
         self.log
             .build_batch(now, &mut self.cx, &mut self.checkpoints, compaction, reclaim);
+        // Writes may be waiting for the blocks of a rewrite that was just abandoned, and no other event would follow.
+        if compaction.compression.borrowed_blocks() < borrowed {
+            self.pump_due_at = Some(now);
+        }
         // A queued request may have asked for a checkpoint to free space.
         if self.log.in_flight().is_none() {
             self.checkpoints.maybe_start(&mut self.cx, position);

@@ -23,6 +23,7 @@ pub(crate) use purpose::Purpose;
 use unflushed::UnflushedWrites;
 
 use crate::store::api::{StoreAction, StoreError, StoreReply, Ticket};
+use crate::store::codec::{CodecInput, CodecJob, CodecUser};
 use crate::store::limits::SliceLimits;
 use crate::store::profile::Meter;
 use crate::store::status::Counters;
@@ -35,6 +36,8 @@ use crate::store::status::Counters;
 pub(crate) struct Io {
     next_token: u64,
     actions: VecDeque<StoreAction>,
+    /// Codec jobs that have not been handed out or run yet.
+    pub(crate) codec_jobs: VecDeque<CodecJob>,
     in_flight: Map<u64, Purpose>,
     unflushed: UnflushedWrites,
     /// Error of the first failed write or flush. Once set, the store issues no more writes.
@@ -155,6 +158,10 @@ impl Io {
         let token = self.token();
         self.in_flight.insert(token.0, purpose);
         token
+    }
+
+    pub(crate) fn begin_codec(&mut self, user: CodecUser, input: CodecInput) {
+        self.codec_jobs.push_back(CodecJob { user, input });
     }
 
     pub(crate) fn begin_discard(&mut self, place: u64, blocks: u32) {

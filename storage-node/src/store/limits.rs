@@ -51,7 +51,7 @@ pub const SURVEY_REGIONS_MAX: u32 = 4096;
 pub const MOVE_BATCHES_MAX: u32 = 64;
 /// Compaction does not move blocks that may be shared by more index pages (of different snapshots) than this, because
 /// each of those pages would have to change.
-pub const MOVE_PAGES_MAX: usize = 8;
+pub const MOVE_PAGES_MAX: usize = 64;
 /// Maximum number of blocks that compaction moves for each block that was written, except to serve large writes.
 pub const MOVES_PER_WRITE_MAX: u64 = 2;
 /// Default number of blocks of an index page that must have the same base (place minus slot) to make a home.
@@ -72,6 +72,43 @@ pub const HOMING_STEP_PAGES: usize = 8;
 pub const HOMING_STEP_WINDOWS: u32 = 16;
 /// Number of blocks to move from which a step of homing opens no further index page.
 pub const HOMING_STEP_BLOCKS: usize = 64;
+
+/// Maximum size in bytes of a compressed block. A block that saves less than an eighth stays raw.
+pub const FRAME_BYTES_MAX: usize = BLOCK_BYTES / 8 * 7;
+/// Maximum number of blocks of a read request that the device's thread decodes itself (rule CP5).
+pub const INLINE_DECODE_BLOCKS_MAX: usize = 8;
+/// Number of raw blocks, and of containers, by which compression judges an index page.
+pub const COMPRESSION_SAMPLE_BLOCKS: usize = 8;
+/// Maximum number of index pages that one step of compression visits.
+pub const COMPRESSION_STEP_WINDOWS: usize = 16;
+/// Maximum number of chunks that one queue of compression lists individually. They take about 24 MiB of memory. Further
+/// changes cause a scan of their replica.
+pub const COMPRESSION_CHUNKS_MAX: usize = 1 << 18;
+/// Maximum number of time intervals into which one queue of compression divides its changes.
+pub const COMPRESSION_INTERVALS_MAX: usize = 16;
+/// Length in blocks from which a free run wastes little space at its end when it is filled with containers.
+pub const CONTAINER_RUN_BLOCKS: u32 = 32;
+/// Fullness in percent above which data is cold sooner, and compression has no rate limit (rule CP10).
+pub const TIGHT_PERCENT: u64 = 80;
+/// Time after the creation of a replica from which a current policy is assumed to know it.
+pub const POLICY_DELAY_MAX: Duration = Duration::from_secs(3);
+/// Maximum number of blocks (128 MiB) that a write may lack and still wait. Compression can't free more in time.
+pub const RELIEF_BLOCKS_MAX: u64 = 32 << 10;
+/// Number of blocks by which the copies to a tight device may run ahead of their compression (rule CP9).
+pub const COPY_DEBT_BLOCKS_MAX: u32 = 2 * PAGE_ENTRIES;
+/// Number of blocks that may be copied for each step of compression. A step that pays frees at least as many.
+pub const COPY_CREDIT_BLOCKS: u32 = PAGE_ENTRIES / 4;
+/// Number of free gaps among which a small write takes the shortest, while runs are kept for containers (rule CP6).
+pub const BEST_FIT_GAPS: usize = 16;
+/// Maximum time for which a write waits for compression to free space. Holders eject a member after twice as long.
+pub const RELIEF_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Time without any gain from compression after which writes no longer wait for it.
+pub const RELIEF_STALL_MAX: Duration = Duration::from_secs(2);
+/// Time for which all data counts as cold after a write has found no space.
+pub const SHORTAGE_KEPT: Duration = Duration::from_secs(1);
+/// Percentage of the headroom that overwrites of compressed blocks must leave to repairs (rule CP12).
+pub const HEADROOM_KEPT_PERCENT: u64 = 60;
+
 /// Maximum number of unneeded blocks between two needed ones over which a device read continues.
 pub const READ_GAP_BLOCKS_MAX: u64 = 2;
 /// The gaps that a request reads add at most 1/`READ_GAPS_PART` to its data.
@@ -222,9 +259,9 @@ pub const DISCARD_STALL: Duration = Duration::from_secs(1);
 pub const DISCARD_SUSPENSION: Duration = Duration::from_secs(24 * 3600);
 /// Minimum size of a device that can be formatted, in blocks (1 MiB).
 pub const DEVICE_BLOCKS_MIN: u64 = 256;
-/// Maximum number of blocks that the store uses on a device (just under 256 TiB). An index entry has 36 bits for a
-/// block number, and the highest values are reserved.
-pub const DEVICE_BLOCKS_MAX: u64 = (1 << 36) - 256;
+/// Maximum number of blocks that the store uses on a device (just under 240 TiB). An index entry has 36 bits for a
+/// block number, and the highest values denote compressed blocks and blocks without data.
+pub const DEVICE_BLOCKS_MAX: u64 = (15 << 32) - 256;
 /// Minimum number of blocks by which a store grows (1 MiB). A smaller step could add more to the reserve for the
 /// free-space map than to the free space.
 pub const GROWTH_BLOCKS_MIN: u64 = 256;
@@ -315,6 +352,17 @@ pub struct HomingLimits {
     pub urgent_blocks_per_page: u64,
 }
 
+/// The minimum ages at which data is cold, and so gets compressed. Data may stay raw half as long again.
+#[derive(Clone, Copy, Debug)]
+pub struct CompressionLimits {
+    /// Minimum age of a write.
+    pub cold_after: Duration,
+    /// Minimum age of a write on a device that is fuller than [`TIGHT_PERCENT`].
+    pub cold_after_when_tight: Duration,
+    /// Minimum age of a copy from another replica, unless space is tight. It lets the rest of the page arrive.
+    pub copies_cold_after: Duration,
+}
+
 /// Resource limits and tuning parameters of one store.
 #[derive(Clone, Debug)]
 pub struct StoreLimits {
@@ -373,6 +421,8 @@ pub struct StoreLimits {
     pub walk_reads_in_flight: usize,
     /// Thresholds for returning overwritten blocks to their homes.
     pub homing: HomingLimits,
+    /// Ages at which data gets compressed.
+    pub compression: CompressionLimits,
     /// Memory limit of the index in bytes, above which clean parts are evicted. Covers index pages, leaves with their
     /// buffered changes, the table of leaves, and the copies held for a checkpoint.
     pub index_memory_max: usize,
@@ -452,6 +502,11 @@ impl Default for StoreLimits {
                 home_blocks_min: HOME_BLOCKS_MIN,
                 pass_blocks_min: 1024,
                 urgent_blocks_per_page: 32,
+            },
+            compression: CompressionLimits {
+                cold_after: Duration::from_secs(3600),
+                cold_after_when_tight: Duration::from_secs(60),
+                copies_cold_after: Duration::from_secs(10),
             },
             index_memory_max: 64 << 20,
             reclaim_pages_max: 64,

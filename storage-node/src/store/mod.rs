@@ -3,6 +3,7 @@
 
 pub mod api;
 mod background;
+pub(crate) mod codec;
 mod commit;
 mod context;
 mod engine;
@@ -18,8 +19,13 @@ mod space;
 mod status;
 
 use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
 
-pub use api::{Note, NoteSubject, StoreAction, StoreError, StoreReply, StoreRequest, Ticket, ViewUsage};
+pub use api::{
+    CompactProgress, CompressedUsage, CompressionDemand, CompressionPolicy, Note, NoteSubject, StoreAction, StoreError,
+    StoreReply, StoreRequest, Ticket, Urgency, ViewUsage,
+};
 pub use background::growth::growth_reserve_blocks;
 use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskGeometry};
 use cairn_proto::frame::Class;
@@ -28,6 +34,7 @@ use cairn_proto::level::Level;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::{StampedTable, ViewTable};
+pub use codec::{CodecJob, CodecResult};
 use engine::Engine;
 pub use format::formatter::Formatter;
 pub use format::scrub_state::{ScrubCursor, ScrubState};
@@ -35,7 +42,7 @@ pub use format::superblock::{self, Identity, Probe, Superblock, UnusedSpace, pro
 use index::Replica;
 use io::Io;
 pub use io::Origin;
-pub use limits::{MemoryShare, StoreLimits};
+pub use limits::{CompressionLimits, MemoryShare, StoreLimits};
 pub use profile::{DeviceProfile, TransferProfile};
 use recovery::{Outcome, Recovery};
 pub use status::{
@@ -55,6 +62,7 @@ type InlineVec<T> = smallvec::SmallVec<[T; 1]>;
 /// - `submit`: a `StoreRequest`, identified by a `Ticket` that the caller chooses.
 /// - `handle_disk`: the completion of a disk operation.
 /// - `handle_timeout`: the deadline from `poll_timeout` has expired.
+/// - `handle_codec`: the result of a job from `poll_codec_job`, if the owner runs the codec.
 /// - `set_preallocated`: the result of preallocating a sparse backing file.
 ///
 /// Outputs, from `poll_action`:
@@ -425,10 +433,7 @@ impl Store {
 
     /// Returns the capacity and space usage of the device. All zero before the store is open.
     pub fn space(&self) -> Space {
-        let Some(engine) = self.engine() else {
-            return Space::default();
-        };
-        space_of(engine)
+        self.engine().map(Engine::space).unwrap_or_default()
     }
 
     /// Whether `block` is known to be free, so that its content does not matter.
@@ -502,6 +507,68 @@ impl Store {
         self.engine().is_some_and(Engine::wants_homing)
     }
 
+    /// Sets which volumes an open store compresses; with `None`, no raw block is. Unless `is_automatic`, only the
+    /// policy's requests compress raw blocks. Garbage in containers is collected in any case. Has no effect below
+    /// [`superblock::COMPRESSION_LEVEL`], so call it periodically, but only with a current policy: a new replica is
+    /// not compressed before such a call.
+    pub fn set_compression(&mut self, now: Time, policy: Option<Arc<CompressionPolicy>>, is_automatic: bool) {
+        if let Inner::Running(engine) = &mut self.inner {
+            engine.set_compression(now, policy, is_automatic);
+        }
+    }
+
+    /// Returns when the next [`StoreRequest::Compress`] is due and how urgent it is, or `None` if no work is queued.
+    pub fn compression_demand(&self, now: Time) -> Option<CompressionDemand> {
+        self.engine()?.compression()?.demand(now)
+    }
+
+    /// Returns the time for which the oldest cold write or copy has been waiting for compression.
+    pub fn compression_lag(&self, now: Time) -> Duration {
+        let compression = self.engine().and_then(Engine::compression);
+        compression.map_or(Duration::ZERO, |it| it.backlog.lag(now))
+    }
+
+    /// Whether the owner should hold back the copies of a rebuild until compression has caught up (rule CP9).
+    pub fn throttles_copies(&self) -> bool {
+        let compression = self.engine().and_then(Engine::compression);
+        compression.is_some_and(|it| it.backlog.throttles_copies())
+    }
+
+    /// Returns the amount of compressed data in the replica of `group`.
+    pub fn compressed_usage(&self, group: GroupId) -> CompressedUsage {
+        self.engine()
+            .map(|engine| engine.cx.index.compressed_in(group))
+            .unwrap_or_default()
+    }
+
+    /// Returns the progress of the policy's request for the replica of `group`, or `None` if there is no request.
+    pub fn compact_progress(&self, group: GroupId) -> Option<CompactProgress> {
+        self.engine()?.compression()?.backlog.progress(group)
+    }
+
+    /// Makes an open store hand out its larger codec jobs through [`Store::poll_codec_job`], instead of running them
+    /// within [`Store::poll_action`].
+    pub fn offload_codec(&mut self) {
+        if let Inner::Running(engine) = &mut self.inner {
+            engine.is_codec_offloaded = true;
+        }
+    }
+
+    /// Returns the next job for the codec. Poll until `None` after draining the actions. Jobs may finish in any order.
+    pub fn poll_codec_job(&mut self) -> Option<CodecJob> {
+        match &mut self.inner {
+            Inner::Running(engine) => engine.cx.io.codec_jobs.pop_front(),
+            Inner::Opening(_) | Inner::Refused(_) => None,
+        }
+    }
+
+    /// Handles the result of a job that [`Store::poll_codec_job`] has returned.
+    pub fn handle_codec(&mut self, now: Time, result: CodecResult) {
+        if let Inner::Running(engine) = &mut self.inner {
+            engine.handle_codec(now, result);
+        }
+    }
+
     /// Returns statistics accumulated since the store was opened, and current gauges.
     pub fn counters(&self) -> Counters {
         match &self.inner {
@@ -558,7 +625,7 @@ impl Store {
 
     /// Sets the volumes for which an open store rejects new data as if the device were full. Overwrites, discards and
     /// repairs are still accepted.
-    pub fn set_full_volumes(&mut self, volumes: std::sync::Arc<std::collections::BTreeSet<VolumeId>>) {
+    pub fn set_full_volumes(&mut self, volumes: Arc<std::collections::BTreeSet<VolumeId>>) {
         if let Inner::Running(engine) = &mut self.inner {
             engine.cx.full_volumes = volumes;
         }
@@ -582,19 +649,6 @@ impl Store {
         if let Some(engine) = self.engine() {
             engine.check_invariants();
         }
-    }
-}
-
-fn space_of(engine: &Engine) -> Space {
-    let space = &engine.cx.space;
-    let all = space.allocator.space();
-    Space {
-        capacity: all.end - all.start,
-        // Blocks that hold the list of recent changes count as free, because they are released when data needs the
-        // space.
-        free: space.free() + space.being_discarded() + space.expected_prealloc() + engine.cx.index.recent().blocks(),
-        reserved: engine.reserve() + engine.cx.limits.overwrite_reserve_blocks,
-        data: space.data_blocks(),
     }
 }
 

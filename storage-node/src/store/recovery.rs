@@ -18,7 +18,7 @@ use cairn_proto::disk::{DiskCompletion, DiskGeometry};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 
-use self::log::{DataBlock, LogCursor, LogRead, NextStep, ReadRecord, ReplayLoad};
+use self::log::{LogCursor, LogRead, NextStep, ReadRecord, ReplayLoad};
 use self::map::MapRead;
 use self::reads::{BlockRead, ReadSet};
 use self::sweep::Sweep;
@@ -30,6 +30,7 @@ use crate::store::context::Context;
 use crate::store::engine::{Engine, RecoveredState};
 use crate::store::format::checkpoint_header::{CheckpointHeader, HeaderSlot};
 use crate::store::format::directory::{DirectoryEntry, decode_block};
+use crate::store::format::location::StoredBlock;
 use crate::store::format::record::{BatchHeader, LogAhead, Record};
 use crate::store::format::superblock::{
     Identity, PROBE_BLOCKS, Probe, Superblock, is_damaged, probe_places, probe_read,
@@ -142,7 +143,7 @@ enum Phase {
     Pages(Vec<ReplayLoad>, VecDeque<ReadRecord>, NextStep),
     /// Reading the locations where a later record would be, to distinguish the end of the log from damage.
     ProbeAhead,
-    LastData(Vec<DataBlock>),
+    LastData(Vec<StoredBlock>),
     /// Scanning the index to find leaked blocks.
     Sweep(Box<Sweep>),
 }
@@ -568,7 +569,7 @@ impl ReplayState {
             if self.index_lost {
                 // Data written to a lost page stays allocated: until the next checkpoint, another recovery may be able
                 // to read that page.
-                record.data(|_, _, place, _| effects.used.push(place));
+                record.data(|block| effects.used.extend(block.location.places()));
             }
         }
         self.log_pages.push((header.seq, header.places.clone()));

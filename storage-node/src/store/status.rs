@@ -239,8 +239,31 @@ pub struct Space {
     pub free: u64,
     /// Number of blocks reserved for the log, checkpoints and overwrites. New data can use `free - reserved`.
     pub reserved: u64,
-    /// Number of blocks that hold data.
+    /// Number of device blocks that hold data, raw or compressed.
     pub data: u64,
+    /// Number of volume blocks that are stored compressed.
+    pub compressed: u64,
+    /// Number of the `data` blocks that hold the `compressed` ones.
+    pub containers: u64,
+}
+
+impl Space {
+    /// Returns the number of blocks that the data would take without compression.
+    pub fn raw_data(&self) -> u64 {
+        self.data
+            .saturating_add(self.compressed)
+            .saturating_sub(self.containers)
+    }
+
+    /// Returns the number of blocks available for volumes, which is the capacity that a node reports.
+    pub fn usable(&self) -> u64 {
+        self.capacity.saturating_sub(self.reserved)
+    }
+
+    /// Returns the number of the [`usable`](Self::usable) blocks that are in use.
+    pub fn used(&self) -> u64 {
+        self.usable().saturating_sub(self.free.saturating_sub(self.reserved))
+    }
 }
 
 /// Whether a store discards its free space, or why it does not.
@@ -305,6 +328,19 @@ pub struct Counters {
     pub blocks_moved_for_runs: u64,
     /// Number of the `blocks_moved` that were returned to their homes.
     pub blocks_returned: u64,
+    /// Number of raw blocks that were moved into containers.
+    pub blocks_compressed: u64,
+    /// Number of compressed blocks that were copied into new containers, to free the garbage in their old ones.
+    pub blocks_repacked: u64,
+    /// Number of containers written.
+    pub containers_written: u64,
+    /// Number of blocks decoded for read requests.
+    pub blocks_decompressed: u64,
+    /// Number of blocks that the codec could not shrink by an eighth.
+    pub blocks_incompressible: u64,
+    /// Number of blocks that failed their check after compression, and so stayed as they were. Any such block indicates
+    /// faulty memory or a bug in the codec.
+    pub codec_mismatches: u64,
     /// Number of data blocks verified by the scrub.
     pub blocks_scrubbed: u64,
     /// Number of blocks found damaged by reads and by the scrub.

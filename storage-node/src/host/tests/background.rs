@@ -18,6 +18,7 @@ const RATE: u64 = 16 << 20;
 
 fn background(scrub_rate: u64, compaction_rate: u64) -> BackgroundConfig {
     BackgroundConfig {
+        compression_rate: 0,
         scrub_rate,
         scrub_interval: 7 * DAY,
         compaction_rate,

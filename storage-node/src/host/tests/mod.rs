@@ -1,6 +1,7 @@
 mod access;
 mod background;
 mod compact_read;
+mod compression;
 mod damage;
 mod fencing;
 mod fetch;

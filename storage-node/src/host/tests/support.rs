@@ -15,10 +15,10 @@ use cairn_proto::units::BlockRange;
 use cairn_proto::views::StampedTable;
 
 use crate::host::*;
-use crate::store::ViewUsage;
 use crate::store::api::{
     BlockState, DamagedBlock, Note, NoteSubject, ScrubState, StoreAction, StoreError, StoreReply, StoreRequest, Ticket,
 };
+use crate::store::{CompressionDemand, ViewUsage};
 
 pub(super) const CLUSTER: ClusterId = ClusterId([3; 16]);
 pub(super) const CLIENT_KEY: Fingerprint = Fingerprint([6; 32]);
@@ -44,12 +44,20 @@ pub(super) struct HeldStore {
     pub(super) damaged: Vec<(GroupId, Layer, BlockRange)>,
     pub(super) index_lost: bool,
     pub(super) clearing: Option<u64>,
+    pub(super) compression: Option<CompressionDemand>,
+    pub(super) throttles_copies: bool,
     pub(super) actions: VecDeque<StoreAction>,
 }
 
 impl ReplicaStore for HeldStore {
     fn wants_regions_cleared(&self) -> Option<u64> {
         self.clearing
+    }
+    fn compression_demand(&self, _now: Time) -> Option<CompressionDemand> {
+        self.compression
+    }
+    fn throttles_copies(&self) -> bool {
+        self.throttles_copies
     }
     fn submit(&mut self, _now: Time, ticket: Ticket, request: StoreRequest) {
         assert!(self.asked.insert(ticket, request).is_none(), "{ticket:?} is used twice");

@@ -12,6 +12,7 @@ use crate::store::background::superblock_rewrite::SuperblockRewrites;
 use crate::store::background::window::{
     DamageCause, Walk, WalkEnd, WalkItem, Walker, Window, WindowProgress, page_range,
 };
+use crate::store::codec::CodecOutput;
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::context::Context;
 use crate::store::format::checkpoint_header::{CheckpointHeader, HeaderSlot};
@@ -195,6 +196,17 @@ impl Scrub {
         };
     }
 
+    /// Finishes the current index page, whose compressed blocks the codec has verified.
+    pub(crate) fn codec_done(&mut self, cx: &mut Context, checkpoints: &Checkpoints, output: CodecOutput) {
+        let mut active = self.active.take().expect("a scrub is in progress");
+        let Some(ScrubItem::Window(mut window)) = active.current.take() else {
+            unreachable!("only a window uses the codec")
+        };
+        window.codec_done(output);
+        active.finish_window(cx, checkpoints, &window);
+        self.active = active.advance(cx, checkpoints);
+    }
+
     /// Resumes the scrub if it was waiting for an index leaf to be read from the device. Called whenever a part of the
     /// index has been loaded.
     pub(crate) fn index_loaded(&mut self, cx: &mut Context, checkpoints: &Checkpoints) {
@@ -337,7 +349,7 @@ impl ScrubJob {
     /// Starts reading and verifying the data blocks that the loaded index page in `window` points to. If there are
     /// none, finishes with that page immediately.
     fn read_data(&mut self, cx: &mut Context, checkpoints: &Checkpoints, mut window: Box<Window>) {
-        if window.read(cx, |_, _| true) == WindowProgress::Done {
+        if window.read_slots(cx, &Vec::from_iter(0..=u8::MAX)) == WindowProgress::Done {
             self.finish_window(cx, checkpoints, &window);
         } else {
             self.current = Some(ScrubItem::Window(window));

@@ -1,6 +1,6 @@
-//! The scan over the entire index that scrub, compaction and homing share. It proceeds in *windows*. A window is a
-//! point-in-time view of the 256 blocks of one index page, read without affecting other requests: the page is not added
-//! to the cache, and a cached page is not marked as recently used.
+//! The scan over the entire index that scrub, compaction, homing and compression share. It proceeds in *windows*. A
+//! window is a point-in-time view of the 256 blocks of one index page, read without affecting other requests: the page
+//! is not added to the cache, and a cached page is not marked as recently used.
 //!
 //! An open window is registered like any other read (`SpaceMap::begin_read`), so blocks freed meanwhile are not reused
 //! until it is closed. The data that it reads therefore matches the index as of its opening, regardless of concurrent
@@ -13,13 +13,15 @@ use cairn_proto::block::Cursor;
 use cairn_proto::checksum::{Checksum, block_checksum};
 use cairn_proto::disk::DiskError;
 use cairn_proto::frame::Class;
-use cairn_proto::ids::{Layer, Version};
+use cairn_proto::ids::{ChunkIndex, GroupId, Layer, Version};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::BlockRange;
 
 use crate::store::background::scrub::DamagedBlock;
+use crate::store::codec::{CodecInput, CodecOutput, CodecUser};
 use crate::store::context::Context;
 use crate::store::format::entry::Entry;
+use crate::store::format::record::Target;
 use crate::store::format::scrub_state::ScrubCursor;
 use crate::store::index::buffer::Buffer;
 use crate::store::index::chunk::{ChunkKey, Page, PageKey, PagePointer, page_of};
@@ -38,6 +40,7 @@ pub(crate) enum Walker {
     Compaction,
     /// Homing, with the number of one of the pages that it has open.
     Homing(u8),
+    Compression,
 }
 
 /// Kind of damage found in a data block or in metadata.
@@ -89,10 +92,10 @@ pub(crate) struct Walk {
     scope: Option<Scope>,
 }
 
-/// Some pages of one chunk, in all layers.
+/// Some pages of the chunks from the cursor up to a last one, in all layers.
 #[derive(Clone, Copy, Debug)]
 struct Scope {
-    /// Highest key of the chunk.
+    /// Highest key of the last chunk.
     last: ChunkKey,
     /// Bitmask of the pages.
     pages: u64,
@@ -115,6 +118,15 @@ impl Walk {
         Walk {
             scope: Some(Scope { last, pages }),
             ..Walk::new(Walker::Homing(0), cursor(from, 0))
+        }
+    }
+
+    /// Creates a scan of all pages of the replica of `group`.
+    pub(crate) fn over_replica(group: GroupId) -> Walk {
+        let last = *ChunkKey::lowest(group, ChunkIndex(u32::MAX)).all_layers().end();
+        Walk {
+            scope: Some(Scope { last, pages: u64::MAX }),
+            ..Walk::new(Walker::Compression, cursor(ChunkKey::lowest(group, ChunkIndex(0)), 0))
         }
     }
 
@@ -168,11 +180,12 @@ pub(crate) enum WindowProgress {
     IndexDamaged(PagePointer, DamageCause),
 }
 
-/// An extent of contiguous device blocks to read, with the position of each block's entry in the index page.
+/// An extent of contiguous device blocks to read.
 #[derive(Debug)]
 struct Run {
     place: u64,
-    slots: Vec<u8>,
+    /// For each device block, the position of its entry in the index page, or `None` for a container.
+    slots: Vec<Option<u8>>,
 }
 
 /// A point-in-time view of the 256 blocks of one index page, through which scrub and compaction read and verify data.
@@ -203,9 +216,14 @@ pub(crate) struct Window {
     runs: VecDeque<Run>,
     in_flight: BTreeMap<u64, Run>,
     next_piece: u64,
+    /// Slots of the compressed blocks that are being read or verified.
+    compressed: Vec<u8>,
+    /// Their containers, as far as they have been read, by place.
+    containers: BTreeMap<u64, Result<Bytes, DiskError>>,
     /// Number of data blocks read and verified so far.
     pub(crate) checked: u32,
-    /// Content of the undamaged blocks by page slot. Filled only after `keep_intact` has been called.
+    /// Content of the undamaged blocks by page slot, for a compressed block its frame. Filled only after
+    /// `keep_intact` has been called.
     pub(crate) intact: BTreeMap<u8, Bytes>,
     pub(crate) damaged: Vec<(u8, DamageCause)>,
 }
@@ -251,17 +269,20 @@ impl Window {
         self.keeps_intact = true;
     }
 
-    /// Plans the data reads: selects the device blocks that satisfy `wanted`, and groups them into contiguous extents
-    /// in device order.
-    fn plan(&mut self, wanted: impl Fn(u64) -> bool) {
-        let entries = self.entries();
-        let mut places: Vec<(u64, u8)> = entries
-            .iter()
-            .zip(0u8..=255)
-            .filter_map(|(entry, slot)| Some((entry.data_place()?, slot)))
-            .filter(|(place, _)| wanted(*place))
-            .collect();
+    /// Plans the reads of the data in `slots`: groups its device blocks into contiguous extents in device order.
+    fn plan(&mut self, slots: &[u8]) {
+        let mut places: Vec<(u64, Option<u8>)> = Vec::with_capacity(slots.len());
+        for &slot in slots {
+            let entry = self.entry(slot);
+            places.extend(
+                entry
+                    .places()
+                    .map(|place| (place, (!entry.is_compressed()).then_some(slot))),
+            );
+            self.compressed.extend(entry.is_compressed().then_some(slot));
+        }
         places.sort_unstable();
+        places.dedup();
         let mut runs: VecDeque<Run> = VecDeque::new();
         for (place, slot) in places {
             match runs.back_mut() {
@@ -284,6 +305,10 @@ impl Window {
         );
         for (i, slot) in run.slots.iter().enumerate() {
             let block = content.slice(i * BLOCK_BYTES..(i + 1) * BLOCK_BYTES);
+            let Some(slot) = slot else {
+                self.containers.insert(run.place + i as u64, Ok(block));
+                continue;
+            };
             let volume_block = self.range().volume_block(u32::from(*slot));
             let found = block_checksum(self.key.chunk.group.volume, volume_block, &block);
             self.checked += 1;
@@ -308,9 +333,54 @@ impl Window {
                     });
                 }
             }
-            Err(error) => {
-                self.checked += 1;
-                self.damaged.push((run.slots[0], DamageCause::Unreadable(error)));
+            Err(error) => match run.slots[0] {
+                Some(slot) => {
+                    self.checked += 1;
+                    self.damaged.push((slot, DamageCause::Unreadable(error)));
+                }
+                None => drop(self.containers.insert(run.place, Err(error))),
+            },
+        }
+    }
+
+    /// Passes the compressed blocks to the codec for verification, once all containers have been read.
+    fn verify_compressed(&mut self, cx: &mut Context) {
+        let at = Target::new(self.key.chunk.group, self.view, self.range());
+        let mut blocks = Vec::with_capacity(self.compressed.len());
+        for &slot in &self.compressed {
+            let entry = self.entry(slot);
+            let location = entry.location().expect("a compressed block has data");
+            let stored = at.stored_block(slot.into(), location, Checksum(entry.checksum));
+            let block = stored.encoded(|place| self.containers[&place].clone().ok());
+            if let Some(frame) = block.frame.as_ref().filter(|_| self.keeps_intact) {
+                self.intact.insert(slot, frame.clone());
+            }
+            blocks.push(block);
+        }
+        let user = match self.walker {
+            Walker::Scrub => CodecUser::Scrub,
+            Walker::Compression => CodecUser::Compression,
+            Walker::Compaction | Walker::Homing(_) => unreachable!("only raw blocks are moved"),
+        };
+        cx.io.begin_codec(user, CodecInput::Verify(blocks));
+    }
+
+    /// Handles the verification of the compressed blocks, which completes the reading of the window's data.
+    pub(crate) fn codec_done(&mut self, output: CodecOutput) {
+        let CodecOutput::Verified(intact) = output else {
+            unreachable!("a window only verifies")
+        };
+        let containers = std::mem::take(&mut self.containers);
+        for (slot, is_intact) in std::mem::take(&mut self.compressed).into_iter().zip(intact) {
+            self.checked += 1;
+            if !is_intact {
+                let error = self
+                    .entry(slot)
+                    .places()
+                    .find_map(|place| containers[&place].clone().err());
+                self.damaged
+                    .push((slot, error.map_or(DamageCause::Mismatch, DamageCause::Unreadable)));
+                self.intact.remove(&slot);
             }
         }
     }
@@ -429,8 +499,10 @@ impl Window {
         let Some(view) = table.view_of_layer(key.chunk.layer).filter(is_read) else {
             return OpenResult::Gone;
         };
-        // Homing visits pages often, so it must not read those whose blocks can't move.
-        if matches!(walker, Walker::Homing(_)) && cx.index.sharing_pages(key.in_layer(view)) > MOVE_PAGES_MAX {
+        // Homing and compression visit pages often, so they must not read those whose blocks can't move.
+        if matches!(walker, Walker::Homing(_) | Walker::Compression)
+            && cx.index.sharing_pages(key.in_layer(view)) > MOVE_PAGES_MAX
+        {
             return OpenResult::Gone;
         }
         let born_above = table.born_above(view);
@@ -464,6 +536,8 @@ impl Window {
             runs: VecDeque::new(),
             in_flight: BTreeMap::new(),
             next_piece: INDEX_PIECE + 1,
+            compressed: Vec::new(),
+            containers: BTreeMap::new(),
             checked: 0,
             intact: BTreeMap::new(),
             damaged: Vec::new(),
@@ -502,11 +576,29 @@ impl Window {
         WindowProgress::IndexLoaded
     }
 
-    /// Starts reading those data blocks of the index page whose device location satisfies `wanted`. The page must be
+    /// Starts reading those raw blocks of the index page whose device location satisfies `wanted`. The page must be
     /// loaded.
-    pub(crate) fn read(&mut self, cx: &mut Context, wanted: impl Fn(&SpaceMap, u64) -> bool) -> WindowProgress {
-        self.plan(|place| wanted(&cx.space, place));
+    pub(crate) fn read_raw(&mut self, cx: &mut Context, wanted: impl Fn(&SpaceMap, u64) -> bool) -> WindowProgress {
+        let is_wanted = |slot: &u8| {
+            self.entry(*slot)
+                .raw_place()
+                .is_some_and(|place| wanted(&cx.space, place))
+        };
+        let slots: Vec<u8> = (0..=u8::MAX).filter(is_wanted).collect();
+        self.read_slots(cx, &slots)
+    }
+
+    /// Starts reading the data in `slots` of the loaded index page. If any of it is compressed, the reading ends with
+    /// [`Window::codec_done`] instead of [`WindowProgress::Done`].
+    pub(crate) fn read_slots(&mut self, cx: &mut Context, slots: &[u8]) -> WindowProgress {
+        self.plan(slots);
         self.send_reads(cx)
+    }
+
+    /// Whether more of the page's blocks are compressed than raw. Such a page is left to compression (rule CP6).
+    pub(crate) fn is_mostly_compressed(&self) -> bool {
+        self.shown.iter().filter(|entry| entry.is_compressed()).count()
+            > self.shown.iter().filter_map(Entry::raw_place).count()
     }
 
     /// Issues pending data reads, up to the queue depth `walk_reads_in_flight`.
@@ -520,10 +612,12 @@ impl Window {
             self.in_flight.insert(piece, run);
         }
         if self.in_flight.is_empty() {
-            WindowProgress::Done
-        } else {
-            WindowProgress::Pending
+            if self.compressed.is_empty() {
+                return WindowProgress::Done;
+            }
+            self.verify_compressed(cx);
         }
+        WindowProgress::Pending
     }
 
     /// Ends the reading of this index page's blocks, so that device blocks freed in the meantime can be reused. None of

@@ -17,7 +17,7 @@ use cairn_proto::time::Time;
 
 use crate::store::InlineVec;
 use crate::store::api::{StoreError, StoreReply, StoreRequest, Ticket};
-use crate::store::background::compaction::Compaction;
+use crate::store::background::compaction::{Compaction, Compression};
 use crate::store::background::merge::MergeState;
 use crate::store::background::reclaim::Reclaim;
 use crate::store::commit::LogPosition;
@@ -185,7 +185,8 @@ impl Log {
         }
         self.staging.yield_space(cx, checkpoints, &mut self.queue);
         cx.index.unpin(RequestKind::Write);
-        let mut building = self.take_requests(now, cx, checkpoints, reclaim);
+        compaction.compression.before_batch(cx, checkpoints);
+        let mut building = self.take_requests(now, cx, checkpoints, reclaim, &mut compaction.compression);
         compaction.add_to_batch(cx, checkpoints, &mut building);
         reclaim.add_to_batch(cx, checkpoints, &mut building);
         self.merges.add_to_batch(cx, checkpoints, &mut building);
@@ -206,6 +207,7 @@ impl Log {
         cx: &mut Context,
         checkpoints: &mut Checkpoints,
         reclaim: &mut Reclaim,
+        compression: &mut Compression,
     ) -> BatchBuilder {
         let looked_at = self.queue.len().min(cx.limits.batch_requests_max);
         let mut building = BatchBuilder::with_capacity(looked_at);
@@ -219,6 +221,7 @@ impl Log {
                 checkpoints,
                 reclaim,
                 merges,
+                compression,
             };
             let verdict = match Staging::holds(planner.cx, &mut building, &mut queued) {
                 true => Verdict::Wait,
@@ -500,7 +503,7 @@ fn free_early(cx: &mut Context, drafts: &[Draft]) -> bool {
             Draft::Data { at, .. } | Draft::Copy { at, .. } => at,
         };
         let shown = cx.index.visible_entries(at).expect("the batch was planned");
-        let places: Vec<u64> = shown.entries(true).filter_map(|entry| entry.data_place()).collect();
+        let places: Vec<u64> = shown.entries(true).filter_map(|entry| entry.raw_place()).collect();
         drop(shown);
         places.iter().for_each(|place| cx.space.allocator.release(*place));
         cx.space.mark_data(&places, false);

@@ -18,6 +18,7 @@ use cairn_proto::units::BlockRange;
 use self::ranges::Ranges;
 use crate::store::InlineVec;
 use crate::store::api::{Note, NoteSubject, StoreError, StoreRequest, Ticket, WriteContent};
+use crate::store::background::compaction::Compression;
 use crate::store::background::merge::MergeState;
 use crate::store::background::reclaim::Reclaim;
 use crate::store::commit::checkpoint::Checkpoints;
@@ -25,14 +26,15 @@ use crate::store::commit::staging::StagedData;
 use crate::store::context::Context;
 use crate::store::format::directory::{growth_blocks_max, note_bytes_max};
 use crate::store::format::entry::{Entry, Hole, UniformHole};
+use crate::store::format::location::Location;
 use crate::store::format::record::{Record, Target, body_capacity};
 use crate::store::index::Replica;
 use crate::store::index::load::RequestKind;
 use crate::store::index::visible::{MissingParts, VisibleEntries};
 use crate::store::io::Origin;
 use crate::store::limits::{
-    BATCH_BLOCKS_MAX, BATCH_FREED_BLOCKS_MAX, CHECKPOINTS_FOR_SPACE, LEAVES_PER_CHANGE, NOTE_BYTES_MAX, PAGE_ENTRIES,
-    PAGES_PER_CHUNK, REQUEST_BLOCKS_MAX, SYNCED_MARKS_MAX, StoreLimits,
+    BATCH_BLOCKS_MAX, BATCH_FREED_BLOCKS_MAX, CHECKPOINTS_FOR_SPACE, HEADROOM_KEPT_PERCENT, LEAVES_PER_CHANGE,
+    NOTE_BYTES_MAX, PAGE_ENTRIES, PAGES_PER_CHUNK, REQUEST_BLOCKS_MAX, SYNCED_MARKS_MAX, StoreLimits,
 };
 
 /// A request that is queued for a batch.
@@ -117,6 +119,9 @@ pub(crate) struct Plan {
     blocks: u32,
     /// Number of data blocks that the request frees.
     freed_blocks: u32,
+    /// Number of compressed blocks that the request replaces. It frees no space for certain, because their containers may
+    /// hold other blocks.
+    compressed_blocks: u32,
     /// Number of index pages that the request creates. Each takes one device block.
     new_pages: u32,
     /// Maximum number of index pages and leaves that the request dirties.
@@ -300,6 +305,7 @@ pub(crate) struct Planner<'a> {
     pub(crate) checkpoints: &'a mut Checkpoints,
     pub(crate) reclaim: &'a mut Reclaim,
     pub(crate) merges: &'a mut MergeState,
+    pub(crate) compression: &'a mut Compression,
 }
 
 impl Planner<'_> {
@@ -380,6 +386,7 @@ impl Planner<'_> {
             | StoreRequest::Compact { .. }
             | StoreRequest::ClearRegions
             | StoreRequest::ReturnHome
+            | StoreRequest::Compress
             | StoreRequest::CompactRead { .. } => unreachable!("these are not queued"),
         }
     }
@@ -521,13 +528,17 @@ impl Planner<'_> {
         let is_known = |place: u64| self.cx.space.marked().get(place);
         let mut last = None;
         let mut is_rising = true;
-        for place in shown.places() {
-            if !is_known(place) {
+        let raw_place = |location| match location {
+            Location::Raw(place) => Some(place),
+            Location::Compressed { .. } => None,
+        };
+        for location in shown.locations() {
+            if !location.places().all(is_known) {
                 return true;
             }
-            is_rising &= last.replace(place) < Some(place);
+            is_rising &= raw_place(location).is_none_or(|place| last.replace(place) < Some(place));
         }
-        !is_rising && has_duplicates(shown.places().collect())
+        !is_rising && has_duplicates(shown.locations().filter_map(raw_place).collect())
     }
 
     fn plan_data(&self, shown: &VisibleEntries<'_>, at: Target, version: Version) -> Option<Plan> {
@@ -591,6 +602,7 @@ impl Planner<'_> {
         };
         Some(Plan {
             freed_blocks: gives_way.data,
+            compressed_blocks: gives_way.compressed,
             new_pages: gives_way.new_pages,
             pages: gives_way.pages + LEAVES_PER_CHANGE,
             ..Plan::of(record)
@@ -623,9 +635,9 @@ impl Planner<'_> {
         // headroom.
         let recent = self.cx.index.recent().blocks();
         let unpromised = self.cx.space.allocator.beyond();
-        let headroom = match plan.is_new_data() {
-            true => self.headroom(reserve).saturating_sub(recent + unpromised),
-            false => 0,
+        let headroom = match plan.headroom_to_leave_percent() {
+            0 => 0,
+            percent => (self.headroom(reserve) * percent / 100).saturating_sub(recent + unpromised),
         };
         // The last batch may extend into the headroom, so that a device that refuses writes also reports itself as
         // full.
@@ -634,8 +646,9 @@ impl Planner<'_> {
         if space.free() >= needed {
             return Ok(space.request_available(u64::from(building.blocks + plan.blocks)));
         }
-        // These blocks become free without a checkpoint, as soon as the reads and the discard in flight have completed.
-        let unread = space.free() + space.quarantined() + space.being_discarded();
+        // These blocks become free without a checkpoint, as soon as the reads, the discard and the rewrite of
+        // containers in flight have completed.
+        let unread = space.free() + space.quarantined() + space.being_discarded() + self.compression.borrowed_blocks();
         if unread >= needed {
             return Ok(false);
         }
@@ -664,6 +677,15 @@ impl Planner<'_> {
             .waits_since_checkpoint
             .get_or_insert(self.cx.io.counters.checkpoints);
         if soon < needed || self.cx.io.counters.checkpoints >= since + CHECKPOINTS_FOR_SPACE {
+            if self
+                .compression
+                .may_relieve(self.cx.io.now(), queued.since, needed.saturating_sub(soon))
+            {
+                if soon < needed {
+                    queued.waits_since_checkpoint = None;
+                }
+                return Ok(false);
+            }
             return Err(StoreError::NoSpace);
         }
         self.checkpoints.request_for_space();
@@ -705,10 +727,12 @@ fn plan_runs(
     let mut runs: InlineVec<BlockRange> = InlineVec::new();
     let mut open = None;
     let mut gives_back = 0;
+    let mut compressed_blocks = 0;
     let run = |start, end| BlockRange::new(range.chunk(), start, end - start).expect("a part of the range");
     for (i, (block, held)) in (range.start()..).zip(shown.entries(true)).enumerate() {
         if applies(i, &held) {
-            gives_back += u32::from(held.data_place().is_some());
+            gives_back += u32::from(held.raw_place().is_some());
+            compressed_blocks += u32::from(held.is_compressed());
             open.get_or_insert(block);
         } else if let Some(start) = open.take() {
             runs.push(run(start, block));
@@ -734,6 +758,7 @@ fn plan_runs(
         bytes_max,
         blocks,
         freed_blocks: gives_back,
+        compressed_blocks,
         new_pages,
         pages: (range.end() - 1) / PAGE_ENTRIES - range.start() / PAGE_ENTRIES + 1 + LEAVES_PER_CHANGE,
         is_repair: false,
@@ -762,6 +787,7 @@ impl Plan {
             change: Change::Record(Box::new(record)),
             blocks: 0,
             freed_blocks: 0,
+            compressed_blocks: 0,
             new_pages: 0,
             pages: 0,
             is_repair: false,
@@ -775,7 +801,19 @@ impl Plan {
     /// Whether the request increases a volume's space usage, as opposed to overwriting, copying between replicas or
     /// restoring blocks.
     fn is_new_data(&self) -> bool {
-        self.blocks > self.freed_blocks && !self.is_replica_copy && !self.is_undo
+        self.blocks > self.freed_blocks + self.compressed_blocks && !self.is_replica_copy && !self.is_undo
+    }
+
+    /// Returns the percentage of the headroom that this request must leave free. Overwriting compressed blocks takes
+    /// space, and may use a part of it (rule CP12).
+    fn headroom_to_leave_percent(&self) -> u64 {
+        if self.is_new_data() {
+            100
+        } else if self.blocks > self.freed_blocks && !self.is_replica_copy && !self.is_undo {
+            HEADROOM_KEPT_PERCENT
+        } else {
+            0
+        }
     }
 
     /// Returns how many blocks of the overwrite reserve this request must leave free. That reserve, of `reserve`
@@ -821,7 +859,7 @@ impl BatchBuilder {
         self.requests.push((queued.ticket, queued.since));
         self.blocks += plan.blocks;
         if plan.blocks == 0 {
-            self.freed_by_holes += plan.freed_blocks;
+            self.freed_by_holes += plan.freed_blocks + plan.compressed_blocks;
         }
         self.has_quiet_guest |= queued.origin == Origin::QuietGuest;
         self.root_bytes += plan.root_bytes;

@@ -10,6 +10,7 @@ use cairn_proto::ids::{DeviceId, DeviceUuid, Epoch, Generation, GroupId, Incarna
 use cairn_proto::limits::BLOCK_BYTES;
 
 use super::crc;
+use crate::store::api::CompressedUsage;
 use crate::store::format::map_journal::{HOME_BYTES, get_pointer, put_pointer};
 use crate::store::format::note::{Note, NoteSubject};
 use crate::store::format::place::{check_place, get_place, put_place};
@@ -49,6 +50,8 @@ pub(crate) enum DirectoryEntry {
     Scrub(ScrubState),
     /// Data block counts of one snapshot, or of the live volume state, in one replica.
     Layer(GroupId, Layer, Counts),
+    /// The compressed part of the counts in the preceding `Layer` entry.
+    Compressed(GroupId, Layer, CompressedUsage),
     Views(ViewsEntry),
     /// A dropped replica whose space has not been fully reclaimed.
     PendingDelete(GroupId),
@@ -101,6 +104,14 @@ impl DirectoryWriter {
                 out.put_u64(counts.hidden);
                 out.put_u32(u32::from(counts.is_recounted));
             });
+            if counts.compressed != CompressedUsage::default() {
+                self.add(21, |out| {
+                    put_group(out, *group);
+                    out.put_u32(layer.0);
+                    out.put_u64(counts.compressed.blocks);
+                    out.put_u64(counts.compressed.containers);
+                });
+            }
         }
         for group in index.pending_deletes() {
             self.add(7, |out| put_group(out, *group));
@@ -304,6 +315,7 @@ pub(crate) fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<Director
             rejournaled: body.u64()?,
         }),
         6 => decode_counts(&mut body)?,
+        21 => decode_compressed(&mut body)?,
         7 => DirectoryEntry::PendingDelete(get_group(&mut body)?),
         8 => DirectoryEntry::Orphans,
         RecentEntry::GROUP | RecentEntry::DAMAGED | RecentEntry::SEGMENT => {
@@ -338,8 +350,19 @@ fn decode_counts(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> {
         new: body.u64()?,
         hidden: body.u64()?,
         is_recounted: get_flag(body)?,
+        compressed: CompressedUsage::default(),
     };
     Ok(DirectoryEntry::Layer(group, view, counts))
+}
+
+fn decode_compressed(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> {
+    let group = get_group(body)?;
+    let view = Layer(body.u32()?);
+    let usage = CompressedUsage {
+        blocks: body.u64()?,
+        containers: body.u64()?,
+    };
+    Ok(DirectoryEntry::Compressed(group, view, usage))
 }
 
 /// Returns an upper bound on the number of blocks in a checkpoint's root (its top-level directory), given `index` and a
@@ -349,6 +372,7 @@ pub(crate) fn blocks_max(index: &Index, map_blocks: usize) -> u64 {
         + index.replicas().len() * REPLICA_ENTRY_BYTES
         + index.notes().root_bytes()
         + index.layers().len() * VIEWS_ENTRY_BYTES_MAX
+        + index.compressed().views * COMPRESSED_ENTRY_BYTES
         + index.tables().root_bytes()
         + index.pending_deletes().len() * (HEAD_BYTES + GROUP_BYTES)
         + index.leaves().len() * LEAF_ENTRY_BYTES
@@ -383,6 +407,7 @@ pub(crate) fn recent_blocks_max(recent: &RecentChanges) -> u64 {
 
 const LEAF_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + 16;
 const REPLICA_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 32;
+const COMPRESSED_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 20;
 const MAP_ENTRY_BYTES: usize = HEAD_BYTES + HOME_BYTES + 8;
 /// Size in bytes of the largest entry of a checkpoint's directory, apart from the variable-length ones for metadata
 /// blobs (notes) and tables of snapshots.
@@ -441,6 +466,7 @@ mod tests {
             group(1),
             Layer(3),
             Counts {
+                compressed: Default::default(),
                 new: 12345,
                 hidden: 7,
                 is_recounted: true,

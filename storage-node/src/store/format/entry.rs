@@ -1,6 +1,7 @@
 //! The index entry of one block: 16 bytes, encoded identically in index pages and in copy records.
 
 use std::fmt;
+use std::ops::Range;
 
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::checksum::Checksum;
@@ -8,11 +9,16 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::Version;
 use cairn_proto::limits::VERSION_BITS;
 
+use crate::store::format::location::Location;
 use crate::store::format::place::check_place;
 use crate::store::format::superblock::SPACE_START;
+use crate::store::limits::DEVICE_BLOCKS_MAX;
 
 /// Index entry of one block: its version, checksum and device location. Reserved location values mean absent, zero or
 /// damaged.
+///
+/// The entry of a compressed block has a location field from `COMPRESSED` on, which holds the lower 32 bits of its
+/// container's place. The highest five bits of its version field hold the rest: see `SHORT_VERSION_BITS`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Entry {
     /// Two packed fields: the version stamp of the block's last write in the low 60 bits, and the upper four bits of
@@ -33,7 +39,13 @@ const DAMAGED: u64 = ZERO - 1;
 /// Reserved location of a block of zeroes.
 const ZERO: u64 = (1 << (32 + 64 - VERSION_BITS)) - 1;
 
-const _: () = assert!(crate::store::limits::DEVICE_BLOCKS_MAX <= DAMAGED);
+/// First of the 2³² values of the location field that denote a compressed block.
+const COMPRESSED: u64 = DEVICE_BLOCKS_MAX;
+/// Width of the version in the entry of a compressed block. The next bit says whether the block continues in a second
+/// container, and the four after that are the upper bits of the first container's place.
+const SHORT_VERSION_BITS: u32 = VERSION_BITS - 5;
+
+const _: () = assert!(COMPRESSED + (1 << 32) <= DAMAGED);
 const _: () = assert!(size_of::<Entry>() == crate::store::limits::ENTRY_BYTES);
 
 impl Entry {
@@ -53,7 +65,7 @@ impl Entry {
     }
 
     pub(crate) fn data(version: Version, checksum: Checksum, place: u64) -> Entry {
-        debug_assert!((SPACE_START..DAMAGED).contains(&place), "data at block {place}");
+        debug_assert!((SPACE_START..COMPRESSED).contains(&place), "data at block {place}");
         Entry::new(version, checksum.0, place)
     }
 
@@ -66,22 +78,71 @@ impl Entry {
         Entry::data(self.version(), Checksum(self.checksum), place)
     }
 
+    /// Whether the entry has data, and a version that is short enough for the entry of a compressed block.
+    pub(crate) fn may_compress(&self) -> bool {
+        self.location().is_some() && self.version().to_bits() >> SHORT_VERSION_BITS == 0
+    }
+
+    /// Returns this entry with its data in the container at `place`, and also in the next one if it `continues`.
+    pub(crate) fn compressed_at(self, place: u64, continues: bool) -> Entry {
+        assert!(
+            self.may_compress() && place < COMPRESSED,
+            "{self:?} in container {place}"
+        );
+        let mut entry = Entry::new(self.version(), self.checksum, COMPRESSED + u64::from(place as u32));
+        entry.head |= ((place >> 32) << 1 | u64::from(continues)) << SHORT_VERSION_BITS;
+        entry
+    }
+
+    /// Returns this entry, which must not be compressed, with another version.
     pub(crate) fn with_version(self, version: Version) -> Entry {
+        debug_assert!(!self.is_compressed());
         Entry::new(version, self.checksum, self.place())
     }
 
     pub(crate) fn version(&self) -> Version {
-        Version::from_bits(self.head & ((1 << VERSION_BITS) - 1))
+        let bits = if self.is_compressed() {
+            SHORT_VERSION_BITS
+        } else {
+            VERSION_BITS
+        };
+        Version::from_bits(self.head & ((1 << bits) - 1))
     }
 
-    /// Returns the device location of the block's data, or a reserved value if it has no data.
-    pub(crate) fn place(&self) -> u64 {
+    /// Returns the location field: the place of a raw block, or a reserved value.
+    fn place(&self) -> u64 {
         (self.head >> VERSION_BITS) << 32 | u64::from(self.place_low)
     }
 
-    /// Returns the device location of the block's data, or `None` if it is absent, zero or damaged.
+    pub(crate) fn is_compressed(&self) -> bool {
+        (COMPRESSED..COMPRESSED + (1 << 32)).contains(&self.place())
+    }
+
+    /// Returns the location of the block's data, or `None` if it is absent, zero or damaged.
+    pub(crate) fn location(&self) -> Option<Location> {
+        if !self.is_compressed() {
+            return self.raw_place().map(Location::Raw);
+        }
+        let extra = (self.head & ((1 << VERSION_BITS) - 1)) >> SHORT_VERSION_BITS;
+        Some(Location::Compressed {
+            place: (extra >> 1) << 32 | (self.place() - COMPRESSED),
+            continues: extra & 1 == 1,
+        })
+    }
+
+    /// Returns the device block that this block has to itself, or `None` if it is compressed or has no data.
+    pub(crate) fn raw_place(&self) -> Option<u64> {
+        Some(self.place()).filter(|place| !matches!(*place, ABSENT | ZERO | DAMAGED) && !self.is_compressed())
+    }
+
+    /// Returns the first device block with the block's data, raw or compressed, or `None` if it has no data.
     pub(crate) fn data_place(&self) -> Option<u64> {
-        Some(self.place()).filter(|place| !matches!(*place, ABSENT | ZERO | DAMAGED))
+        self.location().map(|location| location.places().start)
+    }
+
+    /// Returns the device blocks with the block's data: none, one or two.
+    pub(crate) fn places(&self) -> Range<u64> {
+        self.location().map_or(0..0, Location::places)
     }
 
     /// Returns this index entry if the block was written after version `cut`, such as the last write that a snapshot
@@ -114,18 +175,21 @@ impl Entry {
 
     /// Whether this entry extends the sequence of index entries that starts with `first`, `behind` slots earlier. It
     /// does if both have no data and are equal, or if it has the same version and its data lies `behind` device blocks
-    /// after that of `first`.
+    /// after that of `first`. Compressed blocks form no sequences.
     pub(crate) fn continues(self, first: Entry, behind: usize) -> bool {
-        match first.data_place() {
-            Some(place) => self.version() == first.version() && self.data_place() == Some(place + behind as u64),
-            None => self == first,
+        match first.raw_place() {
+            Some(place) => self.version() == first.version() && self.raw_place() == Some(place + behind as u64),
+            None => self == first && !first.is_compressed(),
         }
     }
 
     /// Returns the entry that follows this data entry by `behind` slots in a contiguous extent: same version, a device
     /// location `behind` blocks further on, and the given `checksum`.
     pub(crate) fn continued(self, behind: usize, checksum: u32) -> Entry {
-        Entry::new(self.version(), checksum, self.place() + behind as u64)
+        match behind {
+            0 => Entry { checksum, ..self },
+            _ => Entry::new(self.version(), checksum, self.place() + behind as u64),
+        }
     }
 
     /// Encodes the version and location without the checksum, as stored in a packed index page.
@@ -159,10 +223,9 @@ impl Entry {
             checksum: reader.u32()?,
             place_low: reader.u32()?,
         };
-        match entry.data_place() {
-            Some(place) => check_place(place, end)?,
-            None if entry.checksum != 0 => return Err(DecodeError::Invalid("checksum")),
-            None => {}
+        entry.places().try_for_each(|place| check_place(place, end))?;
+        if entry.location().is_none() && entry.checksum != 0 {
+            return Err(DecodeError::Invalid("checksum"));
         }
         Ok(entry)
     }
@@ -170,7 +233,7 @@ impl Entry {
 
 impl fmt::Debug for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} at {:?}", self.state(), self.data_place())
+        write!(f, "{:?} at {:?}", self.state(), self.location())
     }
 }
 
@@ -248,7 +311,6 @@ mod tests {
     use cairn_proto::ids::Generation;
 
     use super::*;
-    use crate::store::limits::DEVICE_BLOCKS_MAX;
 
     #[test]
     fn no_place_of_a_large_device_passes_for_a_reserved_one_or_changes_the_version() {
@@ -259,6 +321,23 @@ mod tests {
             let entry = Entry::decode(&mut Reader::new(&bytes), DEVICE_BLOCKS_MAX).unwrap();
             assert_eq!((entry.version(), entry.data_place()), (version, Some(place)));
             assert!(Entry::decode(&mut Reader::new(&bytes), place).is_err());
+        }
+    }
+
+    #[test]
+    fn a_compressed_entry_keeps_its_state_at_any_place() {
+        let raw = |bits| Entry::data(Version::from_bits(bits), Checksum(7), SPACE_START);
+        assert!(!raw(1 << SHORT_VERSION_BITS).may_compress());
+        let raw = raw((1 << SHORT_VERSION_BITS) - 1);
+        for place in [SPACE_START, (1 << 32) - 1, 1 << 32, 1 << 35, DEVICE_BLOCKS_MAX - 2] {
+            for continues in [false, true] {
+                let mut bytes = Vec::new();
+                raw.compressed_at(place, continues).encode(&mut bytes);
+                let entry = Entry::decode(&mut Reader::new(&bytes), DEVICE_BLOCKS_MAX).unwrap();
+                assert_eq!(entry.state(), raw.state());
+                assert_eq!(entry.location(), Some(Location::Compressed { place, continues }));
+                assert_eq!(Entry::decode(&mut Reader::new(&bytes), place + 1).is_err(), continues);
+            }
         }
     }
 }

@@ -2,10 +2,12 @@
 //! "Layout".
 
 pub(crate) mod checkpoint_header;
+pub(crate) mod container;
 pub(crate) mod crc;
 pub(crate) mod directory;
 pub(crate) mod entry;
 pub(crate) mod formatter;
+pub(crate) mod location;
 pub(crate) mod map_journal;
 pub(crate) mod note;
 pub(crate) mod page;

@@ -168,6 +168,9 @@ impl PackedPage {
         parts.for_each(|slot, first, behind| {
             let has_data = parts.has_data[slot / 8] >> (slot % 8) & 1 == 1;
             is_sound &= match first.data_place() {
+                Some(_) if first.is_compressed() => {
+                    has_data && behind == 0 && first.places().all(|place| check_place(place, end).is_ok())
+                }
                 Some(place) => has_data && check_place(place + behind as u64, end).is_ok(),
                 None => !has_data,
             };

@@ -43,6 +43,8 @@ const RO_COMPAT_KNOWN: u64 = 0;
 const COMPAT_GROWN: u64 = 1;
 /// Feature level from which a store grows. Older programs do not follow rules DG3 and DG4.
 pub const GROWTH_LEVEL: Level = Level(2);
+/// Feature level from which a store compresses blocks.
+pub const COMPRESSION_LEVEL: Level = Level(2);
 
 /// Identity of a device. It is written by formatting and stays the same until the device is formatted again,
 /// except that `blocks` can rise.
@@ -96,7 +98,7 @@ impl fmt::Display for UnusedSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let why = match self.used {
             DEVICE_BLOCKS_MAX => {
-                "the maximum device size is just under 256 TiB. Split the disk into partitions to use all of it"
+                "the maximum device size is just under 240 TiB. Split the disk into partitions to use all of it"
             }
             _ => "the device has grown. A node that serves it adds 1 MiB or more, from feature level 2 on",
         };

@@ -15,6 +15,7 @@ use crate::store::format::page::PlainPage;
 use crate::store::format::record::{BlockMove, Record, Target};
 use crate::store::index::change::{MergeCounts, PageEditor};
 use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, slot_of};
+use crate::store::index::containers::RemovedEntries;
 use crate::store::index::leaf::{LEAF_CAPACITY, Leaf, LeafSize, LeafState};
 use crate::store::index::put::Put;
 use crate::store::index::resident::{ResidentPage, uniform};
@@ -86,6 +87,7 @@ impl Index {
             Record::Removed { group } => self.end_removal(*group),
             Record::Move { at, moves } if self.has_table(at.group) => self.move_shared(at, moves, effects),
             Record::Move { at, moves } => self.move_blocks(at, moves, effects),
+            Record::Compress { at, moves } => self.move_into_containers(at, moves, effects),
             Record::Marker { .. } => {}
             Record::Scrub(state) => self.scrub = Some(*state),
             Record::Floor {
@@ -107,9 +109,7 @@ impl Index {
     fn move_blocks(&mut self, at: &Target, moves: &[BlockMove], effects: &mut Effects) {
         for (block, moved) in (at.range.start()..).zip(moves) {
             match self.entry(at.key(), block) {
-                Some(mut entry)
-                    if entry.data_place() == Some(moved.from) || self.planted.is(Planted::MoveUnchecked) =>
-                {
+                Some(mut entry) if entry.raw_place() == Some(moved.from) || self.planted.is(Planted::MoveUnchecked) => {
                     entry = entry.moved_to(moved.to);
                     let one = BlockRange::new(at.range.chunk(), block, 1).expect("a block of the range");
                     self.set(&Target { range: one, ..*at }, [entry].into_iter(), effects);
@@ -164,10 +164,12 @@ impl Index {
             planted: self.planted,
             cache: &mut self.cache,
             merges: &mut merges,
+            released: Default::default(),
             frozen: &mut self.frozen,
             effects,
         };
         let delta = change(chunk, &mut pages);
+        let released = pages.released;
         chunk.pages.shrink();
         let after = LeafSize::of(chunk);
         if after.chunks == 0 {
@@ -179,6 +181,7 @@ impl Index {
         let from = *from;
         let size = leaf.size;
         self.count_merges(key, merges, effects);
+        self.count_released(key, released);
         self.count_blocks(key, delta, effects);
         if size.bytes > self.leaf_bytes_max && size.chunks > 1 {
             self.split(from, key);
@@ -276,7 +279,9 @@ impl Index {
         });
         if let Some(page) = changed {
             // Fast path: the page and its leaf are already dirty, and neither grows.
-            let delta = replace(page, at.range.start()..at.range.end(), &mut entries, effects);
+            let (delta, removed) = replace(page, at.range.start()..at.range.end(), &mut entries, effects);
+            let released = removed.free_containers(|| &*page, self.planted, effects);
+            self.count_released(key, released);
             return self.count_blocks(key, delta, effects);
         }
         self.change(key, effects, |chunk, pages| {
@@ -284,7 +289,11 @@ impl Index {
             let mut delta = 0;
             for (page, blocks) in pages_of(at.range) {
                 match pages.materialise(chunk, page) {
-                    Some(resident) => delta += replace(resident, blocks, &mut entries, pages.effects),
+                    Some(resident) => {
+                        let (added, removed) = replace(resident, blocks, &mut entries, pages.effects);
+                        pages.free_containers(removed, resident);
+                        delta += added;
+                    }
                     None => entries.by_ref().take(blocks.len()).for_each(drop),
                 }
             }
@@ -353,12 +362,14 @@ impl PageEditor<'_> {
             return 0;
         };
         let mut delta = 0;
+        let mut removed = RemovedEntries::default();
         for entry in &mut entries[slots] {
             if gives_way(entry.version()) {
-                delta += count(*entry, to.entry(), self.effects);
+                delta += count(*entry, to.entry(), &mut removed, self.effects);
                 *entry = to.entry();
             }
         }
+        self.free_containers(removed, entries);
         let hole = uniform(entries);
         self.collapse(chunk, page, hole);
         delta
@@ -374,19 +385,21 @@ impl PageEditor<'_> {
     }
 }
 
-/// Sets the index entries of `blocks` in `page` from `entries`. Returns the change in the number of data blocks.
+/// Sets the index entries of `blocks` in `page` from `entries`. Returns the change in the number of data blocks, and
+/// the old entries.
 fn replace(
     page: &mut PlainPage,
     blocks: Range<u32>,
     entries: &mut impl Iterator<Item = Entry>,
     effects: &mut Effects,
-) -> i64 {
+) -> (i64, RemovedEntries) {
+    let mut removed = RemovedEntries::default();
     let mut delta = 0;
     for held in &mut page[slot_of(blocks.start)..=slot_of(blocks.end - 1)] {
         let entry = entries.next().expect("one entry per block");
-        delta += count(std::mem::replace(held, entry), entry, effects);
+        delta += count(std::mem::replace(held, entry), entry, &mut removed, effects);
     }
-    delta
+    (delta, removed)
 }
 
 /// Raises the version of the chunk's absent blocks to at least `version`, so that the tombstones of older discards need
@@ -437,10 +450,8 @@ fn drop_pages_at_floor(chunk: &mut Chunk) {
 
 /// Records in `effects` the device blocks that become used and free when index entry `new` replaces `old`. Returns the
 /// change in the number of data blocks.
-fn count(old: Entry, new: Entry, effects: &mut Effects) -> i64 {
-    let old = old.data_place();
-    let new = new.data_place();
-    effects.freed.extend(old);
-    effects.used.extend(new);
-    i64::from(new.is_some()) - i64::from(old.is_some())
+fn count(old: Entry, new: Entry, removed: &mut RemovedEntries, effects: &mut Effects) -> i64 {
+    removed.add(old, effects);
+    effects.used.extend(new.raw_place());
+    i64::from(new.location().is_some()) - i64::from(old.location().is_some())
 }

@@ -12,6 +12,7 @@ use crate::store::format::entry::Entry;
 use crate::store::format::page::PlainPage;
 use crate::store::format::record::Target;
 use crate::store::index::chunk::{Chunk, ChunkKey, Page, page_of, slot_of};
+use crate::store::index::containers::containers_of;
 use crate::store::index::page_table::ones;
 use crate::store::index::resident::{ResidentPage, allocated};
 use crate::store::index::stack::RequiredParts;
@@ -41,9 +42,9 @@ pub(crate) struct Buffer {
 #[derive(Debug)]
 pub(crate) struct MergedPage {
     pub(crate) entries: PlainPage,
-    /// Device blocks whose data the buffered small writes have replaced. They stay allocated until these writes are
+    /// Entries whose data the buffered small writes have replaced. That data stays allocated until these writes are
     /// merged into the index page.
-    pub(crate) replaced: Vec<u64>,
+    pub(crate) replaced: Vec<Entry>,
 }
 
 /// Maximum encoded size of a chunk's change buffer in a leaf, in bytes.
@@ -115,7 +116,7 @@ impl Buffer {
         let mut replaced = Vec::new();
         for change in self.of_page(page) {
             let hidden = std::mem::replace(&mut entries[change.slot()], change.entry);
-            replaced.extend(hidden.data_place().filter(|_| self.owns(hidden)));
+            replaced.extend((hidden.location().is_some() && self.owns(hidden)).then_some(hidden));
         }
         MergedPage { entries, replaced }
     }
@@ -176,7 +177,7 @@ impl Buffer {
             let block = reader.u16()?;
             let entry = Entry::decode(reader, end)?;
             let ascends = changes.last().is_none_or(|last| last.block < block);
-            if !ascends || u32::from(block) >= BLOCKS_PER_CHUNK || entry.data_place().is_none() {
+            if !ascends || u32::from(block) >= BLOCKS_PER_CHUNK || entry.raw_place().is_none() {
                 return Err(DecodeError::Invalid("change"));
             }
             changes.push(Change { block, entry });
@@ -188,8 +189,13 @@ impl Buffer {
 impl MergedPage {
     /// Returns all data blocks that the page keeps allocated, including those replaced by buffered changes.
     pub(crate) fn places(&self) -> impl Iterator<Item = u64> {
-        let shown = self.entries.iter().filter_map(Entry::data_place);
-        shown.chain(self.replaced.iter().copied())
+        let raw = self.entries.iter().chain(&self.replaced).filter_map(Entry::raw_place);
+        raw.chain(self.containers())
+    }
+
+    /// Returns the containers that the page keeps allocated, each once.
+    pub(crate) fn containers(&self) -> Vec<u64> {
+        containers_of(self.entries.iter().chain(&self.replaced))
     }
 }
 
@@ -284,7 +290,7 @@ impl Index {
             // The page was lost after the write was planned, or replay has kept the changes of another lost page. The
             // data stays allocated, because a later replay may be able to read everything.
             Some(Page::OnDisk(_) | Page::Lost) => {
-                effects.used.extend(entries.filter_map(|entry| entry.data_place()));
+                effects.used.extend(entries.filter_map(|entry| entry.raw_place()));
                 return self.mark_pages_lost([key], effects);
             }
         }
@@ -294,9 +300,9 @@ impl Index {
             let mut delta = 0;
             for (block, entry) in (at.range.start()..).zip(entries) {
                 chunk.newest = chunk.newest.max(entry.version());
-                pages.effects.used.extend(entry.data_place());
+                pages.effects.used.extend(entry.raw_place());
                 match chunk.buffer.insert(block, entry) {
-                    Some(old) => pages.effects.freed.extend(old.data_place()),
+                    Some(old) => pages.effects.freed.extend(old.raw_place()),
                     None => delta += 1,
                 }
             }

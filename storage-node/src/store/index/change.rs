@@ -6,9 +6,11 @@ use std::collections::{BTreeSet, VecDeque};
 use cairn_proto::ids::Version;
 use cairn_proto::planted::Planted;
 
+use crate::store::api::CompressedUsage;
 use crate::store::format::page::PlainPage;
 use crate::store::index::Effects;
 use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, PagePointer};
+use crate::store::index::containers::RemovedEntries;
 use crate::store::index::freeze::FrozenIndex;
 use crate::store::index::page_table::ones;
 use crate::store::index::resident::ResidentPage;
@@ -39,6 +41,8 @@ pub(crate) struct PageEditor<'a> {
     pub(super) cache: &'a mut Cache,
     pub(super) frozen: &'a mut FrozenIndex,
     pub(super) merges: &'a mut MergeCounts,
+    /// Compressed blocks that the modification has removed so far, and the containers that it has freed.
+    pub(super) released: CompressedUsage,
     pub(crate) effects: &'a mut Effects,
 }
 
@@ -131,18 +135,29 @@ impl PageEditor<'_> {
             self.cache.convert(resident, self.epoch, ResidentPage::unpack);
             self.cache.opened.push_back(key);
         }
+        let mut removed = RemovedEntries::default();
         for change in changes {
             let entries = chunk.resident_mut(page).entries_mut().expect("it was just opened");
             let old = std::mem::replace(&mut entries[change.slot()], change.entry);
-            let Some(place) = old.data_place() else { continue };
+            if old.location().is_none() {
+                continue;
+            }
             if chunk.buffer.owns(old) || self.planted.is(Planted::MergeFreesInherited) {
-                self.effects.freed.push(place);
+                removed.add(old, self.effects);
                 self.merges.freed += 1;
             } else {
                 self.merges.hidden.push((page, old.version()));
             }
         }
-        chunk.resident_mut(page).entries_mut()
+        let entries = chunk.resident_mut(page).entries_mut()?;
+        self.free_containers(removed, entries);
+        Some(entries)
+    }
+
+    /// Frees the containers that only `removed` entries touched. `page` has the entries after the change.
+    pub(super) fn free_containers(&mut self, removed: RemovedEntries, page: &PlainPage) {
+        let released = removed.free_containers(|| page, self.planted, self.effects);
+        self.released = self.released.plus(released);
     }
 
     /// Removes index page `page` from `chunk`. The data blocks that it references are not freed, because pages of other

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::store::api::CompressedUsage;
 use crate::store::format::entry::Entry;
 use crate::store::index::Index;
 use crate::store::index::chunk::{ChunkKey, Page, PageKey};
@@ -90,6 +91,8 @@ impl Index {
         };
         // Data blocks may be shared only between different layers' entries for the same volume block.
         let mut shared = BTreeSet::new();
+        let mut containers = BTreeSet::new();
+        let mut compressed = 0;
         // Blocks referenced by a discarded part of the index stay in the map until recovery sweeps them.
         let mut is_all_known = !self.has_orphans && self.leaves.len() == self.loaded.len();
         for (key, chunk) in &self.chunks {
@@ -107,7 +110,17 @@ impl Index {
                     }
                     Page::Resident(page) => {
                         let merged = chunk.buffer.merged(number, page);
-                        merged.replaced.into_iter().for_each(|place| own(place, key));
+                        merged
+                            .replaced
+                            .iter()
+                            .filter_map(Entry::raw_place)
+                            .for_each(|place| own(place, key));
+                        compressed += merged.replaced.iter().filter(|entry| entry.is_compressed()).count() as u64;
+                        for place in merged.containers() {
+                            if containers.insert((place, key.group, key.chunk, number)) {
+                                own(place, key);
+                            }
+                        }
                         shown.extend(merged.entries.into_iter().enumerate());
                     }
                     Page::Uniform(_) | Page::Lost => {}
@@ -116,7 +129,10 @@ impl Index {
                     assert!(entry.version() <= chunk.newest, "{key:?} has {entry:?}");
                     let name = (key.group, key.chunk, number, slot, entry.version());
                     if let Some(place) = entry.data_place().filter(|place| shared.insert((*place, name))) {
-                        own(place, key);
+                        match entry.is_compressed() {
+                            true => compressed += 1,
+                            false => own(place, key),
+                        }
                     }
                 }
                 is_all_known &= !matches!(page, Page::OnDisk(_) | Page::Lost);
@@ -128,6 +144,15 @@ impl Index {
                 space.data_blocks() + space.index_blocks(),
                 "blocks in the map that belong to nobody"
             );
+            // The counts leave out dropped replicas and deleted branches. After a lost page, all counts may be too high.
+            let counted: u64 = self.replicas.values().map(|replica| replica.blocks).sum();
+            let found = CompressedUsage {
+                blocks: compressed,
+                containers: containers.len() as u64,
+            };
+            if counted + found.containers == space.data_blocks() + found.blocks {
+                assert_eq!(found, self.compressed().usage, "the counts of compressed data");
+            }
         }
     }
 }

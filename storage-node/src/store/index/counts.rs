@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use cairn_proto::ids::{GroupId, Layer};
 use cairn_proto::views::ViewTable;
 
-use crate::store::api::ViewUsage;
+use crate::store::api::{CompressedUsage, ViewUsage};
 use crate::store::index::change::MergeCounts;
 use crate::store::index::chunk::{ChunkKey, PageKey};
 use crate::store::index::{Effects, Index};
@@ -24,16 +24,91 @@ pub(crate) struct Counts {
     /// it covers only the index pages that the background cleanup has reached. A recount is needed when this snapshot
     /// or its parent has taken over the deleted snapshot's blocks.
     pub(crate) is_recounted: bool,
+    /// The part of the `new` blocks that is compressed.
+    pub(crate) compressed: CompressedUsage,
+}
+
+/// The compressed data of all views on a device.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct CompressedTotal {
+    pub(crate) usage: CompressedUsage,
+    /// Number of views that have any.
+    pub(crate) views: usize,
+}
+
+impl CompressedTotal {
+    /// Accounts for a view whose usage changes from `old` to `new`.
+    fn replace(&mut self, old: CompressedUsage, new: CompressedUsage) {
+        let views = |usage| usize::from(usage != CompressedUsage::default());
+        self.usage = self.usage.plus(new).minus(old);
+        self.views = self.views + views(new) - views(old);
+    }
+}
+
+// The arithmetic saturates, because index pages that are lost during replay leave the counts inexact.
+impl CompressedUsage {
+    pub(super) fn plus(self, other: CompressedUsage) -> CompressedUsage {
+        CompressedUsage {
+            blocks: self.blocks.saturating_add(other.blocks),
+            containers: self.containers.saturating_add(other.containers),
+        }
+    }
+
+    fn minus(self, other: CompressedUsage) -> CompressedUsage {
+        CompressedUsage {
+            blocks: self.blocks.saturating_sub(other.blocks),
+            containers: self.containers.saturating_sub(other.containers),
+        }
+    }
 }
 
 impl Index {
+    pub(crate) fn compressed(&self) -> CompressedTotal {
+        self.compressed
+    }
+
+    /// Returns the amount of compressed data in the replica of `group`.
+    pub(crate) fn compressed_in(&self, group: GroupId) -> CompressedUsage {
+        let views = self.layers.range((group, Layer(0))..=(group, Layer(u32::MAX)));
+        views.fold(CompressedUsage::default(), |sum, (_, counts)| {
+            sum.plus(counts.compressed)
+        })
+    }
+
+    /// Restores a view's compressed counts from a checkpoint. Returns `false` for an unknown view or a duplicate.
+    pub(super) fn restore_compressed(&mut self, group: GroupId, view: Layer, usage: CompressedUsage) -> bool {
+        let held = self.layers.get(&(group, view));
+        let is_valid = held.is_some_and(|counts| counts.compressed == CompressedUsage::default());
+        self.change_counts(group, view, |counts| counts.compressed = usage);
+        is_valid
+    }
+
+    /// Updates the compressed counts of the view that the layer of `key` belongs to, if there still is one.
+    pub(super) fn count_compressed(&mut self, key: ChunkKey, added: CompressedUsage, removed: CompressedUsage) {
+        if added != removed
+            && self.has_replica(key.group)
+            && let Some(view) = self.views(key.group.volume).view_of_layer(key.layer)
+        {
+            self.change_counts(key.group, view, |counts| {
+                counts.compressed = counts.compressed.plus(added).minus(removed)
+            });
+        }
+    }
+
+    /// Lowers the compressed counts of the view that the layer of `key` belongs to.
+    pub(super) fn count_released(&mut self, key: ChunkKey, released: CompressedUsage) {
+        self.count_compressed(key, CompressedUsage::default(), released);
+    }
+
     pub(super) fn counts(&self, group: GroupId, view: Layer) -> Counts {
         self.layers.get(&(group, view)).copied().unwrap_or_default()
     }
 
     pub(super) fn change_counts(&mut self, group: GroupId, view: Layer, change: impl FnOnce(&mut Counts)) {
         let counts = self.layers.entry((group, view)).or_default();
+        let old = counts.compressed;
         change(counts);
+        self.compressed.replace(old, counts.compressed);
         if *counts == Counts::default() {
             self.layers.remove(&(group, view));
         }
@@ -44,7 +119,7 @@ impl Index {
         let all = self.layers.range((group, Layer(0))..=(group, Layer(u32::MAX)));
         let all: Vec<_> = all.map(|((_, view), counts)| (*view, *counts)).collect();
         for (view, _) in &all {
-            self.layers.remove(&(group, *view));
+            self.change_counts(group, *view, |counts| *counts = Counts::default());
         }
         all
     }
@@ -109,7 +184,9 @@ impl Index {
             blocks += old.new;
             recounted.extend(old.is_recounted.then_some(view));
             self.change_counts(group, view, |counts| {
-                (counts.new, counts.hidden) = (counts.new + old.new, old.hidden)
+                counts.new += old.new;
+                counts.hidden = old.hidden;
+                counts.compressed = counts.compressed.plus(old.compressed);
             });
         }
         for view in recounted {

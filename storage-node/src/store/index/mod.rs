@@ -6,6 +6,7 @@ pub(crate) mod buffer;
 mod change;
 mod check;
 pub(crate) mod chunk;
+pub(crate) mod containers;
 pub(crate) mod counts;
 mod damage;
 mod pages;
@@ -38,7 +39,7 @@ use crate::store::format::record::{Record, Target};
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::index::change::Cache;
 use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, PagePointer, page_of, slot_of};
-use crate::store::index::counts::Counts;
+use crate::store::index::counts::{CompressedTotal, Counts};
 use crate::store::index::damage::Damage;
 use crate::store::index::freeze::FrozenIndex;
 use crate::store::index::leaf::{LEAF_CAPACITY, LEAF_MEMORY, Leaf, LeafSize, LeafState};
@@ -109,6 +110,8 @@ pub(crate) struct Index {
     /// Data block counts for each snapshot and for the live volume state, per group. Entries whose counts are all zero
     /// are omitted.
     layers: BTreeMap<(GroupId, Layer), Counts>,
+    /// Sum of the compressed parts of `layers`.
+    compressed: CompressedTotal,
     /// Groups whose replicas have been dropped but whose space is not yet reclaimed.
     pending_deletes: BTreeSet<GroupId>,
     /// Whether the free-space map may contain leaked blocks, because an unreadable part of the index was discarded.
@@ -178,8 +181,10 @@ pub(crate) struct IndexParts {
 /// Effect on space of writing a hole (zeroes or a discard) over a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct HoleEffect {
-    /// Number of data blocks that the zeroing or discard frees.
+    /// Number of raw blocks that the zeroing or discard frees.
     pub(crate) data: u32,
+    /// Number of compressed blocks that it removes. Their containers may stay in use.
+    pub(crate) compressed: u32,
     /// Number of index pages that the zeroing or discard changes and that still need per-block entries afterwards.
     pub(crate) pages: u32,
     /// Number of the changed index pages (`pages`) that now need a device block for the first time, because all their
@@ -230,6 +235,7 @@ impl Record {
             | Record::Discard { at, .. }
             | Record::ResyncHole { at, .. }
             | Record::Copy { at, .. }
+            | Record::Compress { at, .. }
             | Record::Move { at, .. } => Some((at.key(), page_of(at.range.start())..=page_of(at.range.end() - 1))),
             Record::Floor {
                 group, layer, chunk, ..
@@ -265,6 +271,7 @@ impl Index {
             notes: notes::Notes::default(),
             tables: tables::Tables::default(),
             layers: BTreeMap::new(),
+            compressed: CompressedTotal::default(),
             pending_deletes: BTreeSet::new(),
             has_orphans: false,
             scrub: None,
@@ -304,6 +311,7 @@ impl Index {
                 true
             }
             DirectoryEntry::Layer(group, layer, counts) => self.layers.insert((group, layer), counts).is_none(),
+            DirectoryEntry::Compressed(group, layer, usage) => self.restore_compressed(group, layer, usage),
             DirectoryEntry::Views(entry) => self.tables.restore(entry),
             DirectoryEntry::PendingDelete(pending) => self.pending_deletes.insert(pending),
             DirectoryEntry::Orphans => !std::mem::replace(&mut self.has_orphans, true),
@@ -567,6 +575,7 @@ impl Index {
             Record::Data { at, .. }
             | Record::Zero { at, .. }
             | Record::Discard { at, .. }
+            | Record::Compress { at, .. }
             | Record::Move { at, .. } => (at, false),
             Record::ResyncHole { at, hole, .. } => (at, hole.version == Version::ZERO),
             Record::Copy { at, entries } => (at, Put::Entries(entries).reverts()),
@@ -638,7 +647,8 @@ impl Index {
                     let entries = listed.plain();
                     let entries = &entries[slot_of(blocks.start)..=slot_of(blocks.end - 1)];
                     let giving = || entries.iter().filter(|entry| gives(entry));
-                    way.data += giving().filter(|entry| entry.data_place().is_some()).count() as u32;
+                    way.data += giving().filter_map(Entry::raw_place).count() as u32;
+                    way.compressed += giving().filter(|entry| entry.is_compressed()).count() as u32;
                     let found = giving().count();
                     any |= found > 0;
                     way.pages += u32::from(found > 0 && (part || found < entries.len()));

@@ -68,7 +68,11 @@ impl Index {
                 .entries_of(Some(key))
                 .into_iter()
                 .flat_map(|entries| entries.data());
-            freed.extend(data.map(|(slot, entry)| (key.page, slot, entry.place())));
+            for (slot, entry) in data {
+                // A container belongs to the page as a whole.
+                let owner = (!entry.is_compressed()).then_some(slot);
+                freed.extend(entry.places().map(|place| (key.page, owner, place)));
+            }
             self.drop_page(key, effects);
         }
         freed.sort_unstable();

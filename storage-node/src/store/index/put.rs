@@ -20,6 +20,7 @@ use crate::store::InlineVec;
 use crate::store::format::entry::{Entry, UniformHole};
 use crate::store::format::record::{BlockMove, Target};
 use crate::store::index::chunk::{PageKey, slot_of};
+use crate::store::index::containers::RemovedEntries;
 use crate::store::index::pages::Edit;
 use crate::store::index::stack::Stack;
 use crate::store::index::visible::Entries;
@@ -164,7 +165,13 @@ impl Index {
     /// change. Otherwise the background cleanup could free a block twice (rule V5). Returns the pages that the
     /// remaining snapshots and the live volume have for these blocks, or `None` if an index leaf that lists them is
     /// lost.
-    fn prepare(&mut self, table: &ViewTable, at: PageKey, takes_back: bool, effects: &mut Effects) -> Option<Stack> {
+    pub(super) fn prepare(
+        &mut self,
+        table: &ViewTable,
+        at: PageKey,
+        takes_back: bool,
+        effects: &mut Effects,
+    ) -> Option<Stack> {
         let stack = self.stack_to_change(table, at, takes_back);
         (self.planted.is(Planted::ChangeBeforeRemove) || self.remove(table, &stack, effects)).then_some(stack)
     }
@@ -201,16 +208,22 @@ impl Index {
         };
         let mut blocks = 0;
         let mut hidden = 0;
+        let mut removed = RemovedEntries::default();
         for &Replacement { old, new, .. } in replaced {
-            effects.freed.extend(if self.planted.is(Planted::SharedBlockFreed) {
-                old.data_place()
-            } else {
-                own(old)
-            });
+            if own(old).is_some() || self.planted.is(Planted::SharedBlockFreed) {
+                removed.add(old, effects);
+            }
             effects.used.extend(own(new));
             blocks += born_data(new, born_above) - born_data(old, born_above);
             hidden += of_parent(old) - of_parent(new);
         }
+        let page = || {
+            self.entries_of(Some(put.at))
+                .expect("the page was just changed")
+                .plain()
+        };
+        let released = removed.free_containers(page, self.planted, effects);
+        self.count_released(put.at.chunk, released);
         self.count_blocks(put.at.chunk, blocks, effects);
         self.count_hidden(put.at, hidden);
     }
@@ -218,7 +231,7 @@ impl Index {
     /// Merges the small writes buffered for index page `page` into it and returns its entries. Called before the blocks
     /// that the page inherits from a snapshot are changed. Without the merge, the outdated entries under the buffered
     /// writes would differ from the parent snapshot's page and be miscounted (rule B5).
-    fn merged_entries(&mut self, page: PageKey, effects: &mut Effects) -> Option<Entries<'_>> {
+    pub(super) fn merged_entries(&mut self, page: PageKey, effects: &mut Effects) -> Option<Entries<'_>> {
         if self.entries_of(Some(page))?.has_changes() {
             self.merge(page.chunk, 1 << page.page, effects);
         }
@@ -271,7 +284,7 @@ impl Index {
                 };
                 let mut edits = Vec::new();
                 for ((slot, moved), is_found) in (slot_of(blocks.start)..).zip(moves).zip(&mut is_found) {
-                    if held.get(slot).data_place() == Some(moved.from) {
+                    if held.get(slot).raw_place() == Some(moved.from) {
                         *is_found = true;
                         edits.push((slot..slot + 1, held.get(slot).moved_to(moved.to)));
                     }
@@ -310,10 +323,10 @@ impl Index {
             if replaced.is_empty() {
                 continue;
             }
-            cost.data += replaced
-                .iter()
-                .map(|one| born_data(one.old, born_above) as u32)
-                .sum::<u32>();
+            for old in replaced.iter().map(|one| one.old.if_above(born_above)) {
+                cost.data += u32::from(old.raw_place().is_some());
+                cost.compressed += u32::from(old.is_compressed());
+            }
             let own = (at.layer, stack.read_by(table, at.layer), stack.own(at.layer).is_some());
             let above = stack
                 .descendants(table, at.layer)

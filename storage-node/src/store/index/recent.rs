@@ -411,6 +411,7 @@ impl Index {
             | Record::Reclaim { .. }
             | Record::Reclaimed { .. }
             | Record::Move { .. }
+            | Record::Compress { .. }
             | Record::Merge { .. }
             | Record::Marker { .. }
             | Record::Scrub(_) => return,

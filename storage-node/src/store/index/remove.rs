@@ -6,7 +6,9 @@ use std::ops::RangeInclusive;
 use cairn_proto::ids::{GroupId, Layer};
 use cairn_proto::views::ViewTable;
 
+use crate::store::format::entry::Entry;
 use crate::store::index::chunk::{ChunkKey, PageKey};
+use crate::store::index::containers::RemovedEntries;
 use crate::store::index::counts::Counts;
 use crate::store::index::stack::{RequiredParts, Stack, StackNumber};
 use crate::store::index::{Effects, Index};
@@ -28,6 +30,11 @@ impl Index {
     /// may be the homes of newer ones (rule HM5).
     pub(crate) fn take_vacated(&mut self) -> Vec<PageKey> {
         std::mem::take(&mut self.vacated)
+    }
+
+    /// Returns the stacks that the next [`Index::take_vacated`] will return.
+    pub(crate) fn vacated(&self) -> &[PageKey] {
+        &self.vacated
     }
 
     /// Whether deleted snapshots may still have index pages for the same blocks as page `at`, because the background
@@ -63,7 +70,7 @@ impl Index {
             );
             return false;
         }
-        let mut freed: Vec<(Option<Layer>, u64)> = Vec::new();
+        let mut freed: Vec<(Option<Layer>, usize, Entry)> = Vec::new();
         for dead in &stack.dead {
             let view = table.view_of_layer(dead.chunk.layer);
             match self
@@ -74,21 +81,27 @@ impl Index {
                     let gone = dead.data().filter(|(slot, entry)| {
                         live.get(*slot) != *entry && table.view_of_version(entry.version()) == view
                     });
-                    freed.extend(gone.map(|(_, entry)| (view, entry.place())));
+                    freed.extend(gone.map(|(slot, entry)| (view, slot, entry)));
                 }
                 None => self.has_orphans = true,
             }
             self.drop_page(*dead, effects);
         }
-        freed.sort_unstable();
+        freed.sort_unstable_by_key(|(view, slot, entry)| (*view, entry.data_place(), *slot));
         freed.dedup();
         if !freed.is_empty() {
             self.vacated.push(stack.dead[0].in_layer(Layer(0)));
         }
-        effects.freed.extend(freed.iter().map(|(_, place)| place));
+
         for of_view in freed.chunk_by(|one, other| one.0 == other.0) {
+            let mut removed = RemovedEntries::default();
+            of_view.iter().for_each(|(.., entry)| removed.add(*entry, effects));
+            let heir = of_view[0].0.and_then(|view| stack.own(view));
+            let page = || self.entries_of(heir).expect("the page was just compared").plain();
+            let released = removed.free_containers(page, self.planted, effects);
             let Some(view) = of_view[0].0 else { continue };
             let key = stack.searched.start().in_layer(view);
+            self.count_released(key, released);
             // Removal runs in the background, so clamp a wrong count instead of failing.
             let blocks = self.counts(key.group, view).new.min(of_view.len() as u64);
             self.count_blocks(key, -(blocks as i64), effects);

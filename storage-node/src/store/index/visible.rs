@@ -9,6 +9,7 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::store::api::StoreError;
 use crate::store::format::entry::Entry;
+use crate::store::format::location::Location;
 use crate::store::format::page::PlainPage;
 use crate::store::format::record::Target;
 use crate::store::index::buffer::Change;
@@ -136,9 +137,9 @@ impl<'a> VisibleEntries<'a> {
     }
 
     /// Returns the device locations of the range's data blocks.
-    pub(crate) fn places(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn locations(&self) -> impl Iterator<Item = Location> {
         let listed = self.pages().filter(|(page, _)| !page.is_uniform());
-        listed.flat_map(|(page, blocks)| blocks.filter_map(move |block| page.get(slot_of(block)).data_place()))
+        listed.flat_map(|(page, blocks)| blocks.filter_map(move |block| page.get(slot_of(block)).location()))
     }
 }
 

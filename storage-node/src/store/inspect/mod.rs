@@ -163,7 +163,7 @@ fn contents(engine: &Engine, replicas: Vec<ReplicaSummary>, verified: Option<Ver
             record_pages: engine.checkpoints.log_pages().count() as u64,
             discarded: engine.cx.io.counters.discarded_at_open > 0,
         },
-        space: super::space_of(engine),
+        space: engine.space(),
         scrub: engine.cx.index.scrub(),
         seals: engine
             .cx

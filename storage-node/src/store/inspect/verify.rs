@@ -1,11 +1,15 @@
 //! Data verification for an inspection: reads data blocks in device order and checks them against their checksums.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
 use cairn_proto::checksum::{Checksum, block_checksum};
 use cairn_proto::disk::{DeviceBlock, DiskError};
 use cairn_proto::limits::BLOCK_BYTES;
 
 use super::report::{Damage, DamageKind, DamageList, DamagedBlocks};
 use super::{BlockReader, InspectProgress};
+use crate::store::format::location::{Location, StoredBlock};
 
 /// Number of blocks that are collected, sorted by device location, and read together (16 MiB).
 const BLOCKS_TOGETHER: usize = 4096;
@@ -16,7 +20,7 @@ const READ_BLOCKS_MAX: u32 = 64;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BlockCheck {
     pub(super) at: DamagedBlocks,
-    pub(super) place: u64,
+    pub(super) location: Location,
     pub(super) checksum: u32,
 }
 
@@ -84,70 +88,81 @@ impl DataCheck {
         damage: &mut DamageList,
         progress: &mut dyn FnMut(InspectProgress),
     ) {
-        blocks.sort_by_key(|block| block.place);
-        let reads = reads(&blocks);
-        let results = reader.read(&reads);
-        let mut left = blocks.as_slice();
-        for ((start, count), result) in reads.into_iter().zip(results) {
-            let (these, rest) = left.split_at(left.partition_point(|block| block.place < start.0 + u64::from(count)));
-            left = rest;
-            match result {
-                Ok(content) => these.iter().for_each(|block| {
-                    let at = (block.place - start.0) as usize * BLOCK_BYTES;
-                    compare(block, &content[at..at + BLOCK_BYTES], damage);
-                }),
-                // One bad block fails the entire read, so retry block by block.
-                Err(_) => {
-                    let single: Vec<_> = these.iter().map(|block| (DeviceBlock(block.place), 1)).collect();
-                    for (block, result) in these.iter().zip(reader.read(&single)) {
-                        match result {
-                            Ok(content) => compare(block, &content, damage),
-                            Err(error) => unreadable(block, error, damage),
-                        }
-                    }
-                }
-            }
-        }
+        blocks.sort_by_key(|block| block.location.places().start);
+        let contents = read_all(
+            reader,
+            blocks.iter().flat_map(|block| block.location.places()).collect(),
+        );
+        blocks
+            .iter()
+            .filter_map(|block| block.damage(&contents))
+            .for_each(|found| damage.add(found));
         self.done += blocks.len() as u64;
         progress(InspectProgress::Data(self.done, self.total, damage.total));
     }
 }
 
-/// Coalesces the sorted `blocks` into reads of adjacent device blocks. Duplicate locations, which were already reported
-/// as damage, are read once.
-fn reads(blocks: &[BlockCheck]) -> Vec<(DeviceBlock, u32)> {
+/// The content of device blocks, or the error of their read, by place.
+type Contents = BTreeMap<u64, Result<Bytes, DiskError>>;
+
+/// Reads the device blocks `places`, adjacent ones together.
+fn read_all(reader: &mut dyn BlockReader, places: BTreeSet<u64>) -> Contents {
     let mut reads: Vec<(DeviceBlock, u32)> = Vec::new();
-    for block in blocks {
-        let place = block.place;
+    for place in places {
         match reads.last_mut() {
-            Some((start, count)) if place < start.0 + u64::from(*count) => {}
             Some((start, count)) if place == start.0 + u64::from(*count) && *count < READ_BLOCKS_MAX => *count += 1,
             _ => reads.push((DeviceBlock(place), 1)),
         }
     }
-    reads
-}
-
-fn compare(block: &BlockCheck, content: &[u8], damage: &mut DamageList) {
-    let found = block_checksum(block.at.group.volume, block.at.volume_block(), content);
-    if found != Checksum(block.checksum) {
-        damage.add(Damage {
-            kind: DamageKind::Checksum,
-            blocks: Some(block.at),
-            place: Some(DeviceBlock(block.place)),
-            description: format!(
-                "checksum mismatch: computed {:08x}, expected {:08x}",
-                found.0, block.checksum
-            ),
-        });
+    let mut contents = Contents::new();
+    for ((start, count), result) in reads.iter().zip(reader.read(&reads)) {
+        let places = start.0..start.0 + u64::from(*count);
+        match result {
+            Ok(mut content) => contents.extend(places.map(|place| (place, Ok(content.split_to(BLOCK_BYTES))))),
+            // One bad block fails the entire read, so retry block by block.
+            Err(_) => {
+                let single: Vec<_> = places.clone().map(|place| (DeviceBlock(place), 1)).collect();
+                contents.extend(places.zip(reader.read(&single)));
+            }
+        }
     }
+    contents
 }
 
-fn unreadable(block: &BlockCheck, error: DiskError, damage: &mut DamageList) {
-    damage.add(Damage {
-        kind: DamageKind::Unreadable,
-        blocks: Some(block.at),
-        place: Some(DeviceBlock(block.place)),
-        description: error.to_string(),
-    });
+impl BlockCheck {
+    /// Returns the damage of this block, or `None` if it is intact.
+    fn damage(&self, contents: &Contents) -> Option<Damage> {
+        let damage = |kind, place, description| Damage {
+            kind,
+            blocks: Some(self.at),
+            place: Some(DeviceBlock(place)),
+            description,
+        };
+        for place in self.location.places() {
+            if let Err(error) = &contents[&place] {
+                return Some(damage(DamageKind::Unreadable, place, error.to_string()));
+            }
+        }
+        let read = |place| contents[&place].clone().ok();
+        let block = StoredBlock {
+            volume: self.at.group.volume,
+            volume_block: self.at.volume_block(),
+            location: self.location,
+            checksum: Checksum(self.checksum),
+        };
+        if block.is_intact(read) {
+            return None;
+        }
+        let description = match self.location {
+            Location::Raw(place) => {
+                let found = block_checksum(block.volume, block.volume_block, &read(place)?);
+                format!(
+                    "checksum mismatch: computed {:08x}, expected {:08x}",
+                    found.0, self.checksum
+                )
+            }
+            Location::Compressed { .. } => "the compressed block is malformed or fails its checksum".to_string(),
+        };
+        Some(damage(DamageKind::Checksum, self.location.places().start, description))
+    }
 }

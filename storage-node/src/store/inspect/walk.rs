@@ -1,6 +1,7 @@
 //! The index scan of an inspection: checks every page of every chunk against its CRC and against the free-space map.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use cairn_proto::disk::{DeviceBlock, DiskError};
 use cairn_proto::ids::{GroupId, Layer, Version};
@@ -33,9 +34,11 @@ pub(super) struct Walk<'a> {
     progress: &'a mut dyn FnMut(InspectProgress),
     /// Device blocks found so far that hold referenced data or index pages.
     seen: Bitmap,
-    /// The current chunk, and the index entries already seen in its older snapshots, as (device location, block,
-    /// version, checksum). Used to recognize blocks that snapshots legitimately share.
-    shared: (ChunkKey, BTreeSet<(u64, u32, Version, u32)>),
+    /// The current chunk, and the index entries already seen in its older snapshots. Used to recognize blocks that
+    /// snapshots legitimately share.
+    shared: (ChunkKey, BTreeSet<EntryIdentity>),
+    /// The current chunk, and the containers seen in its layers so far, each with the number of its index page.
+    containers: (ChunkKey, BTreeSet<(u64, u8)>),
     /// The current chunk, and the device blocks of its index pages seen so far. Pages of one chunk may share a block.
     page_blocks: (ChunkKey, Vec<PagePointer>),
     data: DataCheck,
@@ -44,6 +47,9 @@ pub(super) struct Walk<'a> {
     lost_pages: u64,
     lost_leaves: BTreeSet<ChunkKey>,
 }
+
+/// The place, block, version and checksum of an index entry.
+type EntryIdentity = (Option<u64>, u32, Version, u32);
 
 /// State of an index page before the scan reads it: in memory, on disk or lost.
 enum PageSource {
@@ -76,13 +82,14 @@ impl<'a> Walk<'a> {
         let pages_in_all = engine.cx.index.parts().pages as u64;
         Walk {
             seen: Bitmap::new(engine.cx.identity.blocks),
-            data: DataCheck::new(options.verify, engine.cx.space.data_blocks()),
+            data: DataCheck::new(options.verify, engine.space().raw_data()),
             engine,
             reader,
             options,
             damage,
             progress,
             shared: (ChunkKey::MIN, BTreeSet::new()),
+            containers: (ChunkKey::MIN, BTreeSet::new()),
             page_blocks: (ChunkKey::MIN, Vec::new()),
             pages_read: 0,
             pages_total: pages_in_all,
@@ -304,10 +311,11 @@ impl<'a> Walk<'a> {
             self.claim_index_block(key, home.place);
         }
         // Data replaced by buffered changes is never read, but occupies space until the merge.
-        for place in &page.replaced {
-            layer.data_blocks += 1;
-            self.claim_data_block(blocks_at(key, 0, None), *place);
+        layer.data_blocks += page.replaced.len() as u64;
+        for place in page.replaced.iter().filter_map(Entry::raw_place) {
+            self.claim_data_block(blocks_at(key, 0, None), place);
         }
+        self.claim_containers(key, page);
         for (slot, entry) in (0..).zip(&page.entries) {
             if (entry.data_place().is_none() && !entry.is_damaged()) || self.is_inherited(key, slot, entry) {
                 continue;
@@ -319,14 +327,16 @@ impl<'a> Walk<'a> {
                 .birth_key(key.chunk, entry.version())
                 .unwrap_or(key.chunk);
             let at = blocks_at(born.page(key.page), slot, Some(entry));
-            match entry.data_place() {
-                Some(place) => {
+            match entry.location() {
+                Some(location) => {
                     layer.data_blocks += 1;
-                    extents.add(key.chunk, place, layer);
-                    self.claim_data_block(at, place);
+                    extents.add(key.chunk, location.places(), layer);
+                    if let Some(place) = entry.raw_place() {
+                        self.claim_data_block(at, place);
+                    }
                     self.data.add(BlockCheck {
                         at,
-                        place,
+                        location,
                         checksum: entry.checksum,
                     });
                 }
@@ -340,6 +350,23 @@ impl<'a> Walk<'a> {
         }
     }
 
+    /// Claims the containers of index page `key`, except those that it shares with the same page of an older snapshot.
+    fn claim_containers(&mut self, key: PageKey, page: &MergedPage) {
+        let chunk = key.chunk.in_layer(Layer(0));
+        if self.containers.0 != chunk {
+            self.containers = (chunk, BTreeSet::new());
+        }
+        let blocks = DamagedBlocks {
+            count: PAGE_ENTRIES,
+            ..blocks_at(key, 0, None)
+        };
+        for place in page.containers() {
+            if self.containers.1.insert((place, key.page)) {
+                self.claim_data_block(blocks, place);
+            }
+        }
+    }
+
     /// Whether `entry` is inherited: the scan has already seen an identical entry for the same block in an older
     /// snapshot. Any other duplicate reference to a device block is damage.
     fn is_inherited(&mut self, key: PageKey, slot: u32, entry: &Entry) -> bool {
@@ -348,7 +375,7 @@ impl<'a> Walk<'a> {
             self.shared = (chunk, BTreeSet::new());
         }
         let name = (
-            entry.place(),
+            entry.data_place(),
             u32::from(key.page) * PAGE_ENTRIES + slot,
             entry.version(),
             entry.checksum,
@@ -463,15 +490,17 @@ impl<'a> Walk<'a> {
 }
 
 impl Extents {
-    fn add(&mut self, chunk: ChunkKey, place: u64, layer: &mut LayerSummary) {
+    fn add(&mut self, chunk: ChunkKey, places: Range<u64>, layer: &mut LayerSummary) {
         if self.chunk != Some(chunk) {
             layer.data_chunks += 1;
             layer.extents += 1;
-        } else if self.end != place {
+        } else if !(places.start..=places.start + 1).contains(&self.end) {
+            // A compressed block may start in the container in which its predecessor ends.
+
             layer.extents += 1;
         }
         self.chunk = Some(chunk);
-        self.end = place + 1;
+        self.end = places.end;
     }
 }
 

@@ -39,6 +39,8 @@ pub(crate) enum Purpose {
     Walk(Walker, u64),
     /// Write of blocks being moved by the compaction request with this ticket.
     MoveWrite(Ticket),
+    /// Write of the containers that compression has filled.
+    ContainerWrite,
     /// Write of the data of the request with this ticket, before its batch.
     StagedWrite(Ticket),
     BenchmarkRead,
@@ -60,7 +62,11 @@ impl Purpose {
     pub(super) fn lane(self) -> Option<Lane> {
         match self {
             Purpose::CheckpointWrite => Some(Lane::Guest),
-            Purpose::ZeroAhead | Purpose::Discard | Purpose::Walk(..) | Purpose::MoveWrite(_) => Some(Lane::Background),
+            Purpose::ZeroAhead
+            | Purpose::Discard
+            | Purpose::Walk(..)
+            | Purpose::MoveWrite(_)
+            | Purpose::ContainerWrite => Some(Lane::Background),
             // The requests behind these decide.
             Purpose::BatchWrite | Purpose::StagedWrite(_) | Purpose::Read(..) => None,
             // A quiet guest may need the same page as the request that loads it.
@@ -89,7 +95,8 @@ impl Purpose {
             | Purpose::SuperblockWrite
             | Purpose::StagedWrite(_)
             | Purpose::BenchmarkWrite
-            | Purpose::MoveWrite(_) => Durability::CachedWrite,
+            | Purpose::MoveWrite(_)
+            | Purpose::ContainerWrite => Durability::CachedWrite,
             Purpose::BatchFlush
             | Purpose::CheckpointFlush
             | Purpose::HeaderFlush

@@ -21,6 +21,11 @@ impl Io {
         self.now = now;
     }
 
+    /// Returns the time of the latest event.
+    pub(crate) fn now(&self) -> Time {
+        self.now
+    }
+
     pub(crate) fn profile(&self) -> DeviceProfile {
         self.meter.profile()
     }

@@ -3,11 +3,12 @@
 mod collect;
 mod pieces;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
-use cairn_proto::checksum::block_checksum;
+use cairn_proto::buffer::BlockBuf;
+use cairn_proto::checksum::{Checksum, block_checksum};
 use cairn_proto::disk::DiskError;
 use cairn_proto::frame::Class;
 use cairn_proto::limits::BLOCK_BYTES;
@@ -18,13 +19,15 @@ use slab::Slab;
 
 use crate::store::InlineVec;
 use crate::store::api::{StoreError, StoreReply, Ticket};
+use crate::store::codec::{CodecInput, CodecOutput, CodecUser};
 use crate::store::context::Context;
+use crate::store::format::location::Location;
 use crate::store::format::record::Target;
 use crate::store::index::chunk::ChunkKey;
 use crate::store::index::load::RequestKind;
 use crate::store::index::visible::VisibleEntries;
 use crate::store::io::Purpose;
-use crate::store::limits::REQUEST_BLOCKS_MAX;
+use crate::store::limits::{INLINE_DECODE_BLOCKS_MAX, REQUEST_BLOCKS_MAX};
 use crate::store::space::ReadNumber;
 
 /// Read and `Collect` requests in progress: those waiting for data from the device, and those waiting for parts of the
@@ -59,9 +62,27 @@ struct ReadInFlight {
     blocks: Vec<BlockState>,
     /// Location of each data block, in the order of the volume.
     sources: InlineVec<BlockSource>,
+    /// The compressed ones among the data blocks, in the order of the volume.
+    compressed: Vec<CompressedSource>,
     pieces: InlineVec<Piece>,
     /// Number of device reads still in flight for this request.
     left: usize,
+}
+
+/// A compressed block of a read request.
+#[derive(Clone, Copy, Debug)]
+struct CompressedSource {
+    /// Offset of the block within the requested range.
+    index: u32,
+    location: Location,
+    checksum: Checksum,
+}
+
+/// The result of looking up the blocks of a read request in the index.
+struct Lookup {
+    blocks: Vec<BlockState>,
+    sources: InlineVec<BlockSource>,
+    compressed: Vec<CompressedSource>,
 }
 
 /// One device read of a read request. It may include small gaps between the requested blocks.
@@ -150,7 +171,7 @@ impl Reads {
             return true;
         }
         let found = cx.index.visible_entries(&at).map(|shown| sources_of(&shown, born_only));
-        let (blocks, sources) = match found {
+        let lookup = match found {
             Ok(found) => found,
             Err(missing) => {
                 return cx
@@ -159,30 +180,29 @@ impl Reads {
                     .is_err();
             }
         };
-        if sources.is_empty() {
+        if lookup.sources.is_empty() {
+            let blocks = lookup.blocks;
             let bytes = Vec::new();
             cx.io.reply(ticket, StoreReply::Read { blocks, bytes });
             return true;
         }
-        self.send(cx, ticket, at, blocks, sources);
+        self.send(cx, ticket, at, lookup);
         true
     }
 
-    fn send(
-        &mut self,
-        cx: &mut Context,
-        ticket: Ticket,
-        at: Target,
-        blocks: Vec<BlockState>,
-        mut sources: InlineVec<BlockSource>,
-    ) {
+    fn send(&mut self, cx: &mut Context, ticket: Ticket, at: Target, lookup: Lookup) {
+        let Lookup {
+            blocks,
+            mut sources,
+            compressed,
+        } = lookup;
         let pending = |(place, count)| Piece {
             count,
             place,
             content: PieceData::Pending,
         };
         let pieces: InlineVec<Piece> = plan_pieces(&mut sources).into_iter().map(pending).collect();
-        cx.io.counters.blocks_read += sources.len() as u64;
+        cx.io.counters.blocks_read += sources.chunk_by(|one, next| one.index == next.index).count() as u64;
         let number = cx.space.begin_read();
         let entry = self.in_flight.vacant_entry();
         for (i, piece) in (0..).zip(pieces.iter()) {
@@ -197,6 +217,7 @@ impl Reads {
             at,
             blocks,
             sources,
+            compressed,
             pieces,
             left,
         });
@@ -223,7 +244,9 @@ impl Reads {
             Err(_) if count > 1 => {
                 piece.content = PieceData::Blocks(vec![None; count]);
                 read.left -= 1;
-                for source in read.sources.iter().filter(|source| source.piece == number.0) {
+                let sources = read.sources.iter().filter(|source| source.piece == number.0);
+                let mut retried = BTreeSet::new();
+                for source in sources.filter(|source| retried.insert(source.place)) {
                     read.left += 1;
                     let purpose = Purpose::ReadBlock(key, number, (source.place - piece.place) as u32);
                     cx.io.begin_read(purpose, source.place, 1);
@@ -255,38 +278,106 @@ impl Reads {
         self.finish_if_complete(cx, key);
     }
 
-    /// Responds to the read request `key` if all its device reads have completed.
+    /// Decodes and responds to the read request `key` if all its device reads have completed.
     fn finish_if_complete(&mut self, cx: &mut Context, key: ReadKey) {
-        if self.in_flight[key.0].left == 0 {
-            let read = self.in_flight.remove(key.0);
-            cx.space.end_read(read.number);
-            read.respond(cx);
+        let read = &self.in_flight[key.0];
+        if read.left > 0 {
+            return;
         }
+        cx.space.end_read(read.number);
+        cx.io.counters.blocks_decompressed += read.compressed.len() as u64;
+        match read.compressed.len() {
+            0 => self.in_flight.remove(key.0).respond(cx, &[]),
+            1..=INLINE_DECODE_BLOCKS_MAX => self.codec_done(cx, key, read.codec_input().run()),
+            _ => cx.io.begin_codec(CodecUser::Read(key), read.codec_input()),
+        }
+    }
+
+    /// Responds to the read request `key`, whose compressed blocks have been decoded.
+    pub(crate) fn codec_done(&mut self, cx: &mut Context, key: ReadKey, output: CodecOutput) {
+        let CodecOutput::Decoded(intact, content) = output else {
+            unreachable!("a read only decodes")
+        };
+        let mut read = self.in_flight.remove(key.0);
+        read.add_decoded(content);
+        read.respond(cx, &intact);
     }
 }
 
 /// Returns the state of each block in `shown`, and the location of each that has data.
-fn sources_of(shown: &VisibleEntries<'_>, born_only: bool) -> (Vec<BlockState>, InlineVec<BlockSource>) {
+fn sources_of(shown: &VisibleEntries<'_>, born_only: bool) -> Lookup {
     let mut sources = InlineVec::new();
+    let mut compressed = Vec::new();
     let blocks = (0..).zip(shown.entries(born_only)).map(|(index, entry)| {
-        sources.extend(entry.data_place().map(|place| BlockSource { index, piece: 0, place }));
+        entry
+            .places()
+            .for_each(|place| sources.push(BlockSource { index, piece: 0, place }));
+        if let Some(location @ Location::Compressed { .. }) = entry.location() {
+            let checksum = Checksum(entry.checksum);
+            compressed.push(CompressedSource {
+                index,
+                location,
+                checksum,
+            });
+        }
         entry.state()
     });
-    (blocks.collect(), sources)
+    Lookup {
+        blocks: blocks.collect(),
+        sources,
+        compressed,
+    }
 }
 
 impl ReadInFlight {
-    /// Verifies each block against its checksum, and responds with the intact data. The other blocks are reported as
-    /// damaged.
-    fn respond(mut self, cx: &mut Context) {
+    /// Returns the job that decodes the compressed blocks, from the containers that were read.
+    fn codec_input(&self) -> CodecInput {
+        let container = |place: u64| {
+            let piece = &self.pieces[self.pieces.partition_point(|piece| piece.place <= place) - 1];
+            piece.shared_block(place)
+        };
+        let encoded = |it: &CompressedSource| {
+            self.at
+                .stored_block(it.index, it.location, it.checksum)
+                .encoded(container)
+        };
+        CodecInput::Decode(
+            self.compressed.iter().map(encoded).collect(),
+            BlockBuf::for_overwrite(self.compressed.len()),
+        )
+    }
+
+    /// Appends the decoded `content` as one more piece, and makes that the source of the compressed blocks.
+    fn add_decoded(&mut self, content: Bytes) {
+        self.sources.dedup_by_key(|source| source.index);
+        for source in &mut self.sources {
+            if let Ok(position) = self.compressed.binary_search_by_key(&source.index, |it| it.index) {
+                source.piece = self.pieces.len() as u32;
+                source.place = position as u64;
+            }
+        }
+        self.pieces.push(Piece {
+            count: self.compressed.len() as u32,
+            place: 0,
+            content: PieceData::Complete(content),
+        });
+    }
+
+    /// Verifies each raw block against its checksum, and responds with the intact data. The other blocks are reported
+    /// as damaged. `decoded` says for each compressed block whether the codec has found it intact.
+    fn respond(mut self, cx: &mut Context, decoded: &[bool]) {
         let key = self.at.key();
+        let decoded_piece = (!decoded.is_empty()).then(|| self.pieces.len() as u32 - 1);
         self.sources.retain(|source| {
             let content = self.pieces[source.piece as usize].block(source.place);
             let state = &mut self.blocks[source.index as usize];
             let volume_block = self.at.range.volume_block(source.index);
-            let is_intact = content.is_some_and(|content| {
-                state.content == Content::Data(block_checksum(key.group.volume, volume_block, content))
-            });
+            let is_intact = match decoded_piece == Some(source.piece) {
+                true => decoded[source.place as usize],
+                false => content.is_some_and(|content| {
+                    state.content == Content::Data(block_checksum(key.group.volume, volume_block, content))
+                }),
+            };
             if !is_intact {
                 state.content = Content::Damaged;
             }
@@ -334,6 +425,15 @@ impl Piece {
             PieceData::Complete(content) => Some(&content[i * BLOCK_BYTES..(i + 1) * BLOCK_BYTES]),
             PieceData::Blocks(blocks) => blocks[i].as_deref(),
         }
+    }
+
+    /// Like [`Piece::block`], for content that must outlive the piece.
+    fn shared_block(&self, place: u64) -> Option<Bytes> {
+        let block = self.block(place)?;
+        Some(match &self.content {
+            PieceData::Complete(content) => content.slice_ref(block),
+            _ => Bytes::copy_from_slice(block),
+        })
     }
 
     /// Appends the content of `count` readable device blocks from `place` on to `bytes`, without copying it.

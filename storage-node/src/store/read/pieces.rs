@@ -3,7 +3,7 @@
 use crate::store::InlineVec;
 use crate::store::limits::{READ_GAP_BLOCKS_MAX, READ_GAPS_PART, REQUEST_BLOCKS_MAX};
 
-/// Device location of one data block of a read request.
+/// One device block that a read request needs. A compressed block may need two, and may share them with others.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct BlockSource {
     /// Offset of the block within the requested range.

@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use cairn_proto::checksum::{Checksum, block_checksum};
-use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::planted::Planted;
 
 use super::reads::BlockRead;
 use super::{Outcome, Phase, Recovery};
 use crate::store::commit::LogPosition;
+use crate::store::format::location::StoredBlock;
 use crate::store::format::record::{BatchHeader, HeaderError, LogAhead, Record};
 use crate::store::index::chunk::{ChunkKey, PageKey, PagePointer};
 use crate::store::index::{Effects, MissingPart};
@@ -44,15 +43,6 @@ pub(super) struct ReadRecord {
     before: LogCursor,
 }
 
-/// A data block of the last log record, to be verified against its checksum.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct DataBlock {
-    volume: VolumeId,
-    volume_block: u64,
-    place: u64,
-    checksum: Checksum,
-}
-
 /// An index leaf or page that is being read for replay.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReplayLoad {
@@ -76,6 +66,13 @@ pub(super) enum NextStep {
 const SHORT_BATCH_BLOCKS: u64 = 4;
 
 type Step = Result<Option<Outcome>, OpenError>;
+
+/// Returns the device blocks that hold `blocks`. A container that several of them share is listed once.
+fn places_of(blocks: &[StoredBlock]) -> impl Iterator<Item = u64> {
+    let mut previous = None;
+    let places = blocks.iter().flat_map(|block| block.location.places());
+    places.filter(move |place| previous.replace(*place) != Some(*place))
+}
 
 impl Recovery {
     /// Starts reading the next log record, unless it is already in the read-ahead cache.
@@ -329,37 +326,33 @@ impl Recovery {
         let mut blocks = Vec::new();
         let last = self.loaded.log.last.iter();
         for record in last.flat_map(|last| &last.records) {
-            record.data(|volume, volume_block, place, checksum| {
-                blocks.push(DataBlock {
-                    volume,
-                    volume_block,
-                    place,
-                    checksum,
-                });
-            });
+            record.data(|block| blocks.push(block));
         }
-        let wanted = blocks.iter().map(|block| block.place).collect();
+        let wanted = places_of(&blocks).collect();
         self.phase = Phase::LastData(blocks);
         self.read(wanted);
     }
 
-    pub(super) fn handle_last_data(&mut self, blocks: Vec<DataBlock>, results: Vec<BlockRead>) -> Step {
+    pub(super) fn handle_last_data(&mut self, blocks: Vec<StoredBlock>, results: Vec<BlockRead>) -> Step {
         let here = self.loaded.place;
         let device = self.header().device;
         let end = self.end();
         let mut torn = false;
         let mut confirmed = false;
-        for (block, result) in blocks.into_iter().zip(results) {
+        let results: BTreeMap<u64, BlockRead> = places_of(&blocks).zip(results).collect();
+        let read = |place| results[&place].clone().ok();
+        for block in blocks {
             // Unreadable data does not prove that the batch was never acknowledged. Accept the batch; reads of such a
             // block will report it as damaged.
-            let Ok(content) = result else { continue };
-            if block_checksum(block.volume, block.volume_block, &content) == block.checksum {
+            if block.location.places().any(|place| read(place).is_none()) || block.is_intact(read) {
                 continue;
             }
             torn = true;
             // The next record may have been misdirected onto this data, which would prove that the batch was durable.
-            confirmed |= BatchHeader::peek(&content, device, end)
-                .is_some_and(|peek| peek.seq > here.position.seq && peek.places[0] == here.ahead.next);
+            for content in block.location.places().filter_map(read) {
+                confirmed |= BatchHeader::peek(&content, device, end)
+                    .is_some_and(|peek| peek.seq > here.position.seq && peek.places[0] == here.ahead.next);
+            }
         }
         let believed = !torn || confirmed;
         let Some(last) = self.loaded.log.last.take() else {

@@ -14,7 +14,7 @@
 use std::ops::Range;
 
 use crate::store::format::record::Extent;
-use crate::store::limits::{LONG_RUN_PART, SPARED_DEVICE_PART, SPARED_FREE_PART};
+use crate::store::limits::{BEST_FIT_GAPS, CONTAINER_RUN_BLOCKS, LONG_RUN_PART, SPARED_DEVICE_PART, SPARED_FREE_PART};
 use crate::store::space::bitmap::{Bitmap, Edit, PageBits, ones};
 use crate::store::space::longest_runs::LongestRuns;
 use crate::store::space::map::MapPage;
@@ -80,6 +80,8 @@ pub(crate) struct Allocator {
     closed_free: u64,
     /// Block at which `allocate_hole` starts its next search for a small free gap.
     hole_hint: u64,
+    /// Whether small writes and metadata take the shortest gaps, to keep even moderate runs for containers (rule CP6).
+    pub(crate) spares_for_containers: bool,
     /// Regions in which blocks were freed since the last call of `take_freed_regions`, if any.
     freed_regions: Option<Bitmap>,
 }
@@ -116,6 +118,7 @@ impl Allocator {
             closed_count: 0,
             closed_free: 0,
             hole_hint: space.start,
+            spares_for_containers: false,
             freed_regions: None,
             space,
         };
@@ -545,6 +548,11 @@ impl Allocator {
     /// `None` if no free-space map page in memory has a free block.
     pub(crate) fn allocate_run(&mut self, want: u32) -> Option<Extent> {
         self.refresh();
+        if self.spares_for_containers
+            && let Some(gap) = self.allocate_short_gap(want)
+        {
+            return Some(gap);
+        }
         let spares = self.runs_for_small() == RunKind::Short;
         let run = spares.then(|| self.allocate_open_run(want, RunKind::Short)).flatten();
         let run = run.or_else(|| self.allocate_open_run(want, RunKind::Any));
@@ -572,6 +580,31 @@ impl Allocator {
         self.hint = hint;
         self.hole_hint = run.end();
         Some(run)
+    }
+
+    /// Allocates up to `want` blocks from the shortest of the next few free gaps.
+    fn allocate_short_gap(&mut self, want: u32) -> Option<Extent> {
+        let mut shortest: Option<Extent> = None;
+        for _ in 0..BEST_FIT_GAPS {
+            let Some(place) = self.find_hole(RunKind::Any) else {
+                break;
+            };
+            let count = self.free_from(place, self.region(self.region_of(place)).end);
+            let gap = Extent { place, count };
+            self.hole_hint = if gap.end() < self.end {
+                gap.end()
+            } else {
+                self.space.start
+            };
+            shortest = shortest.filter(|other| other.count <= count).or(Some(gap));
+            if count == 1 {
+                break;
+            }
+        }
+        let mut gap = shortest?;
+        gap.count = gap.count.min(want).min(CONTAINER_RUN_BLOCKS);
+        self.mark(gap);
+        Some(gap)
     }
 
     fn find_hole(&self, runs: RunKind) -> Option<u64> {

@@ -35,7 +35,7 @@ use zero_ahead::ZeroAhead;
 use crate::store::format::record::{Extent, LogAhead};
 use crate::store::format::superblock::SPACE_START;
 use crate::store::index::Effects;
-use crate::store::limits::StoreLimits;
+use crate::store::limits::{CONTAINER_RUN_BLOCKS, StoreLimits};
 
 /// Tracks the state of every block on the device: the allocator, the persistent free-space map, and the extents
 /// allocated in advance for the log.
@@ -297,7 +297,7 @@ impl SpaceMap {
 
     /// Whether large free extents are scarce, and therefore currently reserved for large writes.
     pub(crate) fn reserves_long_runs(&self) -> bool {
-        self.allocator.runs_for_small() == RunKind::Short
+        self.allocator.runs_for_small() == RunKind::Short || self.allocator.spares_for_containers
     }
 
     /// Allocates up to `want` contiguous blocks for a large write, which may use the large free extents reserved for
@@ -305,6 +305,22 @@ impl SpaceMap {
     pub(crate) fn allocate_long(&mut self, want: u32) -> Extent {
         let run = self.allocator.allocate_open_run(want, RunKind::Any);
         run.unwrap_or_else(|| self.allocate(want))
+    }
+
+    /// Allocates up to `want` contiguous blocks for containers, which hold more in longer runs (rule CP6). On a full
+    /// device the longest runs may be those reserved for the log, so their ends are candidates too.
+    pub(crate) fn allocate_longest(&mut self, want: u32) -> Extent {
+        let in_log = (self.reserved.count - 1).max(self.run.count).min(want);
+        match self.allocator.allocate_open_run(want, RunKind::Any) {
+            Some(run) if run.count >= in_log.min(CONTAINER_RUN_BLOCKS) => return run,
+            Some(short) => short.places().for_each(|place| self.allocator.release_unwritten(place)),
+            None if in_log == 0 => return self.allocate_outside_log(want),
+            None => {}
+        }
+        match self.reserved.count > in_log {
+            true => take_last(&mut self.reserved, in_log),
+            false => take_last(&mut self.run, in_log),
+        }
     }
 
     /// Marks `places` as holding data, or unmarks them if `value` is `false`. Panics if one is already in that state.

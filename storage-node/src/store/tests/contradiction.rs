@@ -31,7 +31,7 @@ fn claimed_twice() -> Rig {
         panic!("its page is in memory")
     };
     let entries = page.entries_mut().expect("it was just changed");
-    entries[1] = entries[1].moved_to(entries[0].place());
+    entries[1] = entries[1].moved_to(entries[0].raw_place().unwrap());
     let checkpoints = rig.store.counters().checkpoints + 2;
     for seq in 2.. {
         rig.write(0, 100, 1, seq);

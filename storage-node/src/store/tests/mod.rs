@@ -7,6 +7,7 @@ mod buffered;
 mod canary;
 mod compact_read;
 mod compaction;
+mod compression;
 mod contradiction;
 mod crash;
 mod discards;

@@ -196,7 +196,7 @@ fn check_nothing_leaks(rig: &Rig) {
     known.extend(checkpoints.log_pages());
     let ahead = space.ahead();
     known.extend([ahead.next, ahead.next_run]);
-    let space = super::super::space_of(engine);
+    let space = engine.space();
     assert_eq!(
         space.capacity - space.free,
         known.len() as u64,

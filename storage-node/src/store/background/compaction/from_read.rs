@@ -50,8 +50,14 @@ impl Compaction {
         }
         let mut job = Job::new(ticket, ScrubCursor::START, true);
         let blocks = unchanged(&cx.index, at, states, bytes);
-        let (count, before) = extents(blocks.iter().map(|(_, was, _)| was.place()));
-        let runs = match is_fragmented(count, before) && !at.pages().any(|page| is_widely_shared(&cx.index, page)) {
+        let (count, before) = extents(blocks.iter().filter_map(|(_, was, _)| was.raw_place()));
+        // The few raw blocks among compressed ones are left to compression (rule CP6).
+        let is_compressed = |block: &u32| cx.index.entry(at.key(), *block).is_some_and(|it| it.is_compressed());
+        let is_mostly_raw = (at.range.start()..at.range.end()).filter(is_compressed).count() <= blocks.len();
+        let runs = match is_mostly_raw
+            && is_fragmented(count, before)
+            && !at.pages().any(|page| is_widely_shared(&cx.index, page))
+        {
             true => self.allocate_long_runs(cx, checkpoints, (count, before), &mut job.result),
             false => Vec::new(),
         };
@@ -77,7 +83,7 @@ impl Compaction {
 }
 
 /// Returns the data blocks of the range `at` that are unchanged since the read that returned `states` and `bytes`, each
-/// with its index entry and content. Omits blocks inherited from an older snapshot.
+/// with its index entry and content. Omits compressed blocks, and those inherited from an older snapshot.
 fn unchanged(index: &Index, at: Target, states: &[BlockState], bytes: Vec<Bytes>) -> Vec<(u32, Entry, Bytes)> {
     let mut contents = bytes.into_iter().flat_map(|buffer| {
         let blocks = buffer.len() / BLOCK_BYTES;
@@ -91,7 +97,10 @@ fn unchanged(index: &Index, at: Target, states: &[BlockState], bytes: Vec<Bytes>
         }
         let content = contents.next().expect("the bytes were counted");
         let now = index.entry(at.key(), block).map(|now| now.if_above(born_above));
-        blocks.extend(now.filter(|now| now.state() == *state).map(|was| (block, was, content)));
+        blocks.extend(
+            now.filter(|now| now.state() == *state && !now.is_compressed())
+                .map(|was| (block, was, content)),
+        );
     }
     blocks
 }

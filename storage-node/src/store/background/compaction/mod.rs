@@ -11,8 +11,10 @@
 //!
 //! If free space has no long runs, some are created first; see `regions.rs`. Scattered data that a guest's read has
 //! already brought into memory starts at step 3; see `from_read.rs`. A page whose blocks are mostly still in order is
-//! not moved as a whole: its other blocks return to their places; see `homing/`.
+//! not moved as a whole: its other blocks return to their places; see `homing/`. All of this applies to raw blocks.
+//! Cold ones move into containers instead; see `compression/`.
 
+mod compression;
 mod from_read;
 mod homing;
 mod regions;
@@ -24,6 +26,7 @@ use cairn_proto::checksum::Checksum;
 use cairn_proto::disk::DiskError;
 use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
+pub(crate) use compression::Compression;
 use homing::Homing;
 use regions::{Demand, Phase};
 
@@ -42,12 +45,13 @@ use crate::store::index::load::RequestKind;
 use crate::store::io::{Purpose, WriteList};
 use crate::store::limits::{
     MOVE_BATCHES_MAX, MOVE_EXTENT_BLOCKS, MOVE_EXTENTS_MIN, MOVE_PAGES_MAX, MOVE_RUNS_MAX, MOVES_PER_WRITE_MAX,
+    StoreLimits,
 };
 use crate::store::space::SpaceMap;
 use crate::store::space::allocator::RunKind;
 
 /// State of compaction: the requests in progress and the current phase.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Compaction {
     /// The compaction request that is scanning the index for data to move, if any. Only one request may scan at a time.
     scanning: Option<Job>,
@@ -59,6 +63,7 @@ pub(crate) struct Compaction {
     phase: Phase,
     demand: Demand,
     pub(crate) homing: Homing,
+    pub(crate) compression: Compression,
 }
 
 /// A compaction request in progress.
@@ -164,7 +169,7 @@ impl PendingMove {
             let chunk = self.at.range.chunk();
             let range = BlockRange::new(chunk, run[0].block, run.len() as u32).expect("blocks of a chunk");
             let moves = run.iter().map(|moved| BlockMove {
-                from: moved.old_entry.data_place().expect("only data is moved"),
+                from: moved.old_entry.raw_place().expect("only data is moved"),
                 to: moved.to,
                 checksum: Checksum(moved.old_entry.checksum),
             });
@@ -185,7 +190,7 @@ impl PendingMove {
         let blocks = std::mem::take(&mut self.blocks);
         for block in blocks {
             let now = cx.index.entry(key, block.block);
-            let is_data = now.is_some_and(|now| now.data_place().is_some());
+            let is_data = now.is_some_and(|now| now.raw_place().is_some());
             if now == Some(block.old_entry) || (unchecked && is_data) {
                 self.blocks.push(block);
             } else {
@@ -196,6 +201,17 @@ impl PendingMove {
 }
 
 impl Compaction {
+    pub(crate) fn new(limits: &StoreLimits) -> Compaction {
+        Compaction {
+            scanning: None,
+            from_reads: Vec::new(),
+            phase: Phase::default(),
+            demand: Demand::default(),
+            homing: Homing::default(),
+            compression: Compression::new(limits.compression),
+        }
+    }
+
     pub(crate) fn submit(
         &mut self,
         cx: &mut Context,
@@ -279,6 +295,7 @@ impl Compaction {
     pub(crate) fn index_loaded(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints) {
         self.resume(cx, checkpoints, |stage| matches!(stage, Stage::Leaf));
         self.homing.index_loaded(cx, checkpoints);
+        self.compression.advance(cx);
     }
 
     /// Resumes compaction if it was waiting for a checkpoint to release freed blocks. Called whenever a checkpoint
@@ -327,7 +344,7 @@ impl Compaction {
         }
         let places = runs.into_iter().flat_map(|run| run.places()).collect();
         window.keep_intact();
-        let step = window.read(cx, |space, place| !clears || space.allocator.is_closed(place));
+        let step = window.read_raw(cx, |space, place| !clears || space.allocator.is_closed(place));
         assert_eq!(step, WindowProgress::Pending, "what is to be moved is to be read");
         job.stage = Stage::Reading(window, places);
     }
@@ -341,8 +358,8 @@ impl Compaction {
         window: &Window,
         result: &mut CompactionStats,
     ) -> Vec<Extent> {
-        let (blocks, before) = extents(window.entries().iter().filter_map(Entry::data_place));
-        if self.homing.claims(window) || !is_fragmented(blocks, before) {
+        let (blocks, before) = extents(window.entries().iter().filter_map(Entry::raw_place));
+        if window.is_mostly_compressed() || self.homing.claims(window) || !is_fragmented(blocks, before) {
             return Vec::new();
         }
         let runs = self.allocate_long_runs(cx, checkpoints, (blocks, before), result);
@@ -436,6 +453,7 @@ impl Compaction {
             self.add_job(cx, checkpoints, building, job);
         }
         self.homing.add_to_batch(cx, checkpoints, building);
+        self.compression.add_to_batch(cx, checkpoints, building);
     }
 
     fn add_job(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut BatchBuilder, mut job: Job) {
@@ -455,6 +473,8 @@ impl Compaction {
 
     /// Completes the moves whose records were in the batch that has just become durable.
     pub(crate) fn batch_durable(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints) {
+        // Compression goes first, because homing takes the list of vacated pages.
+        self.compression.batch_durable(cx);
         self.homing.batch_durable(cx);
         for mut job in self.take_jobs(|stage| matches!(stage, Stage::Committing)) {
             job.stage = Stage::Idle;
@@ -484,6 +504,7 @@ impl Compaction {
     /// finish by itself.
     pub(crate) fn stop(&mut self, cx: &mut Context, error: DiskError) {
         self.homing.stop(cx);
+        self.compression.advance(cx);
         for job in self.take_jobs(|stage| !matches!(stage, Stage::Reading(..))) {
             cx.io.fail(job.ticket, StoreError::Poisoned(error));
         }
@@ -492,6 +513,7 @@ impl Compaction {
     /// Panics if a destination block allocated for a move is free or already holds data.
     pub(crate) fn check_invariants(&self, space: &SpaceMap) {
         self.homing.check_invariants(space);
+        self.compression.check_invariants(space);
         let all = self.scanning.iter().chain(&self.from_reads);
         let places = all.flat_map(|job| match &job.stage {
             Stage::Reading(_, places) => places.iter().copied().collect(),
@@ -516,41 +538,58 @@ enum AddResult {
 
 impl PendingMove {
     fn add_to_batch(&mut self, cx: &mut Context, checkpoints: &Checkpoints, building: &mut BatchBuilder) -> AddResult {
-        let at = self.at;
-        let key = self.at.key();
-        if cx.index.check_view(key).is_err() || at.pages().any(|page| is_widely_shared(&cx.index, page)) {
-            return AddResult::Abort;
-        }
-        if building.conflicts_with(&at) {
-            return AddResult::Retry;
-        }
-        let needs = cx.index.needs_to_change(&at, false);
-        if let Err(missing) = cx.index.check_resident(&needs) {
-            return cx
-                .fetch(missing, RequestKind::Write)
-                .map_or(AddResult::Abort, |()| AddResult::Retry);
-        }
+        let dirty = match dirtied_parts(cx, building, &self.at) {
+            Ok(dirty) => dirty,
+            Err(result) => return result,
+        };
         self.drop_changed(cx);
-        let records = self.records();
-        let bytes: usize = records.iter().map(Record::encoded_bytes).sum();
-        let pages = pages_for(building.bytes_max + bytes) as u64;
-        let dirty = (needs.pages.len() + needs.leaves.len()) as u64;
-        let reserve = checkpoints.reserve(&cx.index, &cx.space);
-        let needed = reserve + building.pages + dirty + u64::from(building.blocks) + pages;
-        if self.blocks.is_empty() || cx.space.free() < needed || checkpoints.needs_backpressure(cx) {
-            return AddResult::Abort;
-        }
-        if building.bytes_max + bytes > body_capacity(cx.limits.batch_record_pages_max) {
-            return AddResult::Retry;
-        }
-        building.bytes_max += bytes;
-        building.pages += dirty;
-        building.drafts.extend(records.into_iter().map(Draft::Ready));
-        // If another move of the same blocks is waiting, it must go into a later batch: only the first finds the blocks
-        // at their old locations.
-        building.add_range(&at);
-        AddResult::Added
+        add_records(cx, checkpoints, building, &self.at, dirty, self.records())
     }
+}
+
+/// Returns the number of index pages and leaves that a move of the blocks `at` dirties. Fails if the batch can't take
+/// such a move, and starts loading the parts of the index that are missing for it.
+fn dirtied_parts(cx: &mut Context, building: &BatchBuilder, at: &Target) -> Result<u64, AddResult> {
+    if cx.index.check_view(at.key()).is_err() || at.pages().any(|page| is_widely_shared(&cx.index, page)) {
+        return Err(AddResult::Abort);
+    }
+    if building.conflicts_with(at) {
+        return Err(AddResult::Retry);
+    }
+    let needs = cx.index.needs_to_change(at, false);
+    if let Err(missing) = cx.index.check_resident(&needs) {
+        let loading = cx.fetch(missing, RequestKind::Write);
+        return Err(loading.map_or(AddResult::Abort, |()| AddResult::Retry));
+    }
+    Ok((needs.pages.len() + needs.leaves.len()) as u64)
+}
+
+/// Adds the `records` of a move of the blocks `at` to the batch. `dirty` is the result of [`dirtied_parts`].
+fn add_records(
+    cx: &Context,
+    checkpoints: &Checkpoints,
+    building: &mut BatchBuilder,
+    at: &Target,
+    dirty: u64,
+    records: Vec<Record>,
+) -> AddResult {
+    let bytes: usize = records.iter().map(Record::encoded_bytes).sum();
+    let pages = pages_for(building.bytes_max + bytes) as u64;
+    let reserve = checkpoints.reserve(&cx.index, &cx.space);
+    let needed = reserve + building.pages + dirty + u64::from(building.blocks) + pages;
+    if records.is_empty() || cx.space.free() < needed || checkpoints.needs_backpressure(cx) {
+        return AddResult::Abort;
+    }
+    if building.bytes_max + bytes > body_capacity(cx.limits.batch_record_pages_max) {
+        return AddResult::Retry;
+    }
+    building.bytes_max += bytes;
+    building.pages += dirty;
+    building.drafts.extend(records.into_iter().map(Draft::Ready));
+    // If another move of the same blocks is waiting, it must go into a later batch: only the first finds the blocks
+    // at their old locations.
+    building.add_range(at);
+    AddResult::Added
 }
 
 /// Whether more than `MOVE_PAGES_MAX` index pages, of different snapshots, may point to the blocks of page `at`.
@@ -563,7 +602,8 @@ fn is_widely_shared(index: &Index, at: PageKey) -> bool {
 /// was opened or has received since (rule HM7).
 fn may_move(cx: &Context, blocks: u32) -> bool {
     let counters = &cx.io.counters;
-    let written = (cx.space.data_blocks() + counters.blocks_freed).saturating_sub(counters.blocks_moved);
+    let written = (cx.space.data_blocks() + counters.blocks_freed)
+        .saturating_sub(counters.blocks_moved + counters.containers_written);
     counters.blocks_moved + u64::from(blocks) <= written * MOVES_PER_WRITE_MAX
 }
 

@@ -328,7 +328,7 @@ impl Compaction {
         result: &mut CompactionStats,
     ) -> Vec<Extent> {
         let allocator = &cx.space.allocator;
-        let places = window.entries().iter().filter_map(Entry::data_place);
+        let places = window.entries().iter().filter_map(Entry::raw_place);
         let mut left = places.filter(|place| allocator.is_closed(*place)).count() as u32;
         let has_space = allocator.open_free() > u64::from(left) + reserve(cx, checkpoints);
         let is_allowed = self.demand.for_writes.is_some() || may_move(cx, left);

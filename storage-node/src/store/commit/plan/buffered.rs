@@ -37,6 +37,7 @@ impl Planner<'_> {
             bytes_max: Record::data_bytes(blocks as usize, blocks as usize),
             blocks,
             freed_blocks: 0,
+            compressed_blocks: 0,
             new_pages: 0,
             pages: LEAVES_PER_CHANGE,
             is_repair: false,

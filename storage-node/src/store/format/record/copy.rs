@@ -23,6 +23,9 @@ pub(crate) fn decode(reader: &mut Reader<'_>, end: u64) -> Result<Record, Decode
     let blocks = check_blocks(&at.range)?;
     let entries = (0..blocks)
         .map(|_| Entry::decode(reader, end))
-        .collect::<Result<_, _>>()?;
+        .collect::<Result<Vec<_>, _>>()?;
+    if entries.iter().any(Entry::is_compressed) {
+        return Err(DecodeError::Invalid("compressed copy"));
+    }
     Ok(Record::Copy { at, entries })
 }

@@ -14,6 +14,7 @@
 //! - DESIGN.md, "Record": its number and layout
 
 mod ahead;
+mod compress;
 mod copy;
 mod header;
 mod layer;
@@ -38,11 +39,13 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::StampedTable;
+pub(crate) use compress::ContainerMove;
 pub(crate) use header::{BatchHeader, HeaderError, body_capacity};
 pub(crate) use marker::MarkerKind;
 
 use crate::store::InlineVec;
 use crate::store::format::entry::{Entry, UniformHole};
+use crate::store::format::location::{Location, StoredBlock};
 use crate::store::format::note::{Note, NoteSubject};
 use crate::store::format::place::check_place;
 use crate::store::format::scrub_state::ScrubState;
@@ -60,6 +63,16 @@ pub(crate) struct Target {
 impl Target {
     pub(crate) fn new(group: GroupId, layer: Layer, range: BlockRange) -> Target {
         Target { group, layer, range }
+    }
+
+    /// Describes the data of the block at `offset` in the range.
+    pub(crate) fn stored_block(&self, offset: u32, location: Location, checksum: Checksum) -> StoredBlock {
+        StoredBlock {
+            volume: self.group.volume,
+            volume_block: self.range.volume_block(offset),
+            location,
+            checksum,
+        }
     }
 }
 
@@ -178,6 +191,9 @@ pub(crate) enum Record {
     Removed { group: GroupId },
     /// Merges a chunk's buffered small writes into the index pages selected by the bitmask `pages`.
     Merge { key: ChunkKey, pages: u64 },
+    /// Points blocks of the index page `at` to new containers. Each move applies only if the block is still at its old
+    /// location. The moves are sorted by slot.
+    Compress { at: Target, moves: Vec<ContainerMove> },
 }
 
 const HEAD_BYTES: usize = 4;
@@ -206,6 +222,7 @@ impl Record {
             Record::Remove { .. } => 18,
             Record::Removed { .. } => 19,
             Record::Merge { .. } => 20,
+            Record::Compress { .. } => 21,
         }
     }
 
@@ -231,6 +248,7 @@ impl Record {
                 Record::Reclaim { .. } | Record::Remove { .. } => reclaim::BYTES,
                 Record::Reclaimed { .. } | Record::Removed { .. } => GROUP_BYTES,
                 Record::Merge { .. } => merge::BYTES,
+                Record::Compress { moves, .. } => compress::bytes(moves.len()),
             }
     }
 
@@ -292,6 +310,7 @@ impl Record {
             Record::Reclaim { key, pages } | Record::Remove { key, pages } => reclaim::encode(out, *key, pages),
             Record::Reclaimed { group } | Record::Removed { group } => put_group(out, *group),
             Record::Merge { key, pages } => merge::encode(out, *key, *pages),
+            Record::Compress { at, moves } => compress::encode(out, at, moves),
         }
     }
 
@@ -336,39 +355,39 @@ impl Record {
             18 => reclaim::decode(&mut body).map(|(key, pages)| Record::Remove { key, pages }),
             19 => get_group(&mut body).map(|group| Record::Removed { group }),
             20 => merge::decode(&mut body),
+            21 => compress::decode(&mut body, end),
             _ => Err(DecodeError::Invalid("record type")),
         }?;
         body.finish()?;
         Ok(record)
     }
 
-    /// Calls `visit` for each data block that the record refers to, with the volume, the block number in the volume,
-    /// the device location and the checksum.
-    pub(crate) fn data(&self, mut visit: impl FnMut(VolumeId, u64, u64, Checksum)) {
+    /// Calls `visit` for each data block that the record refers to.
+    pub(crate) fn data(&self, mut visit: impl FnMut(StoredBlock)) {
         match self {
             Record::Data {
                 at, checksums, extents, ..
             } => {
                 let places = extents.iter().flat_map(|extent| extent.places());
                 for (i, (place, checksum)) in (0..).zip(places.zip(checksums)) {
-                    visit(at.group.volume, at.range.volume_block(i), place, *checksum);
+                    visit(at.stored_block(i, Location::Raw(place), *checksum));
                 }
             }
             Record::Copy { at, entries } => {
                 for (i, entry) in (0..).zip(entries) {
-                    if let Some(place) = entry.data_place() {
-                        visit(
-                            at.group.volume,
-                            at.range.volume_block(i),
-                            place,
-                            Checksum(entry.checksum),
-                        );
+                    if let Some(location) = entry.location() {
+                        visit(at.stored_block(i, location, Checksum(entry.checksum)));
                     }
                 }
             }
             Record::Move { at, moves } => {
                 for (i, moved) in (0..).zip(moves) {
-                    visit(at.group.volume, at.range.volume_block(i), moved.to, moved.checksum);
+                    visit(at.stored_block(i, Location::Raw(moved.to), moved.checksum));
+                }
+            }
+            Record::Compress { at, moves } => {
+                for moved in moves {
+                    visit(at.stored_block(moved.slot.into(), moved.destination(), moved.checksum));
                 }
             }
             _ => {}

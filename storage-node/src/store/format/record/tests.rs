@@ -105,6 +105,26 @@ fn moved() -> impl Strategy<Value = Record> {
     })
 }
 
+fn compress() -> impl Strategy<Value = Record> {
+    let moves = proptest::collection::btree_map(any::<u8>(), (place(), place(), any::<bool>(), any::<u32>()), 1..200);
+    (target(1), moves).prop_map(|(at, moves)| {
+        let range = BlockRange::new(at.range.chunk(), at.range.start() / 256 * 256, 256).unwrap();
+        let moves = moves
+            .into_iter()
+            .map(|(slot, (from, to, continues, checksum))| ContainerMove {
+                slot,
+                from,
+                to,
+                continues: continues && to < from,
+                checksum: Checksum(checksum),
+            });
+        Record::Compress {
+            at: Target { range, ..at },
+            moves: moves.collect(),
+        }
+    })
+}
+
 fn hole() -> impl Strategy<Value = Record> {
     (1..=16383u32, any::<bool>()).prop_flat_map(|(blocks, zero)| {
         (target(blocks), version()).prop_map(move |(at, version)| match zero {
@@ -161,6 +181,7 @@ fn record() -> impl Strategy<Value = Record> {
         data(),
         copied(),
         moved(),
+        compress(),
         hole(),
         resync_hole(),
         scrub(),

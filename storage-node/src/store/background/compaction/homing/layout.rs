@@ -87,7 +87,7 @@ impl PageLayout {
 
 fn data(entries: &[Entry]) -> impl Iterator<Item = (u8, u64)> {
     let slots = (0..=u8::MAX).zip(entries);
-    slots.filter_map(|(slot, entry)| Some((slot, entry.data_place()?)))
+    slots.filter_map(|(slot, entry)| Some((slot, entry.raw_place()?)))
 }
 
 fn base(slot: u8, place: u64) -> i64 {

@@ -166,7 +166,7 @@ impl Homing {
             return false;
         }
         self.backlog.add(window.key);
-        let blocks = window.entries().iter().filter(|entry| entry.data_place().is_some());
+        let blocks = window.entries().iter().filter(|entry| entry.raw_place().is_some());
         !self.has_surveyed || 2 * strays < blocks.count()
     }
 

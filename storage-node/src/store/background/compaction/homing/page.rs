@@ -82,7 +82,8 @@ impl OpenPage {
         let layout = PageLayout::new(self.window.shown(), cx.limits.homing.home_blocks_min);
         let mut strays = layout.strays(self.window.entries());
         let usable = cx.space.allocator.space().start..cx.space.allocator.end();
-        strays.retain(|stray| usable.contains(&stray.to));
+        let has_home = !self.window.is_mostly_compressed();
+        strays.retain(|stray| has_home && usable.contains(&stray.to));
         for stray in &strays {
             cx.space.request_page_of(stray.to, &mut cx.io);
         }
@@ -108,7 +109,7 @@ impl OpenPage {
         }
         self.window.keep_intact();
         self.window
-            .read(cx, |_, place| strays.iter().any(|stray| stray.from == place));
+            .read_raw(cx, |_, place| strays.iter().any(|stray| stray.from == place));
         self.stage = PageStage::Data(strays);
     }
 

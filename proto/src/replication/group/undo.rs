@@ -39,22 +39,17 @@ impl Group {
     /// Returns the replicas that must receive `write` before the others: those that were recently out of space, if the
     /// quorum needs them.
     ///
-    /// If they reject the write, no other replica has it, so nothing has to be rolled back. That matters when the
-    /// volume shares blocks with a snapshot or clone origin, because a rollback then takes new space. Without this
-    /// ordering:
+    /// If they reject the write, no other replica has it, so nothing has to be rolled back. That matters because a
+    /// rollback takes new space where the old blocks are compressed, or shared with a snapshot or clone origin. Without
+    /// this ordering:
     ///
     /// 1. Replicas b and c are full, while a accepts writes.
     /// 2. Each rollback takes space from the reserve of b and c.
     /// 3. The reserve runs out, and the guest hangs.
     pub(super) fn first_recipients(&self, cx: &Context, write: &WriteState) -> Option<SlotMask> {
-        let inherits = cx.views.table.views().len() > 1 || cx.origin_blocks() > 0;
         // Hold the others back only briefly: a member that still lacks a write can't be a copy source, and the quorum
         // may need a joining member.
-        if !inherits
-            || cx.now >= write.began + cx.limits.retry_pause
-            || write.bytes == 0
-            || !matches!(write.waiter, Waiter::Op(_))
-        {
+        if cx.now >= write.began + cx.limits.retry_pause || write.bytes == 0 || !matches!(write.waiter, Waiter::Op(_)) {
             return None;
         }
         let full = self

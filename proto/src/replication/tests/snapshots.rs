@@ -392,6 +392,15 @@ fn writes_that_full_members_refuse_again_take_nothing_of_their_reserve() {
     assert_eq!(world.results["written"], 9);
 }
 
+/// The holder can't know whether a rollback would overwrite compressed blocks, and so take space.
+#[test]
+fn without_a_snapshot_too_only_the_first_refused_write_is_rolled_back() {
+    let mut world = attached(usual());
+    (1..3).for_each(|d| world.devices[d].full = true);
+    (0..8).for_each(|block| write(&mut world, block));
+    assert_eq!((world.results["no space"], world.devices[0].blocks.len()), (8, 1));
+}
+
 #[test]
 fn a_list_of_an_unknown_view_is_not_believed() {
     let mut world = attached(usual());

@@ -3,7 +3,7 @@ package PVE::Storage::Custom::CairnPlugin;
 # Storage plugin for Proxmox VE 8 and 9 (storage API 11 to 15). Each disk is a volume of one Cairn tenant, and is
 # attached as a block device. The plugin keeps no state, and works by running `cairn --json`.
 #
-# DESIGN.md, beside this file in Cairn's source, explains the rules PV1 to PV9.
+# DESIGN.md, beside this file in Cairn's source, explains the rules PV1 to PV10.
 
 use strict;
 use warnings;
@@ -24,6 +24,7 @@ use base qw(PVE::Storage::Plugin);
 
 my $NEWEST_API = 15;
 our $CREDENTIAL_DIR = '/etc/pve/priv/storage';
+our $LVMCONFIG = '/sbin/lvmconfig';
 my $LINK_DIR = '/dev/cairn';
 my $LOCK_DIR = '/run/cairn-proxmox';
 
@@ -40,6 +41,8 @@ my $CREATED_LABEL = 'pve/created';
 our $QUERY_TIMEOUT = 4;
 # Seconds for any other command. `cairn` has shorter timeouts of its own, with better messages.
 my $COMMAND_TIMEOUT = 600;
+# Seconds after this node's boot during which an activation waits for the cluster (PV10).
+our $BOOT_WAIT = 600;
 # Unit in which an import skips zeroes.
 my $COPY_BYTES = 256 * 1024;
 
@@ -53,6 +56,7 @@ push @PVE::Storage::Plugin::SHARED_STORAGE, 'cairn';
 
 # Running `cairn`
 
+# Seconds since this node's boot.
 my sub now { return clock_gettime(CLOCK_MONOTONIC) }
 
 # Returns `$text`, untainted, if all of it matches `$pattern`.
@@ -141,6 +145,18 @@ my sub try_on_cluster {
 }
 
 my sub on_cluster { return or_die(try_on_cluster(@_)) }
+
+# Returns the result of `$try`. Repeats it while the cluster is unreachable, if this node has just booted (PV10).
+my sub retry_at_boot {
+    my ($try) = @_;
+    my ($response, $error) = $try->();
+    while ($error && $error->{kind} eq 'unreachable' && now() < $BOOT_WAIT) {
+        warn "waiting for Cairn to start: $error->{line}";
+        sleep(2);
+        ($response, $error) = $try->();
+    }
+    return ($response, $error);
+}
 
 my sub query {
     my ($scfg, $deadline, @arguments) = @_;
@@ -250,7 +266,7 @@ my sub is_linked {
 # Attaches the disk, or repeats the attach of an existing device, which grows it and restores its link.
 my sub attach {
     my ($disk, $volume, @options) = @_;
-    my $device = or_die(try_on_node('attach', $disk->{source}, '--block', @options));
+    my $device = or_die(retry_at_boot(sub { try_on_node('attach', $disk->{source}, '--block', @options) }));
     my $problem;
     if ($device->{volume} != $volume->{id}) {
         $problem = "cairn-block serves another cluster than the storage's credential: replace the credential";
@@ -297,10 +313,11 @@ my sub keep_current_device {
 my sub activate_writable {
     my ($scfg, $disk) = @_;
     my @devices = grep { !$_->{read_only} } devices_of($disk);
-    my ($volume, $error) = try_on_cluster($scfg, 'volume', 'show', $disk->{volume});
+    my $is_active = any { $_->{state} eq 'serving' && is_linked($disk, $_) } @devices;
+    my $show = sub { try_on_cluster($scfg, 'volume', 'show', $disk->{volume}) };
+    my ($volume, $error) = $is_active ? $show->() : retry_at_boot($show);
     if ($error) {
         # A running guest needs no metadata servers, so its backup should not need them either.
-        my $is_active = any { $_->{state} eq 'serving' && is_linked($disk, $_) } @devices;
         return 0 if $is_active && $error->{kind} eq 'unreachable';
         die $error->{line};
     }
@@ -354,6 +371,18 @@ my sub deactivate {
             $device->{read_only} ? try_detach($device) : detach($device);
         }
     });
+}
+
+# Proxmox scans all block devices for LVM periodically, and its default filter does not exclude those of NBD.
+my sub warn_if_lvm_scans_disks {
+    return if !-x $LVMCONFIG;
+    my ($status, $settings) = capture(now() + $QUERY_TIMEOUT, $LVMCONFIG, '--typeconfig=full', 'devices');
+    return if !defined($status) || $status != 0;
+    # A filter may also accept some devices, and reject all others.
+    return if $settings =~ /^\s*global_filter=.*"r(?:[^"]*nbd|.\.\*.")/m;
+    warn "LVM on this node scans the guests' disks, and can hang on them:"
+        . qq( add "r|/dev/nbd.*|" to global_filter in /etc/lvm/lvm.conf\n);
+    return;
 }
 
 # Volumes and snapshots
@@ -682,7 +711,8 @@ sub free_image {
 
 sub activate_volume {
     my ($class, $storeid, $scfg, $volname, $snapname) = @_;
-    activate($scfg, disk($scfg, $volname, $snapname));
+    my $is_new = activate($scfg, disk($scfg, $volname, $snapname));
+    warn_if_lvm_scans_disks() if $is_new;
     return 1;
 }
 

@@ -248,6 +248,8 @@ sub load_library {
     }
     *PVE::INotify::nodename = sub { $node };
     $PVE::Storage::Custom::CairnPlugin::CREDENTIAL_DIR = $scratch;
+    $PVE::Storage::Custom::CairnPlugin::LVMCONFIG = "$scratch/lvmconfig";
+    $PVE::Storage::Custom::CairnPlugin::BOOT_WAIT = 0;
     return;
 }
 

@@ -526,7 +526,10 @@ case features => sub {
     is_deeply(listed(100), ['fast:vm-100-disk-0']);
 
     my ($total, $free, $used, $is_active) = status();
-    ok($is_active && $total == $free + $used && $free > 1024 * $MIB, 'status has the free space');
+    ok($is_active && $total == $free + $used, 'status adds up');
+    # The nodes may report the writes of earlier cases between the two queries.
+    my $writable = admin('status')->{pools}->[0]->{writable_bytes};
+    cmp_ok(abs($free / $writable - 1), '<', 0.02, "status has the cluster's free space");
     admin('profile', 'create', $tenant, '--replicas', '1');
     configure("\tcairn-profile $tenant\n\tcairn-kek secret\n");
     cmp_ok((status())[1], '>', 2.5 * $free, 'fewer replicas leave more');
@@ -596,6 +599,38 @@ case bad_input => sub {
     unlink("$scratch/other.cairn");
     is_deeply(listed(), [$volid], 'nothing is left');
     is_deeply(snapshots($volid), ['bookmark']);
+};
+
+case a_missing_lvm_filter_is_reported => sub {
+    my $volid = alloc(100);
+    my %warning_counts = ('"r|/dev/zd.*|"' => 1, '"r|/dev/zd.*|","r|/dev/nbd.*|"' => 0, '"a|/dev/sda|","r|.*|"' => 0);
+    for my $filter (sort keys %warning_counts) {
+        write_file("$scratch/lvmconfig", "#!/bin/sh\necho 'devices {\n\tglobal_filter=[$filter]\n}'\n");
+        chmod(0755, "$scratch/lvmconfig");
+        my @warnings;
+        local $SIG{__WARN__} = sub { push @warnings, @_ };
+        content($volid);
+        is(scalar(grep { /global_filter/ } @warnings), $warning_counts{$filter}, $filter);
+    }
+    unlink("$scratch/lvmconfig");
+};
+
+case pv10_a_start_at_boot_waits_for_the_cluster => sub {
+    my $volid = filled(alloc(100), 'before');
+    my $booting;
+    with_cluster_frozen(sub {
+        $booting = in_child(sub {
+            no warnings 'once';
+            local $PVE::Storage::Custom::CairnPlugin::BOOT_WAIT = (split(' ', read_file('/proc/uptime')))[0] + 180;
+            local $SIG{__WARN__} = sub { write_file("$scratch/waiting", @_) };
+            activate($volid);
+        });
+        like(error_of(sub { activate('fast:vm-101-disk-0') }), qr/\A(?!waiting).*metadata/, 'a later start fails');
+        await('the start says that it waits', sub { -s "$scratch/waiting" });
+    });
+    is(wait_status($booting), 0, 'the start at boot succeeds');
+    is(get(path($volid)), 'before');
+    deactivate($volid);
 };
 
 # This case is the last, because the cluster needs some time to recover from it.

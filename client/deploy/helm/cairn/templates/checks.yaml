@@ -34,6 +34,24 @@
   {{- end }}
 {{- end }}
 
+{{- /* New pods would find neither the metadata, nor the records of the devices that are in use. */}}
+{{- $dirs := list (list "StatefulSet" "cairn-meta" "data" "cluster.dataDir" .Values.cluster.dataDir) }}
+{{- if .Values.export.enabled }}
+  {{- $dirs = append $dirs (list "DaemonSet" "cairn-export" "export" "export.dir" .Values.export.dir) }}
+{{- end }}
+{{- range $dirs }}
+  {{- $installed := lookup "apps/v1" (index . 0) $.Release.Namespace (index . 1) }}
+  {{- $volume := index . 2 }}
+  {{- $key := index . 3 }}
+  {{- $path := index . 4 }}
+  {{- range dig "spec" "template" "spec" "volumes" list $installed }}
+    {{- if and (eq .name $volume) (ne (clean .hostPath.path) (clean $path)) }}
+      {{- fail (print $key " can't change while pods use it: set it to " .hostPath.path ". "
+        "To change it, uninstall the chart, and move the directory on each host") }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
 {{- if .Values.cluster.enabled }}
   {{- $hosts := dict }}
   {{- range $kind := list "meta" "storage" }}

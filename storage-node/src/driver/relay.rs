@@ -161,6 +161,8 @@ impl Relay {
     }
 
     fn sweep(&mut self) {
+        // A relay keeps no copy of the roots, but their rotation waits for the report of each thread.
+        self.network.auth.publish_roots(drop);
         self.network.sweep();
         // Report the remaining response bytes, which would otherwise add up at the device across idle channels. A
         // congested connection that still progresses reports 0, so that the device does not consider it stalled.

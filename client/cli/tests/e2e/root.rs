@@ -71,6 +71,15 @@ fn assert_old_key_opens_nothing(dev: &Dev, mut stolen: Credential, node: SocketA
     );
 }
 
+/// Replaces the root of a cluster whose processes all follow by themselves.
+pub(crate) fn replace_root(dev: &Dev) {
+    ask(dev, "access rotate-root --out new");
+    fs::rename(dev.path().join("new/operator.cairn"), dev.path().join("operator.cairn")).unwrap();
+    let mut finish = dev.cairn(&["access", "rotate-root", "--finish"]);
+    let mut finish = Guarded::new(finish.stdout(Stdio::null()).spawn().unwrap());
+    assert!(finish.wait(3 * BOUND).unwrap().success());
+}
+
 #[test]
 fn the_root_is_replaced_under_load_and_waits_for_a_host_that_is_away() {
     let mut dev = start_with(options(&[]).local_tls(true));

@@ -129,3 +129,14 @@ fn serve_beside_a_hanging_disk(io_engine: &str) {
     assert!(all.read(0, 32 * MIB) == data);
     assert_eq!(handshakes(&dev), before + 1.0);
 }
+
+#[test]
+fn a_shared_connection_does_not_block_a_root_rotation() {
+    let dev = start("auto");
+    set_devices(&dev, &[dev.path().join("node-1/b")]);
+    let mut guests = guests(&dev, "2");
+    crate::root::replace_root(&dev);
+    for guest in &mut guests {
+        write_and_read(guest, 2);
+    }
+}

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use cairn_api::MetaClient;
 use cairn_csi::node::Node;
 use cairn_csi::server::Plugin;
 use cairn_export::block::Driver;
@@ -19,7 +20,7 @@ use crate::args::{Global, ip_port};
 use crate::commands::attach::Attachment;
 use crate::commands::block;
 use crate::context;
-use crate::limits::CSI_BACKLOG;
+use crate::limits::{CREDENTIAL_INTERVAL, CSI_BACKLOG};
 
 /// Run the CSI plugin, which lets Kubernetes and Nomad create and mount volumes.
 #[derive(Args, Debug)]
@@ -54,9 +55,12 @@ pub(crate) struct Csi {
 
 pub(crate) fn run(global: &Global, args: &Csi) -> Result<(), Failure> {
     let mut plugin = Plugin::default();
+    let mut root_follower = None;
     if args.controller {
         let found = context::credential(global, &context::command_config(global)?)?;
         let meta = credential::client(&found, &[Role::Provisioner, Role::Operator], "run a CSI controller")?;
+        // The leader's response also replaces the client's addresses, which must not override those of `--meta`.
+        root_follower = (found.has_own_addresses || found.has_cached_addresses).then(|| meta.clone());
         credential::follow(found, meta.clone(), "csi");
         plugin = plugin.with_controller(meta);
     }
@@ -76,6 +80,9 @@ pub(crate) fn run(global: &Global, args: &Csi) -> Result<(), Failure> {
         let listener = listen(&args.endpoint)?;
         tracing::info!("serving CSI on unix://{}", args.endpoint.display());
         super::systemd::ready();
+        if let Some(meta) = root_follower {
+            tokio::spawn(follow_root(meta));
+        }
         // In-flight calls are not awaited, because any call may safely be interrupted and retried (C1).
         let result = tokio::select! {
             result = plugin.serve(listener) => result,
@@ -84,6 +91,16 @@ pub(crate) fn run(global: &Global, args: &Csi) -> Result<(), Failure> {
         remove_if_dead(&args.endpoint);
         result.map_err(|error| Failure::failed(format!("can't serve CSI: {error}")))
     })
+}
+
+/// Takes part in rotations of the cluster's root key. A provisioner may not open the leader's stream, so it polls.
+async fn follow_root(meta: MetaClient) {
+    loop {
+        tokio::time::sleep(CREDENTIAL_INTERVAL).await;
+        if let Err(error) = meta.follow_root(&[]).await {
+            tracing::debug!(%error, "can't query the cluster's root keys");
+        }
+    }
 }
 
 fn socket_path(text: &str) -> Result<PathBuf, &'static str> {

@@ -192,3 +192,12 @@ fn at_once<R: Rpc>(requests: impl Iterator<Item = R>, csi: &Client) -> Vec<R::Re
         calls.into_iter().map(|call| call.join().unwrap()).collect()
     })
 }
+
+#[test]
+fn the_controller_follows_a_root_rotation() {
+    let dev = small_cluster();
+    let csi = Plugin::controller(&dev, "csi", &[], &[]);
+    csi.made(&create("before"));
+    crate::root::replace_root(&dev);
+    csi.made(&create("after"));
+}

@@ -207,7 +207,9 @@ impl Backlog {
     }
 
     fn note_change(&mut self, now: Time, index: &Index, cause: Cause, at: &Target, version: Version) {
-        if self.has_use_for(index, at.group, cause) {
+        // The policy for a new replica normally arrives before its first copies are due.
+        let is_early_copy = cause == Cause::Copy && self.is_automatic && self.new_replicas.contains_key(&at.group);
+        if is_early_copy || self.has_use_for(index, at.group, cause) {
             let pages = at.pages().fold(0, |mask, key| mask | 1 << key.page);
             self.push(now, cause, PageSet::of_chunk(at.key(), pages, version));
             if cause == Cause::Copy && self.is_tight() {

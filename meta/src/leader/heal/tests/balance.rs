@@ -74,7 +74,7 @@ impl Story {
                 )];
                 self.view
                     .usage
-                    .record(&self.fixture.0, &device(number), *id, views, self.now);
+                    .record(&self.fixture.0, &device(number), *id, views, None, self.now);
             }
             self.view.usage.end_report(device(number));
         }
@@ -388,9 +388,14 @@ impl Story {
                     new: bytes(id.index.0),
                     exclusive: 0,
                 };
-                self.view
-                    .usage
-                    .record(&self.fixture.0, &device(number), id, vec![(Layer(0), size)], self.now);
+                self.view.usage.record(
+                    &self.fixture.0,
+                    &device(number),
+                    id,
+                    vec![(Layer(0), size)],
+                    None,
+                    self.now,
+                );
             }
             self.view.usage.end_report(device(number));
         }

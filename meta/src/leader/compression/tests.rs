@@ -119,6 +119,8 @@ fn a_spare_learns_of_an_excluded_volume_when_it_is_chosen() {
     });
     rig.add_node(4);
     assert_eq!(policy(&mut rig, 4), CompressionPolicy::default());
+    // Healing would cancel the move, for which it sees no reason.
+    rig.is_log_stalled = true;
     let index = GroupIndex(0);
     rig.apply(MoveMember {
         volume: V,

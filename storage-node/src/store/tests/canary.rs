@@ -8,6 +8,7 @@ use super::basic::discarded_blocks_stay_discarded;
 use super::compaction::{move_limits, move_run};
 use super::crash::crash_run;
 use crate::store::StoreLimits;
+use crate::testing::store::content::DataKind;
 use crate::testing::store::crash::CrashRun;
 
 fn limits(planted: Planted) -> StoreLimits {
@@ -189,4 +190,24 @@ fn returning_a_block_to_a_home_that_is_in_use_is_caught() {
         run.run().is_err()
     };
     assert!(super::homes::aged_runs().any(is_caught));
+}
+
+#[test]
+fn each_broken_rule_of_compression_is_caught() {
+    for planted in [
+        Planted::CompressUnverified,
+        Planted::CompressStale,
+        Planted::ContainerFreedEarly,
+    ] {
+        let fails_walk = |seed| catch_unwind(|| super::view_walks::walk_with(seed, DataKind::Mixed, planted)).is_err();
+        assert!((0..4).any(fails_walk), "no walk catches {planted}");
+        let fails_run = |seed| {
+            let run = CrashRun {
+                cut_every: 50,
+                ..exhaustive(seed, planted)
+            };
+            run.run().is_err()
+        };
+        assert!([24, 27].into_iter().any(fails_run), "no power cut catches {planted}");
+    }
 }

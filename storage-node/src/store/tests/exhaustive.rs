@@ -72,3 +72,25 @@ fn the_same_with_snapshots_deletions_and_rollbacks() {
     let totals = passes(&run);
     assert!(totals.checkpoints >= 3 && totals.nested > 50, "{totals:?}");
 }
+
+#[test]
+fn some_cuts_while_a_faulty_codec_compresses_snapshots() {
+    let run = CrashRun {
+        requests: 100,
+        cut_every: 31,
+        ..short(24)
+    };
+    assert!(run.has_views);
+    let totals = passes(&run);
+    assert!(totals.compressed > 0 && totals.codec_mismatches > 0, "{totals:?}");
+}
+
+#[test]
+fn some_cuts_while_random_bytes_fill_a_compressed_device() {
+    let totals = passes(&CrashRun {
+        requests: 100,
+        cut_every: 31,
+        ..short(27)
+    });
+    assert!(totals.compressed > 0 && totals.no_space > 0, "{totals:?}");
+}

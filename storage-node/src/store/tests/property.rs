@@ -13,6 +13,7 @@ use super::model::*;
 use super::rig::*;
 use crate::store::api::{StoreError, StoreReply, StoreRequest};
 use crate::store::{ScrubCursor, StoreLimits, StoreState};
+use crate::testing::store::containers::{destroyed_by, is_container};
 use crate::testing::store::crash::brief;
 use crate::testing::{Fault, Prng};
 
@@ -24,6 +25,7 @@ struct Story {
     model: Model,
     workload: Workload,
     has_views: bool,
+    compresses: bool,
     broken: Broken,
     prng: Prng,
     /// How often each thing was done.
@@ -57,11 +59,22 @@ impl Story {
             },
             workload: Workload::new(prng.between(32, 300) as u32, 24),
             has_views: seed >= 8,
+            compresses: false,
             broken: Broken::new(),
             prng,
             done: [0; 7],
             listed_in_part: 0,
         }
+    }
+
+    /// A story in which data of mixed kinds is compressed after every few steps, by a codec that is sometimes wrong.
+    fn with_compression(seed: u64) -> Story {
+        let mut story = Story::new(seed);
+        story.compresses = true;
+        story.workload.data_kind = DataKind::Mixed;
+        story.workload.span = story.workload.span.min(32 << (seed % 4));
+        story.rig.codec_fault_every = Some(8);
+        story
     }
 
     fn step(&mut self) {
@@ -75,6 +88,9 @@ impl Story {
             4 => self.fail_a_write(),
             5 => self.scrub(),
             _ => self.compact(),
+        }
+        if self.compresses && self.prng.chance(1, 3) {
+            self.rig.compact_volume();
         }
         self.compare();
     }
@@ -117,15 +133,15 @@ impl Story {
         self.rig.advance_time();
         let blocks = self.rig.device.geometry().blocks;
         let from = self.prng.below(blocks);
-        let is_data = |block: &[u8; BLOCK_BYTES]| block[..16] != [0; 16] && block[16..] == block[..BLOCK_BYTES - 16];
+        let is_data =
+            |block: &[u8; BLOCK_BYTES]| is_container(block) || (block[..16] != [0; 16] && label_of(block).is_some());
         let found = (from..blocks).find(|at| is_data(self.rig.device.peek(DeviceBlock(*at))));
         let Some(at) = found.map(DeviceBlock) else { return };
-        let content = self.rig.device.peek(at);
-        let word = |at: usize| u64::from_le_bytes(content[at..at + 8].try_into().unwrap());
-        self.broken.insert((word(0), word(8)));
-        self.rig
-            .device
-            .flip_bit(at, self.prng.below(BLOCK_BYTES as u64 * 8) as usize);
+        let bit = self.prng.below(BLOCK_BYTES as u64 * 8) as usize;
+        let destroyed = destroyed_by(&mut self.rig.device, at, |device| device.flip_bit(at, bit));
+        let labels = destroyed.iter().filter_map(|block| label_of(block));
+        self.broken
+            .extend(labels.map(|(block, version)| (block, version.to_bits())));
     }
 
     /// Reads fail while a range is read: it fails, or says which blocks can't be read; then all is as before.
@@ -175,6 +191,7 @@ impl Story {
             (!is_read && chance.borrow_mut().chance(1, 2)).then(Fault::default)
         };
         while self.rig.step_with(fails) {}
+        self.rig.compress_until_answered(ticket);
         let reply = self.rig.replies.remove(&ticket).expect("it was answered");
         let poisoned = matches!(self.rig.store.state(), StoreState::Poisoned(_));
         match reply {
@@ -349,4 +366,18 @@ fn the_store_does_what_a_plain_map_does() {
     }
     assert!(in_part > 50, "{in_part}");
     assert!(done.iter().all(|count| *count > 10), "{done:?}");
+}
+
+#[test]
+fn a_store_that_compresses_does_what_a_plain_map_does() {
+    let mut steps_with_containers = 0;
+    for seed in 5..5 + cairn_testkit::seeds(6, 6) {
+        println!("seed {seed}");
+        let mut story = Story::with_compression(seed);
+        for _ in 0..60 {
+            story.step();
+            steps_with_containers += u32::from(story.rig.store.space().containers > 0);
+        }
+    }
+    assert!(steps_with_containers > 120, "{steps_with_containers}");
 }

@@ -11,6 +11,7 @@ use super::rig::*;
 use crate::store::api::{StoreError, StoreReply, StoreRequest};
 use crate::store::index::chunk::Page;
 use crate::store::{Inner, ScrubCursor, StoreLimits, StoreState};
+use crate::testing::store::compression::COLD_SOON;
 use crate::testing::store::crash::brief;
 use crate::testing::{Fault, Prng};
 
@@ -20,15 +21,19 @@ struct Walk {
     workload: Workload,
     prng: Prng,
     has_lost_parts: bool,
+    /// The ticket of the step of compression that runs beside the requests.
+    compressing: Option<u64>,
 }
 
 impl Walk {
-    fn new(seed: u64, limits: StoreLimits) -> Walk {
+    /// With mixed data, the store compresses.
+    fn new(seed: u64, data_kind: DataKind, limits: StoreLimits) -> Walk {
         let mut rig = Rig::new(
             700,
             StoreLimits {
                 overwrite_reserve_blocks: 32,
                 reclaim_pages_max: 1,
+                compression: COLD_SOON,
                 ..limits
             },
             seed,
@@ -39,12 +44,16 @@ impl Walk {
             ..Model::default()
         };
         let span = if seed.is_multiple_of(4) { 300 } else { 16 };
+        let mut workload = Workload::new(span, 12);
+        workload.data_kind = data_kind;
+        rig.codec_fault_every = Some(8);
         Walk {
             rig,
             model,
-            workload: Workload::new(span, 12),
+            workload,
             prng: Prng::new(seed),
             has_lost_parts: false,
+            compressing: None,
         }
     }
 
@@ -56,6 +65,30 @@ impl Walk {
         engine.cx.limits.reclaim_pages_max = usize::from(!is_paused);
         self.rig.store.handle_timeout(self.rig.now);
         self.rig.take_actions();
+    }
+
+    /// Starts the next step of compression if one is due, without waiting for it.
+    fn compress(&mut self) {
+        self.rig.report_policy(Some(1 + self.rig.next_ticket / 16));
+        if let Some(reply) = self.compressing.and_then(|ticket| self.rig.replies.remove(&ticket)) {
+            assert!(
+                matches!(&reply, StoreReply::Compressed { damaged, .. } if damaged.is_empty()),
+                "{reply:?}"
+            );
+            self.compressing = None;
+        }
+        if self.compressing.is_none() && self.rig.is_compression_due() {
+            self.compressing = Some(self.rig.submit(StoreRequest::Compress));
+        }
+    }
+
+    /// Cuts the power, and begins to open the store.
+    fn cut_power(self) -> Walk {
+        Walk {
+            rig: self.rig.reopen(true),
+            compressing: None,
+            ..self
+        }
     }
 
     /// Does a request. The background gets no time of its own.
@@ -71,6 +104,9 @@ impl Walk {
         };
         let ticket = self.rig.submit(request.clone());
         while !self.rig.replies.contains_key(&ticket) {
+            if self.workload.data_kind == DataKind::Mixed {
+                self.compress();
+            }
             assert!(self.rig.step(), "{} is not answered", brief(&request));
         }
         match self.rig.replies.remove(&ticket).unwrap() {
@@ -130,9 +166,15 @@ impl Walk {
 
 /// Compares the store with the plain map after every few requests. Returns how often pages were left then.
 pub(super) fn walk(seed: u64, planted: Planted) -> u32 {
+    walk_with(seed, DataKind::Repeated, planted).0
+}
+
+/// Like [`walk`], with data of any kind. Also returns the number of blocks that were compressed.
+pub(super) fn walk_with(seed: u64, data_kind: DataKind, planted: Planted) -> (u32, u64) {
     let index_memory_max = (seed as usize % 3) << 15;
     let mut walk = Walk::new(
         seed,
+        data_kind,
         StoreLimits {
             planted,
             index_memory_max,
@@ -157,8 +199,12 @@ pub(super) fn walk(seed: u64, planted: Planted) -> u32 {
     walk.rig.merge();
     assert!(!walk.rig.store.has_dead_pages(GROUP.volume));
     Model::observe(&mut walk.rig).unwrap_or_else(|words| panic!("seed {seed}: {words}"));
-    assert_eq!(walk.rig.store.space().data, walk.model.data_blocks(), "seed {seed}");
-    with_pages_left
+    assert_eq!(
+        walk.rig.store.space().raw_data(),
+        walk.model.data_blocks(),
+        "seed {seed}"
+    );
+    (with_pages_left, walk.rig.store.counters().blocks_compressed)
 }
 
 #[test]
@@ -169,8 +215,29 @@ fn all_views_are_right_while_pages_are_being_removed() {
 
 #[test]
 fn what_replay_loses_shows_no_wrong_block_and_frees_none_twice() {
+    lose_pages_in_replay(DataKind::Repeated);
+}
+
+#[test]
+fn all_views_are_right_while_blocks_are_being_compressed() {
+    let walks = (0..cairn_testkit::seeds(4, 8)).inspect(|seed| println!("seed {seed}"));
+    let compressed: u64 = walks
+        .map(|seed| walk_with(seed, DataKind::Mixed, Planted::Nothing).1)
+        .sum();
+    assert!(compressed > 100, "{compressed}");
+}
+
+#[test]
+fn what_replay_loses_frees_no_container_twice() {
+    let containers = lose_pages_in_replay(DataKind::Mixed);
+    assert!(containers > 10, "{containers}");
+}
+
+/// Returns the number of containers in the stores that have lost parts of their index.
+fn lose_pages_in_replay(data_kind: DataKind) -> u64 {
     let mut losses = 0;
-    for seed in 0..16 {
+    let mut containers = 0;
+    for seed in 0..cairn_testkit::seeds(16, 16) {
         let limits = StoreLimits {
             checkpoint_log_pages: 200,
             checkpoint_dirty_pages: 200,
@@ -178,9 +245,9 @@ fn what_replay_loses_shows_no_wrong_block_and_frees_none_twice() {
             ..StoreLimits::tiny()
         };
         println!("seed {seed}");
-        let mut walk = Walk::new(seed, limits);
+        let mut walk = Walk::new(seed, data_kind, limits);
         (0..30).for_each(|_| walk.step());
-        walk.rig = walk.rig.reopen(true);
+        walk = walk.cut_power();
         walk.rig.settle();
         let mut bad = walk.homes();
         bad.retain(|_| walk.prng.chance(1, 5));
@@ -191,7 +258,7 @@ fn what_replay_loses_shows_no_wrong_block_and_frees_none_twice() {
         if walk.rig.store.checkpointed() != checkpointed {
             continue;
         }
-        walk.rig = walk.rig.reopen(true);
+        walk = walk.cut_power();
         let is_bad = |op: &DiskOp| matches!(op, DiskOp::Read { at, blocks, .. } if bad.iter().any(|bad| (at.0..at.0 + u64::from(*blocks)).contains(&bad.0)));
         while walk.rig.store.state() != StoreState::Open {
             assert!(
@@ -202,10 +269,11 @@ fn what_replay_loses_shows_no_wrong_block_and_frees_none_twice() {
         }
         walk.has_lost_parts = walk.rig.store.counters().index_parts_lost > 0;
         losses += u32::from(walk.has_lost_parts);
+        containers += u64::from(walk.has_lost_parts) * walk.rig.store.space().containers;
         // Before the next checkpoint is durable, another opening finds the lost parts again.
         (0..seed % 4).for_each(|_| walk.step());
         for _ in 0..2 {
-            walk.rig = walk.rig.reopen(true);
+            walk = walk.cut_power();
             walk.rig.settle();
             assert_eq!(walk.rig.store.state(), StoreState::Open, "seed {seed}");
             (0..15).for_each(|_| walk.step());
@@ -216,9 +284,15 @@ fn what_replay_loses_shows_no_wrong_block_and_frees_none_twice() {
             epoch: Epoch(1),
         });
         assert_eq!(walk.rig.store.state(), StoreState::Open, "seed {seed}");
-        walk.rig = walk.rig.reopen(true);
+        walk = walk.cut_power();
         walk.rig.settle();
-        assert_eq!(walk.rig.store.space().data, 0, "seed {seed}");
+        let space = walk.rig.store.space();
+        assert_eq!(
+            (space.data, space.compressed, space.containers),
+            (0, 0, 0),
+            "seed {seed}"
+        );
     }
     assert!(losses >= 4, "{losses}");
+    containers
 }

@@ -14,7 +14,8 @@ use std::time::Duration;
 use cairn_proto::disk::DiskGeometry;
 use cairn_proto::ids::Epoch;
 
-use super::content::{GROUP, range};
+use super::compression::COLD_SOON;
+use super::content::{DataKind, GROUP, range};
 use super::crash_format::{InitialContent, cut_formatting};
 use super::crash_growth::{PlannedGrowth, check_size, is_interrupted};
 use super::model::{Model, difference};
@@ -41,6 +42,12 @@ pub struct CrashRun {
     pub has_quiet_guest: bool,
     /// Whether the workload overwrites single blocks of sequential data, while homing returns them to their places.
     pub is_aged: bool,
+    /// Whether the store compresses during the workload, whose data is then of mixed kinds.
+    pub compresses: bool,
+    /// If set, the codec corrupts the output of one compression in so many.
+    pub codec_fault_every: Option<u64>,
+    /// Number of requests at the end of a workload with compression whose data does not compress.
+    pub random_requests: u64,
     /// Growths of the device during the workload.
     pub growths: Vec<PlannedGrowth>,
     /// Number of requests in the workload.
@@ -52,6 +59,8 @@ pub struct CrashRun {
     /// Number of random outcomes of each kind (torn sectors, or a random subset of whole blocks surviving) to test for
     /// a power cut at which more than [`SUBSETS_MAX`] blocks have non-durable writes.
     pub torn: u32,
+    /// Sampling interval for power cuts: the power is cut at one in every `cut_every` crash points.
+    pub cut_every: u64,
     /// Sampling interval for nested crashes: after one in every `nested_every` power cuts, the test also cuts power at
     /// each disk operation of the recovery.
     pub nested_every: u64,
@@ -67,6 +76,9 @@ pub struct CrashRun {
 
 /// If at most this many blocks have non-durable writes at a power cut, every subset of surviving blocks is tested.
 pub const SUBSETS_MAX: usize = 3;
+
+/// A workload with compression asks for a pass over all its data once in so many requests.
+const REQUESTS_PER_COMPACT: u64 = 12;
 
 /// Statistics of crash consistency test runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -105,6 +117,12 @@ pub struct CrashTotals {
     pub staged: u64,
     /// Number of discards of free space in the workload.
     pub discards: u64,
+    /// Number of blocks that were compressed.
+    pub compressed: u64,
+    /// Number of compressed blocks that were copied into new containers.
+    pub repacked: u64,
+    /// Number of faults of the codec that the store detected.
+    pub codec_mismatches: u64,
 }
 
 impl std::ops::AddAssign for CrashTotals {
@@ -126,6 +144,9 @@ impl std::ops::AddAssign for CrashTotals {
         self.growths += other.growths;
         self.staged += other.staged;
         self.discards += other.discards;
+        self.compressed += other.compressed;
+        self.repacked += other.repacked;
+        self.codec_mismatches += other.codec_mismatches;
     }
 }
 
@@ -191,11 +212,15 @@ impl CrashRun {
             has_views: seed % 5 >= 3,
             has_quiet_guest: seed % 13 >= 7,
             is_aged: seed % 17 >= 12,
+            compresses: false,
+            codec_fault_every: None,
+            random_requests: 0,
             growths: Vec::new(),
             requests: 60,
             span: if full { 280 } else { prng.between(64, 300) as u32 },
             largest: if full { 64 } else { prng.between(8, 40) },
             torn: 2,
+            cut_every: 1,
             nested_every: 8,
             resume_every: 4,
             audit_every: 16,
@@ -225,7 +250,33 @@ impl CrashRun {
             // A round of the map's journal then takes several checkpoints, as on a large device.
             run.limits.map_restate_bytes = 1;
         }
+        if seed % 29 >= 21 {
+            run.add_compression(full, &mut prng);
+        }
         run
+    }
+
+    /// Lets the store compress. `fills` means that the workload is to fill the device.
+    fn add_compression(&mut self, fills: bool, prng: &mut Prng) {
+        self.compresses = true;
+        self.limits.compression = COLD_SOON;
+        self.codec_fault_every = self.seed.is_multiple_of(2).then_some(4);
+        if fills {
+            self.requests = 100;
+            self.random_requests = 50;
+        } else if prng.chance(2, 3) {
+            // In a small range, writes hit the blocks that a step has just read, and leave garbage in containers.
+            self.span = 24;
+        }
+    }
+
+    /// Returns the kind of data that the workload writes when `left` requests are left.
+    fn data_kind(&self, left: u64) -> DataKind {
+        match self.compresses {
+            false => DataKind::Repeated,
+            true if left < self.random_requests => DataKind::Random,
+            true => DataKind::Mixed,
+        }
     }
 
     /// Applies the growths that are due after `submitted` requests.
@@ -303,6 +354,7 @@ impl CrashRun {
         settle(&mut rig, visit)?;
         let mut workload = Workload::new(self.span, self.largest);
         workload.is_ageing = self.is_aged;
+        rig.codec_fault_every = self.codec_fault_every;
         let in_flight_max = prng.between(1, 5);
         let create = StoreRequest::CreateReplica {
             group: GROUP,
@@ -316,6 +368,7 @@ impl CrashRun {
             if left > 0 && (learned.open.len() as u64) < in_flight_max && prng.chance(2, 3) {
                 self.grow_device(&mut rig, self.requests - left, &mut learned.totals);
                 left -= 1;
+                workload.data_kind = self.data_kind(left);
                 rig.quiet_every = self.has_quiet_guest.then_some(3);
                 let request = if prng.chance(1, 10) {
                     learned.housekeeping(&mut prng)
@@ -325,10 +378,15 @@ impl CrashRun {
                 learned.submit(&mut rig, request);
             } else if self.is_aged && left > 0 && learned.may_return_blocks(&rig) && prng.chance(1, 2) {
                 learned.submit(&mut rig, StoreRequest::ReturnHome);
+            } else if learned.may_compress(&rig) && prng.chance(1, 2) {
+                learned.submit(&mut rig, StoreRequest::Compress);
             } else if !rig.step() {
                 rig.advance_time();
             }
             rig.report_size();
+            if self.compresses {
+                rig.report_policy(Some(1 + left / REQUESTS_PER_COMPACT));
+            }
             learned.take_replies(&mut rig)?;
             rig.take_crash_points().into_iter().try_for_each(&mut *visit)?;
             if learned.open.is_empty() && prng.chance(1, 24) {
@@ -455,6 +513,12 @@ impl ExpectedStates {
         rig.store.wants_homing() && !self.open.iter().any(is_homing)
     }
 
+    /// Whether the store wants a step of compression, and none is in flight.
+    fn may_compress(&self, rig: &Rig) -> bool {
+        let is_step = |(_, request): &(u64, StoreRequest)| matches!(request, StoreRequest::Compress);
+        rig.is_compression_due() && !self.open.iter().any(is_step)
+    }
+
     /// Generates a random background request: moving data to create large free extents, compaction, scrub, or a read
     /// whose range is then compacted if it is fragmented.
     fn housekeeping(&self, prng: &mut Prng) -> StoreRequest {
@@ -486,6 +550,7 @@ impl ExpectedStates {
                 StoreReply::Compacted { moved, damaged, .. } if damaged.is_empty() => {
                     self.totals.moved += u64::from(moved);
                 }
+                StoreReply::Compressed { damaged, .. } if damaged.is_empty() => {}
                 StoreReply::Scrubbed { damaged, metadata, .. } if damaged.is_empty() && metadata.is_empty() => {}
                 StoreReply::Read { blocks, bytes } => {
                     let StoreRequest::Read {
@@ -555,6 +620,9 @@ impl ExpectedStates {
         self.totals.discards += rig.store.counters().device_discards;
         self.totals.merges += rig.store.counters().merges;
         self.totals.staged += rig.store.counters().blocks_staged;
+        self.totals.compressed += rig.store.counters().blocks_compressed;
+        self.totals.repacked += rig.store.counters().blocks_repacked;
+        self.totals.codec_mismatches += rig.store.counters().codec_mismatches;
         self.totals.blocks_written = rig.device.blocks_written();
     }
 }
@@ -572,7 +640,7 @@ impl Checker<'_> {
     fn check_crash_point(&mut self, at: CrashPoint) -> Result<(), String> {
         let number = self.totals.crash_points;
         self.totals.crash_points += 1;
-        if self.run.only.is_some_and(|only| only != number) {
+        if self.run.only.is_some_and(|only| only != number) || !number.is_multiple_of(self.run.cut_every) {
             return Ok(());
         }
         self.crash_point.set(Some(number));
@@ -641,7 +709,7 @@ impl Checker<'_> {
         }
         compare(expected, &found)?;
         rig.store.check_invariants();
-        let data = rig.store.space().data;
+        let data = rig.store.space().raw_data();
         let listed = found.data_blocks();
         let replica = rig.store.replica_of(GROUP).map_or(data, |replica| replica.blocks_used);
         if !rig.counts_data(listed) {
@@ -658,6 +726,7 @@ impl Checker<'_> {
         let mut model = Model::clone(&self.expected.after(commit));
         let mut workload = Workload::new(self.run.span, self.run.largest);
         workload.seq = 1_000_000;
+        workload.data_kind = self.run.data_kind(self.run.requests);
         if self.run.has_views {
             // A snapshot's cut must be above all versions written earlier.
             workload.generation = 1000;
@@ -674,6 +743,9 @@ impl Checker<'_> {
                 StoreReply::Failed(StoreError::NoSpace | StoreError::NoReplica) => {}
                 other => return Err(format!("after recovery, {} was answered {other:?}", brief(&request))),
             }
+        }
+        if self.run.compresses {
+            rig.compact_volume();
         }
         self.check_content(&mut rig, &model)
             .map_err(|message| format!("after recovery and {done:?}: {message}"))?;

@@ -12,7 +12,8 @@ use cairn_proto::ids::{Epoch, Layer, Version};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::BlockRange;
 
-use super::content::GROUP;
+use super::containers::is_container;
+use super::content::{DataKind, GROUP, label_of};
 use super::rig::{Rig, formatted};
 use super::workload::Workload;
 #[cfg(test)]
@@ -36,6 +37,8 @@ pub enum Kind {
     Directory,
     /// A page of the index or of the free-space map, which other structures reference by its CRC.
     Page,
+    /// A block with compressed data. It has no CRC: the index has the checksums of the decoded blocks.
+    Container,
 }
 
 /// An on-disk metadata structure, with its block addresses and content.
@@ -54,7 +57,7 @@ pub struct Image {
     references: Vec<Vec<(usize, usize)>>,
 }
 
-/// Byte offset of a structure's own CRC. Structures of kind `Page` have none.
+/// Byte offset of a structure's own CRC. Pages and containers have none.
 const CRC_FIELD: usize = 12;
 /// Byte offset of the CRC over a log record's first `HEAD_BYTES` bytes.
 const HEAD_CRC_FIELD: usize = 188;
@@ -72,6 +75,15 @@ impl Image {
     /// Builds a device image by running a random workload that depends on `seed`. With an odd seed, the volume has
     /// snapshots.
     pub fn new(seed: u64) -> Image {
+        Image::build(seed, false)
+    }
+
+    /// Like [`Image::new`], with data of mixed kinds, most of which is compressed.
+    pub fn with_containers(seed: u64) -> Image {
+        Image::build(seed, true)
+    }
+
+    fn build(seed: u64, compresses: bool) -> Image {
         let mut prng = Prng::new(seed);
         let limits = StoreLimits {
             overwrite_reserve_blocks: 16,
@@ -91,8 +103,16 @@ impl Image {
             config: Default::default(),
         });
         let mut workload = Workload::new(300, 32);
-        for _ in 0..prng.between(20, 120) {
-            let is_idle = rig.replies.len() as u64 + 1 == rig.next_ticket;
+        if compresses {
+            workload.data_kind = DataKind::Mixed;
+        }
+        let requests = prng.between(20, 120);
+        for submitted in 0..requests {
+            // The last pass is late, so that its records are likely to be replayed.
+            if compresses && (requests - submitted) % 16 == 2 {
+                rig.compact_volume();
+            }
+            let is_idle = rig.replies.len() as u64 == submitted;
             let request = match seed % 2 {
                 0 => workload.request(&mut prng, false),
                 _ => workload.request_with_views(&mut prng, &rig.store, false, is_idle),
@@ -206,8 +226,8 @@ impl Image {
 }
 
 impl Image {
-    /// Picks a structure to corrupt. All kinds are equally likely, and recently written structures are preferred,
-    /// because older ones may no longer be read.
+    /// Picks a structure to corrupt. All kinds of metadata are equally likely, and recently written structures are
+    /// preferred, because older ones may no longer be read.
     fn pick_structure(&self, prng: &mut Prng) -> usize {
         let kinds = [
             Kind::Superblock,
@@ -253,7 +273,7 @@ fn structures(device: &MemoryDevice) -> Vec<Structure> {
     let mut later_pages = BTreeSet::new();
     for place in 0..device.geometry().blocks {
         let block = device.peek(DeviceBlock(place));
-        let is_data = block[16..] == block[..BLOCK_BYTES - 16];
+        let is_data = label_of(block).is_some();
         if is_data || later_pages.contains(&place) {
             continue;
         }
@@ -262,6 +282,7 @@ fn structures(device: &MemoryDevice) -> Vec<Structure> {
             b"CAIRNCKP" => Kind::Checkpoint,
             b"CAIRNREC" => Kind::Record,
             b"CAIRNDIR" => Kind::Directory,
+            _ if is_container(block) => Kind::Container,
             _ => Kind::Page,
         };
         let mut places = vec![place];
@@ -288,14 +309,14 @@ impl Structure {
     /// Returns the CRC by which other structures reference this one.
     fn reference_crc(&self) -> [u8; 4] {
         match self.kind {
-            Kind::Page => crc32fast::hash(&self.content).to_le_bytes(),
+            Kind::Page | Kind::Container => crc32fast::hash(&self.content).to_le_bytes(),
             _ => self.content[CRC_FIELD..CRC_FIELD + 4].try_into().expect("four bytes"),
         }
     }
 
     /// Recomputes the structure's own CRC fields.
     fn fix_crcs(&mut self) {
-        if self.kind == Kind::Page {
+        if matches!(self.kind, Kind::Page | Kind::Container) {
             return;
         }
         self.content[CRC_FIELD..CRC_FIELD + 4].fill(0);
@@ -450,6 +471,22 @@ mod tests {
                 .count();
         }
         assert!((40..230).contains(&opened), "{opened} of 240 devices could be opened");
+    }
+
+    #[test]
+    fn nonsense_in_or_about_containers_returns_no_wrong_data() {
+        for seed in 0..2 {
+            let image = Image::with_containers(seed);
+            let mut prng = Prng::new(seed);
+            assert!(image.all(Kind::Container).count() > 4);
+            for number in image.all(Kind::Container).take(30) {
+                let mut content = image.content(number).to_vec();
+                // The table of slots and lengths is at the start.
+                content[prng.below(24) as usize] ^= 1 << prng.below(8);
+                assert!(examine(image.with(number, &content, true), seed));
+                examine(image.with_corrupt_fields(prng.next_u64()), seed);
+            }
+        }
     }
 
     /// A leaf of the directory says that an index page stands where the free-space map knows of nothing.

@@ -4,6 +4,8 @@
 //! The harness uses only the store's public interface, so it does not depend on the store's internal layout.
 
 pub mod blocks;
+pub mod compression;
+pub mod containers;
 pub mod content;
 pub mod crash;
 pub mod crash_format;

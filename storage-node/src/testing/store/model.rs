@@ -10,7 +10,7 @@ use cairn_proto::units::BlockRange;
 use cairn_proto::views::StampedTable;
 
 use super::blocks::Blocks;
-use super::content::{GROUP, content};
+use super::content::{GROUP, label_of};
 use super::rig::Rig;
 use crate::store::api::{Note, NoteSubject, StoreReply, StoreRequest, WriteContent};
 
@@ -107,6 +107,7 @@ impl Model {
             | StoreRequest::Compact { .. }
             | StoreRequest::ClearRegions
             | StoreRequest::ReturnHome
+            | StoreRequest::Compress
             | StoreRequest::CompactRead { .. }
             | StoreRequest::SaveScrub { .. } => {}
         }
@@ -287,7 +288,7 @@ fn check_read(range: BlockRange, blocks: &[BlockState], bytes: &[Bytes]) -> Resu
         let block = left.next().ok_or_else(|| format!("too few bytes for {range}"))?;
         let name = range.volume_block(i);
         // The checksum is checked separately, by comparison with the model.
-        if block != content(name, state.version) {
+        if label_of(block) != Some((name, state.version)) {
             return Err(format!(
                 "block {i} of {range} does not hold what {} wrote",
                 state.version

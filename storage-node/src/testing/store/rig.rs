@@ -1,4 +1,4 @@
-//! A test rig that runs a store on an in-memory device, one disk operation at a time.
+//! A test rig that runs a store on an in-memory device, one disk operation or codec job at a time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use cairn_proto::time::Time;
 
 use super::content::{GROUP, params};
 use crate::store::api::{StoreAction, StoreReply, StoreRequest, Ticket};
-use crate::store::{OpenExpectation, Origin, Store, StoreLimits, StoreState};
+use crate::store::{CodecJob, OpenExpectation, Origin, Store, StoreLimits, StoreState};
 use crate::testing::{Fault, MemoryDevice, Prng};
 
 /// A store on an in-memory device, with a simulated clock and the replies collected so far.
@@ -37,6 +37,11 @@ pub struct Rig {
     pub only_reads: bool,
     /// If set, one request in so many is that of a quiet guest, provided that it is a write.
     pub quiet_every: Option<u64>,
+    /// The store's codec jobs that have not run yet. They complete in random order among the disk operations.
+    pub codec_jobs: Vec<CodecJob>,
+    /// If set, the codec corrupts the output of one compression in so many.
+    pub codec_fault_every: Option<u64>,
+    is_codec_offloaded: bool,
     crash_points: Option<CrashPoints>,
 }
 
@@ -125,6 +130,9 @@ impl Rig {
             completed: 0,
             only_reads: false,
             quiet_every: None,
+            codec_jobs: Vec::new(),
+            codec_fault_every: None,
+            is_codec_offloaded: false,
             crash_points: moments,
         };
         rig.take_actions();
@@ -145,7 +153,10 @@ impl Rig {
             ..CrashPoints::default()
         });
         let limits = self.store.limits().clone();
-        Rig::begin(self.device, limits, seed, moments, self.room)
+        Rig {
+            codec_fault_every: self.codec_fault_every,
+            ..Rig::begin(self.device, limits, seed, moments, self.room)
+        }
     }
 
     /// Passes the cluster's feature level and the device's size to the store, as a node does periodically, if the
@@ -188,14 +199,20 @@ impl Rig {
         self.next_ticket
     }
 
-    /// Executes the store's pending actions: submits its disk operations, collects its replies, and grants it file
-    /// space.
+    /// Executes the store's pending actions: submits its disk operations, collects its replies and codec jobs, and
+    /// grants it file space.
     pub fn take_actions(&mut self) {
         self.grant_space();
         self.take_ready();
         while self.grant_space() {
             self.take_ready();
         }
+        if !self.is_codec_offloaded && self.store.state() == StoreState::Open {
+            self.store.offload_codec();
+            self.is_codec_offloaded = true;
+        }
+        self.codec_jobs
+            .extend(std::iter::from_fn(|| self.store.poll_codec_job()));
     }
 
     fn grant_space(&mut self) -> bool {
@@ -254,7 +271,7 @@ impl Rig {
         replies.collect()
     }
 
-    /// Completes one randomly chosen disk operation. Returns `false` if none is in flight.
+    /// Completes one randomly chosen disk operation or codec job. Returns `false` if none is in flight.
     pub fn step(&mut self) -> bool {
         self.step_with(|_| None)
     }
@@ -266,14 +283,19 @@ impl Rig {
     }
 
     /// Completes one disk operation, chosen at random among those that satisfy `may`, and injects the fault that
-    /// `fault` returns for it, if any. Returns `false` if there is no such operation.
+    /// `fault` returns for it, if any. A codec job may complete instead. Returns `false` if there is neither.
     pub fn step_among(&mut self, may: impl Fn(&DiskOp) -> bool, fault: impl Fn(&DiskOp) -> Option<Fault>) -> bool {
         self.wait_while_opening();
-        let count = self.device.in_flight().filter(|op| may(op)).count() as u64;
-        if count == 0 {
+        let count = self.device.in_flight().filter(|op| may(op)).count();
+        let choices = count + self.codec_jobs.len();
+        if choices == 0 {
             return false;
         }
-        let chosen = self.prng.below(count) as usize;
+        let chosen = self.prng.below(choices as u64) as usize;
+        if let Some(job) = chosen.checked_sub(count) {
+            self.complete_codec_job(job);
+            return true;
+        }
         let op = self
             .device
             .in_flight()
@@ -294,6 +316,15 @@ impl Rig {
         true
     }
 
+    fn complete_codec_job(&mut self, index: usize) {
+        let mut result = self.codec_jobs.swap_remove(index).run();
+        if self.codec_fault_every.is_some_and(|every| self.prng.chance(1, every)) {
+            result.corrupt(self.prng.next_u64());
+        }
+        self.store.handle_codec(self.now, result);
+        self.take_actions();
+    }
+
     /// Advances the clock if the opening store is waiting on a timer before it retries a read.
     fn wait_while_opening(&mut self) {
         let waits = matches!(self.store.state(), StoreState::Opening(_)) && self.device.in_flight().next().is_none();
@@ -304,7 +335,7 @@ impl Rig {
         }
     }
 
-    /// Completes disk operations until the store issues no more.
+    /// Completes disk operations and codec jobs until the store issues no more.
     pub fn settle(&mut self) {
         let only_reads = self.only_reads;
         while self.step_among(|op| !only_reads || matches!(op, DiskOp::Read { .. }), |_| None) {}
@@ -314,7 +345,7 @@ impl Rig {
     /// high by one for each buffered index change, because the overwritten block is freed only when that change is
     /// applied.
     pub fn counts_data(&self, blocks: u64) -> bool {
-        let data = self.store.space().data;
+        let data = self.store.space().raw_data();
         let replica = self.store.replica_of(GROUP).map_or(data, |replica| replica.blocks_used);
         replica == data && (blocks..=blocks + self.store.counters().changes_buffered).contains(&data)
     }
@@ -342,6 +373,7 @@ impl Rig {
     pub fn call(&mut self, request: StoreRequest) -> StoreReply {
         let ticket = self.submit(request);
         self.settle();
+        self.compress_until_answered(ticket);
         self.replies.remove(&ticket).expect("an idle store has answered")
     }
 }

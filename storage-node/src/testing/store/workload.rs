@@ -10,7 +10,7 @@ use cairn_proto::ids::{ClusterIncarnation, Epoch, Generation, Layer, Revision, S
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::View;
 
-use super::content::{GROUP, content, data, range, write};
+use super::content::{DataKind, GROUP, range, write};
 use crate::store::api::{BlockState, Note, NoteSubject, StoreRequest, WriteContent};
 use crate::store::limits::NOTE_BYTES_MAX;
 use crate::testing::Prng;
@@ -30,6 +30,8 @@ pub struct Workload {
     pub largest: u64,
     /// Whether the requests cover a short sequential area or one or two of its blocks, so that blocks have homes.
     pub is_ageing: bool,
+    /// How well the written data compresses.
+    pub data_kind: DataKind,
 }
 
 impl Workload {
@@ -43,6 +45,7 @@ impl Workload {
             span,
             largest,
             is_ageing: false,
+            data_kind: DataKind::Repeated,
         }
     }
 
@@ -84,7 +87,7 @@ impl Workload {
         let version = self.version(prng);
         let at = range(chunk, start, count);
         match prng.below(if alone { 28 } else { 20 }) {
-            0..=11 => write(layer, at, version, data(at, version)),
+            0..=11 => write(layer, at, version, self.data_kind.data(at, version)),
             12..=14 => {
                 let content = if prng.chance(1, 2) {
                     WriteContent::Zero
@@ -183,7 +186,7 @@ impl Workload {
                 0 => Content::Zero,
                 1 => Content::Absent,
                 _ => {
-                    let block = content(at.volume_block(i), version);
+                    let block = self.data_kind.block(at.volume_block(i), version);
                     bytes.extend_from_slice(&block);
                     Content::Data(block_checksum(GROUP.volume, at.volume_block(i), &block))
                 }

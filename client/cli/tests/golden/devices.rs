@@ -14,7 +14,8 @@ use cairn_storage_node::store::inspect::inspect;
 use cairn_storage_node::store::{
     Note, NoteSubject, ScrubCursor, ScrubState, StoreLimits, StoreReply, StoreRequest, StoreState, Superblock,
 };
-use cairn_storage_node::testing::store::content::{GROUP, contents, range};
+use cairn_storage_node::testing::store::containers;
+use cairn_storage_node::testing::store::content::{DataKind, GROUP, contents, range, write};
 use cairn_storage_node::testing::store::formats::{decode_entry, decode_record, records_after};
 use cairn_storage_node::testing::store::model::Model;
 use cairn_storage_node::testing::store::rig::{Rig, formatted};
@@ -102,6 +103,30 @@ fn come_and_go(rig: &mut Rig) {
     rig.call(StoreRequest::DropReplica { group, epoch: Epoch(2) });
 }
 
+/// Writes data of mixed kinds to `chunk` of the head, in the workload's next version, and compresses the volume.
+fn compress(rig: &mut Rig, workload: &mut Workload, chunk: u32) {
+    let head = rig.store.table(GROUP.volume).map_or(Layer(0), |held| held.table.head());
+    workload.seq += 1;
+    let version = Version::new(
+        Generation::new(workload.generation).unwrap(),
+        Seq::new(workload.seq * 16).unwrap(),
+    );
+    let range = range(chunk, 0, 6);
+    rig.call(write(head, range, version, DataKind::Mixed.data(range, version)));
+    rig.compact_volume();
+}
+
+/// Whether a compressed block on the device continues in a second container.
+fn has_continued_block(rig: &Rig) -> bool {
+    (1..GEOMETRY.blocks)
+        .filter(|at| !rig.store.is_free(DeviceBlock(*at)))
+        .any(|at| {
+            let first = rig.device.peek(DeviceBlock(at - 1));
+            containers::decode(first, Some(rig.device.peek(DeviceBlock(at)))).len()
+                > containers::decode(first, None).len()
+        })
+}
+
 fn server_note(words: &'static str) -> StoreRequest {
     StoreRequest::PutNote {
         subject: NoteSubject::Server,
@@ -115,8 +140,9 @@ fn server_note(words: &'static str) -> StoreRequest {
 fn story(seed: u64) -> Rig {
     let mut workload = Workload::new(300, 2);
     let mut prng = Prng::new(seed);
-    let mut work = |rig: &mut Rig, requests| {
+    let mut work = |rig: &mut Rig, requests, cold_chunk| {
         create(rig, GROUP);
+        compress(rig, &mut workload, cold_chunk);
         for _ in 0..requests {
             let request = workload.request_with_views(&mut prng, &rig.store, true, true);
             rig.call(request);
@@ -126,7 +152,7 @@ fn story(seed: u64) -> Rig {
     rig.store.raise_level(rig.now, FEATURE_LEVEL);
     rig.call(StoreRequest::SaveScrub { state: SCRUB });
     rig.call(server_note("node-1"));
-    work(&mut rig, 20);
+    work(&mut rig, 20, 6);
     let mut rig = open(rig.device);
     for subject in [NoteSubject::Cluster, NoteSubject::Revoked(1)] {
         rig.call(StoreRequest::PutNote {
@@ -137,7 +163,7 @@ fn story(seed: u64) -> Rig {
             },
         });
     }
-    work(&mut rig, 40);
+    work(&mut rig, 40, 7);
     come_and_go(&mut rig);
     rig.call(server_note("node-2"));
     rig.call(StoreRequest::SaveScrub { state: SCRUB });
@@ -191,7 +217,7 @@ fn record() -> Samples {
                 .iter()
                 .map(|record| record[0])
                 .collect();
-        if missing.is_empty() && commit > 0 {
+        if missing.is_empty() && commit > 0 && has_continued_block(&rig) {
             let block = |at| {
                 if rig.store.is_free(at) {
                     [0; BLOCK_BYTES]
@@ -249,6 +275,7 @@ fn the_device_of_each_level_is_read() {
             "the device of level {level} is misread: keep the old decoders"
         );
         rig.store.check_invariants();
+        assert_eq!(rig.store.space().containers > 0, level >= Level(2));
     }
     golden().exact("device-types", &formats);
 }

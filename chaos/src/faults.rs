@@ -267,6 +267,8 @@ fault("process", "meta-lost", "all metadata is lost; other servers take its plac
         NOTHING,
     )
     .live(),
+    fault("disk", "container-rot", "a container of compressed blocks is damaged on one device", Injected::Yes, NOTHING),
+    fault("process", "codec-fault", "the output of a compression has a flipped bit", Injected::Yes, NOTHING),
     fault(
         "disk",
         "misdirected",

@@ -114,6 +114,9 @@ enum Command {
         /// In each seed devices of unequal size are added, weighted, drained and filled, and must end balanced
         #[arg(long, conflicts_with = "size")]
         space: bool,
+        /// Whether nodes compress data of mixed kinds; without it, a third of the seeds from 90200001 on do
+        #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with_all = ["size", "schedules"])]
+        compression: Option<bool>,
         /// Volumes have limits, floors and weights. In every fifth seed guests saturate one device
         #[arg(long)]
         qos: bool,
@@ -254,6 +257,7 @@ fn main() -> ExitCode {
             strays,
             hostile,
             space,
+            compression,
             qos,
             upgrade,
             size,
@@ -279,6 +283,7 @@ fn main() -> ExitCode {
                 strays,
                 hostile,
                 space,
+                compression,
                 qos,
                 upgrade,
                 size,
@@ -414,6 +419,9 @@ fn replay(seed: u64, given: Given) -> String {
     let devices = given
         .devices
         .map_or(String::new(), |are_used| format!(" --devices {are_used}"));
+    let compression = given
+        .compression
+        .map_or(String::new(), |is_used| format!(" --compression {is_used}"));
     let scans = if given.scans { " --scans" } else { "" };
     let grow = if given.grow { " --grow" } else { "" };
     let changes = if given.change_replicas {
@@ -438,7 +446,7 @@ fn replay(seed: u64, given: Given) -> String {
         .unwrap_or_default();
     format!(
         "chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{space}{qos}{size}\
-         {schedules}{hostile}{changes}{devices}{upgrade} --trace"
+         {schedules}{hostile}{changes}{devices}{compression}{upgrade} --trace"
     )
 }
 
@@ -498,6 +506,16 @@ fn print_totals(totals: &Totals) {
         listed(totals.snapshots.iter().map(|(kind, n)| format!("{kind} {n}")).collect())
     );
     println!(
+        "compression: {}",
+        listed(
+            totals
+                .compression
+                .iter()
+                .map(|(kind, n)| format!("{kind} {n}"))
+                .collect()
+        )
+    );
+    println!(
         "errors that guests got: {}",
         listed(totals.errors.iter().map(|(kind, n)| format!("{kind} {n}")).collect())
     );
@@ -536,6 +554,7 @@ fn as_json(totals: &Totals, given: Given) -> serde_json::Value {
         "dearest": { "seed": totals.dearest.1, "cpu_us": totals.dearest.0 },
         "faults": totals.faults,
         "snapshots": totals.snapshots,
+        "compression": totals.compression,
         "errors": totals.errors,
     })
 }

@@ -58,6 +58,9 @@ impl StoreTotals {
             "blocks_moved": self.done.moved,
             "blocks_moved_for_room": self.done.moved_for_room,
             "blocks_returned_home": self.done.returned,
+            "blocks_compressed": self.done.compressed,
+            "blocks_repacked": self.done.repacked,
+            "codec_mismatches": self.done.codec_mismatches,
             "writes_buffered": self.done.buffered,
             "blocks_staged": self.done.staged,
             "merges": self.done.merges,
@@ -80,7 +83,7 @@ impl std::fmt::Display for StoreTotals {
             "{} seeds, {} failed; {} operations, {} commits, {} checkpoints, {} blocks moved, {} of them to make room, \
              {} to their homes, \
              {} requests refused for space; power cut at {} moments, {} recoveries, {} more from cuts during \
-             recovery, {} while formatting; {} growths",
+             recovery, {} while formatting; {} growths; {} blocks compressed, {} repacked, {} faults of the codec",
             self.seeds,
             self.failed.len(),
             done.operations,
@@ -94,7 +97,10 @@ impl std::fmt::Display for StoreTotals {
             done.recoveries,
             done.nested,
             done.formatted,
-            done.growths
+            done.growths,
+            done.compressed,
+            done.repacked,
+            done.codec_mismatches
         )
     }
 }

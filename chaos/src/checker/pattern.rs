@@ -1,8 +1,9 @@
 //! Self-describing test data, which records where it belongs and which operation wrote it. The unit is the 512-byte
 //! sector, so that partial-block writes can be distinguished.
 //!
-//! Each sector holds the volume (`u64`), the sector number (`u64`) and the operation (`u64`), followed by 61 copies of
-//! a check word computed from these three.
+//! Each sector holds the volume (`u64`), the sector number (`u64`), the operation (`u32`) and a count (`u32`), followed
+//! by 61 copies of a check word computed from these. As many of the copies as the count says are scrambled, which
+//! decides how well the sector compresses.
 
 use std::collections::BTreeSet;
 
@@ -35,12 +36,17 @@ pub struct Content {
 /// Zeroes.
 pub const ZEROES: Writer = 0;
 
+/// Check words of a sector. With all of them scrambled, it does not compress.
+pub const CHECK_WORDS: u32 = 61;
+
 const ZERO_SECTOR: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];
 
-fn sector_content(volume: VolumeId, sector: u64, writer: Writer) -> [u8; SECTOR_BYTES] {
+fn sector_content(volume: VolumeId, sector: u64, writer: Writer, scrambled: u32) -> [u8; SECTOR_BYTES] {
     let mut content = [0; SECTOR_BYTES];
-    let check = mix(volume.0 ^ mix(sector ^ mix(u64::from(writer))));
-    let words = [volume.0, sector, u64::from(writer)].into_iter();
+    let operation = u64::from(scrambled) << 32 | u64::from(writer);
+    let check = mix(volume.0 ^ mix(sector ^ mix(operation)));
+    let noise = (0..scrambled).map(|i| mix(check ^ u64::from(i)));
+    let words = [volume.0, sector, operation].into_iter().chain(noise);
     for (place, word) in content.chunks_exact_mut(8).zip(words.chain(std::iter::repeat(check))) {
         place.copy_from_slice(&word.to_le_bytes());
     }
@@ -49,10 +55,15 @@ fn sector_content(volume: VolumeId, sector: u64, writer: Writer) -> [u8; SECTOR_
 
 /// What an operation writes from `sector` on.
 pub fn fill(volume: VolumeId, sector: u64, sectors: usize, writer: Writer) -> Bytes {
+    fill_scrambled(volume, sector, sectors, writer, 0)
+}
+
+/// Like [`fill`], with `scrambled` of each sector's [`CHECK_WORDS`] incompressible.
+pub fn fill_scrambled(volume: VolumeId, sector: u64, sectors: usize, writer: Writer, scrambled: u32) -> Bytes {
     assert_ne!(writer, ZEROES, "operations are counted from one");
     let mut buf = BlockBuf::zeroed(sectors.div_ceil(SECTORS_PER_BLOCK));
     for (place, number) in buf.chunks_exact_mut(SECTOR_BYTES).take(sectors).zip(sector..) {
-        place.copy_from_slice(&sector_content(volume, number, writer));
+        place.copy_from_slice(&sector_content(volume, number, writer, scrambled));
     }
     buf.freeze().slice(..sectors * SECTOR_BYTES)
 }
@@ -64,8 +75,9 @@ pub fn writer_of(volume: VolumeId, sector: u64, content: &[u8]) -> Result<Writer
         return Ok(ZEROES);
     }
     let word = |i: usize| u64::from_le_bytes(content[i * 8..i * 8 + 8].try_into().expect("eight bytes"));
-    let writer = u32::try_from(word(2)).unwrap_or(0);
-    if writer != ZEROES && content == sector_content(volume, sector, writer) {
+    let writer = word(2) as Writer;
+    let scrambled = (word(2) >> 32) as u32;
+    if writer != ZEROES && content == sector_content(volume, sector, writer, scrambled) {
         return Ok(writer);
     }
     Err(format!(
@@ -73,7 +85,7 @@ pub fn writer_of(volume: VolumeId, sector: u64, content: &[u8]) -> Result<Writer
          check {:016x} … {:016x}",
         word(0),
         word(1),
-        word(2),
+        writer,
         word(3),
         word(63),
     ))
@@ -133,7 +145,7 @@ mod tests {
         assert_eq!(writer_of(VolumeId(3), 17, &ZERO_SECTOR), Ok(ZEROES));
         let mut block: [u8; BLOCK_BYTES] = fill(VolumeId(3), 16, 8, 5)[..].try_into().unwrap();
         block[..SECTOR_BYTES].fill(0);
-        block[SECTOR_BYTES..2 * SECTOR_BYTES].copy_from_slice(&sector_content(VolumeId(3), 17, 6));
+        block[SECTOR_BYTES..2 * SECTOR_BYTES].copy_from_slice(&sector_content(VolumeId(3), 17, 6, 30));
         let content = content_of(&block).unwrap();
         assert_eq!((content.volume, content.block), (VolumeId(3), 2));
         assert_eq!(content.writers, BTreeSet::from([5, 6]));

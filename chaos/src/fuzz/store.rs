@@ -6,13 +6,20 @@
 
 use std::sync::LazyLock;
 
+use cairn_proto::limits::BLOCK_BYTES;
+use cairn_storage_node::testing::store::containers;
 use cairn_storage_node::testing::store::image::{Image, Kind, examine};
 use cairn_testkit::rng::mix;
 
 use super::Target;
 
 /// Devices that were in use in different ways.
-static IMAGES: LazyLock<Vec<Image>> = LazyLock::new(|| (1..=4).map(Image::new).collect());
+static IMAGES: LazyLock<Vec<Image>> = LazyLock::new(|| {
+    (1..=4)
+        .map(Image::new)
+        .chain((1..=2).map(Image::with_containers))
+        .collect()
+});
 
 /// Bytes before the content.
 const HEAD_BYTES: usize = 4;
@@ -20,7 +27,7 @@ const HEAD_BYTES: usize = 4;
 const COST: u64 = 100;
 
 /// One target for each kind of structure: each is reached with all others being right.
-pub(super) const TARGETS: [Target; 6] = [
+pub(super) const TARGETS: [Target; 8] = [
     target(
         "store-superblock",
         "devices with a superblock that says something else",
@@ -46,6 +53,19 @@ pub(super) const TARGETS: [Target; 6] = [
         "devices with a page of the index or the free-space map that says something else",
         || corpus(Kind::Page),
     ),
+    target(
+        "store-container",
+        "devices with a container that says something else",
+        || corpus(Kind::Container),
+    ),
+    Target {
+        name: "container",
+        what: "two consecutive containers of compressed blocks",
+        cost: 5,
+        corpus: || (1..=8).map(|seed| containers::sample(seed).to_vec()).collect(),
+        fix_checksums: |_| (),
+        run: run_containers,
+    },
     Target {
         name: "store-nonsense",
         what: "devices with well-formed metadata that contradicts itself",
@@ -92,4 +112,14 @@ fn run_nonsense(input: &[u8]) {
     let seed = input.iter().fold(0, |seed, byte| mix(seed ^ u64::from(*byte)));
     let image = &IMAGES[seed as usize % IMAGES.len()];
     examine(image.with_corrupt_fields(seed), 1);
+}
+
+/// An input is the content of two device blocks, padded with zeroes.
+fn run_containers(input: &[u8]) {
+    let mut blocks = [[0; BLOCK_BYTES]; 2];
+    for (block, bytes) in blocks.iter_mut().zip(input.chunks(BLOCK_BYTES)) {
+        block[..bytes.len()].copy_from_slice(bytes);
+    }
+    containers::decode(&blocks[0], Some(&blocks[1]));
+    containers::decode(&blocks[1], None);
 }

@@ -170,7 +170,7 @@ impl World {
         if std::mem::replace(&mut self.sessions[index].told_bytes, bytes) < bytes {
             self.deliver(Process::Client(client), Input::Guest(Wish::Grown(handle, bytes)))?;
         }
-        let request = plan.request(id, number);
+        let request = plan.request(id, number, self.scrambled_words());
         self.deliver(Process::Client(client), Input::Guest(Wish::Submit(handle, op, request)))
     }
 

@@ -38,6 +38,8 @@ pub struct Totals {
     pub faults: BTreeMap<&'static str, u64>,
     /// What was done with snapshots, by kind.
     pub snapshots: BTreeMap<&'static str, u64>,
+    /// What compression did, and what was done to it.
+    pub compression: BTreeMap<&'static str, u64>,
     /// Errors that guests got, by kind.
     pub errors: BTreeMap<String, u64>,
     /// Virtual time.
@@ -70,6 +72,9 @@ impl Totals {
         }
         for (kind, count) in &stats.snapshots {
             *self.snapshots.entry(kind).or_default() += count;
+        }
+        for (kind, count) in &stats.compression {
+            *self.compression.entry(kind).or_default() += count;
         }
         for (kind, count) in &stats.errors {
             *self.errors.entry(kind.clone()).or_default() += count;

@@ -29,6 +29,7 @@ pub struct Found {
 fn is_about(planted: Planted, options: &Options) -> bool {
     match planted {
         Planted::LostTooEarly => options.rot,
+        Planted::CompressUnverified => options.compression.is_some_and(|it| it.codec_fault_permille > 0),
         Planted::QuorumOfOpen | Planted::RaisedQuorumIgnored => options.changes_replicas,
         Planted::RepeatedHourRunsTwice => Calendar::new(options.seed).repeats_start(),
         Planted::RetentionByOwnClock => Calendar::new(options.seed).keeps_by_age(),
@@ -165,7 +166,7 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::RetentionDaysInUtc => Some(11),
         Planted::ReuseTooEarly => Some(10),
         Planted::ForgetTombstones => Some(3),
-        Planted::GenerationIgnored => Some(42),
+        Planted::GenerationIgnored => Some(79),
         Planted::SealNotDurable => Some(9),
         Planted::GrantIgnored => Some(30),
         Planted::ChecksumUnverified => Some(46),
@@ -184,7 +185,7 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::LateRepairIgnored => Some(835),
         Planted::NoWriteBack => Some(18),
         Planted::JoinerToldStable => Some(21),
-        Planted::SettledUnseen => Some(35),
+        Planted::SettledUnseen => Some(113),
         Planted::NameOfRun => Some(22),
         Planted::ReleaseIsGoodbye => Some(22),
         Planted::HandoverIgnored => Some(56),
@@ -284,6 +285,12 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         Planted::ErrorNotCommitted | Planted::SpaceErrorUnreported | Planted::FullFailsGuest | Planted::RoomIgnored
     ) {
         options.faults.weights[FaultKind::Full as usize] *= 10;
+    }
+    if matches!(
+        planted,
+        Planted::CompressUnverified | Planted::CompressStale | Planted::ContainerFreedEarly
+    ) {
+        options.use_compression();
     }
     if planted == Planted::HandoverIgnored {
         options.use_vhost();

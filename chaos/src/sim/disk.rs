@@ -1,11 +1,13 @@
 //! A node's simulated disk: in-memory storage with latency and injectable faults.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskGeometry, DiskOp, DiskToken};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 use cairn_storage_node::store::{Superblock, superblock};
+use cairn_storage_node::testing::store::containers;
 use cairn_storage_node::testing::{Fault, MemoryDevice, Prng};
 use cairn_testkit::rng::Rng;
 
@@ -36,6 +38,8 @@ pub struct Disk {
     pub device: MemoryDevice,
     /// How many reads it was given.
     pub reads: u64,
+    /// The places to which containers were written. Some hold other blocks by now.
+    pub container_places: BTreeSet<DeviceBlock>,
     options: DiskOptions,
     rng: Rng,
     prng: Prng,
@@ -74,6 +78,7 @@ impl Disk {
         Disk {
             device: MemoryDevice::new(geometry),
             reads: 0,
+            container_places: BTreeSet::new(),
             options,
             prng: Prng::new(rng.word()),
             rng,
@@ -108,6 +113,12 @@ impl Disk {
             DiskOp::Flush { .. } | DiskOp::Discard { .. } => self.options.flush_latency,
         };
         self.reads += u64::from(matches!(op, DiskOp::Read { .. }));
+        if let DiskOp::Write { at, buffers, .. } = &op {
+            let blocks = (at.0..).zip(buffers.iter().flat_map(|buffer| buffer.chunks_exact(BLOCK_BYTES)));
+            let written = blocks.filter(|(_, block)| containers::is_container(block));
+            self.container_places
+                .extend(written.map(|(place, _)| DeviceBlock(place)));
+        }
         self.device.submit(op);
         let mean = mean * if self.slow > 0 { 40 } else { 1 };
         (token, self.rng.spread(mean))
@@ -155,7 +166,11 @@ impl Disk {
             .flat_map(|buffer| buffer.chunks_exact(BLOCK_BYTES))
             .map(|block| block.try_into().expect("whole blocks"))
             .collect();
-        let written: Vec<Content> = blocks.iter().filter_map(|block| content_of(block)).collect();
+        let mut written: Vec<Content> = blocks.iter().filter_map(|block| content_of(block)).collect();
+        for (i, block) in blocks.iter().enumerate() {
+            let decoded = containers::decode(block, blocks.get(i + 1).copied());
+            written.extend(decoded.iter().filter_map(|(_, block)| content_of(block)));
+        }
         if written.is_empty() {
             return None;
         }

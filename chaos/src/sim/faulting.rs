@@ -68,6 +68,8 @@ pub(super) enum Strike {
         node: u8,
         blocks: u64,
     },
+    /// The next turn of a seed with compression.
+    Compression,
     /// A host is cloned.
     Twin,
     /// The operator installs another program for a process.
@@ -196,6 +198,7 @@ impl World {
             Strike::Return(node) => self.come_back(node),
             Strike::Undrain(node) => self.drain(node, false)?,
             Strike::Race { kind, node, looks } => self.race(kind, node, looks),
+            Strike::Compression => self.compression_turn()?,
             Strike::Play => self.go_on_playing()?,
             Strike::GrowDisk { node, blocks } => self.grow_disk(node, blocks)?,
             Strike::Twin => self.start_twin()?,

@@ -9,7 +9,7 @@ use cairn_testkit::rng::Rng;
 
 use super::options::VolumeOptions;
 use crate::checker::history::{OpKind, OpNumber};
-use crate::checker::pattern::{SECTORS_PER_BLOCK, fill};
+use crate::checker::pattern::{SECTORS_PER_BLOCK, fill_scrambled};
 
 /// Operations that may be under way on one block: the check of a history takes time exponential in this.
 const OVERLAP_MAX: u32 = 4;
@@ -69,8 +69,8 @@ impl Plan {
         }
     }
 
-    /// As the volume takes it.
-    pub fn request(&self, volume: VolumeId, number: OpNumber) -> VolumeOp {
+    /// As the volume takes it. A write has `scrambled` incompressible words in each sector.
+    pub fn request(&self, volume: VolumeId, number: OpNumber, scrambled: u32) -> VolumeOp {
         let offset = self.sector * SECTOR_BYTES as u64;
         let length = self.sectors * SECTOR_BYTES as u64;
         let short = u32::try_from(length).expect("reads are short");
@@ -78,7 +78,7 @@ impl Plan {
             How::Read => VolumeOp::Read { offset, length: short },
             How::Write => VolumeOp::Write {
                 offset,
-                data: fill(volume, self.sector, self.sectors as usize, number),
+                data: fill_scrambled(volume, self.sector, self.sectors as usize, number, scrambled),
             },
             How::Discard => VolumeOp::Discard { offset, length },
             How::WriteZeroes { may_discard } => VolumeOp::WriteZeroes {

@@ -12,6 +12,7 @@ mod calendar;
 pub mod caller;
 pub mod canary;
 pub mod clock;
+pub mod compression;
 mod devices;
 pub mod disk;
 mod disk_growth;

@@ -250,6 +250,7 @@ impl Kept {
             | StoreRequest::Compact { .. }
             | StoreRequest::ClearRegions
             | StoreRequest::ReturnHome
+            | StoreRequest::Compress
             | StoreRequest::CompactRead { .. } => {
                 unreachable!("they change nothing")
             }

@@ -9,6 +9,7 @@ use cairn_proto::planted::Planted;
 use cairn_testkit::rng::Rng;
 
 use super::balance::{SIZED_GROUPS, Sizes};
+use super::compression::CompressionOptions;
 use super::nemesis::FaultKind;
 use super::network::NetworkOptions;
 use super::qos::QosLoad;
@@ -221,6 +222,8 @@ pub struct Options {
     pub twins: bool,
     /// Whether disks grow.
     pub disks_grow: bool,
+    /// How nodes compress, if they do.
+    pub compression: Option<CompressionOptions>,
     /// Whether the operator changes the number of replicas of volumes.
     pub changes_replicas: bool,
     /// The only fault, if there is only one.
@@ -248,12 +251,17 @@ pub struct Options {
 impl Options {
     /// What a seed chooses.
     pub fn of_seed(seed: u64) -> Options {
-        Options::draw(seed, false)
+        Options::draw(seed, false, false)
+    }
+
+    /// A seed in which one device corrupts data silently.
+    pub fn with_rot(seed: u64) -> Options {
+        Options::draw(seed, false, true)
     }
 
     /// A seed about split holders whose requests arrive late, on connections that have ended.
     pub fn with_strays(seed: u64) -> Options {
-        Options::draw(seed, true)
+        Options::draw(seed, true, false)
     }
 
     /// A seed with plays of one kind on one volume with three replicas, a sound network, and no other fault.
@@ -273,14 +281,14 @@ impl Options {
         options
     }
 
-    fn draw(seed: u64, strays: bool) -> Options {
+    fn draw(seed: u64, strays: bool, must_rot: bool) -> Options {
         let rng = &mut Rng::stream(seed, "options");
-        let calm = !strays && rng.permille(50);
+        let calm = !strays && !must_rot && rng.permille(50);
         // Some seeds are about nothing but holders that do not know that they are none any more.
-        let zombies = !strays && !calm && rng.permille(120);
-        let split = strays || (!calm && !zombies && rng.permille(350));
-        let lonely = !calm && !zombies && !split && rng.permille(200);
-        let rot = !calm && !zombies && !split && !lonely && rng.permille(120);
+        let zombies = !strays && !must_rot && !calm && rng.permille(120);
+        let split = strays || (!must_rot && !calm && !zombies && rng.permille(350));
+        let lonely = !must_rot && !calm && !zombies && !split && rng.permille(200);
+        let rot = must_rot || (!calm && !zombies && !split && !lonely && rng.permille(120));
         let loss = !calm && !zombies && !split && !lonely && !rot && rng.permille(300);
         let calm_network = calm || lonely || (split && rng.permille(500));
         let volume_count = [1, 1, 2, 3][rng.index(4)];
@@ -326,6 +334,7 @@ impl Options {
             hostile: false,
             twins: false,
             disks_grow: false,
+            compression: None,
             changes_replicas: false,
             plot: None,
             size: false,
@@ -825,6 +834,9 @@ impl fmt::Display for Options {
         }
         if self.disks_grow {
             writeln!(f, "  disks grow")?;
+        }
+        if let Some(compression) = self.compression {
+            writeln!(f, "  {compression:?}")?;
         }
         if self.strays {
             writeln!(f, "  requests arrive late")?;

@@ -11,6 +11,7 @@ use cairn_proto::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
 
 use super::actors::operator::Wish;
 use super::actors::{Actor, Input};
+use super::compression;
 use super::guest::Plan;
 use super::options::Options;
 use super::process::Process;
@@ -79,6 +80,8 @@ pub struct Stats {
     pub faults: BTreeMap<&'static str, u64>,
     /// How often each thing was done with snapshots.
     pub snapshots: BTreeMap<&'static str, u64>,
+    /// What compression did, and what was done to it.
+    pub compression: BTreeMap<&'static str, u64>,
     /// Virtual time, in milliseconds.
     pub virtual_ms: u64,
     /// Acknowledged writes of which it was looked at once whether enough devices hold them.
@@ -151,6 +154,8 @@ pub struct Given {
     pub hostile: bool,
     /// Whether devices have unequal sizes, and are balanced.
     pub space: bool,
+    /// Whether nodes compress. Not in seeds about size, schedules or a saturated device.
+    pub compression: Option<bool>,
     /// Whether volumes have limits, floors and weights.
     pub qos: bool,
     /// Whether feature levels are mixed. A seed chooses all else as without that.
@@ -169,6 +174,8 @@ pub fn run_seed(seed: u64, keep: Keep) -> (Report, Trace) {
 /// Runs a seed that does not choose everything by itself.
 pub fn run_seed_with(seed: u64, mut given: Given, keep: Keep) -> (Report, Trace) {
     let upgrade = std::mem::take(&mut given.upgrade).includes(seed);
+    let must_compress = given.compression == Some(true);
+    let compresses = given.compression.take().unwrap_or_else(|| compression::is_drawn(seed));
     let may_draw_devices = Given {
         hostile: false,
         ..given
@@ -177,21 +184,23 @@ pub fn run_seed_with(seed: u64, mut given: Given, keep: Keep) -> (Report, Trace)
     given.devices.take_if(|are_used| !*are_used);
     let mut options = match given.strays {
         true => Options::with_strays(seed),
+        false if compresses && given.store != Some(StoreKind::Model) && compression::draws_rot(seed) => {
+            Options::with_rot(seed)
+        }
         false => Options::of_seed(seed),
     };
-    if given.size || (given == Given::default() && options.draws_size()) {
+    let may_draw_subject = given == Given::default() && !must_compress;
+    if given.size || (may_draw_subject && options.draws_size()) {
         return run(Options::at_size(seed), keep);
     }
-    if given.schedules || (given == Given::default() && options.draws_schedules()) {
+    if given.schedules || (may_draw_subject && options.draws_schedules()) {
         return match seed % 2 {
             0 => run(Options::with_calendar(seed), keep),
             _ if seed % 6 == 5 => run(Options::with_sets(seed), keep),
             _ => run(Options::with_schedules(seed), keep),
         };
     }
-    options.qos = options
-        .draws_qos(given.qos)
-        .filter(|_| given.qos || given == Given::default());
+    options.qos = options.draws_qos(given.qos).filter(|_| given.qos || may_draw_subject);
     if options.qos == Some(QosLoad::Saturated) {
         return run(Options::saturated(seed), keep);
     }
@@ -219,6 +228,9 @@ pub fn run_seed_with(seed: u64, mut given: Given, keep: Keep) -> (Report, Trace)
     }
     if let Some(store) = given.store {
         options.model_store = store == StoreKind::Model;
+    }
+    if compresses && given.store != Some(StoreKind::Model) {
+        options.use_compression();
     }
     if let Some(copies) = given.copies {
         options.set_copies(copies);
@@ -293,8 +305,10 @@ impl World {
         self.finish_replica_changes()?;
         self.come_to_balance()?;
         self.regain_replicas()?;
+        self.finish_compression()?;
         self.come_to_rest()?;
         self.end_snapshots()?;
+        self.check_compression()?;
         self.check_health()?;
         self.check_partition()?;
         self.count_operations();
@@ -324,6 +338,7 @@ impl World {
             fetched: self.net.counts.fetched,
             faults: self.faulting.counts.clone(),
             snapshots: self.users.counts.clone(),
+            compression: self.compression_counts(),
             virtual_ms: self.now().as_nanos() / 1_000_000,
             probes: self.probes,
             blocks: 0,
@@ -393,6 +408,7 @@ impl World {
         self.begin_snapshots();
         self.begin_twin();
         self.begin_disk_growth();
+        self.begin_compression()?;
         self.begin_replica_changes();
         if self.options.schedules {
             self.begin_schedules();

@@ -40,6 +40,7 @@ use super::actors::repair_worker::RepairWorkerActor;
 use super::actors::twin::TwinActor;
 use super::balance::Sizes;
 use super::clock::Clock;
+use super::compression::CompressionOptions;
 use super::disk::Disk;
 use super::inspect::Inspected;
 use super::keys::Signer;
@@ -57,6 +58,7 @@ pub(super) struct Setup {
     store: StoreLimits,
     host: HostLimits,
     background: BackgroundConfig,
+    compression: Option<CompressionOptions>,
     core: CoreLimits,
     /// The client that ignores the limits of its volumes.
     greedy: Option<u8>,
@@ -107,6 +109,7 @@ impl Setup {
             store: store_limits(options, &mut rng),
             host: host_limits(options, &mut rng),
             background: background_config(options),
+            compression: options.compression,
             core: core_limits(options, &mut rng),
             greedy: (options.qos == Some(QosLoad::Saturated)).then_some(GREEDY),
             meta_snapshots: *rng.pick(&[(8, 2), (30, 10), (4096, 1024)]),
@@ -311,6 +314,7 @@ impl Setup {
                         .unwrap_or_default(),
                     host: self.host,
                     background: self.background,
+                    compression: self.compression,
                     hostile: self.hostile,
                     planted: self.planted,
                 };
@@ -444,6 +448,9 @@ fn store_limits(options: &Options, rng: &mut Rng) -> StoreLimits {
         // As in production, a device is either a file that is zeroed ahead, or a disk that gets discards.
         discards: !zero_ahead,
         discard_after: Duration::from_millis(discard_after_ms),
+        compression: options
+            .compression
+            .map_or(limits.compression, |compression| compression.limits()),
         planted: options.planted,
         ..limits
     }
@@ -452,11 +459,14 @@ fn store_limits(options: &Options, rng: &mut Rng) -> StoreLimits {
 /// Lets production's store move blocks: homing, and the other kinds of compaction. Seeds that count or time the
 /// operations of a disk are exempt.
 fn background_config(options: &Options) -> BackgroundConfig {
-    if options.model_store || options.size || options.qos.is_some() {
-        return BackgroundConfig::OFF;
-    }
+    let is_exempt = options.model_store || options.size || options.qos.is_some();
     BackgroundConfig {
-        compaction_rate: BackgroundConfig::default().compaction_rate,
+        compaction_rate: if is_exempt {
+            0
+        } else {
+            BackgroundConfig::default().compaction_rate
+        },
+        compression_rate: options.compression.map_or(0, |compression| compression.rate),
         ..BackgroundConfig::OFF
     }
 }

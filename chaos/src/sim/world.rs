@@ -166,6 +166,7 @@ pub struct World {
     pub(super) devices: super::devices::Devices,
     pub(super) faulting: super::faulting::Faulting,
     pub(super) changes: super::redundancy::Changes,
+    pub(super) compression: super::compression::Compression,
     pub(super) guest_health: super::guest_health::GuestHealth,
     pub(super) levels: super::upgrade::Levels,
     pub(super) losses: super::loss::Losses,
@@ -210,6 +211,7 @@ impl World {
             devices: super::devices::Devices::new(seed),
             faulting: super::faulting::Faulting::new(&options),
             changes: super::redundancy::Changes::new(&options),
+            compression: super::compression::Compression::new(seed),
             guest_health: Default::default(),
             levels: super::upgrade::Levels::new(&options),
             losses: super::loss::Losses::new(&options),
@@ -381,6 +383,7 @@ impl World {
             me: process,
             following: &mut slot.following,
             levels: &self.levels,
+            compression_policy: &self.compression.policy,
             net: &mut self.net,
             out: &mut out,
             trace: &mut self.trace,
@@ -396,6 +399,9 @@ impl World {
         }
         if self.options.upgrade {
             self.watch_level(process)?;
+        }
+        if self.options.compression.is_some() {
+            self.watch_compression(process)?;
         }
         if self.options.recoveries > 0 {
             self.watch_meta(process)?;
@@ -742,6 +748,7 @@ impl World {
             format_args!("{process} {words}"),
         );
         self.net.process_down(now, process, power_too);
+        self.compression.keep_counts(&actor);
         if let Actor::Meta(meta) = &actor {
             self.states_at_death.insert(process, meta.state().clone());
         }

@@ -545,6 +545,7 @@ fn a_volume_far_larger_than_the_memory_of_its_devices_comes_back_at_a_bounded_co
 
 fn run_without_devices(seed: u64) -> Report {
     let given = Given {
+        compression: Some(false),
         devices: Some(false),
         ..Given::default()
     };
@@ -598,7 +599,11 @@ fn a_false_mark_of_the_future_says_nothing_of_later_snapshots() {
 
 #[test]
 fn a_replica_that_missed_its_marks_serves_older_snapshots_after_the_newest_is_deleted() {
-    assert_kept(&run_seed(17_985_830_422, Keep::Hash).0);
+    let given = Given {
+        compression: Some(false),
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(17_985_830_422, given, Keep::Hash).0);
 }
 
 #[test]
@@ -810,4 +815,27 @@ fn a_wait_for_the_attachment_stays_reported_while_the_guest_waits_for_replicas()
         ..Given::default()
     };
     assert_kept(&run_seed_with(90_105_357, given, Keep::Hash).0);
+}
+
+/// Runs a seed as `chaos sim --compression` does.
+fn run_compressing(seed: u64) -> Report {
+    let given = Given {
+        compression: Some(true),
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    run_seed_with(seed, given, Keep::Hash).0
+}
+
+#[test]
+fn blocks_are_compressed_repacked_and_damaged_the_same_twice() {
+    let names = [
+        "blocks-compressed",
+        "blocks-repacked",
+        "containers-damaged",
+        "codec-mismatches",
+    ];
+    let has_all = |report: &Report| names.iter().all(|name| report.stats.compression.contains_key(name));
+    let report = (1..60).map(run_compressing).inspect(assert_kept).find(has_all).unwrap();
+    assert_eq!(run_compressing(report.seed).hash, report.hash);
 }

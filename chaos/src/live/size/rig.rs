@@ -119,8 +119,9 @@ impl Rig {
             volumes: BTreeMap::new(),
             index_bytes: 0,
         };
+        // The zeroes of hollow devices would compress to nothing, and so distort the counts of copies and reads.
         rig.cluster
-            .configure_nodes(&format!("memory = \"{}\"", options.memory.0))?;
+            .configure_nodes(&format!("memory = \"{}\"\ncompression_rate = \"0\"", options.memory.0))?;
         NODES.iter().try_for_each(|_| rig.add_device())?;
         rig.cluster.begin()?;
         rig.cluster.start(EXPORT)?;

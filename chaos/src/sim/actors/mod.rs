@@ -4,6 +4,7 @@
 pub mod client;
 pub mod following;
 
+mod codec;
 mod hostile;
 pub mod lies;
 pub mod meta;
@@ -15,11 +16,14 @@ pub mod repair_worker;
 mod tables;
 pub mod twin;
 
+use std::sync::Arc;
+
 use cairn_client::core::api::VolumeHandle;
 use cairn_client::volume::api::{OpId, VolumeError, VolumeReply};
 use cairn_proto::disk::{DiskCompletion, DiskOp};
 use cairn_proto::ids::{Generation, Layer, VolumeId};
 use cairn_proto::time::Time;
+use cairn_storage_node::store::CompressionPolicy;
 
 use super::msg::Msg;
 use super::network::{Delivery, Network};
@@ -40,6 +44,8 @@ pub struct Ctx<'a> {
     pub following: &'a mut following::Following,
     /// Which program runs where.
     pub levels: &'a super::upgrade::Levels,
+    /// The policy that nodes get with their heartbeats, in a seed with compression.
+    pub compression_policy: &'a Arc<CompressionPolicy>,
     /// The network.
     pub net: &'a mut Network<Msg>,
     /// What else it wants.

@@ -24,18 +24,20 @@ use cairn_proto::time::{Time, earliest};
 use cairn_proto::volume_report::VolumeReport;
 use cairn_storage_node::host::limits::HostLimits;
 use cairn_storage_node::host::{
-    BackgroundConfig, ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId,
+    BackgroundConfig, ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId, Policy,
     RemotePeer, ReplicaStore,
 };
 use cairn_storage_node::store::superblock::GROWTH_LEVEL;
 use cairn_storage_node::store::{OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 use cairn_testkit::rng::Rng;
 
+use super::codec::Codec;
 use super::hostile::{Attack, Hostile};
 use super::instance_id_of;
 use super::{Ctx, Input, Output, address_of, node_at};
 use crate::sim::balance::Sizes;
 use crate::sim::caller::{Caller, Ended};
+use crate::sim::compression::CompressionOptions;
 use crate::sim::model_store::ModelStore;
 use crate::sim::msg::{Answer, Heartbeat, Msg, Request};
 use crate::sim::network::{Delivery, Link, Side};
@@ -69,6 +71,8 @@ pub struct NodeSetup {
     pub host: HostLimits,
     /// Background work of the host.
     pub background: BackgroundConfig,
+    /// How it compresses, if it does.
+    pub compression: Option<CompressionOptions>,
     /// A planted bug of the host.
     pub planted: Planted,
     /// The seed, if a hostile holder and a hostile node attack it.
@@ -140,6 +144,7 @@ impl<S: ReplicaStore + 'static> Host for DeviceHost<S> {
 pub struct NodeActor {
     setup: NodeSetup,
     stage: Stage,
+    codec: Option<Codec>,
     /// Its connections to other nodes.
     peers: BTreeMap<PeerId, Link>,
     links: BTreeMap<Link, PeerId>,
@@ -183,6 +188,9 @@ impl NodeActor {
         };
         NodeActor {
             stage,
+            codec: setup
+                .compression
+                .map(|options| Codec::new(options, setup.index, setup.run)),
             caller: Caller::new(setup.metas, u64::from(setup.run) << 32),
             peers: BTreeMap::new(),
             links: BTreeMap::new(),
@@ -262,6 +270,12 @@ impl NodeActor {
             self.follow_size(ctx);
             self.beat(ctx);
         }
+        while let Some(result) = self.codec.as_mut().and_then(|codec| codec.poll_result(ctx.now)) {
+            ctx.note(format_args!("completes a codec job"));
+            self.real_host()
+                .expect("the job came from it")
+                .handle_codec(ctx.now, result);
+        }
         match &mut self.stage {
             Stage::Opening(store) if store.poll_timeout().is_some_and(|at| at <= ctx.now) => {
                 store.handle_timeout(ctx.now)
@@ -278,7 +292,8 @@ impl NodeActor {
             Stage::Serving(host) => host.poll_timeout(),
             Stage::Dead | Stage::Ready(_) => None,
         };
-        earliest([stage, self.caller.timeout(), self.beat_at])
+        let codec = self.codec.as_ref().and_then(Codec::timeout);
+        earliest([stage, codec, self.caller.timeout(), self.beat_at])
     }
 
     /// Its host, if it serves on production's store. The model of a store has no formats.
@@ -287,6 +302,29 @@ impl NodeActor {
             return None;
         };
         (&mut **host as &mut dyn Any).downcast_mut()
+    }
+
+    /// Its host, for checks, if it serves on production's store.
+    pub(in crate::sim) fn device_host(&self) -> Option<&DeviceHost> {
+        let Stage::Serving(host) = &self.stage else { return None };
+        (&**host as &dyn Any).downcast_ref()
+    }
+
+    /// Passes the compression policy to the host, in a seed with compression.
+    pub(in crate::sim) fn follow_policy(&mut self, ctx: &mut Ctx<'_>) {
+        if self.setup.compression.is_some()
+            && let Some(host) = self.real_host()
+        {
+            // Where levels are mixed, only the response to a heartbeat may raise the level.
+            if !ctx.levels.is_mixed {
+                host.raise_level(ctx.now, ctx.levels.cluster);
+            }
+            host.set_policy(Policy {
+                compression: Some(ctx.compression_policy.clone()),
+                ..Policy::default()
+            });
+            self.act(ctx);
+        }
     }
 
     /// The answer to a heartbeat has told the cluster's level.
@@ -317,9 +355,8 @@ impl NodeActor {
 
     /// Returns the number of blocks of the disk that the store could use, but does not.
     pub(in crate::sim) fn unused_blocks(&self) -> u64 {
-        let Stage::Serving(host) = &self.stage else { return 0 };
-        let host = (&**host as &dyn Any).downcast_ref::<DeviceHost>();
-        host.filter(|host| self.setup.may_grow && host.level() >= GROWTH_LEVEL)
+        self.device_host()
+            .filter(|host| self.setup.may_grow && host.level() >= GROWTH_LEVEL)
             .map_or(0, |host| self.setup.geometry.blocks - host.store().blocks())
     }
 
@@ -561,6 +598,12 @@ impl NodeActor {
                 HostAction::Disk(op) => ctx.out.push(Output::Disk(op)),
             }
         }
+        while let Some(job) = self.real_host().and_then(DeviceHost::poll_codec_job) {
+            self.codec
+                .as_mut()
+                .expect("the seed has compression")
+                .submit(ctx.now, job);
+        }
     }
 
     /// Goes on as soon as the device is open.
@@ -591,6 +634,9 @@ impl NodeActor {
         let mut host = DeviceHost::new(ctx.now, self.host_config(), store);
         host.measure(ctx.now);
         self.stage = Stage::Serving(Box::new(host));
+        if let Some(host) = self.real_host() {
+            host.offload_codec();
+        }
         self.register(ctx);
     }
 
@@ -724,6 +770,7 @@ impl NodeActor {
         self.caller.call(ctx.now, request, &mut calls);
         if let Some(usage) = self.usage().filter(|_| self.usage_call.is_none()) {
             let replica = |(group, bytes): (GroupId, u64)| internal::ReplicaUsage {
+                stored_blocks: None,
                 volume_id: group.volume.0,
                 index: group.index.0.into(),
                 views: vec![internal::ViewUsage {
@@ -737,6 +784,7 @@ impl NodeActor {
                 run_id: self.run().to_vec(),
                 device: Some(id.into()),
                 replicas: usage.into_iter().map(replica).collect(),
+                compactions: Vec::new(),
                 first: true,
                 last: true,
             };
@@ -755,6 +803,7 @@ impl NodeActor {
         self.held.handle_response(response.held_digest);
         self.registered.take_if(|_| response.register_again);
         self.follow_level(ctx);
+        self.follow_policy(ctx);
         self.asked_marks = response
             .send_marks
             .iter()

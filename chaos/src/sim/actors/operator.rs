@@ -148,6 +148,7 @@ impl OperatorActor {
             write_quorum: volume.write_quorum,
             allow_single_replica: volume.allow_single_replica,
             on_full: Default::default(),
+            compression: Default::default(),
             kek: None,
             tenant: String::new(),
             spread: self.spread,

@@ -136,20 +136,26 @@ impl World {
                 continue;
             };
             self.read_copies(node, &mut opened)?;
-            if !(self.options.rot && node == self.victim()) {
-                let may_be_lost = |at: DamagedBlocks| {
-                    let block = at.volume_block();
-                    self.options.rot && self.has_harmed_only_copy(at.group.volume, &(block..block + 1))
-                };
-                opened
-                    .verify(self.counts_exactly(node), may_be_lost, &self.groups_without(node))
-                    .map_err(|words| self.broken("all space is accounted for", format!("node-{node}: {words}")))?;
-            }
+            self.audit_space(node, &mut opened)?;
         }
         self.users
             .taken
             .iter()
             .try_for_each(|taken| self.check_writes_ended(taken))
+    }
+
+    /// Checks that each block of a node's device is intact and has one owner, unless the device corrupts data.
+    pub(in crate::sim) fn audit_space(&self, node: u8, opened: &mut Inspected) -> Result<(), Broken> {
+        if self.options.rot && node == self.victim() {
+            return Ok(());
+        }
+        let may_be_lost = |at: DamagedBlocks| {
+            let block = at.volume_block();
+            self.options.rot && self.has_harmed_only_copy(at.group.volume, &(block..block + 1))
+        };
+        opened
+            .verify(self.counts_exactly(node), may_be_lost, &self.groups_without(node))
+            .map_err(|words| self.broken("all space is accounted for", format!("node-{node}: {words}")))
     }
 
     /// Rule V9, for writes of one block by the snapshot's holder. The gate may delay answers to named guests.

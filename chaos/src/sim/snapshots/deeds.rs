@@ -232,6 +232,7 @@ impl World {
             write_quorum: source.write_quorum,
             allow_single_replica: source.allow_single_replica,
             on_full: Default::default(),
+            compression: Default::default(),
             kek: None,
             tenant: String::new(),
             spread: source.spread,

@@ -1,0 +1,314 @@
+//! Seeds in which nodes compress data of mixed kinds among the other faults (rules CP1 to CP9). The policy changes, the
+//! codec is slow or wrong, and the device that corrupts data also damages containers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
+use cairn_storage_node::host::DeviceHost;
+use cairn_storage_node::store::superblock::COMPRESSION_LEVEL;
+use cairn_storage_node::store::{CompressionLimits, CompressionPolicy};
+use cairn_storage_node::testing::store::containers::{destroyed_by, is_container};
+use cairn_testkit::rng::Rng;
+
+use super::actors::Actor;
+use super::faulting::Strike;
+use super::options::Options;
+use super::process::Process;
+use super::world::World;
+use crate::checker::history::Broken;
+use crate::checker::pattern::{CHECK_WORDS, SECTORS_PER_BLOCK, content_of};
+
+/// The first seed that may draw compression. Lower seeds are known by what they do.
+const FIRST_SEED: u64 = 90_200_001;
+/// The share of seeds with compression.
+const COMPRESSION_PERMILLE: u32 = 333;
+/// The share of those that get a corrupting device in place of the faults that they would draw.
+const ROT_PERMILLE: u32 = 200;
+/// Mean time between two turns, each of which may change the policy and damage a container.
+const TURN_INTERVAL: Duration = Duration::from_millis(250);
+/// Bytes at the start of a container that hold its header and often the first entries of its table.
+const TABLE_BYTES: usize = 16;
+/// Virtual time in which each device must compact all volumes, once all faults have ended.
+const COMPACT_BOUND: Duration = Duration::from_secs(60);
+
+type Counts = BTreeMap<&'static str, u64>;
+
+/// How the nodes of a seed compress.
+#[derive(Clone, Copy, Debug)]
+pub struct CompressionOptions {
+    /// The seed, from which the codecs draw their delays and faults.
+    pub seed: u64,
+    /// Time after which data is cold.
+    pub cold_after: Duration,
+    /// Bytes per second for each device. With zero, nodes compress only on request.
+    pub rate: u64,
+    /// Mean time of a codec job.
+    pub codec_delay: Duration,
+    /// Compressions with a corrupt output, per thousand.
+    pub codec_fault_permille: u32,
+}
+
+impl CompressionOptions {
+    pub(super) fn limits(&self) -> CompressionLimits {
+        CompressionLimits {
+            cold_after: self.cold_after,
+            cold_after_when_tight: self.cold_after / 2,
+            copies_cold_after: self.cold_after / 4,
+        }
+    }
+}
+
+/// Whether this is one of the ordinary seeds with compression.
+pub(super) fn is_drawn(seed: u64) -> bool {
+    seed >= FIRST_SEED && Rng::stream(seed, "with-compression").permille(COMPRESSION_PERMILLE)
+}
+
+/// Whether a seed with compression is about damage. Too few seeds draw a corrupting device by themselves.
+pub(super) fn draws_rot(seed: u64) -> bool {
+    Rng::stream(seed, "compression-rot").permille(ROT_PERMILLE)
+}
+
+impl Options {
+    /// Nodes run production's store, and compress.
+    pub fn use_compression(&mut self) {
+        let rng = &mut Rng::stream(self.seed, "compression-options");
+        self.model_store = false;
+        self.compression = Some(CompressionOptions {
+            seed: self.seed,
+            cold_after: Duration::from_millis(*rng.pick(&[40, 200, 1000])),
+            rate: *rng.pick(&[0, 4 << 20, 64 << 20, 64 << 20, 64 << 20]),
+            codec_delay: Duration::from_micros(*rng.pick(&[50, 2000, 20_000])),
+            codec_fault_permille: *rng.pick(&[0, 0, 20, 200]),
+        });
+        self.pace();
+    }
+}
+
+/// The simulator's state of compression.
+pub(super) struct Compression {
+    /// The policy of all nodes. It does not pass through the metadata servers.
+    pub(super) policy: Arc<CompressionPolicy>,
+    rng: Rng,
+    /// What the simulator has done, and what the stores of ended processes had counted.
+    counts: Counts,
+}
+
+impl Compression {
+    pub(super) fn new(seed: u64) -> Compression {
+        Compression {
+            policy: Arc::default(),
+            rng: Rng::stream(seed, "compression"),
+            counts: Counts::new(),
+        }
+    }
+
+    /// Keeps the counts of a process that ends.
+    pub(super) fn keep_counts(&mut self, actor: &Actor) {
+        add_counts(&mut self.counts, actor);
+    }
+
+    /// Counts an event, and returns its number.
+    fn count(&mut self, name: &'static str) -> u64 {
+        let count = self.counts.entry(name).or_default();
+        *count += 1;
+        *count
+    }
+}
+
+impl World {
+    pub(super) fn begin_compression(&mut self) -> Result<(), Broken> {
+        if self.options.compression.is_none() {
+            return Ok(());
+        }
+        self.compression.count("seeds");
+        self.compression_turn()
+    }
+
+    /// Draws how many words in each sector of a guest's next write do not compress.
+    pub(super) fn scrambled_words(&mut self) -> u32 {
+        let rng = &mut self.compression.rng;
+        match self.options.compression.map(|_| rng.below(8)) {
+            None | Some(0..2) => 0,
+            Some(2..6) => rng.within(10, 36) as u32,
+            Some(6) => rng.within(48, 56) as u32,
+            Some(_) => CHECK_WORDS,
+        }
+    }
+
+    /// May change the policy and damage a container, and schedules the next turn.
+    pub(super) fn compression_turn(&mut self) -> Result<(), Broken> {
+        self.change_policy();
+        if self.options.rot && self.compression.rng.permille(500) {
+            self.damage_container();
+        }
+        // Heartbeats bring the policy too, but many runs of a node are over before the second one.
+        for process in (0..self.options.nodes).map(Process::Node) {
+            if self.host_of(process).is_some() && self.slots[&process].frozen == 0 {
+                self.run_actor(process, |actor, ctx| {
+                    if let Actor::Node(node) = actor {
+                        node.follow_policy(ctx);
+                    }
+                })?;
+            }
+        }
+        let pause = self.compression.rng.spread(TURN_INTERVAL);
+        self.later(pause, Strike::Compression);
+        Ok(())
+    }
+
+    fn change_policy(&mut self) {
+        let compression = &mut self.compression;
+        let volume = compression.rng.pick(&self.volumes).created.id;
+        let mut policy = CompressionPolicy::clone(&compression.policy);
+        match compression.rng.below(16) {
+            0 => {
+                compression.count("exclusions");
+                policy.excluded.insert(volume);
+            }
+            1..5 => policy.excluded.clear(),
+            5..9 => {
+                policy.compact.insert(volume, compression.count("compact-requests"));
+            }
+            9 => policy.compact.clear(),
+            _ => return,
+        }
+        self.note(format_args!("the policy is {policy:?}"));
+        self.compression.policy = Arc::new(policy);
+    }
+
+    /// Damages a container in use on the corrupting device. Only the blocks that no longer decode count as harmed.
+    fn damage_container(&mut self) {
+        let node = self.victim();
+        let Some(host) = self.host_of(Process::Node(node)) else {
+            return;
+        };
+        let disk = &self.disks[usize::from(node)];
+        let places = disk.container_places.iter().copied();
+        let in_use =
+            Vec::from_iter(places.filter(|at| !host.store().is_free(*at) && is_container(disk.device.peek(*at))));
+        if in_use.is_empty() {
+            return;
+        }
+        let rng = &mut self.compression.rng;
+        let at = *rng.pick(&in_use);
+        let device = &mut self.disks[usize::from(node)].device;
+        let destroyed = destroyed_by(device, at, |device| match rng.below(3) {
+            0 => device.flip_bit(at, rng.index(TABLE_BYTES * 8)),
+            1 => device.flip_bit(at, rng.index(BLOCK_BYTES * 8)),
+            _ => {
+                let mut block = *device.peek(at);
+                let start = rng.index(SECTORS_PER_BLOCK) * SECTOR_BYTES;
+                rng.fill(&mut block[start..start + SECTOR_BYTES]);
+                device.poke(at, &block);
+            }
+        });
+        let harmed = Vec::from_iter(destroyed.iter().filter_map(content_of));
+        if !harmed.is_empty() {
+            self.compression.count("containers-damaged");
+        }
+        self.note(format_args!("node-{node}: the container {at} loses {harmed:?}"));
+        self.disks[usize::from(node)].harmed.extend(harmed);
+    }
+
+    /// Checks that a store finds only the faults that were injected. Otherwise repairs would hide a store that destroys
+    /// its own blocks.
+    pub(super) fn watch_compression(&self, process: Process) -> Result<(), Broken> {
+        let (Process::Node(node), Some(host)) = (process, self.host_of(process)) else {
+            return Ok(());
+        };
+        let counters = host.store().counters();
+        let is_disk_faulty =
+            self.disks[usize::from(node)].had_read_errors || (self.options.rot && node == self.victim());
+        if counters.blocks_damaged > 0 && !is_disk_faulty {
+            let damage = Vec::from_iter(host.store().damage());
+            let message = format!("{process} finds damage on a sound disk: {damage:?}");
+            return Err(self.broken("compression damages no block", message));
+        }
+        let is_codec_faulty = self.options.compression.is_some_and(|it| it.codec_fault_permille > 0);
+        if counters.codec_mismatches > 0 && !is_codec_faulty {
+            return Err(self.broken("only a faulty codec is blamed", format!("{process} counts a mismatch")));
+        }
+        Ok(())
+    }
+
+    /// Compacts all volumes, so that the final comparisons read containers. Each device must finish that.
+    pub(super) fn finish_compression(&mut self) -> Result<(), Broken> {
+        if self.options.compression.is_none() {
+            return Ok(());
+        }
+        let request = self.compression.count("compact-requests");
+        self.compression.policy = Arc::new(CompressionPolicy {
+            compact: self.volumes.iter().map(|volume| (volume.created.id, request)).collect(),
+            ..CompressionPolicy::default()
+        });
+        let pause = Duration::from_secs(1);
+        self.await_promise(
+            "a request to compact ends",
+            COMPACT_BOUND,
+            pause,
+            World::open_compaction,
+        )
+    }
+
+    fn open_compaction(&self) -> Option<String> {
+        (0..self.options.nodes).map(Process::Node).find_map(|process| {
+            let host = self.host_of(process).filter(|host| host.level() >= COMPRESSION_LEVEL)?;
+            host.usage().into_iter().find_map(|(group, usage)| {
+                let request = self.compression.policy.compact.get(&group.volume)?;
+                let is_done = usage.compact.is_some_and(|it| it.request == *request && it.is_done);
+                (!is_done).then(|| format!("{process} has {usage:?} for group {group}"))
+            })
+        })
+    }
+
+    /// Checks that no container is leaked or has two owners. Seeds with snapshots have had this audit already.
+    pub(super) fn check_compression(&mut self) -> Result<(), Broken> {
+        if self.options.compression.is_none() || self.options.snapshots {
+            return Ok(());
+        }
+        for node in 0..self.options.nodes {
+            if let Some(mut opened) = self.after_power_cut(node)? {
+                self.audit_space(node, &mut opened)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the counts of the seed, without those that are zero.
+    pub(super) fn compression_counts(&self) -> Counts {
+        let mut counts = self.compression.counts.clone();
+        for actor in self.slots.values().filter_map(|slot| slot.actor.as_ref()) {
+            add_counts(&mut counts, actor);
+        }
+        counts.retain(|_, count| *count > 0);
+        counts
+    }
+
+    fn host_of(&self, process: Process) -> Option<&DeviceHost> {
+        device_host(self.slots.get(&process)?.actor.as_ref()?)
+    }
+}
+
+fn device_host(actor: &Actor) -> Option<&DeviceHost> {
+    match actor {
+        Actor::Node(node) => node.device_host(),
+        _ => None,
+    }
+}
+
+fn add_counts(counts: &mut Counts, actor: &Actor) {
+    let Some(host) = device_host(actor) else { return };
+    let counters = host.store().counters();
+    for (name, count) in [
+        ("blocks-compressed", counters.blocks_compressed),
+        ("blocks-repacked", counters.blocks_repacked),
+        ("blocks-decompressed", counters.blocks_decompressed),
+        ("blocks-incompressible", counters.blocks_incompressible),
+        ("containers-written", counters.containers_written),
+        ("codec-mismatches", counters.codec_mismatches),
+    ] {
+        *counts.entry(name).or_default() += count;
+    }
+}

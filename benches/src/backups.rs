@@ -13,7 +13,7 @@ use cairn_testkit::s3::Server;
 
 use crate::cost::Cpu;
 use crate::store::stats::Spread;
-use crate::targets::{build_cairn, check_room, device_size};
+use crate::targets::{build_cairn, check_room, device_size, run_cairn};
 
 const CPU_AIM: f64 = 1.5;
 const GUEST_AIM: f64 = 0.8;
@@ -49,7 +49,7 @@ pub fn run(options: &BackupsOptions) -> anyhow::Result<()> {
     let mut cpu = Vec::new();
     let mut guest = [(1, Vec::new()), (32, Vec::new())];
     for round in 1..=options.rounds {
-        let backup = cpu_s(&dev, || cairn(&dev, &BACKUP))?;
+        let backup = cpu_s(&dev, || run_cairn(&dev, &BACKUP))?;
         let export = cpu_s(&dev, || export(&dev))?;
         eprintln!("round {round}: CPU time of the backup {backup:.2} s, of the export {export:.2} s");
         cpu.push(backup / export);
@@ -90,13 +90,13 @@ fn bring_up(options: &BackupsOptions, server: &Server) -> anyhow::Result<Dev> {
     server.create_bucket("backups", false);
     let rate = options.rate.map(|rate| format!("rate = '{}'\n", rate.0));
     dev.add_store("s3", &(server.section("s3", "backups") + &rate.unwrap_or_default()));
-    cairn(&dev, &["store", "init", "s3", "--yes"])?;
+    run_cairn(&dev, &["store", "init", "s3", "--yes"])?;
     start_fio(
         &dev,
         &format!("--rw=write --bs=1M --iodepth=8 --size={}", options.size.0),
     )
     .finish(FIO_BOUND)?;
-    cairn(&dev, &["snapshot", "create", "db@full"])?;
+    run_cairn(&dev, &["snapshot", "create", "db@full"])?;
     Ok(dev)
 }
 
@@ -105,12 +105,6 @@ fn start_fio(dev: &Dev, args: &str) -> fio::Running {
         .split(' ')
         .chain(["--refill_buffers", "--buffer_compress_percentage=67"]);
     fio::start("db", &Target::Nbd(dev.uri("db")), &Vec::from_iter(args))
-}
-
-fn cairn(dev: &Dev, args: &[&str]) -> anyhow::Result<()> {
-    let ran = dev.cairn(args).output()?;
-    ensure!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
-    Ok(())
 }
 
 fn export(dev: &Dev) -> anyhow::Result<()> {
@@ -150,7 +144,7 @@ fn iops(dev: &Dev, options: &BackupsOptions, depth: u32, is_backed_up: bool) -> 
         &format!("{load} --iodepth={depth} --size={size} --runtime={runtime}"),
     );
     while is_backed_up && guest.is_running() {
-        cairn(dev, &BACKUP)?;
+        run_cairn(dev, &BACKUP)?;
     }
     let report = guest.finish(FIO_BOUND)?;
     Ok(report.read.iops + report.write.iops)

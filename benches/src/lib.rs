@@ -20,6 +20,7 @@ pub mod attach;
 pub mod backups;
 pub mod calls;
 pub mod ceph;
+pub mod compression;
 pub mod cost;
 pub mod fan_out;
 pub mod library;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cairn_allocator as _;
 use cairn_benches::backups::{self, BackupsOptions};
+use cairn_benches::compression::{self, CompressionOptions};
 use cairn_benches::limits::{self, LimitsOptions};
 use cairn_benches::matrix::{self, MatrixOptions};
 use cairn_benches::meta::{self, MetaOptions};
@@ -55,6 +56,8 @@ enum Benches {
     Snapshots(SnapshotsOptions),
     /// What a backup to MinIO costs. Example: cargo run --release -p cairn-benches -- backups
     Backups(BackupsOptions),
+    /// What guests feel of compression. Example: cargo run --release -p cairn-benches -- compression
+    Compression(CompressionOptions),
     /// Two volumes on two threads of an export, beside one. Example: cargo run --release -p cairn-benches -- threads
     Threads(ThreadsOptions),
     /// What a guest feels of its live migration. Example: cargo run --release -p cairn-benches -- migrate
@@ -282,6 +285,7 @@ fn main() -> ExitCode {
         Benches::Limits(options) => limits::run(&options),
         Benches::Neighbours(options) => neighbours::run(&options),
         Benches::Backups(options) => backups::run(&options),
+        Benches::Compression(options) => compression::run(&options),
         Benches::Size(options) => size::run(&options),
         Benches::Snapshots(options) => snapshots::run(&options),
         Benches::Stall(arguments) => stall::run(&StallOptions {

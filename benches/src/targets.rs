@@ -438,13 +438,19 @@ fn create_anew(cluster: &Dev, size: ByteSize, flag: &str) -> anyhow::Result<()> 
         ["volume", "delete", VOLUME, "--yes", "--force", "--now"].as_slice(),
         &["volume", "create", VOLUME, &size, flag],
     ] {
-        let ran = cluster
-            .cairn(args)
-            .output()
-            .map_err(|error| anyhow!("cairn can't be run: {error}"))?;
-        if !ran.status.success() {
-            return Err(anyhow!("{}", String::from_utf8_lossy(&ran.stderr)));
-        }
+        run_cairn(cluster, args)?;
+    }
+    Ok(())
+}
+
+/// Runs a command against the cluster. The error has what a failed command has printed.
+pub fn run_cairn(cluster: &Dev, args: &[&str]) -> anyhow::Result<()> {
+    let ran = cluster
+        .cairn(args)
+        .output()
+        .map_err(|error| anyhow!("cairn can't be run: {error}"))?;
+    if !ran.status.success() {
+        bail!("{}", String::from_utf8_lossy(&ran.stderr));
     }
     Ok(())
 }

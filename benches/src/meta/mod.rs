@@ -188,6 +188,7 @@ fn creation(number: u32) -> CreateVolume {
         write_quorum: 2,
         allow_single_replica: false,
         on_full: Default::default(),
+        compression: Default::default(),
         kek: None,
         spread: Spread::Host,
         profile: String::new(),

@@ -26,10 +26,12 @@ print(sum(len(compress(block)) for block in iter(lambda: image.read(4096), b'') 
 ";
 
 #[test]
-#[ignore = "needs an image from debootstrap: run `.ci/soak compression`"]
 fn a_system_disk_takes_half_the_space_and_stays_the_same() {
     let Some(guest) = Guest::new() else { return };
-    let image = std::env::var("CAIRN_ROOT_IMAGE").unwrap();
+    let Ok(image) = std::env::var("CAIRN_ROOT_IMAGE") else {
+        cairn_testkit::tools::skip("needs CAIRN_ROOT_IMAGE, an image from .ci/make-root-image");
+        return;
+    };
     let dev = &start("1", "3", "2G");
     run(&mut dev.cairn(&["volume", "import", &image, "root", "--format", "raw"])).expect_success();
     ask(dev, "snapshot create root@before");

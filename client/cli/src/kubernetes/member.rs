@@ -48,7 +48,7 @@ pub(crate) struct PrepareMeta {
     /// Address on which the server will listen, as IP:PORT
     #[arg(long, value_name = "ADDR", value_parser = ip_port)]
     listen: SocketAddr,
-    /// File that receives the configuration of --config, with a completed section [meta]
+    /// File that receives the configuration of --config, with a completed section `meta`
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
 }

@@ -119,8 +119,8 @@ pub(crate) struct Plan {
     blocks: u32,
     /// Number of data blocks that the request frees.
     freed_blocks: u32,
-    /// Number of compressed blocks that the request replaces. It frees no space for certain, because their containers may
-    /// hold other blocks.
+    /// Number of compressed blocks that the request replaces. It frees no space for certain, because their containers
+    /// may hold other blocks.
     compressed_blocks: u32,
     /// Number of index pages that the request creates. Each takes one device block.
     new_pages: u32,

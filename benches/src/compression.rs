@@ -41,7 +41,7 @@ pub struct CompressionOptions {
     /// Bytes of the hot and of the cold volume. A pass over them must last about five seconds.
     #[arg(long, default_value = "512M")]
     pub size: ByteSize,
-    /// What the devices lie on.
+    /// The storage that backs the devices.
     #[arg(long, value_enum, default_value = "disk")]
     pub medium: Medium,
     /// Where the files lie.

@@ -56,7 +56,7 @@ enum Benches {
     Snapshots(SnapshotsOptions),
     /// What a backup to MinIO costs. Example: cargo run --release -p cairn-benches -- backups
     Backups(BackupsOptions),
-    /// What guests feel of compression. Example: cargo run --release -p cairn-benches -- compression
+    /// The cost of compression for guests. Example: cargo run --release -p cairn-benches -- compression
     Compression(CompressionOptions),
     /// Two volumes on two threads of an export, beside one. Example: cargo run --release -p cairn-benches -- threads
     Threads(ThreadsOptions),

@@ -38,7 +38,7 @@ pub struct Totals {
     pub faults: BTreeMap<&'static str, u64>,
     /// What was done with snapshots, by kind.
     pub snapshots: BTreeMap<&'static str, u64>,
-    /// What compression did, and what was done to it.
+    /// Counts of the work of compression, and of the faults injected into it.
     pub compression: BTreeMap<&'static str, u64>,
     /// Errors that guests got, by kind.
     pub errors: BTreeMap<String, u64>,

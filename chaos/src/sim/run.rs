@@ -80,7 +80,7 @@ pub struct Stats {
     pub faults: BTreeMap<&'static str, u64>,
     /// How often each thing was done with snapshots.
     pub snapshots: BTreeMap<&'static str, u64>,
-    /// What compression did, and what was done to it.
+    /// Counts of the work of compression, and of the faults injected into it.
     pub compression: BTreeMap<&'static str, u64>,
     /// Virtual time, in milliseconds.
     pub virtual_ms: u64,

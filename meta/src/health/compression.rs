@@ -1,4 +1,4 @@
-//! What compression saves in each pool, and its health checks: devices that lag, and pools that depend on the saving.
+//! The savings of compression in each pool, and health checks for lagging devices and for pools that depend on them.
 
 use std::collections::BTreeMap;
 

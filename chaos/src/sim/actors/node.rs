@@ -304,7 +304,7 @@ impl NodeActor {
         (&mut **host as &mut dyn Any).downcast_mut()
     }
 
-    /// Its host, for checks, if it serves on production's store.
+    /// Returns the node's host, for checks, if it serves on production's store.
     pub(in crate::sim) fn device_host(&self) -> Option<&DeviceHost> {
         let Stage::Serving(host) = &self.stage else { return None };
         (&**host as &dyn Any).downcast_ref()

@@ -17,9 +17,9 @@ use crate::args::{Global, ip_port};
 use crate::limits::META_DEADLINE;
 use crate::{context, output};
 
-/// What `inspect-host` reports for a host that has never been part of a cluster.
+/// The output of `inspect-host` for a host that has never been part of a cluster.
 pub(super) const UNUSED: &str = "unused";
-/// What `inspect-host` reports for any other host.
+/// The output of `inspect-host` for any other host.
 pub(super) const USED: &str = "used";
 
 /// Report whether this host has been part of a cluster.

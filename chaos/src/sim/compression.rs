@@ -221,7 +221,8 @@ impl World {
         let counters = host.store().counters();
         let is_disk_faulty =
             self.disks[usize::from(node)].had_read_errors || (self.options.rot && node == self.victim());
-        if counters.blocks_damaged > 0 && !is_disk_faulty {
+        // A repair copies the marker of a lost block to sound disks too.
+        if counters.blocks_damaged > counters.loss_markers_found && !is_disk_faulty {
             let damage = Vec::from_iter(host.store().damage());
             let message = format!("{process} finds damage on a sound disk: {damage:?}");
             return Err(self.broken("compression damages no block", message));

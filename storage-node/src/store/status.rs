@@ -345,6 +345,8 @@ pub struct Counters {
     pub blocks_scrubbed: u64,
     /// Number of blocks found damaged by reads and by the scrub.
     pub blocks_damaged: u64,
+    /// The part of `blocks_damaged` that has no data, because a repair has copied a block that was already lost.
+    pub loss_markers_found: u64,
     /// Number of known damaged blocks that have since been rewritten or removed.
     pub blocks_repaired: u64,
     /// Number of requests acknowledged without a write, because they were duplicates or already superseded.

@@ -20,6 +20,11 @@ pub(super) struct Damage {
 }
 
 impl Index {
+    /// Returns whether the replica of chunk `key` exists, and is not being deleted.
+    pub(crate) fn is_present(&self, key: &ChunkKey) -> bool {
+        self.replicas.contains_key(&key.group) && !self.is_deleted(key)
+    }
+
     /// Records that `block` of chunk `key` does not match its checksum or cannot be read.
     pub(crate) fn note_damaged(&mut self, key: ChunkKey, block: u32) {
         let blocks = &mut self.damage.blocks;
@@ -114,7 +119,7 @@ impl Index {
                 let born_above = self.views(key.group.volume).born_above(key.layer);
                 let entry = self.entry(*key, *block).map(|entry| entry.if_above(born_above));
                 let is_hole = entry.is_some_and(|entry| entry.data_place().is_none() && !entry.is_damaged());
-                self.replicas.contains_key(&key.group) && !self.is_deleted(key) && !is_hole
+                self.is_present(key) && !is_hole
             });
         }
         self.damage = damage;

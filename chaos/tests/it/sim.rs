@@ -828,6 +828,21 @@ fn run_compressing(seed: u64) -> Report {
 }
 
 #[test]
+fn compression_passes_the_marker_of_a_block_that_another_disk_has_lost() {
+    assert_kept(&run_compressing(90_200_553));
+}
+
+#[test]
+fn damage_in_a_replica_that_is_dropped_during_a_pass_is_forgotten() {
+    assert_kept(&run_compressing(90_205_801));
+}
+
+#[test]
+fn a_holder_stops_confirming_a_quorum_that_a_recovery_has_lost() {
+    assert_kept(&run_compressing(90_206_074));
+}
+
+#[test]
 fn blocks_are_compressed_repacked_and_damaged_the_same_twice() {
     let names = [
         "blocks-compressed",

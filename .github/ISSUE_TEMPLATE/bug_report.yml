@@ -60,7 +60,7 @@ body:
         - Distribution, kernel and architecture:
         - Installation (package, container, source, or `cairn dev`):
         - Number of hosts, and kind of devices:
-        - Frontend (vhost-user, NBD, block device, CSI, or the library):
+        - Frontend (vhost-user, NBD, NVMe over TCP, block device, CSI, or the library):
         - Versions of QEMU, libvirt or Kubernetes:
   - type: textarea
     id: status

@@ -30,6 +30,7 @@ pub mod meta;
 pub mod migrate;
 pub mod model;
 pub mod neighbours;
+pub mod nvme;
 pub mod path;
 mod quiet_guest;
 pub mod rebuild;

@@ -13,6 +13,7 @@ use cairn_benches::meta::{self, MetaOptions};
 use cairn_benches::migrate::{self, MigrateOptions};
 use cairn_benches::model::{self, ModelOptions};
 use cairn_benches::neighbours::{self, NeighboursOptions};
+use cairn_benches::nvme::{self, NvmeOptions};
 use cairn_benches::rebuild::{self, RebuildOptions};
 use cairn_benches::scale::{self, ScaleOptions};
 use cairn_benches::size::{self, SizeOptions};
@@ -60,6 +61,8 @@ enum Benches {
     Compression(CompressionOptions),
     /// Two volumes on two threads of an export, beside one. Example: cargo run --release -p cairn-benches -- threads
     Threads(ThreadsOptions),
+    /// NVMe/TCP beside NBD, and its fail-over. Example: cargo run --release -p cairn-benches -- nvme
+    Nvme(NvmeOptions),
     /// What a guest feels of its live migration. Example: cargo run --release -p cairn-benches -- migrate
     Migrate(MigrateOptions),
     /// The longest I/O when something fails. Example: cargo run --release -p cairn-benches -- stall
@@ -313,6 +316,7 @@ fn main() -> ExitCode {
         }),
         Benches::Index(options) => store::index::run(&options),
         Benches::Threads(options) => threads::run(&options),
+        Benches::Nvme(options) => nvme::run(&options),
         Benches::Migrate(options) => migrate::run(&options),
         Benches::Spin(arguments) => run_spin(&arguments),
     };

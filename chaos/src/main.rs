@@ -129,6 +129,9 @@ enum Command {
         /// Each seed runs schedules, the trash, expiry and the backup queue, with wrong clocks and changes of leader
         #[arg(long, conflicts_with_all = ["size", "store", "replicas", "recover", "vhost", "snapshots", "scans", "strays"])]
         schedules: bool,
+        /// In each seed remote hosts use a volume over several paths, and are allowed and denied; nothing else is tried
+        #[arg(long)]
+        initiators: bool,
         /// With a planted bug, in a build with the feature `canary`; prints the trace
         #[arg(long, value_name = "BUG", value_parser = Planted::named)]
         planted: Option<Planted>,
@@ -262,6 +265,7 @@ fn main() -> ExitCode {
             upgrade,
             size,
             schedules,
+            initiators,
             planted,
             json,
             trace,
@@ -288,6 +292,7 @@ fn main() -> ExitCode {
                 upgrade,
                 size,
                 schedules,
+                initiators,
             };
             if trace {
                 return trace_one(seed, given);
@@ -439,6 +444,7 @@ fn replay(seed: u64, given: Given) -> String {
         Mixing::Always => " --upgrade",
     };
     let schedules = if given.schedules { " --schedules" } else { "" };
+    let initiators = if given.initiators { " --initiators" } else { "" };
     let size = if given.size { " --size" } else { "" };
     let snapshots = given
         .snapshots
@@ -446,7 +452,7 @@ fn replay(seed: u64, given: Given) -> String {
         .unwrap_or_default();
     format!(
         "chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{space}{qos}{size}\
-         {schedules}{hostile}{changes}{devices}{compression}{upgrade} --trace"
+         {schedules}{initiators}{hostile}{changes}{devices}{compression}{upgrade} --trace"
     )
 }
 

@@ -28,7 +28,7 @@ pub use crate::driver::context::Context;
 pub use crate::driver::mailbox::{Address, Waiter};
 pub use crate::driver::meta::snapshots::{BaseRelation, Bases};
 pub use crate::driver::volumes::{DiskId, disk_id};
-pub use crate::fencing::api::{DeviceState, PlugPolicy};
+pub use crate::fencing::api::{Challenge, DeviceState, PathNotice, PlugPolicy};
 pub use crate::volume::api::Waiver;
 use crate::volume::api::{VolumeError, VolumeOp, VolumeReply};
 
@@ -105,6 +105,8 @@ pub enum Event {
     Admission(Result<Verdict, MetaError>),
     /// The state of the [block device](Context::begin_device) has changed.
     Device(DeviceState),
+    /// A notification for the path of a [remote host](crate::fencing::api::ClaimMode::Initiator).
+    Path(PathNotice),
     /// Another thread of this process requests an I/O operation. Unlike `Message`, this needs no allocation.
     Request(VolumeOp, Waiter),
     /// A message sent with [`Address::send`].
@@ -119,7 +121,8 @@ pub enum CloseCause {
     /// The client is shutting down, and the drain period is over. Pending requests get no response, so that the guest
     /// retries them.
     Shutdown,
-    /// A newer connection of this guest has taken over the volume (rule D4).
+    /// A newer connection of this guest has taken over the volume (rule D4), or a remote host was denied or has not
+    /// responded to a challenge (rules NV2 and NV5).
     Outdated,
     /// The frontend's files could not be moved to the volume's thread.
     Io(io::Error),

@@ -376,6 +376,7 @@ pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
         placement: None,
         shared: volume.guests.shared,
         tcp_takeover: None,
+        nvme: None,
         guest_turn: volume.guests.turn.0,
         guest: volume.guests.named().cloned().map(admin::Guest::from),
         created_unix_ms: volume.created_ms,

@@ -412,6 +412,32 @@ pub const EXPORT_IDS_MAX: usize = 16;
 /// Maximum number of exports (processes that serve volumes to VMs) in one page of a list response. Each entry lists up
 /// to [`UNHEALTHY_MAX`] VMs.
 pub const EXPORT_PAGE_MAX: usize = 32;
+
+/// Maximum number of networks from which one initiator (a remote host) may connect.
+pub const INITIATOR_NETWORKS_MAX: usize = 8;
+/// Maximum length in bytes of the family of an initiator.
+pub const FAMILY_BYTES_MAX: usize = 128;
+/// Time after the start of a metadata recovery during which an unknown initiator is told to retry.
+pub const INITIATOR_RECOVERY_GRACE_S: u64 = 24 * 3600;
+/// Maximum number of volumes that one discovery examines. Initiators request it without authentication.
+pub const DISCOVERY_VISITS_MAX: usize = 16_384;
+/// Maximum number of processes of one export whose initiators the leader remembers. Two run during a take-over.
+pub const PORTAL_PROCESSES_MAX: usize = 2;
+/// Time for which a new leader waits for the reports of all portals before it chooses paths.
+pub const FIRST_PORTAL_REPORTS_MS: u64 = 2000;
+/// Minimum time for which an export with connected initiators keeps a volume (rule NV4).
+pub const TARGET_STAY_MS: u64 = 3000;
+/// Time for which an initiator may wait for its volume to move before that is a problem.
+pub const PATH_MISSING_MS: u64 = 3000;
+/// Time in which a holder must confirm a denial. A repair worker fences it otherwise.
+pub const DENIAL_CONFIRMATION_MS: u64 = 3000;
+/// Time for which a denial may be pending before that is a problem.
+pub const DENIAL_OVERDUE_MS: u64 = 10_000;
+/// Maximum number of volumes in each list of the command that advances denials.
+pub const DENIALS_PER_COMMAND_MAX: usize = 256;
+/// Maximum number of denials of one volume that an export is told at a time, so that the response fits into a message.
+pub const DENIALS_PER_UPDATE_MAX: usize = 32;
+
 /// Maximum number of concurrent requests for the diagnostics of a process (for support bundles).
 pub const COLLECTIONS_MAX: usize = 64;
 /// Timeout for a metadata server to respond at its advertised address, which is checked before it is added to the

@@ -105,6 +105,11 @@ pub enum ClaimKind {
     /// First write of a migration target that has so far only read alongside the source guest. Takes the disk, unless
     /// another guest has owned it since the source (rule D8).
     Follow = 11,
+    /// Request to serve a remote host on one of its paths. The host must be on the volume's list (rules NV2 and NV4).
+    Path = 12,
+    /// Notice from the holder that a remote host which was denied can't write any more (rule NV2). Without a guest's
+    /// name it changes nothing, and only its ruling matters.
+    Drained = 13,
 }
 
 /// The metadata service's decision on a request to let a VM or tool use a disk.
@@ -146,7 +151,7 @@ pub struct Ruling {
 
 impl ClaimKind {
     /// All variants.
-    pub const ALL: [ClaimKind; 11] = [
+    pub const ALL: [ClaimKind; 13] = [
         ClaimKind::Take,
         ClaimKind::Read,
         ClaimKind::ReadAlongside,
@@ -158,6 +163,8 @@ impl ClaimKind {
         ClaimKind::Plug,
         ClaimKind::Resume,
         ClaimKind::Follow,
+        ClaimKind::Path,
+        ClaimKind::Drained,
     ];
 
     /// Returns the variant with this wire value, or `None` if this version does not know it.

@@ -20,6 +20,7 @@ pub mod level;
 pub mod limits;
 pub mod marks;
 pub mod message;
+pub mod nvme;
 pub mod planted;
 pub mod qos;
 pub mod quorum;

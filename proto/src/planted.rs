@@ -225,6 +225,14 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     FamilyIgnored = ("family-ignored", "client"),
     /// Planted bug: a follower (migration target) takes the disk before its first write (rule D8).
     FollowerTakesEarly = ("follower-takes-early", "client"),
+    /// Planted bug: an export confirms the denial of a remote host while its writes are in flight (rule NV2).
+    DenialUndrained = ("denial-undrained", "client"),
+    /// Planted bug: a volume moves to any export on which a remote host sends a command (rule NV4).
+    PathAlwaysMoves = ("path-always-moves", "meta"),
+    /// Planted bug: a path of a remote host is served without proof that the host still uses it (rule NV5).
+    PathUnchallenged = ("path-unchallenged", "client"),
+    /// Planted bug: a compare-and-write does not lock its block against other ones (rule NV7).
+    CompareUnlocked = ("compare-unlocked", "client"),
     /// Planted bug: a write does not invalidate blocks in the read-ahead cache.
     AheadAfterWrite = ("ahead-after-write", "client"),
     /// Planted bug: read-ahead blocks are returned without any replica confirming that no other client has taken over

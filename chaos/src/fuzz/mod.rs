@@ -7,6 +7,7 @@
 mod backup;
 mod images;
 mod mutate;
+mod nvme;
 mod store;
 mod targets;
 mod trust;
@@ -28,7 +29,7 @@ pub fn targets() -> impl Iterator<Item = &'static Target> {
         .chain(&vhost::TARGETS)
         .chain(&backup::TARGETS)
         .chain(&images::TARGETS)
-        .chain([&wrapped_key::TARGET])
+        .chain([&wrapped_key::TARGET, &nvme::TARGET])
 }
 
 /// A fuzz target: a decoder of external input, with its seed corpus.

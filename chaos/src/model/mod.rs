@@ -22,6 +22,7 @@ pub mod coordinator;
 pub mod device;
 pub mod fingerprint;
 pub mod guests;
+pub mod initiators;
 pub mod message;
 pub mod promises;
 pub mod quorums;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use cairn_chaos::model::{quorums, rings, watermark};
+use cairn_chaos::model::{initiators, quorums, rings, watermark};
 use serde_json::{Value, json};
 
 use super::ModelArgs;
@@ -48,6 +48,14 @@ pub(super) const QUORUMS: Walked<quorums::Rule> = Walked {
     walks_divisor: 1,
 };
 
+/// Remote hosts. Their walks are long.
+pub(super) const INITIATORS: Walked<initiators::Rule> = Walked {
+    scope: "initiators",
+    rules: initiators::RULES,
+    search: initiators::search,
+    walks_divisor: 5,
+};
+
 impl<R: Copy> Walked<R> {
     pub(super) fn list(&self) {
         super::list_rules(self.scope, self.rules);
@@ -74,8 +82,9 @@ impl<R: Copy> Walked<R> {
             let (seed, harm) = (self.search)(args.seed..args.seed.saturating_add(walks), without)?;
             Some((seed, format!("walk {seed}: {harm}")))
         };
+        let headline = |(_, harm): (u64, String)| String::from_iter(harm.lines().next());
         let hunts = self.rules.iter();
-        let hunts = hunts.map(|(rule, name, _)| (*name, find(HUNT_WALKS, Some(*rule)).map(|found| found.1)));
+        let hunts = hunts.map(|(rule, name, _)| (*name, find(HUNT_WALKS, Some(*rule)).map(headline)));
         super::report_walks(args, self.scope, walks, find(walks, None), hunts.collect())
     }
 }

@@ -225,6 +225,10 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::CompleteSetExpires => Some(2),
         Planted::IncompleteSetsCount => Some(7),
         Planted::IdsNotRaised => Some(9),
+        Planted::DenialUndrained => Some(19),
+        Planted::PathAlwaysMoves => Some(5),
+        Planted::PathUnchallenged => Some(30),
+        Planted::CompareUnlocked => Some(6),
         _ => None,
     }
 }
@@ -249,6 +253,9 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         | Planted::RetentionDaysInUtc
         | Planted::NewestGoodExpires => Options::with_calendar(seed),
         Planted::SetTakenApart | Planted::CompleteSetExpires | Planted::IncompleteSetsCount => Options::with_sets(seed),
+        Planted::DenialUndrained | Planted::PathAlwaysMoves | Planted::PathUnchallenged | Planted::CompareUnlocked => {
+            Options::with_initiators(seed)
+        }
         _ => Options::of_seed(seed),
     };
     options.planted = planted;

@@ -22,6 +22,7 @@ pub mod guest;
 mod guest_health;
 mod harm;
 mod health;
+mod initiators;
 pub mod inspect;
 pub mod keys;
 mod loss;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use cairn_api::{Code, internal};
-use cairn_client::core::api::ChainEnd;
+use cairn_client::core::api::{ChainEnd, VolumeDescription};
 use cairn_meta::leader::MemberInfo;
 use cairn_meta::state::command::{Command, RegisterNode};
 use cairn_meta::state::model::{Device, Group, Volume};
@@ -70,6 +70,10 @@ pub enum Request {
     Attachments(internal::ReportAttachmentsRequest),
     /// The failing network paths of a client or node.
     Paths(Box<internal::ReportPathsRequest>),
+    /// Decide whether a remote host may connect, and look its volume up.
+    AdmitInitiator(internal::AdmitInitiatorRequest),
+    /// The remote hosts that are connected to an export.
+    Initiators(internal::ReportInitiatorsRequest),
     /// Fetch the repair tasks of the node with this name.
     RepairTasks(String),
     /// A mover's report, which also polls for jobs.
@@ -113,6 +117,10 @@ pub enum Answer {
     Inventory(internal::ReportInventoryResponse),
     Attachments(internal::ReportAttachmentsResponse),
     Paths(internal::ReportPathsResponse),
+    /// The grant for a remote host, unless it is refused, and its volume.
+    Admission(Option<internal::InitiatorGrant>, Box<VolumeDescription>),
+    /// The state of the volumes to which remote hosts are connected.
+    Initiators(internal::ReportInitiatorsResponse),
     /// A report that needs no response has been recorded.
     Recorded,
     /// The node's id, if it is known, and the volumes that it should repair.
@@ -159,6 +167,8 @@ impl Request {
             Request::Register(..) => "Register",
             Request::Usage(_) => "Usage",
             Request::Paths(_) => "Paths",
+            Request::AdmitInitiator(_) => "AdmitInitiator",
+            Request::Initiators(_) => "Initiators",
             Request::Attachments(_) => "Attachments",
             Request::MoverReport(_) => "MoverReport",
             Request::FinishJob(_) => "FinishJob",
@@ -186,6 +196,8 @@ impl Answer {
             Answer::Heartbeat(_) => "Heartbeat",
             Answer::Recorded => "Recorded",
             Answer::Paths(_) => "Paths",
+            Answer::Admission(..) => "Admission",
+            Answer::Initiators(_) => "Initiators",
             Answer::Jobs(_) => "Jobs",
             Answer::Superseded => "Superseded",
             Answer::Later => "Later",

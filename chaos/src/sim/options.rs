@@ -236,6 +236,8 @@ pub struct Options {
     pub calendar: bool,
     /// Whether such a seed is about backups of several volumes as one set instead.
     pub sets: bool,
+    /// Whether the seed is about remote hosts.
+    pub initiators: bool,
     /// Volumes have limits, floors and weights.
     pub qos: Option<QosLoad>,
     /// In a seed about space: the sizes that nodes report.
@@ -341,6 +343,7 @@ impl Options {
             schedules: false,
             calendar: false,
             sets: false,
+            initiators: false,
             qos: None,
             sizes: None,
             snapshots: false,
@@ -831,6 +834,9 @@ impl fmt::Display for Options {
             let subject = if self.calendar { " and the calendar" } else { "" };
             let subject = if self.sets { " of sets" } else { subject };
             writeln!(f, "  about schedules{subject}")?;
+        }
+        if self.initiators {
+            writeln!(f, "  about remote hosts")?;
         }
         if self.disks_grow {
             writeln!(f, "  disks grow")?;

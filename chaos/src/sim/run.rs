@@ -164,6 +164,8 @@ pub struct Given {
     pub size: bool,
     /// Whether the seed is about schedules, the trash and expiry. Nothing else is given then.
     pub schedules: bool,
+    /// Whether the seed is about remote hosts. Nothing else is given then.
+    pub initiators: bool,
 }
 
 /// Runs a seed. The trace is given back with as much text as was asked for.
@@ -173,6 +175,9 @@ pub fn run_seed(seed: u64, keep: Keep) -> (Report, Trace) {
 
 /// Runs a seed that does not choose everything by itself.
 pub fn run_seed_with(seed: u64, mut given: Given, keep: Keep) -> (Report, Trace) {
+    if given.initiators {
+        return run(Options::with_initiators(seed), keep);
+    }
     let upgrade = std::mem::take(&mut given.upgrade).includes(seed);
     let must_compress = given.compression == Some(true);
     let compresses = given.compression.take().unwrap_or_else(|| compression::is_drawn(seed));
@@ -284,6 +289,9 @@ fn cpu_time() -> Duration {
 impl World {
     fn live(&mut self) -> Result<Checked, Broken> {
         self.set_up()?;
+        if self.options.initiators {
+            return self.serve_initiators();
+        }
         self.load()?;
         self.prolong_faults()?;
         self.heal()?;

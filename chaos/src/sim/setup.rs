@@ -527,7 +527,7 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
     let mut rng = Rng::stream(options.seed, "renewals");
     if rng.permille(300) {
         // An attachment must outlast the writes that it repeats at its start, else it ends before any of them does.
-        limits.replication.renew_after = rng.within(3, 150).max(9);
+        limits.replication.renew_after = rng.within(3, if options.initiators { 25 } else { 150 }).max(9);
     }
     // Requests have few blocks, so the window must be tiny to cut and delay them. Exempt are the seeds that bound the
     // time of each operation, and those whose attachments have fewer write numbers than the pieces would need.

@@ -69,6 +69,8 @@ pub(super) enum Event {
     Users(super::snapshots::Turn),
     /// The next turn of a seed about schedules.
     Schedules,
+    /// The next turn of the remote hosts.
+    Initiators,
 }
 
 /// The simulator's state for one process: its actor if it is running, its clock, timer and freeze state.
@@ -175,6 +177,7 @@ pub struct World {
     pub(super) schedules: super::schedules::Schedules,
     pub(super) calendar: super::calendar::Calendar,
     pub(super) sets: super::sets::Sets,
+    pub(super) initiators: super::initiators::Initiators,
     pub(super) rng: Rng,
     pub(super) probe_rng: Rng,
     pub(super) probes: u64,
@@ -220,6 +223,7 @@ impl World {
             schedules: super::schedules::Schedules::new(&options),
             calendar: super::calendar::Calendar::new(options.seed),
             sets: super::sets::Sets::new(options.seed),
+            initiators: super::initiators::Initiators::new(&options),
             rng: Rng::stream(seed, "world"),
             probe_rng: Rng::stream(seed, "probes"),
             probes: 0,
@@ -292,6 +296,7 @@ impl World {
             Event::Nemesis(strike) => self.strike(strike)?,
             Event::Users(turn) => self.users_turn(turn)?,
             Event::Schedules => self.schedules_turn()?,
+            Event::Initiators => self.initiators_turn()?,
         }
         for process in std::mem::take(&mut self.exits) {
             self.kill(process, false);
@@ -419,6 +424,9 @@ impl World {
         if self.options.devices && matches!(process, Process::Meta(_)) {
             self.watch_guests()?;
         }
+        if self.options.initiators {
+            self.watch_target(process)?;
+        }
         for output in out.drain(..) {
             self.output(process, output)?;
         }
@@ -489,6 +497,7 @@ impl World {
                     .extend(created.into_iter().map(|created| VolumeState { created }));
                 self.check_new_id()?;
             }
+            Output::Export(event) => self.handle_export_event(process, event)?,
             Output::Grown(id, bytes) => self.grown(id, bytes),
             Output::Unusable(words) => {
                 let Process::Node(node) = process else {
@@ -544,7 +553,9 @@ impl World {
             Output::LetsGo(id, number) => self.recoveries.seen.hold_ends(process, id, number),
             Output::JobDone { job, .. } if self.options.sets => self.store_set_job(&job)?,
             Output::JobDone { job, lost_bytes } => self.store_job(&job, lost_bytes)?,
-            Output::OrderEnded(_, result) if self.options.schedules => self.note(format_args!("order: {result:?}")),
+            Output::OrderEnded(_, result) if self.options.schedules || self.options.initiators => {
+                self.note(format_args!("order: {result:?}"))
+            }
             Output::OrderEnded(number, result) => self.order_ended(number, result)?,
             Output::Reply { volume, op, result, .. } if self.users.is_reader(volume) => {
                 self.reader_replied(volume, op, result)?
@@ -728,6 +739,7 @@ impl World {
         self.collect_network();
         match process {
             Process::Node(node) => self.start(Process::RepairWorker(node)),
+            Process::Client(client) if self.options.initiators => self.start_portal(client),
             _ => Ok(()),
         }
     }
@@ -771,6 +783,7 @@ impl World {
             session.guest.in_flight.clear();
         }
         self.users.client_died(client);
+        self.initiators.hosts.reset_paths(self.schedule.now(), client.into());
         self.guest_health.client_died(client);
         self.handles.retain(|(of, _), _| *of != client);
     }

@@ -6,7 +6,7 @@
 //! | any test | [`seeds`], [`rng`], [`wait`], [`tools`] |
 //! | processes | [`process`], [`addresses`], [`scrape`], [`signals`] |
 //! | clusters | [`dev`] runs `cairn dev`; [`cluster`] starts each process by its own command line |
-//! | guests | [`nbd`], [`vhost`], [`tls`], [`stamped`], [`fio`], [`machine`] and [`linux`] (QEMU) |
+//! | guests | [`nbd`], [`nvme`], [`vhost`], [`tls`], [`stamped`], [`fio`], [`machine`] and [`linux`] (QEMU) |
 //! | backup stores | [`s3`] |
 //! | formats | [`golden`], [`samples`] |
 //! | faults | [`inject`], [`meta_disk`], [`seccomp`] |
@@ -27,6 +27,7 @@ pub mod loop_device;
 pub mod machine;
 pub mod meta_disk;
 pub mod nbd;
+pub mod nvme;
 pub mod process;
 pub mod rng;
 pub mod s3;

@@ -232,3 +232,10 @@ pub(crate) const SOCKETS_PAUSE: (Duration, Duration) = (Duration::from_millis(50
 pub(crate) const SOCKETS_PAUSE_FACTOR: u32 = 50;
 /// Time for which a command that has opened a backup store waits for it during an outage.
 pub(crate) const STORE_OUTAGE_BOUND: Duration = Duration::from_secs(3600);
+
+/// Default time for which a command waits until denied NVMe hosts are fenced.
+pub(crate) const FENCE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Interval at which a command polls whether denied NVMe hosts are fenced.
+pub(crate) const FENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval at which a command reports that it is still waiting for such a fence.
+pub(crate) const FENCE_NOTICE_INTERVAL: Duration = Duration::from_secs(5);

@@ -24,7 +24,7 @@ pub(crate) struct Row {
     /// within that volume.
     pub(crate) origin: Option<(u64, u32)>,
     pub(crate) replicas: u32,
-    /// The name of the VM that uses the volume.
+    /// The name of the VM that uses the volume, or the number of its NVMe hosts.
     pub(crate) guest: Option<Box<str>>,
     /// The host on which the volume is attached.
     pub(crate) host: Option<Box<str>>,
@@ -41,7 +41,10 @@ impl From<Volume> for Row {
         let attachment = it.attachment.as_ref().filter(|it| !it.repair_worker);
         Row {
             replicas: it.replicas,
-            guest: it.guest.as_ref().map(|it| text::vm_name(&it.description).into()),
+            guest: match &it.nvme {
+                Some(target) => Some(target.hosts_summary().into()),
+                None => it.guest.as_ref().map(|it| text::vm_name(&it.description).into()),
+            },
             host: attachment.and_then(|it| text::client_host(&it.address)).map(Box::from),
             is_attached: attachment.is_some(),
             survives_a_host: it.replicas > it.write_quorum.max(2) && it.failure_domain() != FailureDomain::Device,

@@ -881,3 +881,55 @@ tests:
             exp_annotations:
               summary: An export that serves volumes to guests is down
               runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#export-down
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="nvme-path-missing"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnNvmePathMissing, eval_time: 1m}
+      - {alertname: CairnNvmePathMissing, eval_time: 3m}
+      - alertname: CairnNvmePathMissing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: nvme-path-missing, severity: critical}
+            exp_annotations:
+              summary: An NVMe host has no path to the export that serves its volume
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#nvme-path-missing
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="nvme-path-down"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnNvmePathDown, eval_time: 1m}
+      - {alertname: CairnNvmePathDown, eval_time: 3m}
+      - alertname: CairnNvmePathDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: nvme-path-down, severity: warning}
+            exp_annotations:
+              summary: Volumes have lost an NVMe path
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#nvme-path-down
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="nvme-denial-pending"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnNvmeDenialPending, eval_time: 1m}
+      - {alertname: CairnNvmeDenialPending, eval_time: 3m}
+      - alertname: CairnNvmeDenialPending
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: nvme-denial-pending, severity: warning}
+            exp_annotations:
+              summary: A denied NVMe host may still write to a volume
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#nvme-denial-pending
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="nvme-hosts-unconfirmed"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnNvmeHostsUnconfirmed, eval_time: 1m}
+      - {alertname: CairnNvmeHostsUnconfirmed, eval_time: 3m}
+      - alertname: CairnNvmeHostsUnconfirmed
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: nvme-hosts-unconfirmed, severity: warning}
+            exp_annotations:
+              summary: NVMe hosts must be allowed again after a metadata recovery
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#nvme-hosts-unconfirmed

@@ -467,3 +467,31 @@ groups:
         annotations:
           summary: An export that serves volumes to guests is down
           runbook_url: *runbook
+      - alert: CairnNvmePathMissing
+        expr: max by (job, code, subject) (cairn_meta_problem{code="nvme-path-missing"}) > 0
+        for: 1m
+        labels: {code: nvme-path-missing, severity: critical}
+        annotations:
+          summary: An NVMe host has no path to the export that serves its volume
+          runbook_url: *runbook
+      - alert: CairnNvmePathDown
+        expr: max by (job, code, subject) (cairn_meta_problem{code="nvme-path-down"}) > 0
+        for: 1m
+        labels: {code: nvme-path-down, severity: warning}
+        annotations:
+          summary: Volumes have lost an NVMe path
+          runbook_url: *runbook
+      - alert: CairnNvmeDenialPending
+        expr: max by (job, code, subject) (cairn_meta_problem{code="nvme-denial-pending"}) > 0
+        for: 1m
+        labels: {code: nvme-denial-pending, severity: warning}
+        annotations:
+          summary: A denied NVMe host may still write to a volume
+          runbook_url: *runbook
+      - alert: CairnNvmeHostsUnconfirmed
+        expr: max by (job, code, subject) (cairn_meta_problem{code="nvme-hosts-unconfirmed"}) > 0
+        for: 1m
+        labels: {code: nvme-hosts-unconfirmed, severity: warning}
+        annotations:
+          summary: NVMe hosts must be allowed again after a metadata recovery
+          runbook_url: *runbook

@@ -1,18 +1,20 @@
-//! The export server, which serves volumes to hypervisors and other programs over NBD and vhost-user-blk.
+//! The export server, which serves volumes to hypervisors and other programs over NBD, vhost-user-blk and NVMe/TCP.
 //!
 //! Each listener and each connection is a [`Frontend`](cairn_client::frontend::Frontend) that runs on an I/O thread of
 //! `cairn-client`. `DESIGN.md` lists the invariants and explains how to add a frontend.
 //!
-//! Reading order: `server` (startup), then [`nbd`] or [`vhost`]. `access` decides which client may open a volume,
+//! Reading order: `server` (startup), then [`nbd`], [`vhost`] or [`nvme`]. `access` decides who may open a volume,
 //! `listen` creates the sockets, and `control` handles requests from `cairn attach`. `guests` manages libvirt VMs.
 //! [`block`] exposes volumes as block devices of the host. [`takeover`] hands a running export over to a new process.
 
 pub mod block;
 pub mod limits;
 pub mod nbd;
+pub mod nvme;
 pub mod takeover;
 pub mod vhost;
 
+mod acceptor;
 mod access;
 mod control;
 mod guests;

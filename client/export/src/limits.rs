@@ -188,3 +188,32 @@ pub const UNMAP_QUEUE_MAX: usize = 1024;
 pub const CONNECT_CHECK_TIMEOUT: Duration = Duration::from_secs(27);
 /// Time after the end of its last connection at which a guest with an ID counts as gone, if a new guest is waiting.
 pub const RECONNECT_GRACE: Duration = Duration::from_secs(2);
+
+/// Maximum number of NVMe controllers that one host has for one volume at one export.
+pub const NVME_CONTROLLERS_PER_HOST_MAX: usize = 4;
+// An export has 256 controller ids for each volume.
+const _: () = assert!(NVME_CONTROLLERS_PER_HOST_MAX * cairn_proto::nvme::INITIATORS_MAX <= 256);
+/// Maximum number of concurrent lookups of NVMe hosts at the metadata servers.
+pub const NVME_LOOKUPS_MAX: usize = 4;
+/// Maximum number of such lookups for one address.
+pub const NVME_LOOKUPS_PER_ADDRESS_MAX: usize = 2;
+/// Pause after each such lookup, which bounds the load that unauthenticated peers can put on the leader.
+pub const NVME_LOOKUP_INTERVAL: Duration = Duration::from_millis(10);
+/// Timeout for such a lookup, after which the host is told to retry.
+pub const NVME_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+const _: () = assert!(NVME_LOOKUP_TIMEOUT.as_secs() < cairn_trust::limits::UNAUTHENTICATED_TIMEOUT.as_secs());
+/// Interval between the reports of the connected NVMe hosts, while they don't change.
+pub const NVME_REPORT_INTERVAL: Duration = Duration::from_millis(450);
+/// Minimum time between two such reports.
+pub const NVME_REPORT_PAUSE: Duration = Duration::from_millis(50);
+/// Timeout for one such report.
+pub const NVME_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Lifetime of a discovery controller whose host has volumes. The log does not change within it.
+pub const NVME_DISCOVERY_LIFETIME: Duration = Duration::from_secs(120);
+/// Number of bytes that a host may send to a discovery controller for each path in its log, beyond the usual limit.
+pub const NVME_DISCOVERY_BYTES_PER_PATH: usize = 128;
+/// Number of bytes that a discovery controller with an empty log may send. Without a limit, 8 KiB of commands from an
+/// unauthenticated peer fill megabytes of socket buffers.
+pub const NVME_DISCOVERY_OUTPUT_BYTES: u64 = 192 << 10;
+/// Number of bytes that a discovery controller may also send for each path, enough to read its log eight times.
+pub const NVME_DISCOVERY_OUTPUT_BYTES_PER_PATH: u64 = 8 << 10;

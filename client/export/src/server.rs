@@ -1,6 +1,7 @@
 //! Configuration, startup and shutdown of an export server.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -14,6 +15,7 @@ use cairn_client::frontend::Frontend;
 use cairn_client::keys::Keks;
 use cairn_proto::units::ByteSize;
 
+use crate::acceptor::{Acceptor, PendingAcceptor, Protocol};
 use crate::access::{Access, SocketAccess};
 use crate::control::{self, CONTROL_SOCKET};
 use crate::guests::{self, Libvirt};
@@ -21,13 +23,15 @@ use crate::limits::THREADS_DEFAULT_MAX;
 use crate::listen::{ListenAddress, ListenError, Listener, PassedListener};
 use crate::shared::ExportState;
 use crate::takeover::{self, Predecessor, TakeoverSender};
-use crate::{block, nbd, vhost};
+use crate::{block, nvme, vhost};
 
 /// Configuration of an export server: which volumes it serves, to whom, and on which sockets.
 #[derive(Clone, Debug, Default)]
 pub struct ExportConfig {
     /// Addresses on which to serve NBD. Must not be empty.
     pub listen: Vec<ListenAddress>,
+    /// Address on which to serve NVMe over TCP, without encryption, to the hosts that volumes allow.
+    pub nvme: Option<SocketAddr>,
     /// An existing directory for the control socket, and for the vhost-user sockets that [`attach`](crate::attach)
     /// creates. `None` disables both.
     pub dir: Option<PathBuf>,
@@ -125,14 +129,12 @@ impl ExportServer {
         )
         .await?;
         if let Some(id) = running.export_id() {
-            let ended = running.ended();
-            let tending = guests::run_background_tasks(export.clone(), meta.clone(), id, running.ids().to_vec());
-            tokio::spawn(async move {
-                tokio::select! {
-                    _ = ended => {}
-                    () = tending => {}
-                }
-            });
+            let tasks = guests::run_background_tasks(export.clone(), meta.clone(), id, running.ids().to_vec());
+            spawn_while_running(&running, tasks);
+        }
+        if export.config.nvme.is_some() {
+            let tasks = nvme::run_background_tasks(export.nvme.clone(), meta.clone(), running.ids().to_vec());
+            spawn_while_running(&running, tasks);
         }
         let config = &export.config;
         let dir = config.dir.as_ref().filter(|_| config.block_devices);
@@ -218,6 +220,11 @@ impl ExportServer {
         &self.addresses
     }
 
+    /// Returns the address on which NVMe is served; `None` if there is none, or it could not be bound yet.
+    pub fn nvme_address(&self) -> Option<SocketAddr> {
+        self.export.nvme.address.get().copied()
+    }
+
     /// Returns the id of each volume that is open for writing, and whether it has an NBD client. Such a client does not
     /// see a resize until it reconnects.
     pub fn fixed_sizes(&self) -> BTreeMap<u64, bool> {
@@ -249,6 +256,17 @@ impl ExportServer {
         }
         ended
     }
+}
+
+/// Runs `task` in the background until the I/O threads have exited.
+fn spawn_while_running(running: &DriverHandle, task: impl Future<Output = ()> + Send + 'static) {
+    let ended = running.ended();
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = ended => {}
+            () = task => {}
+        }
+    });
 }
 
 impl fmt::Debug for ExportServer {
@@ -299,8 +317,9 @@ impl BoundExport {
             let listener = match bind(place, config.access.socket) {
                 // The guests of this host use the Unix socket, and must not lose their disks to a network address.
                 Err(error) if place.path().is_none() && config.listen.iter().any(|it| it.path().is_some()) => {
-                    frontends.push(Box::new(nbd::PendingAcceptor::new(
+                    frontends.push(Box::new(PendingAcceptor::new(
                         export.clone(),
+                        Protocol::Nbd,
                         place.clone(),
                         &error,
                     )));
@@ -309,7 +328,13 @@ impl BoundExport {
                 bound => bound?,
             };
             places.push(listener.local_address().clone());
-            frontends.push(Box::new(nbd::Acceptor::new(export.clone(), listener)));
+            frontends.push(Box::new(Acceptor::new(export.clone(), Protocol::Nbd, listener)));
+        }
+        if let Some(place) = config.nvme.map(ListenAddress::Tcp) {
+            frontends.push(match bind(&place, SocketAccess::default()) {
+                Ok(listener) => Box::new(Acceptor::new(export.clone(), Protocol::Nvme, listener)),
+                Err(error) => Box::new(PendingAcceptor::new(export.clone(), Protocol::Nvme, place, &error)),
+            });
         }
         let mut control = None;
         if let Some(dir) = &config.dir {

@@ -16,11 +16,12 @@ use crate::guests::{DomainTable, FreezingGuests, Roster};
 use crate::listen::PassedListener;
 use crate::nbd::Admission;
 use crate::takeover::{Channel, ConnectionRegistry};
-use crate::vhost;
+use crate::{nvme, vhost};
 
 pub(crate) struct ExportState {
     pub(crate) config: ExportConfig,
     admission: Mutex<Admission>,
+    pub(crate) nvme: Arc<nvme::Target>,
     pub(crate) roster: Arc<Roster>,
     pub(crate) domains: Arc<DomainTable>,
     pub(crate) freezing: FreezingGuests,
@@ -53,6 +54,7 @@ impl ExportState {
         ExportState {
             roster: Arc::new(Roster::new(config.libvirt.as_ref())),
             domains: Arc::default(),
+            nvme: Arc::default(),
             freezing: FreezingGuests::default(),
             freeze_failures: counter!("cairn_export_freeze_failures_total"),
             config,

@@ -10,13 +10,13 @@ use cairn_proto::time::Time;
 use cairn_proto::timers::Timers;
 
 use super::ClientCore;
-use super::api::{Action, MetaCall, MetaError, VolumeHandle};
+use super::api::{Action, GroupPhase, MetaCall, MetaError, VolumeHandle};
 use super::phase::Phase;
 use crate::fencing::Gate;
 use crate::fencing::api::{
-    Arrival, ClaimMode, Effect, GuestAction, GuestEvent, PlugPolicy, RequiredAccess, SessionId, TakeoverState,
+    Arrival, ClaimMode, Effect, GuestAction, GuestEvent, PathEvent, PlugPolicy, RequiredAccess, SessionId,
+    TakeoverState,
 };
-use crate::volume::api::Waiver;
 use crate::volume::api::{OpId, VolumeError, VolumeOp};
 
 /// A guest's operation, with the time at which the guest has submitted it.
@@ -57,6 +57,13 @@ impl Gates {
         gates.filter_map(|(id, entry)| Some((*id, entry.gate.waits_since()?)))
     }
 
+    /// Records that a group of volume `id` has left the phase of sealing, for which the gate may be waiting.
+    pub(super) fn group_sealed(&mut self, id: VolumeId) {
+        if self.by_id.get(&id).is_some_and(|entry| entry.gate.awaits_seal()) {
+            self.touched.insert(id);
+        }
+    }
+
     pub(super) fn is_orphaned(&self, id: VolumeId, session: SessionId) -> bool {
         self.by_id[&id].gate.is_orphaned(session)
     }
@@ -74,8 +81,9 @@ impl Gates {
 
     /// Records that a write of `session` to volume `id` has completed. Writes are tracked because a VM that takes over
     /// the volume is served only after the previous owner's writes have completed.
-    pub(super) fn written(&mut self, id: VolumeId, session: SessionId) {
+    pub(super) fn written(&mut self, now: Time, id: VolumeId, session: SessionId) {
         let entry = self.by_id.get_mut(&id).expect("a gate outlives its writes");
+        entry.gate.set_time(now);
         if entry.gate.written(session) {
             self.touched.insert(id);
         }
@@ -106,7 +114,7 @@ impl ClientCore {
             _ => {}
         }
         let entry = self.gates.by_id.entry(id).or_insert_with(|| Entry {
-            gate: Gate::new(self.config.client, self.gates.next_claim),
+            gate: Gate::new(self.config.client, self.gates.next_claim).with_planted(planted),
             handle: None,
             closed: Vec::new(),
             deferred_ruling: None,
@@ -124,8 +132,37 @@ impl ClientCore {
             entry.deferred_ruling = Some((handle, ruling.clone()));
             return;
         }
+        let denied = match event {
+            GuestEvent::Path(PathEvent::Denied(name)) => Some(name),
+            _ => None,
+        };
         entry.gate.handle(self.now, event);
+        if let Some(name) = denied
+            && self.has_sealed(id)
+        {
+            self.entry(id).gate.confirm_denial(name);
+        }
         self.gates.touched.insert(id);
+    }
+
+    /// Returns whether the attachment behind the gate of volume `id` has fenced all former holders, in all groups.
+    fn has_sealed(&mut self, id: VolumeId) -> bool {
+        let handle = self.entry(id).handle;
+        let volume = handle.and_then(|handle| self.volumes.get_mut(&handle));
+        let is_sealed = |phase| !matches!(phase, GroupPhase::Sealing | GroupPhase::Fenced);
+        volume
+            .and_then(|volume| volume.coordinator())
+            .is_some_and(|it| it.status().iter().all(|group| is_sealed(group.phase)))
+    }
+
+    /// Returns the next effect of the gate of volume `id`, after notifying the gate of a seal that it waits for.
+    fn poll_gate(&mut self, id: VolumeId) -> Option<Effect<Request>> {
+        if self.entry(id).gate.awaits_seal() && self.has_sealed(id) {
+            let now = self.now;
+            self.entry(id).gate.set_time(now);
+            self.entry(id).gate.sealed();
+        }
+        self.entry(id).gate.poll_effect()
     }
 
     pub(super) fn handle_plugged(&mut self, handle: VolumeHandle, session: SessionId, mut arrival: Arrival) {
@@ -238,6 +275,7 @@ impl ClientCore {
         else {
             return false;
         };
+        entry.gate.set_time(self.now);
         notify(&mut entry.gate);
         self.gates.touched.insert(id);
         true
@@ -273,7 +311,7 @@ impl ClientCore {
     #[cold]
     fn run_touched_gates(&mut self) {
         while let Some(id) = self.gates.touched.pop_first() {
-            while let Some(effect) = self.entry(id).gate.poll_effect() {
+            while let Some(effect) = self.poll_gate(id) {
                 self.apply_gate_effect(id, effect);
             }
             self.drain_orphaned_writes(id);
@@ -303,7 +341,7 @@ impl ClientCore {
                 .guest_writes
                 .values()
                 .any(|session| entry.gate.is_orphaned(*session))
-            && volume.layer.waive_limits(self.now, Waiver::Free)
+            && volume.layer.waive_limits(self.now, entry.gate.orphan_waiver())
         {
             self.waits.watch(self.now);
             self.touched.insert(handle);

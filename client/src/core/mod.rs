@@ -445,7 +445,7 @@ impl ClientCore {
                 Output::Start(token, operation) => self.start(handle, token, operation),
                 Output::Reply(op, result) => {
                     if let Some(session) = volume.guest_writes.remove(&op) {
-                        self.gates.written(volume.description.id, session);
+                        self.gates.written(self.now, volume.description.id, session);
                     } else if !volume.guest_probes.is_empty()
                         && let Some((request, since)) = volume.guest_probes.remove(&op)
                         && matches!(result, Err(VolumeError::Fenced))
@@ -538,6 +538,9 @@ impl ClientCore {
 
     fn notice(&mut self, handle: VolumeHandle, notice: Notice) {
         let fenced = matches!(notice, Notice::Fenced { .. });
+        if matches!(notice, Notice::Phase { phase, .. } if phase != replication::GroupPhase::Sealing) {
+            self.gates.group_sealed(self.volumes[&handle].description.id);
+        }
         if let Notice::Phase {
             phase: replication::GroupPhase::Serving,
             ..

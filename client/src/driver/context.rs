@@ -10,6 +10,7 @@ use cairn_proto::guests::ClaimTerms;
 use cairn_proto::guests::Guest;
 use cairn_proto::ids::{Family, GuestName, RingPosition, VolumeId};
 use cairn_proto::time::Time;
+use cairn_proto::units::ByteSize;
 use cairn_trust::Identity;
 use mio::Interest;
 use mio::unix::SourceFd;
@@ -26,7 +27,7 @@ use super::socket::SyscallCounts;
 use super::thread::{Driver, Phase};
 use super::volumes::disk_id;
 use crate::core::api::{self, MetaError, VolumeDescription};
-use crate::fencing::api::{ClaimMode, GuestEvent, SessionId, TakeoverState};
+use crate::fencing::api::{Challenge, ClaimMode, GuestEvent, PathEvent, SessionId, TakeoverState};
 use crate::frontend::{BlockDevice, Departure, DeviceState, Event, Frontend, Lookup, Tag};
 use crate::volume::api::Waiver;
 use crate::volume::api::{VolumeError, VolumeOp};
@@ -169,6 +170,16 @@ impl Context<'_> {
         self.driver.core.size(handle)
     }
 
+    /// Records that the open volume has grown to `size`. Needed only while another client may hold the volume, because
+    /// a holder learns of that by itself.
+    pub fn grow(&mut self, size: ByteSize) {
+        if let Some(volume) = self.driver.volumes.handle_of_user(self.slot.id.key) {
+            self.driver
+                .core
+                .handle(self.driver.now, api::Event::Grown { volume, size });
+        }
+    }
+
     /// Stops using the open volume. The client gives up its write access when the volume's last user leaves.
     pub fn leave(&mut self) {
         self.leave_volume();
@@ -240,6 +251,7 @@ impl Context<'_> {
             volume: volume.id,
             guest: Box::new(guest.clone()),
             is_snapshot: volume.kind.snapshot().is_some(),
+            is_multipath: mode == ClaimMode::Initiator,
         });
         // Any number of guests may read a snapshot.
         if volume.kind.snapshot().is_some() {
@@ -293,6 +305,20 @@ impl Context<'_> {
         self.begin_session(guest, ClaimMode::Device(device.plug), None);
     }
 
+    /// Reports that the remote host of the current session has responded to `challenge` (rule NV5).
+    pub fn confirm_path(&mut self, challenge: Challenge) {
+        if let Some(session) = self.slot.session {
+            self.report_path_event(PathEvent::Responded(session, challenge));
+        }
+    }
+
+    /// Passes an event about the remote hosts of the open volume to its gate. Ignored outside a session.
+    pub fn report_path_event(&mut self, event: PathEvent) {
+        if self.slot.is_in_session {
+            self.driver.notify_gate(self.volume().id, GuestEvent::Path(event));
+        }
+    }
+
     /// Declares that the current session's guest would see a lack of space as a generic I/O error, so that its writes
     /// wait for room by default. Not needed after [`begin_device`](Self::begin_device).
     pub fn hide_no_space(&mut self) {
@@ -329,7 +355,8 @@ impl Context<'_> {
         self.slot.is_in_session = false;
         // The next guest would have to wait behind the requests that this one leaves queued.
         if self.driver.has_pending(self.slot.id) {
-            self.waive_limits(Waiver::Free);
+            let is_multipath = self.slot.served.as_ref().is_some_and(|it| it.is_multipath);
+            self.waive_limits(if is_multipath { Waiver::OnCredit } else { Waiver::Free });
         }
         let clean_exit = departure == Departure::Clean;
         let event = match departure {
@@ -428,6 +455,8 @@ impl Context<'_> {
         let id = self.slot.id;
         let volume = self.driver.volumes.handle_of_user(id.key).expect("the volume is open");
         let session = self.slot.session.unwrap_or(SessionId(id.serial));
+        self.driver.submissions += 1;
+        self.slot.last_submission = self.driver.submissions;
         self.driver.submit(volume, session, op, is_probe, (id, tag));
         if self.slot.is_command {
             self.waive_limits(Waiver::Free);

@@ -60,6 +60,8 @@ pub(super) struct Slot {
     pub(super) held: u64,
     /// Whether writes to the frontend's volume waited for free space at the last deadline check.
     pub(super) lacks_space: bool,
+    /// The value of `Driver::submissions` after this frontend's last operation.
+    pub(super) last_submission: u64,
 }
 
 /// A frontend's pending request to the metadata servers.
@@ -102,6 +104,7 @@ impl Driver {
             served: None,
             held: 0,
             lacks_space: false,
+            last_submission: 0,
         };
         let mut entry = Box::new(Entry { frontend, slot });
         let slot = &mut entry.slot;
@@ -148,6 +151,17 @@ impl Driver {
     pub(super) fn notify_all(&mut self, event: impl Fn() -> Event) {
         for key in self.frontends.clone() {
             self.notify_at(key, event());
+        }
+    }
+
+    /// Resumes the frontends whose volumes had no room, beginning with the one that has waited longest. In a fixed
+    /// order, one host with a deep queue would starve the other hosts of a shared volume.
+    pub(super) fn resume_crowded(&mut self) {
+        let mut keys = Vec::from_iter(std::mem::take(&mut self.crowded));
+        keys.sort_unstable_by_key(|key| self.entry_at(*key).map(|entry| entry.slot.last_submission));
+        for key in keys {
+            self.resumed.remove(&key);
+            self.notify_at(key, Event::Resume);
         }
     }
 

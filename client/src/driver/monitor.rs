@@ -18,6 +18,8 @@ pub(super) struct ServedGuest {
     pub(super) volume: VolumeId,
     pub(super) guest: Box<Guest>,
     pub(super) is_snapshot: bool,
+    /// Whether the guest retries a fenced request on another path, so that its applications see no error.
+    pub(super) is_multipath: bool,
 }
 
 #[derive(Default)]

@@ -85,6 +85,7 @@ impl Driver {
             GuestAction::Close(session) => self.notify_session(session, frontend::Event::Close(CloseCause::Outdated)),
             GuestAction::HandedOver(session) => self.notify_session(session, frontend::Event::HandedOver),
             GuestAction::Device(session, state) => self.notify_session(session, frontend::Event::Device(state)),
+            GuestAction::Path(session, notice) => self.notify_session(session, frontend::Event::Path(notice)),
             GuestAction::Watch(name, process) => self.watch(volume, name, process),
             GuestAction::Mark(name, process) => match self.host.mark(LocalGuest { volume, name, process }) {
                 Ok(()) => self.notify_gate(volume, GuestEvent::Marked(name)),

@@ -89,6 +89,7 @@ impl Shared {
                 content[range(offset, length)].fill(0);
                 VolumeReply::Done
             }
+            VolumeOp::CompareAndWrite(_) => unreachable!("no test of the driver compares"),
             VolumeOp::BlockStatus { length, .. } | VolumeOp::Changes { length, .. } => {
                 VolumeReply::BlockStatus(vec![StatusExtent { length, data: true }])
             }

@@ -106,6 +106,10 @@ pub(super) struct Driver {
     /// Frontends that may not accept more requests because their volume has reached its limit on operations in flight.
     /// They are resumed when the next operation completes.
     pub(super) crowded: BTreeSet<usize>,
+    /// Whether an operation has completed for which the frontends in `crowded` have not been resumed yet.
+    is_crowded_due: bool,
+    /// Number of operations that frontends have submitted.
+    pub(super) submissions: u64,
     /// Frontends that are busy-polled, because they can get requests without an epoll event.
     pub(super) polled: BTreeSet<usize>,
     /// Node connections with frames waiting to be written.
@@ -169,6 +173,8 @@ impl Driver {
             resumed: BTreeSet::new(),
             starved: BTreeSet::new(),
             crowded: BTreeSet::new(),
+            is_crowded_due: false,
+            submissions: 0,
             polled: BTreeSet::new(),
             unsent: BTreeSet::new(),
             fan_out: FanOut::new()
@@ -326,6 +332,10 @@ impl Driver {
         loop {
             while let Some(action) = self.core.poll_action() {
                 self.act(action);
+            }
+            if std::mem::take(&mut self.is_crowded_due) {
+                self.resume_crowded();
+                continue;
             }
             if let Some(key) = self.resumed.pop_first() {
                 self.notify_at(key, frontend::Event::Resume);
@@ -524,27 +534,35 @@ impl Driver {
 
     /// Passes the result of an operation to its frontend, which responds to the guest.
     fn reply(&mut self, op: OpId, result: Result<VolumeReply, VolumeError>) {
-        self.resumed.append(&mut self.crowded);
+        self.is_crowded_due = !self.crowded.is_empty();
         // An operation abandoned at the shutdown deadline has already been answered.
         let Some(pending) = self.pending.try_remove(op.0 as usize) else {
             return;
         };
         self.metrics.operations += 1;
         let took = self.now.saturating_since(pending.since);
+        let is_retried = matches!(result, Err(VolumeError::Fenced | VolumeError::Shutdown))
+            && self
+                .entry(pending.origin.0)
+                .is_some_and(|entry| entry.slot.served.as_ref().is_some_and(|it| it.is_multipath));
         let metrics = self.metrics.kind(pending.kind);
         metrics.seconds.record(took);
         match &result {
             Ok(_) => metrics.bytes.increment(pending.bytes),
+            Err(_) if is_retried => {}
             Err(_) => metrics.errors.increment(1),
         }
         self.load.record(pending.volume, pending.kind, pending.bytes, took);
         let done = result.is_ok().then_some(pending.bytes);
-        self.metrics.by_volume.ended(pending.volume, pending.kind, done, took);
+        if !is_retried {
+            self.metrics.by_volume.ended(pending.volume, pending.kind, done, took);
+        }
         let (id, tag) = pending.origin;
         if let Some(entry) = self.entry(id) {
             let failure = result
                 .as_ref()
                 .err()
+                .filter(|_| !is_retried)
                 .and_then(|error| Some((entry.slot.served.clone()?, error.clone())));
             entry.frontend.complete(tag, result);
             self.resumed.insert(id.key);

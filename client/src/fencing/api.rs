@@ -27,6 +27,35 @@ pub enum ClaimMode {
     /// A block device exposed on the host. It requests ownership of the disk without waiting for I/O, and keeps write
     /// access while it exists (rules D7 and D8).
     Device(PlugPolicy),
+    /// One path of a remote host that is on the volume's list of hosts (rules NV2 to NV5). The host must retry an
+    /// operation that fails with [`VolumeError::Fenced`], on this path or another one.
+    Initiator,
+}
+
+/// Identifies a request to prove that a remote host still uses a path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Challenge(pub u64);
+
+/// A notification for the session of a remote host's path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PathNotice {
+    /// Send the host a message on this path, and deliver [`PathEvent::Responded`] when it has reacted to that very
+    /// message. Replaces an earlier challenge.
+    Challenge(Challenge),
+    /// Whether the host should prefer this path, because this export serves the volume. Initially false.
+    Preferred(bool),
+}
+
+/// An event about the remote hosts of a volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PathEvent {
+    /// The host of this session has responded to a challenge.
+    Responded(SessionId, Challenge),
+    /// The metadata servers have removed this host from the volume's list. Repeat the event until they have recorded
+    /// that its writes have ended.
+    Denied(GuestName),
+    /// The metadata servers have indicated that another export holds the volume. The information may be outdated.
+    HolderInDoubt,
 }
 
 /// The policy by which a host block device obtains its disk.
@@ -122,7 +151,7 @@ impl RequiredAccess {
     /// Returns the access that `op` requires.
     pub fn of(op: &VolumeOp, is_probe: bool) -> RequiredAccess {
         match op {
-            VolumeOp::Write { .. } | VolumeOp::Discard { .. } | VolumeOp::WriteZeroes { .. } => RequiredAccess::Write,
+            _ if op.writes() => RequiredAccess::Write,
             VolumeOp::Read { .. } | VolumeOp::BlockStatus { .. } | VolumeOp::Changes { .. } if !is_probe => {
                 RequiredAccess::Read
             }
@@ -166,6 +195,8 @@ pub enum GuestEvent {
     /// The local marker file that [`GuestAction::Mark`] requested for this guest was created, so the guest may read
     /// while another guest owns the disk.
     Marked(GuestName),
+    /// An event about remote hosts.
+    Path(PathEvent),
 }
 
 /// An action that the I/O driver must perform for the state machine that decides which VM or tool may use a volume.
@@ -182,6 +213,8 @@ pub enum GuestAction {
     HandedOver(SessionId),
     /// Notify the session of a block device that its state has changed.
     Device(SessionId, DeviceState),
+    /// Notify the session of a remote host's path.
+    Path(SessionId, PathNotice),
     /// Watch the guest's process with this id, and deliver `GuestEvent::Ended` when it exits.
     Watch(GuestName, u32),
     /// Create a local marker file recording that this guest, with this process id, reads the volume while another guest

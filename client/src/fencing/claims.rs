@@ -22,6 +22,17 @@ pub(super) struct LeaveNotice {
     pub(super) session: Option<SessionId>,
 }
 
+impl LeaveNotice {
+    pub(super) fn new(name: GuestName, want: ClaimKind) -> LeaveNotice {
+        LeaveNotice {
+            name,
+            want,
+            rings: None,
+            session: None,
+        }
+    }
+}
+
 /// A message to the metadata servers that is in flight or waits to be retried: either a VM's request to use the disk,
 /// or a notice that a VM has left.
 pub(super) struct PendingClaim {
@@ -100,6 +111,9 @@ impl<T> Gate<T> {
         let name = session.arrival.guest.name;
         let known = &self.guests[&name];
         let need = session.waiting.front().map(|(need, _)| *need);
+        if session.path.is_some() {
+            return self.is_path_claim_due(session).then_some(ClaimKind::Path);
+        }
         if let Some(device) = &session.device {
             return device.want(need, session.claim_at.is_none());
         }
@@ -273,8 +287,11 @@ impl<T> Gate<T> {
         if ruling.verdict == Verdict::Granted && ruling.is_shared {
             self.carry_shared_sessions(claim.turn, ruling.turn);
         }
-        if let Some(id) = self.claimant(pending) {
-            self.apply_verdict(now, id, claim, ruling);
+        self.apply_ruling_to_paths(claim, &ruling);
+        match self.claimant(pending) {
+            Some(id) if claim.kind == ClaimKind::Path => self.apply_path_verdict(now, id, ruling),
+            Some(id) => self.apply_verdict(now, id, claim, ruling),
+            None => {}
         }
     }
 
@@ -331,6 +348,10 @@ impl<T> Gate<T> {
             }
         }
         self.unmark(name);
+        self.attach_if_free(&ruling);
+    }
+
+    pub(super) fn attach_if_free(&mut self, ruling: &Ruling) {
         if self.link == AttachState::Free {
             self.link = AttachState::Attaching;
             self.effects.push_back(Effect::Attach {

@@ -84,7 +84,7 @@ impl<T> Session<T> {
     pub(super) fn ends_with_attachment(&self, is_shared: bool) -> bool {
         match &self.device {
             Some(device) => is_shared && device.plug != PlugPolicy::ReadOnly && device.reported == DeviceState::Serving,
-            None => self.stage == Stage::Served,
+            None => self.stage == Stage::Served && self.path.is_none(),
         }
     }
 }

@@ -26,3 +26,6 @@ pub const HANDOVER_PAUSE: Duration = Duration::from_millis(100);
 pub const FOLLOWER_PAUSE: Duration = Duration::from_secs(1);
 /// Interval at which a new guest repeats its claim while the leader finds out whether the disk's guest is alive (D10).
 pub const CONTEST_PAUSE: Duration = Duration::from_millis(250);
+
+/// Time within which a remote host must respond to the challenge on a path. The path is closed afterwards (NV5).
+pub const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(2);

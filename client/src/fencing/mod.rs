@@ -9,11 +9,12 @@
 //! 4. The owner waits for the metadata servers only while a reader takes the disk, and they have responded just before.
 //!
 //! Reading order: [`api`], this file (sessions and their operations), `claims` (requests to the metadata servers),
-//! `devices` (block devices), `takeover` (sessions handed to a new process).
+//! `devices` (block devices), `initiators` (remote hosts), `takeover` (sessions handed to a new process).
 
 pub mod api;
 mod claims;
 mod devices;
+mod initiators;
 pub mod limits;
 mod takeover;
 #[cfg(test)]
@@ -23,11 +24,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use cairn_proto::guests::ClaimKind;
 use cairn_proto::ids::{ClaimNumber, ClientId, GuestName, GuestTurn, RingPosition};
+use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
-use self::api::{Arrival, ClaimMode, Effect, GuestAction, GuestEvent, RequiredAccess, SessionId};
+use self::api::{Arrival, Challenge, ClaimMode, Effect, GuestAction, GuestEvent, RequiredAccess, SessionId};
 use self::claims::{LeaveNotice, PendingClaim};
 use self::devices::Device;
+use self::initiators::Path;
 use self::limits::{ABSENT_MAX, GOODBYES_MAX, HANDOVER_TIMEOUT, READER_TIMEOUT};
 use crate::volume::api::VolumeError;
 
@@ -83,6 +86,14 @@ pub struct Gate<T> {
     pending: Option<PendingClaim>,
     leave_notices: VecDeque<LeaveNotice>,
     effects: VecDeque<Effect<T>>,
+    /// Whether the last grant was for a remote host, and the attachment has not been lost since.
+    serves_initiators: bool,
+    /// Whether the attachment is known to have fenced all former holders. Tracked only for remote hosts.
+    is_sealed: bool,
+    last_challenge: Challenge,
+    /// The latest time that the owner has supplied.
+    now: Time,
+    planted: Planted,
 }
 
 /// Whether this client has write access to the volume on behalf of a VM or tool. Access acquired only to serve reads
@@ -97,6 +108,7 @@ enum AttachState {
 struct Session<T> {
     arrival: Arrival,
     device: Option<Device>,
+    path: Option<Path>,
     stage: Stage,
     waiting: VecDeque<(RequiredAccess, T)>,
     /// Time since which the `waiting` queue has been continuously non-empty.
@@ -203,11 +215,28 @@ impl<T> Gate<T> {
             pending: None,
             leave_notices: VecDeque::new(),
             effects: VecDeque::new(),
+            serves_initiators: false,
+            is_sealed: false,
+            last_challenge: Challenge::default(),
+            now: Time::ZERO,
+            planted: Planted::Nothing,
         }
+    }
+
+    /// Enables a planted bug, for tests of the checkers.
+    pub fn with_planted(self, planted: Planted) -> Gate<T> {
+        Gate { planted, ..self }
+    }
+
+    /// Updates the gate's clock. Call it before [`written`](Self::written) and [`attached`](Self::attached), which may
+    /// start a timer.
+    pub fn set_time(&mut self, now: Time) {
+        self.now = now;
     }
 
     /// Processes an event from the driver.
     pub fn handle(&mut self, now: Time, event: GuestEvent) {
+        self.now = now;
         match event {
             GuestEvent::Arrived(id, arrival) => self.arrived(now, id, arrival),
             GuestEvent::TransferredIn(id, carried) => self.transfer_in(id, carried),
@@ -223,14 +252,10 @@ impl<T> Gate<T> {
             GuestEvent::Stopped { session, rings, .. } => self.hand_over(session, rings),
             // The guest is still connected: the exited process may have passed its socket to another one.
             GuestEvent::Ended(name) if self.is_present(name) => {}
-            GuestEvent::Ended(name) => self.queue_leave_notice(LeaveNotice {
-                name,
-                want: ClaimKind::Exited,
-                rings: None,
-                session: None,
-            }),
+            GuestEvent::Ended(name) => self.queue_leave_notice(LeaveNotice::new(name, ClaimKind::Exited)),
             GuestEvent::Ruling(result) => self.handle_ruling(now, result),
             GuestEvent::Marked(name) => self.marked(name),
+            GuestEvent::Path(event) => self.handle_path_event(event),
         }
         self.advance();
     }
@@ -261,6 +286,7 @@ impl<T> Gate<T> {
         session.waiting.push_back((need, op));
         let name = session.arrival.guest.name;
         self.guest_record(name).was_served = true;
+        self.now = now;
         self.advance();
         None
     }
@@ -314,7 +340,8 @@ impl<T> Gate<T> {
     /// Runs all timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Time) {
         let mut readers = Vec::new();
-        let mut claims_again = false;
+        self.now = now;
+        let mut claims_again = self.expire_challenges(now);
         for session in self.sessions.values_mut() {
             if session.claim_at.take_if(|at| *at <= now).is_some() {
                 session.handover_deadline.take_if(|until| *until <= now);
@@ -338,10 +365,13 @@ impl<T> Gate<T> {
 
     /// Returns the time at which [`handle_timeout`](Self::handle_timeout) should next be called, if any.
     pub fn poll_timeout(&self) -> Option<Time> {
-        let times = self
-            .sessions
-            .values()
-            .flat_map(|session| [session.mark_at, session.claim_at]);
+        let times = self.sessions.values().flat_map(|session| {
+            [
+                session.mark_at,
+                session.claim_at,
+                session.challenge().map(|it| it.deadline),
+            ]
+        });
         times
             .flatten()
             .chain(self.pending.as_ref().and_then(|pending| pending.retry_at))
@@ -383,6 +413,7 @@ impl<T> Gate<T> {
         self.guest_record(arrival.guest.name).was_served |= device.is_some();
         let session = Session {
             device,
+            path: (arrival.mode == ClaimMode::Initiator).then(Path::default),
             handover_deadline: arrival.rings.map(|_| now + HANDOVER_TIMEOUT),
             claim_at: None,
             only_in: None,
@@ -423,15 +454,13 @@ impl<T> Gate<T> {
         if self.is_present(name) {
             return;
         }
+        if session.path.is_some() {
+            return self.initiator_left(name);
+        }
         let was_served = self.guest_record(name).was_served;
         if self.is_shared && self.sessions.is_empty() && said.is_some() && self.link != AttachState::Free {
             // The metadata servers know all guests of a shared volume as one guest without a name (D12).
-            self.queue_leave_notice(LeaveNotice {
-                name: GuestName::NONE,
-                want: ClaimKind::Disconnect,
-                rings: None,
-                session: None,
-            });
+            self.queue_leave_notice(LeaveNotice::new(GuestName::NONE, ClaimKind::Disconnect));
         }
         if was_served && !self.is_shared {
             if let Some(process) = process.filter(|_| said != Some(ClaimKind::Disconnect)) {
@@ -460,6 +489,10 @@ impl<T> Gate<T> {
     fn queue_leave_notice(&mut self, notice: LeaveNotice) {
         self.unmark(notice.name);
         self.forget(notice.name);
+        self.push_notice(notice);
+    }
+
+    fn push_notice(&mut self, notice: LeaveNotice) {
         if self.leave_notices.len() < GOODBYES_MAX && !self.leave_notices.contains(&notice) {
             self.leave_notices.push_back(notice);
         }
@@ -504,6 +537,10 @@ impl<T> Gate<T> {
 
     fn lose_link(&mut self) {
         (self.link, self.owner) = (AttachState::Free, None);
+        self.serves_initiators = false;
+        self.is_sealed = false;
+        // The next attachment has to fence the holders in between before it may confirm a denial.
+        self.leave_notices.retain(|notice| notice.want != ClaimKind::Drained);
         let is_shared = self.is_shared;
         self.restage(|_, session| match session.ends_with_attachment(is_shared) {
             true => Some(Stage::Refused(VolumeError::Fenced)),
@@ -532,6 +569,9 @@ impl<T> Gate<T> {
             }
             self.orphans += std::mem::take(&mut session.writes);
             session.stage = stage;
+            if let Some(path) = &mut session.path {
+                path.challenge = None;
+            }
         }
     }
 
@@ -549,9 +589,11 @@ impl<T> Gate<T> {
     /// servers to let their VM use the disk.
     fn advance(&mut self) {
         self.abandon_claim();
+        self.challenge_paths();
         self.serve();
         self.claim(false);
         self.notify_devices();
+        self.notify_paths();
     }
 
     fn serve(&mut self) {
@@ -590,6 +632,7 @@ impl<T> Gate<T> {
             Stage::Closed => return Decision::Wait,
             Stage::Served if need == RequiredAccess::Write && self.is_paused() => return Decision::Wait,
             Stage::Served => return Decision::Start,
+            Stage::Fresh | Stage::Granted if session.path.is_some() => return Decision::Wait,
             Stage::Fresh if self.guests[&name].is_following && need != RequiredAccess::Write => return Decision::Probe,
             Stage::Fresh | Stage::Granted if !self.is_entitled(session) => return self.step_as_reader(name, need),
             Stage::Fresh | Stage::Granted => {}
@@ -630,7 +673,8 @@ impl<T> Gate<T> {
     fn is_entitled(&self, session: &Session<T>) -> bool {
         let has_disk =
             self.owner == Some(session.arrival.guest.name) || (self.is_shared && self.link != AttachState::Free);
-        session.stage == Stage::Granted || (has_disk && session.arrival.mode != ClaimMode::Remote)
+        session.stage == Stage::Granted
+            || (has_disk && !matches!(session.arrival.mode, ClaimMode::Remote | ClaimMode::Initiator))
     }
 
     /// Returns whether the disk may have been written since the first read of the guest `name`.

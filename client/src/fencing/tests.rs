@@ -1,7 +1,7 @@
 //! What the model in `cairn-chaos` does not judge: who waits, shared volumes, and guests without a name.
 
 use cairn_meta::state::guests::Guests;
-use cairn_proto::guests::{Claim, Guest};
+use cairn_proto::guests::{Claim, Guest, Ruling, Verdict};
 use cairn_proto::ids::Generation;
 
 use super::*;
@@ -87,7 +87,10 @@ impl Bench {
                     }
                 }
                 Effect::Fail(op, _) => self.failed.push(op),
-                Effect::Attach { .. } => self.gate.attached(),
+                Effect::Attach { .. } => {
+                    self.gate.attached();
+                    self.gate.sealed();
+                }
                 Effect::Driver(GuestAction::Claim(claim, _)) => self.claim = Some(claim),
                 Effect::Driver(GuestAction::Close(id)) => self.closed.push(id.0),
                 Effect::Driver(_) | Effect::Fence => {}
@@ -113,6 +116,25 @@ fn the_owner_waits_for_a_readers_claim_only_if_meta_has_just_answered() {
         let (winner, loser) = if is_meta_up { (3, 4) } else { (4, 3) };
         assert_eq!((bench.started, bench.failed), (vec![1, 2, winner], vec![loser]));
     }
+}
+
+#[test]
+fn a_host_that_alternates_between_its_paths_is_paced() {
+    let mut bench = Bench::new(false, &[(1, ClaimMode::Initiator); 2]);
+    assert!(bench.submit(0, RequiredAccess::Write, 1).claim.take().is_some());
+    bench.tell(GuestEvent::Ruling(Ok(Ruling {
+        verdict: Verdict::Granted,
+        turn: GuestTurn(1),
+        held: None,
+        is_shared: false,
+        is_vacant: false,
+    })));
+    bench.tell(GuestEvent::Path(api::PathEvent::Responded(SessionId(0), Challenge(1))));
+    bench.submit(1, RequiredAccess::Write, 2);
+    assert!(bench.started == [1] && bench.claim.is_none());
+    bench.gate.handle_timeout(Time::ZERO + limits::CONTEST_PAUSE);
+    bench.handle_command();
+    assert_eq!(bench.claim.unwrap().kind, ClaimKind::Path);
 }
 
 #[test]

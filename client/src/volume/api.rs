@@ -26,6 +26,8 @@ pub enum VolumeOp {
         /// The data to write. Block-aligned memory at a block-aligned offset is sent without copying.
         data: Bytes,
     },
+    /// Writes a range only if it has the expected content, atomically. The reply is `Done` or `Mismatch`.
+    CompareAndWrite(Box<Comparison>),
     /// Flushes the volume: when it is acknowledged, all previously acknowledged writes are durable.
     Flush,
     /// Frees the space of a range. The whole range reads as zeroes afterwards, including partial blocks at its ends.
@@ -64,12 +66,26 @@ pub enum VolumeOp {
     },
 }
 
+/// The arguments of [`VolumeOp::CompareAndWrite`]. The range must not be empty, and must lie within one 4 KiB block.
+#[derive(Clone, Debug)]
+pub struct Comparison {
+    /// Byte offset of the range in the volume.
+    pub offset: u64,
+    /// The content that the range must have.
+    pub expected: Bytes,
+    /// The new content, of the same length.
+    pub data: Bytes,
+}
+
 impl VolumeOp {
     /// Returns whether the operation modifies the volume.
     pub fn writes(&self) -> bool {
         matches!(
             self,
-            VolumeOp::Write { .. } | VolumeOp::Discard { .. } | VolumeOp::WriteZeroes { .. }
+            VolumeOp::Write { .. }
+                | VolumeOp::CompareAndWrite(_)
+                | VolumeOp::Discard { .. }
+                | VolumeOp::WriteZeroes { .. }
         )
     }
 }
@@ -82,6 +98,8 @@ pub const OP_BYTES_MAX: u32 = 32 << 20;
 pub enum VolumeReply {
     /// A write, flush, discard or write-zeroes operation has completed.
     Done,
+    /// A compare-and-write has found other content than expected, and has written nothing.
+    Mismatch,
     /// The data that was read, as consecutive buffers.
     Read(Vec<Bytes>),
     /// Consecutive extents of data and holes, starting at the requested offset. There is at least one. There are at

@@ -7,11 +7,12 @@
 //! Reading order: [`api`] (the interface to exports), `piece` (splitting), `range_lock` (overlaps), this file,
 //! `write` and `block_cache` (writes of parts of blocks), `assemble` (conversion between blocks and bytes),
 //! `read_ahead` (read-ahead), `no_space` (waiting for free space), `throttle` (rate limits), `window` (sharing an
-//! export), [`crypt`] (encryption).
+//! export), `compare` (compare and write), [`crypt`] (encryption).
 
 pub mod api;
 mod assemble;
 mod block_cache;
+mod compare;
 pub mod crypt;
 pub mod limits;
 mod no_space;
@@ -40,6 +41,7 @@ use smallvec::SmallVec;
 use self::api::{OP_BYTES_MAX, OpId, ReadAheadBytes, VolumeError, VolumeOp, VolumeReply};
 use self::assemble::{extents, trimmed};
 use self::block_cache::BlockCache;
+use self::compare::ConditionalWrite;
 use self::crypt::Encryption;
 use self::limits::{STATUS_CHUNKS_MAX, VolumeLimits};
 pub use self::no_space::Patience;
@@ -512,6 +514,10 @@ impl VolumeLayer {
             VolumeOp::Flush => return Ok(()),
             VolumeOp::Read { offset, length } => (*offset, u64::from(*length)),
             VolumeOp::Write { offset, data } => (*offset, data.len() as u64),
+            VolumeOp::CompareAndWrite(request) => {
+                request.check()?;
+                (request.offset, request.data.len() as u64)
+            }
             VolumeOp::Discard { offset, length }
             | VolumeOp::WriteZeroes { offset, length, .. }
             | VolumeOp::Changes { offset, length, .. }
@@ -538,6 +544,7 @@ impl VolumeLayer {
             let bytes = match request {
                 VolumeOp::Read { length, .. } => u64::from(*length),
                 VolumeOp::Write { data, .. } => data.len() as u64,
+                VolumeOp::CompareAndWrite(request) => request.data.len() as u64,
                 _ => 0,
             };
             let room = self.ops.len() < self.limits.ops_max && self.op_bytes + bytes <= self.limits.op_bytes_max;
@@ -600,6 +607,12 @@ impl VolumeLayer {
             VolumeOp::Write { offset, data } => {
                 let length = data.len() as u64;
                 (AccessKind::Write(data), offset, length)
+            }
+            VolumeOp::CompareAndWrite(request) => {
+                let offset = request.offset;
+                let length = request.data.len() as u64;
+                let write = Box::new(ConditionalWrite::new(*request));
+                (AccessKind::CompareAndWrite(write), offset, length)
             }
             VolumeOp::Discard { offset, length } => (AccessKind::Discard, offset, length),
             VolumeOp::WriteZeroes {
@@ -675,9 +688,11 @@ impl VolumeLayer {
             match op.work {
                 AccessKind::Read => op.read.push(Vec::new()),
                 AccessKind::Status | AccessKind::Changes(_) => op.status.push(Vec::new()),
-                AccessKind::Write(_) | AccessKind::Zero | AccessKind::Discard => {}
+                AccessKind::Write(_) | AccessKind::CompareAndWrite(_) | AccessKind::Zero | AccessKind::Discard => {}
             }
-            let exclusive = !matches!(op.work, AccessKind::Read | AccessKind::Status | AccessKind::Changes(_));
+            let is_unlocked =
+                self.planted.is(Planted::CompareUnlocked) && matches!(op.work, AccessKind::CompareAndWrite(_));
+            let exclusive = op.work.writes() && !is_unlocked;
             if exclusive && !self.planted.is(Planted::AheadAfterWrite) {
                 self.ahead.forget(span);
             }
@@ -704,6 +719,7 @@ impl VolumeLayer {
             AccessKind::Read | AccessKind::Status | AccessKind::Changes(_) => self.submit_piece(key),
             AccessKind::Write(_) if piece.is_follower => {}
             AccessKind::Write(_) => self.start_write(key),
+            AccessKind::CompareAndWrite(_) => self.read_partial_blocks(key),
             // Check partial blocks too: most zero ranges from `qemu-img convert` begin and end inside a block.
             AccessKind::Zero | AccessKind::Discard => self.start(
                 Part::Blank(key),
@@ -733,7 +749,9 @@ impl VolumeLayer {
             },
             AccessKind::Changes(above) => self.start(Part::Main(key), Operation::List { range, above: *above }),
             AccessKind::Status => self.start(Part::Main(key), Operation::Status { range }),
-            AccessKind::Write(_) | AccessKind::Zero | AccessKind::Discard => self.write_piece(key),
+            AccessKind::Write(_) | AccessKind::CompareAndWrite(_) | AccessKind::Zero | AccessKind::Discard => {
+                self.write_piece(key)
+            }
         }
     }
 
@@ -800,6 +818,7 @@ impl VolumeLayer {
             (None, AccessKind::Status | AccessKind::Changes(_)) => {
                 Ok(VolumeReply::BlockStatus(extents(op.start, op.end, &op.status)))
             }
+            (None, AccessKind::CompareAndWrite(write)) if write.is_mismatch => Ok(VolumeReply::Mismatch),
             (None, _) => Ok(VolumeReply::Done),
         };
         self.reply(op.id, result);

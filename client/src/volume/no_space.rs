@@ -76,6 +76,7 @@ impl VolumeLayer {
             let length = op.end - op.start;
             match op.work.clone() {
                 AccessKind::Write(data) => VolumeOp::Write { offset, data },
+                AccessKind::CompareAndWrite(write) => VolumeOp::CompareAndWrite(Box::new(write.request)),
                 work => VolumeOp::WriteZeroes {
                     offset,
                     length,
@@ -155,6 +156,10 @@ impl VolumeLayer {
         if !is_refused || op.space_wait.is_some_and(|wait| wait.is_last_attempt) {
             self.parked.has_found_space |= op.space_wait.is_some() && op.error.is_none();
             return Some(op);
+        }
+        if let AccessKind::CompareAndWrite(write) = &mut op.work {
+            // The block is unlocked from now on, so another host may write the same content.
+            write.was_sent = false;
         }
         self.parked.has_new |= op.space_wait.is_none();
         op.space_wait.get_or_insert(SpaceWait {

@@ -5,12 +5,15 @@ use cairn_proto::ids::{ChunkIndex, Version};
 use cairn_proto::limits::{BLOCK_BYTES, CHUNK_BYTES, FRAME_DATA_BYTES_MAX};
 use cairn_proto::units::BlockRange;
 
+use super::compare::ConditionalWrite;
+
 /// The kind of access that an operation performs on its byte range.
 #[derive(Clone, Debug)]
 pub(super) enum AccessKind {
     Read,
     /// A write, with the data of the whole operation.
     Write(Bytes),
+    CompareAndWrite(Box<ConditionalWrite>),
     Zero,
     Discard,
     Status,
@@ -87,7 +90,10 @@ impl Span {
 impl AccessKind {
     /// Returns whether the access modifies the volume.
     pub(super) fn writes(&self) -> bool {
-        matches!(self, AccessKind::Write(_) | AccessKind::Zero | AccessKind::Discard)
+        matches!(
+            self,
+            AccessKind::Write(_) | AccessKind::CompareAndWrite(_) | AccessKind::Zero | AccessKind::Discard
+        )
     }
 
     /// Returns the byte range of an operation's next piece: the longest prefix of the remaining range `offset..end`
@@ -98,7 +104,7 @@ impl AccessKind {
         let block = BLOCK_BYTES as u64;
         let until = match self {
             AccessKind::Read | AccessKind::Write(_) => limit.min(offset / block * block + FRAME_DATA_BYTES_MAX as u64),
-            AccessKind::Status | AccessKind::Changes(_) => limit,
+            AccessKind::CompareAndWrite(_) | AccessKind::Status | AccessKind::Changes(_) => limit,
             // Whole blocks are zeroed as one run. Partial blocks at the ends become separate pieces, which need a
             // merge.
             AccessKind::Zero | AccessKind::Discard => {

@@ -11,6 +11,7 @@ use super::api::StatusExtent;
 use super::*;
 
 mod ahead;
+mod compare;
 mod full;
 mod partial;
 mod waivers;

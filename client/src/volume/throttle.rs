@@ -76,7 +76,12 @@ impl Throttle {
 
     /// Records the throttling delay of an operation that was submitted at `since` and has now passed.
     pub(super) fn note_wait(&mut self, now: Time, since: Time, request: &VolumeOp) {
-        if self.refused_at >= Some(since) && matches!(request, VolumeOp::Read { .. } | VolumeOp::Write { .. }) {
+        if self.refused_at >= Some(since)
+            && matches!(
+                request,
+                VolumeOp::Read { .. } | VolumeOp::Write { .. } | VolumeOp::CompareAndWrite(_)
+            )
+        {
             self.limited_us[usize::from(request.writes())] += (now - since).as_micros() as u64;
         }
     }

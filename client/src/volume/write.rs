@@ -31,7 +31,7 @@ pub(super) struct PartialWrite {
     /// The first error of these reads.
     read_error: Option<OpError>,
     /// The previous content of the partly covered blocks; `None` means zeroes.
-    before: Vec<(BlockRange, Option<Bytes>)>,
+    pub(super) before: Vec<(BlockRange, Option<Bytes>)>,
     /// The new content of these blocks, to be cached once the write is acknowledged.
     after: Vec<(BlockRange, Bytes)>,
 }
@@ -99,6 +99,13 @@ impl VolumeLayer {
     /// Gets the old content of the blocks that the write `key` covers only partly, from the cache or by reading them.
     /// The write itself follows.
     pub(super) fn read_partial_blocks(&mut self, key: PieceKey) {
+        let piece = &self.pieces[key.0];
+        // A comparison bypasses the cache: a mismatch sends no write, which would reveal that this holder is fenced.
+        if matches!(self.ops[piece.op.0].work, AccessKind::CompareAndWrite(_)) {
+            let range = piece.span.blocks();
+            self.partial_mut(key).reading += 1;
+            return self.start(Part::Before(key, range), Operation::Read { range });
+        }
         let mut is_reading = false;
         for range in self.extent(key).partial_blocks() {
             if let Some(content) = self.block_cache.get(range) {
@@ -158,7 +165,10 @@ impl VolumeLayer {
             op.error.get_or_insert(volume_error(error));
         }
         if op.error.is_none() {
-            return self.write_piece(key);
+            return match self.passes_comparison(key) {
+                true => self.write_piece(key),
+                false => self.end_piece(key, None),
+            };
         }
         op.undone.push(piece.span);
         self.release_followers(key);
@@ -183,7 +193,8 @@ impl VolumeLayer {
                 // The blocks already read as zeroes, so there is nothing to write.
                 return self.end_piece(key, None);
             }
-            (AccessKind::Write(_) | AccessKind::Zero | AccessKind::Discard, Some(_)) => {
+            (AccessKind::Write(_) | AccessKind::Zero | AccessKind::Discard, Some(_))
+            | (AccessKind::CompareAndWrite(_), _) => {
                 let plain = self.merge(key);
                 self.write_of(range, plain)
             }
@@ -196,8 +207,10 @@ impl VolumeLayer {
     fn data_of(&self, key: PieceKey) -> Option<Bytes> {
         let piece = &self.pieces[key.0];
         let op = &self.ops[piece.op.0];
-        let AccessKind::Write(data) = &op.work else {
-            return None;
+        let data = match &op.work {
+            AccessKind::Write(data) => data,
+            AccessKind::CompareAndWrite(write) => &write.request.data,
+            _ => return None,
         };
         let from = (piece.span.offset - op.start) as usize;
         Some(data.slice(from..from + piece.span.length as usize))

@@ -58,6 +58,12 @@ pub(super) fn check(cluster: &ClusterView<'_>, access: &Access, waits: &[GuestWa
     let mut problems = errors(cluster, access, &mut notices);
     problems.extend(waiting(cluster, waits, &mut notices));
     problems.extend(exports_down(cluster, access, &mut notices));
+    for (id, problem) in super::targets::check(cluster, access) {
+        match &cluster.state.volumes()[&id].tenant {
+            tenant if cluster.state.runs_own_exports(tenant) => notices.add(tenant, || problem.message),
+            _ => problems.push(problem),
+        }
+    }
     problems.extend(notices.into_problems(access));
     problems
 }
@@ -134,6 +140,14 @@ fn summary(code: ProblemCode, finding: &str, volumes: usize) -> Option<Problem> 
 fn exports_down<'a>(cluster: &ClusterView<'a>, access: &Access, notices: &mut TenantNotices<'a>) -> Vec<Problem> {
     let mut problems = Vec::new();
     for export in cluster.needed_exports(State::Down) {
+        // The volume of idle remote hosts moves only with their next request.
+        if cluster
+            .state
+            .served_by(export.1)
+            .all(|id| cluster.can_fail_over(*id, &[export.1]))
+        {
+            continue;
+        }
         let principal = cluster.state.principals().get(&export.1.principal);
         let tenants = principal.map_or(&[][..], |principal| &principal.profile.tenants[..]);
         if let Some(tenant) = tenants.iter().find(|it| access.permits(Rpc::GetTenant, it, false)) {

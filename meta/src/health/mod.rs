@@ -28,6 +28,7 @@ mod servers;
 mod services;
 mod slow_volumes;
 pub(crate) mod space;
+mod targets;
 mod tenants;
 #[cfg(test)]
 mod tests;

@@ -26,6 +26,9 @@ impl Leader {
     /// The soft state shows that the command is unsafe, or this leader is too new to know (`Busy`).
     pub fn prepare_command(&mut self, cx: &Context<'_>, access: &Access, command: &mut Command) -> Result<(), Refusal> {
         let state = cx.state;
+        if let Command::ArbitrateClaim(arbitrate) = command {
+            self.view(cx).check_claim_decidable(arbitrate)?;
+        }
         if let Command::ArbitrateClaim(ArbitrateClaim { volume, claim, .. }) = command
             && state.feature_level() < ARBITRATION_LEVEL
         {
@@ -39,7 +42,9 @@ impl Leader {
         match command {
             Command::Attach(attach) => self.prepare_attach(cx, access, attach)?,
             Command::ClaimVolume(claim) => claim.dead = dead_guest(&claim.volume),
-            Command::ArbitrateClaim(arbitrate) => self.prepare_claim(cx, arbitrate)?,
+            Command::ArbitrateClaim(arbitrate) => self.prepare_claim(cx, access, arbitrate)?,
+            Command::AllowInitiator(allow) => self.view(cx).prepare_allow(allow)?,
+            Command::DenyInitiator(deny) => self.view(cx).prepare_deny(deny)?,
             Command::TrashVolume(trash) => trash.dead = dead_guest(&trash.volume),
             Command::ConfigureGroups(configure) => {
                 self.observations.defer_admissions(state, configure, cx.now)?;

@@ -73,6 +73,8 @@ enum Proposer {
     GuestErrors,
     /// The archiving of the load. It has one proposal in flight at a time.
     Load,
+    /// The fencing of denied initiators. It has one proposal in flight at a time.
+    Denials,
     SnapshotJobs(Proposal),
 }
 
@@ -126,6 +128,12 @@ impl Leader {
             {
                 self.propose(cx, Proposer::Load, None, command.into());
             }
+            if cx.is_leader
+                && !self.duties.is_waiting(Proposer::Denials)
+                && let Some(command) = self.due_denials(cx)
+            {
+                self.propose(cx, Proposer::Denials, None, command.into());
+            }
         }
         if cx.is_leader {
             self.run_snapshot_jobs(cx);
@@ -159,6 +167,7 @@ impl Leader {
                 LongDuty::Review => {
                     self.duties.review_at = after(CONDITION_INTERVAL_MS);
                     self.twins.expire(cx.now);
+                    self.prune_refused_moves(cx);
                     self.review_problems(cx);
                     tick.ran_review = true;
                 }

@@ -196,8 +196,18 @@ impl Leader {
     }
 
     /// Adds the leader's finding about the volume's current guest to `command`.
-    pub(super) fn prepare_claim(&mut self, cx: &Context<'_>, command: &mut ArbitrateClaim) -> Result<(), Refusal> {
+    pub(super) fn prepare_claim(
+        &mut self,
+        cx: &Context<'_>,
+        access: &Access,
+        command: &mut ArbitrateClaim,
+    ) -> Result<(), Refusal> {
         let (id, volume) = cx.state.find(&command.volume)?;
+        command.turn = volume.guests.turn;
+        if cx.state.is_target_claim(id, &command.claim) {
+            command.liveness = self.judge_move(cx, access, id, &command.claim);
+            return Ok(());
+        }
         let is_contested = !command.claim.kind.is_leaving() && volume.guests.is_contested_by(&command.claim);
         let export = match is_contested {
             true => self.guests.evidence(id, volume),
@@ -206,7 +216,6 @@ impl Leader {
         command.liveness = self
             .observations
             .guest_liveness(cx.state, id, &command.claim, export, cx.now);
-        command.turn = volume.guests.turn;
         Ok(())
     }
 

@@ -36,6 +36,7 @@ mod slow_changes;
 pub mod snapshot_jobs;
 mod snapshots;
 pub mod stale_state;
+pub(crate) mod targets;
 #[cfg(test)]
 pub(crate) mod testing;
 pub mod twins;
@@ -128,6 +129,7 @@ pub struct Leader {
     /// Time of the last liveness report from each export (a process that serves volumes to VMs), by export name.
     exports: BTreeMap<String, Time>,
     guests: guests::GuestReports,
+    targets: targets::Targets,
     impairments: impairments::Impairments,
     fixed_sizes: exports::FixedSizes,
     readers: readers::Readers,
@@ -181,6 +183,7 @@ impl Leader {
         let discarded = (
             std::mem::take(&mut self.observations),
             std::mem::take(&mut self.load),
+            std::mem::take(&mut self.targets),
             std::mem::take(&mut self.compression_policies),
             std::mem::replace(&mut self.backups, BackupMonitor::new(cx.now, self.config.planted)),
         );

@@ -224,6 +224,7 @@ impl Rig {
 
     /// Registers node `number`. Returns whether the leader suspects that a device has lost writes.
     fn register(&mut self, number: u8, confirms_forgot: bool) -> bool {
+        let feature_level = self.state().feature_level().0;
         let sender = self.node(number);
         let caller = sender.caller.clone();
         let run = [sender.starts; 16];
@@ -242,6 +243,7 @@ impl Rig {
         let command = RegisterNode {
             run,
             version: sender.version.clone(),
+            feature_level,
             ..node(&caller.name, [""; 3], devices.collect())
         };
         let outcome = self.apply_as(&caller, command);

@@ -11,6 +11,7 @@ pub mod slow;
 pub mod snapshots;
 pub mod space;
 pub mod stop;
+pub mod targets;
 pub mod tenants;
 pub mod upgrade;
 pub mod volumes;

@@ -26,7 +26,7 @@ pub fn predict_stop(
     cluster.state.check_not_recovering()?;
     let state = cluster.state;
     let exports = ExportsByHost::of(state);
-    let (nodes, served) = exports.stopping(request)?;
+    let (nodes, served) = exports.stopping(cluster, request)?;
     let single = request
         .device
         .as_ref()
@@ -104,7 +104,12 @@ impl<'a> ExportsByHost<'a> {
     }
 
     /// Returns the nodes on the hosts that `request` would stop, and the volumes served by the exports on those hosts.
-    fn stopping(&self, request: &ExplainStopRequest) -> Result<(BTreeSet<NodeId>, BTreeSet<VolumeId>), Refusal> {
+    /// Omits the volumes whose remote hosts would continue on another path.
+    fn stopping(
+        &self,
+        cluster: &ClusterView<'_>,
+        request: &ExplainStopRequest,
+    ) -> Result<(BTreeSet<NodeId>, BTreeSet<VolumeId>), Refusal> {
         let state = self.state;
         let mut nodes = BTreeSet::from_iter(request.node_ids.iter().map(|id| NodeId(*id)));
         nodes.iter().try_for_each(|id| state.node(*id).map(drop))?;
@@ -127,9 +132,10 @@ impl<'a> ExportsByHost<'a> {
         }
         hosts.extend(nodes.iter().flat_map(|id| hosts_of_node(state, *id)));
         exports.extend(hosts.iter().flat_map(|host| self.on(host)).copied());
+        let served = exports.iter().flat_map(|it| state.volumes_of_export(it));
         Ok((
             nodes,
-            exports.iter().flat_map(|it| state.volumes_of_export(it)).collect(),
+            served.filter(|id| !cluster.can_fail_over(*id, &exports)).collect(),
         ))
     }
 }

@@ -15,6 +15,7 @@ use crate::state::lookup::{Audience, Listing};
 pub fn with_usage(cluster: &ClusterView<'_>, id: VolumeId) -> Volume {
     let mut volume = to_volume(id, &cluster.state.volumes()[&id]);
     volume.tcp_takeover = Some(cluster.state.allows_tcp_takeover(id));
+    volume.nvme = cluster.state.target(id).map(|_| super::targets::to_target(cluster, id));
     if let Some(guest) = &mut volume.guest {
         guest.set_state(cluster.guest_state(id));
     }

@@ -101,6 +101,8 @@ table! {
     CreateVolume:      All      No       No         Own         No     No   No   Task  "create volumes";
     ResizeVolume:      All      No       No         Own         No     No   No   No    "resize volumes";
     EvictVolume:       All      No       No         Own         No     No   No   No    "evict guests";
+    AllowHost:         All      No       No         Own         No     No   No   No    "allow remote hosts";
+    DenyHost:          All      No       No         Own         No     No   No   No    "deny remote hosts";
     UpdateVolume:      All      No       No         Own         No     No   No   Task  "change volumes";
     SetVolumeLimits:   All      No       No         No          No     No   No   Task  "change the limits of volumes";
     TrashVolume:       All      No       No         Own         No     No   No   No    "delete volumes";
@@ -150,6 +152,9 @@ table! {
     EndOrigin:         All      No       Own        No          No     Task No   No    "act for attachments";
     ConfirmQuorum:     All      No       Own        No          No     Task No   Task  "act for attachments";
     ReportExport:      All      No       All        No          No     No   No   No    "run an export";
+    AdmitInitiator:    All      No       Own        No          No     No   No   No    "serve remote hosts";
+    DiscoverTargets:   All      No       Own        No          No     No   No   No    "serve remote hosts";
+    ReportInitiators:  All      No       Own        No          No     No   No   No    "serve remote hosts";
     ReportDiagnostics: All      No       All        No          No     All  No   All   "send diagnostics";
     ReportImpairments: All      No       All        No          No     All  No   All   "report failed optional parts";
     CollectDiagnostics: All     No       No         No          No     No   No   No    "collect the logs of servers";
@@ -242,7 +247,7 @@ impl Rpc {
         use Rpc::*;
         matches!(
             self,
-            RefreshCredential | CreatePrincipal | RotatePrincipal | SetPassword | CreateSignInCode | Backup
+            RefreshCredential | CreatePrincipal | RotatePrincipal | SetPassword | CreateSignInCode | Backup | AllowHost
         )
     }
 }
@@ -544,6 +549,9 @@ impl State {
             Command::SetReplicas(set) => on(Rpc::UpdateVolume, &set.volume, false),
             Command::GrowVolume(grow) => on(Rpc::ResizeVolume, &grow.volume, false),
             Command::EvictVolume(evict) => on(Rpc::EvictVolume, &evict.volume, false),
+            Command::AllowInitiator(allow) => on(Rpc::AllowHost, &allow.volume, false),
+            Command::DenyInitiator(deny) => on(Rpc::DenyHost, &deny.volume, false),
+            Command::RegisterPortal(_) => access.check(Rpc::ReportInitiators),
             Command::SetVolume(set) => on(Rpc::UpdateVolume, &set.volume, false),
             Command::UpdateVolume(update) => on(Rpc::UpdateVolume, &update.volume, false),
             Command::TrashVolume(trash) => on(Rpc::TrashVolume, &trash.volume, false),
@@ -672,6 +680,7 @@ impl State {
             | Command::ConfirmSnapshots(_)
             | Command::NoteTenantUsage(_)
             | Command::EndCompaction(_)
+            | Command::AdvanceDenials(_)
             | Command::MoveMember(_)
             | Command::NumberLayers(_)
             | Command::UndoImport(_)

@@ -61,6 +61,7 @@ pub use crate::state::schedules::upkeep::CancelExpiry;
 pub use crate::state::sets::NoteDomain;
 pub use crate::state::settings::ChangeSettings;
 pub use crate::state::split::SplitPrincipal;
+pub use crate::state::targets::{AdvanceDenials, AllowInitiator, DenyInitiator, RegisterPortal};
 pub use crate::state::tenants::{DeleteTenant, NoteTenantUsage, SetTenant};
 pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
 pub use crate::state::twins::NoteTwin;
@@ -554,6 +555,14 @@ commands! {
     ArbitrateClaim = 93 since 2,
     /// Sets whether a guest that connects over TCP may take a volume from a living guest.
     SetTcpTakeover = 94 since 2,
+    /// Allows a remote host to use a volume.
+    AllowInitiator = 650 since 2,
+    /// Begins to fence remote hosts from a volume.
+    DenyInitiator = 651 since 2,
+    /// Has the holders fenced that don't confirm a denial, and completes the denials that a fence enforces.
+    AdvanceDenials = 652 since 2,
+    /// Records the address at which an export accepts remote hosts.
+    RegisterPortal = 653 since 2,
     /// Starts a change of a volume's number of replicas and write quorum.
     SetReplicas = 490 since 2,
     /// Confirms an announced change of a volume's number of replicas and write quorum.

@@ -57,6 +57,12 @@ numbered! {
         GuestEvicted = 89,
         /// A new guest was refused, because a running guest has the volume.
         GuestRefused = 195,
+        /// An NVMe host was allowed to use a volume, or its secret, networks or family were changed.
+        InitiatorAllowed = 200,
+        /// An NVMe host was denied the use of a volume, or a denial that had to wait is complete.
+        InitiatorDenied = 201,
+        /// Another export now serves the NVMe hosts of a volume.
+        TargetMoved = 202,
         /// A volume was renamed.
         VolumeRenamed = 170,
         /// A volume was moved to the trash.
@@ -286,7 +292,7 @@ impl EventKind {
             Attached | TakenOver | GuestRefused | Probed | VolumeCloned | SnapshotRead | MetadataBackedUp
             | JobQueued => EventRing::Access,
             PasswordSet => EventRing::Credentials,
-            SignedIn | SignedOut => EventRing::Access,
+            SignedIn | SignedOut | InitiatorAllowed | InitiatorDenied => EventRing::Access,
             HostRemoved => EventRing::Credentials,
             ProblemStarted | ProblemEnded => EventRing::Problems,
             _ => EventRing::Other,
@@ -301,6 +307,9 @@ impl EventKind {
             EventKind::VolumeSet => "volume-set",
             EventKind::GuestEvicted => "guest-evicted",
             EventKind::GuestRefused => "guest-refused",
+            EventKind::InitiatorAllowed => "nvme-host-allowed",
+            EventKind::InitiatorDenied => "nvme-host-denied",
+            EventKind::TargetMoved => "nvme-path-changed",
             EventKind::VolumeRenamed => "volume-renamed",
             EventKind::VolumeTrashed => "volume-trashed",
             EventKind::VolumeRestored => "volume-restored",

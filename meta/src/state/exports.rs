@@ -1,5 +1,5 @@
-//! Registry of export processes, which serve volumes to guests. The list only informs operators: no right to a volume
-//! depends on it.
+//! Registry of export processes, which serve volumes to guests. The list informs operators, and names the paths of
+//! remote hosts. No other right to a volume depends on it.
 //!
 //! The list is part of the replicated state because otherwise:
 //!
@@ -82,7 +82,7 @@ impl State {
 
     /// Iterates over the volumes that the process `export` has attached, or from which one of the VMs that it serves
     /// has not yet disconnected cleanly (D2). May yield a volume more than once.
-    fn served_by<'a>(&'a self, export: &'a Export) -> impl Iterator<Item = &'a VolumeId> {
+    pub(crate) fn served_by<'a>(&'a self, export: &'a Export) -> impl Iterator<Item = &'a VolumeId> {
         export.ids.iter().flat_map(move |id| {
             let held = self.watchlist().clients.get(&(ClientId(*id), export.principal.clone()));
             held.into_iter()
@@ -120,7 +120,7 @@ impl State {
                 if command
                     .evict
                     .as_ref()
-                    .and_then(|name| self.exports.remove(name))
+                    .and_then(|name| self.forget_export(name))
                     .is_none()
                 {
                     self.check_room_for_export(&export.principal)?;
@@ -144,13 +144,19 @@ impl State {
         Ok(Outcome::Done)
     }
 
+    /// Removes the export `name` with its portal, and returns its record.
+    pub(super) fn forget_export(&mut self, name: &str) -> Option<Export> {
+        self.remove_portal(name);
+        self.exports.remove(name)
+    }
+
     pub(super) fn remove_export(
         &mut self,
         time_ms: u64,
         RemoveExport { name }: &RemoveExport,
     ) -> Result<Outcome, Refusal> {
         self.export(name)?;
-        self.exports.remove(name);
+        self.forget_export(name);
         self.log_event(Event::new(
             time_ms,
             EventDetails::ExportRemoved { export: name.clone() },

@@ -106,7 +106,7 @@ impl State {
             return displaced.is_some_and(|name| guests.shared || *name == error.guest);
         }
         match guests.lost.iter().find(|loser| loser.name == error.guest) {
-            _ if error.is_reader || guests.shared => true,
+            _ if error.is_reader || guests.shared || self.target(id).is_some() => true,
             Some(loser) => loser.is_side_reader || loser.follows,
             None => owner_of(volume).is_none_or(|owner| owner == error.guest),
         }
@@ -176,7 +176,8 @@ impl State {
                     self.follow_grant(*id, old, &claim.claim, claim.dead == Some(old.guests.turn));
                 }
                 Command::ClaimVolume(claim) => self.follow_departure(*id, old, &claim.claim),
-                Command::ArbitrateClaim(claim) if has_new_turn => {
+                // An initiator that changes its path has not restarted, so its errors remain.
+                Command::ArbitrateClaim(claim) if has_new_turn && claim.claim.kind != ClaimKind::Path => {
                     let is_dead = claim.liveness == Liveness::Dead && claim.turn == old.guests.turn;
                     self.follow_grant(*id, old, &claim.claim, is_dead);
                 }

@@ -9,7 +9,7 @@ mod tests;
 use cairn_api::Code;
 use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Ruling, Verdict};
-use cairn_proto::ids::{ClaimNumber, ClientId, Family, Generation, GuestName, GuestTurn, RingPosition};
+use cairn_proto::ids::{ClaimNumber, ClientId, ExportId, Family, Generation, GuestName, GuestTurn, RingPosition};
 use cairn_proto::limits::{GUEST_MESSAGE_BYTES_MAX, LOST_GUESTS_MAX};
 
 pub(crate) use self::arbitration::ARBITRATION_LEVEL;
@@ -132,7 +132,7 @@ record! {
 }
 
 impl LastClaim {
-    fn of(claim: &Claim) -> LastClaim {
+    pub(super) fn of(claim: &Claim) -> LastClaim {
         LastClaim {
             run: claim.run,
             number: claim.number,
@@ -144,6 +144,14 @@ impl LastClaim {
     fn is_ended_by(self, disconnect: &Claim) -> bool {
         let is_later = self.run == disconnect.run && self.number < disconnect.number;
         is_later || disconnect.kind == ClaimKind::Exited || self == LastClaim::default()
+    }
+}
+
+impl CurrentGuest {
+    /// Returns whether the export that has sent `claim` serves this guest, or did so before its restart.
+    pub(super) fn is_at_export_of(&self, claim: &Claim) -> bool {
+        self.last.run == claim.run
+            || (self.guest.export != ExportId::default() && self.guest.export == claim.guest.export)
     }
 }
 
@@ -208,7 +216,7 @@ impl Guests {
         self.ruling(verdict, held)
     }
 
-    fn ruling(&self, verdict: Verdict, held: Option<Generation>) -> Ruling {
+    pub(super) fn ruling(&self, verdict: Verdict, held: Option<Generation>) -> Ruling {
         Ruling {
             verdict,
             turn: self.turn,
@@ -284,7 +292,7 @@ impl Guests {
 
     /// Handles an export's notice that a guest has disconnected (D2), or has stopped its I/O to hand the volume over to
     /// the target of a live migration (D6).
-    fn handle_disconnect(&mut self, claim: &Claim) {
+    pub(super) fn handle_disconnect(&mut self, claim: &Claim) {
         let name = claim.guest.name;
         let is_leaving = |owner: &CurrentGuest| owner.guest.name == name && owner.last.is_ended_by(claim);
         if self.guest.as_ref().is_some_and(is_leaving) {
@@ -357,7 +365,7 @@ impl Guests {
         self.next_turn();
     }
 
-    fn next_turn(&mut self) {
+    pub(super) fn next_turn(&mut self) {
         self.turn = GuestTurn(self.turn.0.wrapping_add(1));
         (self.handover, self.is_displaced) = (None, false);
     }
@@ -393,6 +401,23 @@ impl Volume {
     pub(super) fn check_unused(&self, advice: &str) -> Result<(), Refusal> {
         self.check_no_holder(None, advice)?;
         self.check_no_guest(advice)
+    }
+
+    /// Fails if any guest has the volume, even an anonymous one. A holder counts too, unless it is evicted or
+    /// `ignores_holder` is set.
+    pub(super) fn check_vacant(&self, ignores_holder: bool) -> Result<(), Refusal> {
+        let advice = format!(", or evict it with `cairn volume evict {}`", self.name);
+        match self.guests.is_taken() {
+            true => Err(self.in_use(self.guests.describe_owner(), &advice)),
+            false if ignores_holder || self.is_evicted() => Ok(()),
+            false => self.check_no_holder(None, &advice),
+        }
+    }
+
+    /// Returns the generation of the attachment, if `client` of the principal `by` is the holder.
+    pub(super) fn generation_held_by(&self, client: ClientId, by: &str) -> Option<Generation> {
+        let holder = self.holder.as_ref()?;
+        (holder.client == client && holder.principal == by).then_some(holder.generation)
     }
 
     /// Fails if a VM that uses the volume, or the target of its live migration, may reconnect to the volume.
@@ -449,11 +474,45 @@ impl Volume {
 impl State {
     pub(super) fn claim_volume(&mut self, time_ms: u64, by: &str, command: &ClaimVolume) -> Result<Outcome, Refusal> {
         let claim = &command.claim;
+        // A leader that has not applied the end of an upgrade yet still proposes this command.
+        if self
+            .find(&command.volume)
+            .is_ok_and(|(id, _)| self.is_target_claim(id, claim))
+        {
+            let command = ArbitrateClaim::new(command.volume.clone(), claim.clone(), ClaimTerms::default());
+            return self.arbitrate_claim(time_ms, by, &command);
+        }
         let ruling = self.rule_on_claim(time_ms, by, &command.volume, claim, |guests, held| {
             let is_dead = command.dead == Some(guests.turn);
             guests.decide_claim(time_ms, claim, held, is_dead)
         });
         ruling.map(Outcome::ClaimDecided)
+    }
+
+    /// Checks that `claim` is valid, and that it can be decided now.
+    fn check_claim(&self, selector: &VolumeRef, claim: &Claim) -> Result<(), Refusal> {
+        if claim.guest.description.len() > GUEST_MESSAGE_BYTES_MAX {
+            let text = format!("the description of a guest must be at most {GUEST_MESSAGE_BYTES_MAX} bytes long");
+            return Err(Refusal::new(Code::InvalidArgument, text));
+        }
+        if !claim.kind.is_leaving() {
+            self.find_live(selector)?.1.check_no_import(Some(claim.run))?;
+        }
+        let (id, volume) = self.find(selector)?;
+        // Deciding now would report to this export that it holds nothing, which would end its guest's I/O.
+        if claim.holds && volume.unclaimed && !claim.kind.is_leaving() {
+            let text = format!(
+                "the client of volume `{}` has not reconnected since the metadata recovery: try again later",
+                volume.name
+            );
+            return Err(Refusal::new(Code::Recovering, text));
+        }
+        if claim.kind == ClaimKind::TakeIfUnused {
+            self.check_no_initiators(id)?;
+            volume.check_no_holder(Some(claim.run), "")?;
+            volume.check_no_guest("")?;
+        }
+        Ok(())
     }
 
     /// Validates `claim`, has `decide` update the volume's record of guests, and logs a takeover. `decide` gets the
@@ -466,34 +525,14 @@ impl State {
         claim: &Claim,
         decide: impl FnOnce(&mut Guests, Option<Generation>) -> Ruling,
     ) -> Result<Ruling, Refusal> {
-        if claim.guest.description.len() > GUEST_MESSAGE_BYTES_MAX {
-            let text = format!("the description of a guest must be at most {GUEST_MESSAGE_BYTES_MAX} bytes long");
-            return Err(Refusal::new(Code::InvalidArgument, text));
-        }
-        if !claim.kind.is_leaving() {
-            self.find_live(selector)?.1.check_no_import(Some(claim.run))?;
-        }
+        self.check_claim(selector, claim)?;
         let (id, volume) = self.find_mut(selector)?;
-        // Deciding now would report to this export that it holds nothing, which would end its guest's I/O.
-        if claim.holds && volume.unclaimed && !claim.kind.is_leaving() {
-            let text = format!(
-                "the client of volume `{}` has not reconnected since the metadata recovery: try again later",
-                volume.name
-            );
-            return Err(Refusal::new(Code::Recovering, text));
-        }
-        if claim.kind == ClaimKind::TakeIfUnused {
-            volume.check_no_holder(Some(claim.run), "")?;
-            volume.check_no_guest("")?;
-        }
-        let holder = volume.holder.as_ref();
-        let own = holder.filter(|holder| holder.client == claim.run && holder.principal == by);
         let is_within_export = volume.guests.shared && !volume.guests.is_contested_by(claim);
         let former = volume.guests.guest.clone().filter(|_| !is_within_export);
         let names = volume.guests.for_descriptor();
         let is_handed_over =
             claim.kind == ClaimKind::Follow || (claim.rings.is_some() && claim.rings == volume.guests.handover);
-        let held = own.map(|holder| holder.generation);
+        let held = volume.generation_held_by(claim.run, by);
         let mut ruling = decide(&mut volume.guests, held);
         if let Verdict::Busy(text) = &mut ruling.verdict {
             *text = volume.describe_busy(text);
@@ -518,10 +557,13 @@ impl State {
     }
 
     pub(super) fn set_volume(&mut self, time_ms: u64, command: &SetVolume) -> Result<Outcome, Refusal> {
-        let (id, volume) = self.find_mut(&command.volume)?;
+        let (id, volume) = self.find(&command.volume)?;
         let shared = command.shared.unwrap_or(volume.guests.shared);
         if shared == volume.guests.shared && !(command.force && volume.check_no_guest("").is_err()) {
             return Ok(Outcome::Volume(id, volume.clone()));
+        }
+        if !command.force || volume.is_held_for_guest() {
+            self.check_no_initiators(id)?;
         }
         // `force` does not override this check, because a holder would keep running with the old setting.
         volume.check_no_holder(None, "")?;
@@ -529,6 +571,8 @@ impl State {
             volume.check_no_guest(", or evict it with --force")?;
         }
         let evicted_guest = volume.guests.named().map(|guest| guest.description.clone());
+        self.deny_initiators(time_ms, id, None);
+        let (_, volume) = self.find_mut(&command.volume)?;
         volume.guests.take_disk("`cairn volume set --force`", time_ms);
         volume.guests.shared = shared;
         volume.revise_urgently();

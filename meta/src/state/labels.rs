@@ -129,7 +129,8 @@ impl State {
             check_volume_name(&new.name, &new.tenant)?;
             self.check_name_is_free(&new.name)?;
             new.named = (self.incarnation, self.last_event);
-            old.check_may_rename(command.force)?;
+            // Remote hosts reconnect by id.
+            old.check_may_rename(command.force || self.target(id).is_some())?;
             events.push(EventDetails::VolumeRenamed {
                 old_name: old.name.clone(),
             });

@@ -16,6 +16,7 @@ use crate::state::model::{Device, Node, State, Volume};
 use crate::state::principals::Principal;
 use crate::state::profiles::Medium;
 use crate::state::recovery::DiscoveredVolume;
+use crate::state::targets::Target;
 use crate::state::tenants::QuotaUsage;
 
 /// The secondary indexes over the state, with copies of the state's maps as of the last index update, which are
@@ -28,6 +29,7 @@ pub(crate) struct Lookup {
     promises: Map<DeviceId, u128>,
     nodes: Map<NodeId, Node>,
     exports: Map<String, Export>,
+    targets: Map<VolumeId, Target>,
     principals: Map<String, Principal>,
     tables: Tables,
 }
@@ -75,9 +77,40 @@ pub struct Tables {
     pub(crate) nodes_by_principal: Table<String, NodeId>,
     pub(crate) exports_by_identity: Table<[String; 3], String>,
     pub(crate) exports_by_principal: Table<String, String>,
+    /// Names of the exports, by their principal and each of their ids.
+    pub(crate) exports_by_id: Table<(String, [u8; 16]), String>,
+    /// Volumes, indexed by the NQNs of their allowed initiators.
+    pub(crate) targets_by_nqn: Table<String, VolumeId>,
+    /// Volumes with initiators, indexed by the exports that are their paths.
+    pub(crate) targets_by_path: Table<String, VolumeId>,
+    /// Number of volumes for each export that is a path.
+    pub(crate) targets_per_path: Map<String, u64>,
+    pub(crate) targets_with_denials: Set<VolumeId>,
+    /// Volumes with an allowed initiator, all of whose exports were removed.
+    pub(crate) targets_without_paths: Set<VolumeId>,
+    /// Volumes with an allowed initiator whose entry predates a metadata recovery.
+    pub(crate) unconfirmed_targets: Set<VolumeId>,
     pub(crate) principals_by_key: Table<Fingerprint, String>,
     /// Names of the principals with role `hypervisor`, by each tenant to which they are restricted.
     pub(crate) hypervisors_by_tenant: Table<String, String>,
+}
+
+impl Tables {
+    fn apply_target_change(&mut self, change: Change<'_, VolumeId, Target>) {
+        self.targets_by_nqn
+            .apply_change(change, |it| Vec::from_iter(it.allowed().map(|it| it.nqn.clone())));
+        self.targets_by_path.apply_change(change, |it| it.paths.clone());
+        update_counts(&mut self.targets_per_path, change, |it| it.paths.clone());
+        update_set(&mut self.targets_with_denials, change, |it| {
+            it.denied().next().is_some()
+        });
+        update_set(&mut self.targets_without_paths, change, |it| {
+            it.paths.is_empty() && it.allowed().next().is_some()
+        });
+        update_set(&mut self.unconfirmed_targets, change, |it| {
+            it.allowed().any(|it| it.is_unconfirmed)
+        });
+    }
 }
 
 /// A secondary index from a key to the ids of the records with that key. `None` is never stored; it only serves as the
@@ -235,11 +268,7 @@ fn apply_diff<K: Ord + Clone, V: Clone + Eq>(
     *seen = now.clone();
 }
 
-pub(super) fn update_set(
-    set: &mut Set<VolumeId>,
-    (id, old, new): Change<'_, VolumeId, Volume>,
-    belongs: fn(&Volume) -> bool,
-) {
+pub(super) fn update_set<V>(set: &mut Set<VolumeId>, (id, old, new): Change<'_, VolumeId, V>, belongs: fn(&V) -> bool) {
     match (old.is_some_and(belongs), new.is_some_and(belongs)) {
         (false, true) => set.insert(*id),
         (true, false) => set.remove(id),
@@ -247,18 +276,18 @@ pub(super) fn update_set(
     };
 }
 
-fn update_counts<K: Ord + Clone>(
+fn update_counts<K: Ord + Clone, V, L: IntoIterator<Item = K>>(
     counts: &mut Map<K, u64>,
-    (_, old, new): Change<'_, VolumeId, Volume>,
-    key: fn(&Volume) -> Option<K>,
+    (_, old, new): Change<'_, VolumeId, V>,
+    keys: fn(&V) -> L,
 ) {
-    if let Some(key) = new.and_then(key) {
+    for key in new.into_iter().flat_map(keys) {
         *counts.get_or_insert_with(key, || 0) += 1;
     }
-    if let Some(key) = old.and_then(key)
-        && let Some(count @ 2..) = counts.remove(&key)
-    {
-        counts.insert(key, count - 1);
+    for key in old.into_iter().flat_map(keys) {
+        if let Some(count @ 2..) = counts.remove(&key) {
+            counts.insert(key, count - 1);
+        }
     }
 }
 
@@ -347,9 +376,15 @@ impl State {
         });
         apply_diff(&mut seen.exports, &self.exports, |change| {
             tables.exports_by_identity.apply_change(change, |it| [it.identity()]);
+            tables.exports_by_id.apply_change(change, |it| {
+                Vec::from_iter(it.ids.iter().map(|id| (it.principal.clone(), *id)))
+            });
             tables
                 .exports_by_principal
                 .apply_change(change, |it| [it.principal.clone()]);
+        });
+        apply_diff(&mut seen.targets, &self.targets, |change| {
+            tables.apply_target_change(change)
         });
         apply_diff(&mut seen.principals, &self.principals, |change| {
             tables.principals_by_key.apply_change(change, Principal::keys);

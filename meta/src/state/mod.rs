@@ -65,6 +65,7 @@ pub mod severity;
 pub mod snapshot;
 pub mod space;
 pub mod split;
+pub mod targets;
 pub mod tenants;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -225,6 +226,10 @@ impl State {
             Command::ClaimVolume(command) => self.claim_volume(time_ms, by, command),
             Command::ArbitrateClaim(command) => self.arbitrate_claim(time_ms, by, command),
             Command::SetTcpTakeover(command) => self.set_tcp_takeover(time_ms, command),
+            Command::AllowInitiator(command) => self.allow_initiator(time_ms, command),
+            Command::DenyInitiator(command) => self.deny_initiator(time_ms, command),
+            Command::AdvanceDenials(command) => self.advance_denials(time_ms, command),
+            Command::RegisterPortal(command) => self.register_portal(by, command),
             Command::DeleteVolume(command) => self.delete_volume(time_ms, command),
             Command::Attach(command) => self.attach(time_ms, by, command),
             Command::Detach(command) => self.detach(time_ms, command),
@@ -355,6 +360,7 @@ impl State {
     pub fn check_invariants(&self) -> Result<(), String> {
         self.backups.check()?;
         self.check_replica_changes()?;
+        self.check_targets()?;
         let fail = |what: String| Err(what);
         let named = self.volumes.values().filter(|volume| volume.trash.is_none()).count();
         if self.names.len() != named {

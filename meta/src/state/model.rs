@@ -437,6 +437,10 @@ pub struct State {
     /// The volumes that a guest over TCP may take from a living guest, each with the Unix time in milliseconds at which
     /// that was allowed. Stored from feature level 2 on.
     pub(crate) tcp_takeovers: Map<VolumeId, u64>,
+    /// The remote hosts of each volume that has any. Stored from feature level 2 on.
+    pub(crate) targets: Map<VolumeId, super::targets::Target>,
+    /// The exports that accept remote hosts, by name. Stored from feature level 2 on.
+    pub(crate) portals: Map<String, super::targets::Portal>,
     /// The changes of the number of replicas that are in progress. Stored from feature level 2 on.
     pub(crate) replica_changes: Map<VolumeId, super::redundancy::ReplicaChange>,
     pub(crate) groups: Groups,

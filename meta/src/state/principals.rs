@@ -362,7 +362,7 @@ impl State {
         self.recovery.returned.remove(name);
         // These exports will not return, and the host's next credential should be able to reuse their names.
         for export in Vec::from_iter(self.lookup().exports_by_principal.of(name).cloned()) {
-            self.exports.remove(&export);
+            self.forget_export(&export);
         }
         let volumes = Vec::from_iter(self.lookup().volumes_by_holder.of(name).copied());
         let detached = volumes.len() as u64;

@@ -78,6 +78,7 @@ pub fn state(level: Level, facts: &mut SchemaFacts) -> State {
     fill! { hosts }
     fill! { replica_changes }
     fill! { compression }
+    fill! { targets portals }
     state
 }
 

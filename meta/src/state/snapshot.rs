@@ -29,6 +29,7 @@ use crate::state::recovery::Recovery;
 use crate::state::redundancy::REDUNDANCY_LEVEL;
 use crate::state::schedules::SCHEDULE_OPTIONS_LEVEL;
 use crate::state::sets::{SETS_LEVEL, SetState};
+use crate::state::targets::TARGETS_LEVEL;
 use crate::state::twins::TWINS_LEVEL;
 use crate::state::versions::HISTORY_LEVEL;
 
@@ -194,6 +195,10 @@ impl State {
         if self.feature_level >= COMPRESSION_LEVEL {
             self.compression.write(&mut out)?;
         }
+        if self.feature_level >= TARGETS_LEVEL {
+            out.map(&self.targets)?;
+            out.map(&self.portals)?;
+        }
         out.finish()
     }
 
@@ -302,6 +307,10 @@ impl State {
         }
         if feature_level >= COMPRESSION_LEVEL {
             state.compression = CompressionState::read(&mut reader)?;
+        }
+        if feature_level >= TARGETS_LEVEL {
+            state.targets = reader.map()?;
+            state.portals = reader.map()?;
         }
         reader.finish()?;
         if let Some(id) = state.groups.keys().find(|id| !state.volumes.contains_key(&id.volume)) {

@@ -199,6 +199,9 @@ impl State {
         if volume.trash.is_some() {
             return Ok(Outcome::Volume(id, volume.clone()));
         }
+        if !command.force {
+            self.check_all_denied(id)?;
+        }
         let is_dead = command.dead == Some(volume.guests.turn);
         if !command.when_unused {
             self.check_may_delete(id, command.force)?;
@@ -208,6 +211,7 @@ impl State {
         let is_retained = command.when_unused && volume.has_lasting_snapshots();
         let when_unused = is_retained || (command.when_unused && self.feature_level >= RECLAIM_LEVEL);
         let until_ms = Some(time_ms.saturating_add(self.settings.trash_keep_ms));
+        self.deny_initiators(time_ms, id, None);
         let (_, volume) = self.find_mut(&command.volume)?;
         volume.trash = Some(TrashRecord {
             since_ms: time_ms,

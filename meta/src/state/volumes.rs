@@ -225,6 +225,7 @@ impl State {
         let volume = &self.volumes[&id];
         self.check_not_cloned(volume, force || volume.trash.is_some())?;
         if !force {
+            self.check_no_initiators(id)?;
             volume.check_unused(", or evict it with --force")?;
         }
         Ok(())
@@ -240,6 +241,7 @@ impl State {
         let volume = self.volumes.remove(&id).expect("it was just found");
         self.remove_from_sets(id);
         self.forget_tcp_takeover(id);
+        self.targets.remove(&id);
         self.replica_changes.remove(&id);
         self.compression.forget_volume(id);
         self.protection.forget_volume(id);
@@ -271,8 +273,9 @@ impl State {
                 .1
                 .check_no_import(Some(command.client))?;
         }
+        self.find(&command.volume)?.1.check_turn(command.turn)?;
+        self.check_target_attach(by, command)?;
         let (id, volume) = self.find_mut(&command.volume)?;
-        volume.check_turn(command.turn)?;
         if command.after.is_some_and(|after| after != volume.generation) {
             return Err(Refusal::new(
                 Code::StaleGeneration,
@@ -340,6 +343,9 @@ impl State {
             repair_worker: command.repair_worker,
         });
         let volume = volume.clone();
+        // A change of the export that serves initiators is no takeover, and its claim has logged it.
+        let former = former.filter(|it| it.repair_worker || command.turn.is_none() || self.target(id).is_none());
+        self.follow_holder(time_ms, id, command.turn.is_some());
         self.log_event(attached(time_ms, command, former.as_ref(), &volume).of_volume(id, &volume.name));
         let groups = self.groups_of(id).map(|(_, group)| group.clone()).collect();
         Ok(Outcome::Attached { id, volume, groups })
@@ -383,6 +389,7 @@ impl State {
             let cause = (!command.replicas_equal).then_some(EventCause::ReplicasDiffer);
             self.log_event(Event::new(time_ms, details).of_volume(id, &name).with_cause(cause));
             self.advance_redundancy(time_ms, id);
+            self.follow_holder(time_ms, id, false);
         }
         Ok(Outcome::Done)
     }

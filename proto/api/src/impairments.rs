@@ -29,6 +29,8 @@ pub enum OptionalPart {
     AuditLog,
     /// The TCP address of an export that also has a Unix socket.
     NbdOverTcp,
+    /// The address on which an export serves NVMe.
+    NvmeOverTcp,
     /// The entries under `[export.users]`.
     ExportUsers,
     /// The file in which an export remembers its VMs.

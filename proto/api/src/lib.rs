@@ -24,6 +24,7 @@ mod json;
 pub mod limits;
 pub mod load;
 pub mod names;
+mod nvme;
 mod performance;
 mod problem;
 mod program;

@@ -206,6 +206,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
         gauge("cairn_meta_pool_fullest_ratio",
             "Utilization of the fullest device, from 0 to 1, by `medium` (device class)."),
         gauge("cairn_meta_exports", "Registered export processes, by `state`."),
+        gauge("cairn_meta_nvme_volumes", "Volumes with NVMe hosts."),
         gauge("cairn_meta_feature_level",
             "The cluster's feature level: the version of the formats and protocols in use."),
         gauge("cairn_meta_servers_upgraded",
@@ -270,6 +271,9 @@ pub const ALL: &[(&str, &[Metric])] = &[
     ("Exports.", &[
         gauge("cairn_export_connections", "Open NBD connections."),
         gauge("cairn_export_vhost_connections", "Open vhost-user connections."),
+        gauge("cairn_export_nvme_controllers", "Open NVMe controllers. Each connects one host to one volume."),
+        counter("cairn_export_nvme_path_errors_total", "NVMe commands returned for a retry on another path."),
+        counter("cairn_export_nvme_terminations_total", "NVMe connections ended because of a protocol violation."),
         gauge("cairn_export_block_devices",
             "Block devices, by state: serving, waiting, following (reading while another guest writes) or lost."),
         counter("cairn_export_block_reconnects_total",

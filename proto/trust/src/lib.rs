@@ -4,6 +4,7 @@
 pub mod atomic_file;
 pub mod browser_certificate;
 mod certificate;
+pub mod chap;
 mod credential;
 mod identity;
 pub mod limits;

@@ -473,7 +473,7 @@ impl World {
                     self.tell(export, GuestEvent::Marked(name));
                 }
                 GuestAction::Unmark(name) => state.marks.retain(|marked| *marked != name),
-                GuestAction::HandedOver(_) | GuestAction::Warn(_) => {}
+                GuestAction::HandedOver(_) | GuestAction::Path(..) | GuestAction::Warn(_) => {}
                 GuestAction::Device(SessionId(connection), state) => self.device_told(connection as usize, &state),
             }
         }

@@ -2,6 +2,7 @@
 //! servers, and opens volumes.
 
 mod guests;
+mod portal;
 mod snapshots;
 mod space;
 
@@ -16,7 +17,7 @@ use cairn_client::core::api::{
     MetaCall, MetaError, MetaReply, MetaRequest, MetaRequestId, MetaResponse, SizedDescriptor, VolumeDescription,
     VolumeHandle,
 };
-use cairn_client::fencing::api::PlugPolicy;
+use cairn_client::fencing::api::{PlugPolicy, SessionId};
 use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_meta::state::command::{Attach, Command, ConfigureGroups, Detach, GroupChange, VolumeRef};
 use cairn_meta::state::model::{Device, Group, Volume};
@@ -29,6 +30,7 @@ use cairn_proto::time::{Time, earliest};
 use cairn_proto::units::ByteSize;
 
 use super::{Ctx, Input, Output, node_at};
+use crate::initiators::{HostMessage, Portal};
 use crate::sim::caller::{Caller, Ended};
 use crate::sim::keys::Signer;
 use crate::sim::msg::{Answer, Msg, Request};
@@ -58,6 +60,10 @@ pub enum Wish {
     Grown(VolumeHandle, u64),
     /// Do an operation.
     Submit(VolumeHandle, OpId, VolumeOp),
+    /// Serve a volume to remote hosts, as the export with this index.
+    ServeHosts(usize, VolumeId),
+    /// Handle a message on a path of a remote host.
+    FromHost(SessionId, HostMessage),
 }
 
 /// Parameters for starting a simulated client process.
@@ -106,6 +112,7 @@ pub struct ClientActor {
     /// The calls with reports that are in flight, and whether each is a digest.
     reporting: BTreeMap<u64, bool>,
     guests: guests::Guests,
+    frontend: Option<portal::Frontend>,
     space: space::SpaceChecker,
     /// Who has sent the last task.
     leader: Process,
@@ -131,6 +138,7 @@ impl ClientActor {
             opening: BTreeMap::new(),
             reporting: BTreeMap::new(),
             guests: guests::Guests::default(),
+            frontend: None,
             space: Default::default(),
             leader: Process::Meta(0),
             node: None,
@@ -185,6 +193,7 @@ impl ClientActor {
         for ended in ended {
             self.call_ended(ctx, ended);
         }
+        self.report_initiators(ctx);
         if self.core.poll_timeout().is_some_and(|at| at <= ctx.now) {
             self.core.handle_timeout(ctx.now);
         }
@@ -192,7 +201,8 @@ impl ClientActor {
     }
 
     pub(super) fn timeout(&self) -> Option<Time> {
-        earliest([self.core.poll_timeout(), self.caller.timeout()])
+        let report_at = self.frontend.as_ref().and_then(portal::Frontend::timeout);
+        earliest([self.core.poll_timeout(), self.caller.timeout(), report_at])
     }
 
     fn wish(&mut self, ctx: &mut Ctx<'_>, wish: Wish) {
@@ -222,6 +232,10 @@ impl ClientActor {
                 self.core.handle(ctx.now, Event::Grown { volume, size });
             }
             Wish::Submit(volume, op, request) => self.submit(ctx, volume, op, request),
+            Wish::ServeHosts(index, id) => {
+                self.frontend = Some(portal::Frontend::new(Portal::new(index, self.client, id), ctx.now))
+            }
+            Wish::FromHost(path, message) => self.handle_host_message(ctx, path, message),
         }
     }
 
@@ -259,6 +273,9 @@ impl ClientActor {
 
     fn act(&mut self, ctx: &mut Ctx<'_>) {
         while let Some(action) = self.core.poll_action() {
+            let Some(action) = self.act_as_frontend(ctx, action) else {
+                continue;
+            };
             match action {
                 Action::Connect { conn, addresses, .. } => self.connect(ctx, conn, &addresses),
                 Action::Disconnect { conn } => {
@@ -505,6 +522,9 @@ impl ClientActor {
         }
         if let Some(id) = self.guests.claims.remove(&call) {
             return self.ruled(ctx, id, answer);
+        }
+        if self.frontend.as_ref().is_some_and(|it| it.has_call(call)) {
+            return self.frontend_call_ended(ctx, call, answer);
         }
         if self.guests.reports.remove(&call) {
             return self.guests_reported(ctx, answer);

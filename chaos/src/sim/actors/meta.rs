@@ -3,7 +3,7 @@
 //! This file takes the place of the server's driver thread, and `requests` that of its gRPC handlers. Neither decides
 //! anything.
 
-mod credentials;
+pub(crate) mod credentials;
 mod requests;
 
 use std::collections::{BTreeMap, VecDeque};

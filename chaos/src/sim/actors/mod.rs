@@ -98,6 +98,8 @@ pub enum Output {
     Attached(VolumeHandle, Generation),
     /// Reads of this attachment have begun to write blocks back (rule 70).
     WritesBack(VolumeHandle),
+    /// An event of a client that serves remote hosts.
+    Export(crate::initiators::ExportEvent),
     /// A volume is closed.
     Closed(VolumeHandle),
     /// An operation has ended.

@@ -5,6 +5,7 @@
 //! A process is killed when the thread that started it exits, for whatever reason.
 
 mod credentials;
+mod nvme;
 mod recovery;
 mod upgrade;
 
@@ -121,6 +122,8 @@ pub struct Cluster {
     meta_dirs: BTreeMap<u8, PathBuf>,
     /// Racks that nodes stand in, for those that stand in one.
     racks: BTreeMap<u8, String>,
+    /// Additional command-line arguments of each part.
+    arguments: BTreeMap<Part, Vec<String>>,
     /// Each part in a network namespace of its own, if that is wanted. They go after the processes.
     ways: Option<Ways>,
 }
@@ -168,6 +171,7 @@ impl Cluster {
             devices: BTreeMap::new(),
             meta_dirs: BTreeMap::new(),
             racks: BTreeMap::new(),
+            arguments: BTreeMap::new(),
             ways: None,
         })
     }
@@ -253,6 +257,12 @@ impl Cluster {
     /// From its next start on a node stands in this rack.
     pub fn put_into_rack(&mut self, node: u8, rack: &str) {
         self.racks.insert(node, rack.to_string());
+    }
+
+    /// Appends `arguments` to the command line of `part`, from its next start on.
+    pub fn add_arguments(&mut self, part: Part, arguments: &[&str]) {
+        let added = arguments.iter().map(ToString::to_string);
+        self.arguments.entry(part).or_default().extend(added);
     }
 
     /// From their next start on all nodes have these lines in the section `[node]` of a configuration file.
@@ -515,6 +525,7 @@ impl Cluster {
         if let Some(advertised) = self.advertised.get(&part) {
             command.args(["--advertise", &advertised.to_string()]);
         }
+        command.args(self.arguments.get(&part).into_iter().flatten());
         command.arg("--credential").arg(self.credential(part));
         command.args(["--metrics", &self.metrics_address(part)]);
         command.envs(self.options.env.iter().map(|(name, value)| (name, value)));

@@ -8,6 +8,8 @@ mod blocking;
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
@@ -127,7 +129,18 @@ impl Connection {
     /// # Errors
     /// Nobody listens, the export is refused, or it takes longer than ten seconds.
     pub fn open(socket: &Path, export: &str) -> io::Result<Connection> {
-        let mut stream = hello(socket, CHOICE_BOUND)?;
+        Connection::choose(hello(socket, CHOICE_BOUND)?, export)
+    }
+
+    /// Like [`Connection::open`], over TCP without TLS.
+    pub fn open_tcp(address: SocketAddr, export: &str) -> io::Result<Connection> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_nodelay(true)?;
+        // Reads, writes and timeouts are the same system calls for all stream sockets.
+        Connection::choose(exchange_flags(OwnedFd::from(stream).into(), CHOICE_BOUND)?, export)
+    }
+
+    fn choose(mut stream: UnixStream, export: &str) -> io::Result<Connection> {
         let mut data = Vec::new();
         data.extend((export.len() as u32).to_be_bytes());
         data.extend(export.as_bytes());
@@ -269,13 +282,16 @@ impl Drop for Connection {
 /// # Errors
 /// Nobody listens, or what greets is no NBD server of the fixed newstyle.
 pub fn hello(socket: &Path, bound: Duration) -> io::Result<UnixStream> {
-    let mut stream = UnixStream::connect(socket)?;
+    exchange_flags(UnixStream::connect(socket)?, bound)
+}
+
+fn exchange_flags(mut stream: UnixStream, bound: Duration) -> io::Result<UnixStream> {
     stream.set_read_timeout(Some(bound))?;
     stream.set_write_timeout(Some(bound))?;
     let mut greeting = [0; 18];
     stream.read_exact(&mut greeting)?;
     if &greeting[..16] != b"NBDMAGICIHAVEOPT" || greeting[17] & 1 == 0 {
-        return Err(io::Error::other(format!("{} greets with no NBD", socket.display())));
+        return Err(io::Error::other("the server does not speak NBD"));
     }
     // Fixed newstyle, no zeroes.
     stream.write_all(&3u32.to_be_bytes())?;

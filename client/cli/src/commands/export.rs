@@ -48,13 +48,17 @@ fn table(exports: &[Export]) -> String {
             (State::Down, Some(ms)) => format!("down for {}", ago(ms)),
             (state, _) => health::state(state),
         };
+        let listen = match &it.nvme_address {
+            Some(address) => format!("{}, NVMe {address}", it.listen),
+            None => it.listen.clone(),
+        };
         table.row([
             &it.name,
             &state,
             &it.volume_count.to_string(),
             &it.version,
             &it.principal,
-            &it.listen,
+            &listen,
         ]);
     }
     table.render()

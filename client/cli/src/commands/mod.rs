@@ -23,6 +23,7 @@ mod limit;
 pub(crate) mod meta;
 pub(crate) mod node;
 pub(crate) mod notify;
+mod nvme;
 mod owner;
 mod password;
 pub(crate) mod problems;

@@ -31,7 +31,7 @@ pub(crate) struct DeleteVolume {
     /// last snapshot is deleted, and is purged early if a new volume or snapshot needs its quota
     #[arg(long, conflicts_with = "now")]
     pub(crate) when_unused: bool,
-    /// Delete the volume even if it is in use; all further I/O of its guest fails
+    /// Delete the volume even if it is in use; all further I/O of its guest fails, and its NVMe hosts are denied
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -117,10 +117,14 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
     let name = &args.name;
     let volume = look_up_settled(ops, "delete", &args.name, Obstacle::Holder.unless(args.force)).await?;
     let size = ByteSize(volume.size_bytes);
+    let about = volume
+        .nvme
+        .as_ref()
+        .map_or(size.to_string(), |it| format!("{size}, {}", it.hosts_summary()));
     let prompt = match args.now {
-        true => format!("Permanently delete volume {name} ({size}) with all its data and snapshots?"),
-        false if args.when_unused => format!("Delete volume {name} ({size}), and keep its snapshots?"),
-        false => format!("Move volume {name} ({size}) to the trash?"),
+        true => format!("Permanently delete volume {name} ({about}) with all its data and snapshots?"),
+        false if args.when_unused => format!("Delete volume {name} ({about}), and keep its snapshots?"),
+        false => format!("Move volume {name} ({about}) to the trash?"),
     };
     // Select by id, so that another volume that has taken the name since the prompt is not deleted.
     let selector = || VolumeSelector::id(volume.id);

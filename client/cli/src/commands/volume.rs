@@ -19,6 +19,7 @@ use serde_json::json;
 use super::balance::print_coverage;
 use super::evict::{self, EvictVolume};
 use super::limit::{self, LimitVolume};
+use super::nvme::{self, allow, deny};
 use super::recover::{self, AdoptVolume};
 use super::transfer::{self, CopyVolume, ExportVolume, ImportVolume};
 use super::trash::{self, DeleteVolume};
@@ -67,6 +68,10 @@ Example:
     Export(ExportVolume),
     /// Switch an encrypted volume to a different key-encryption key
     Rekey(RekeyVolume),
+    /// Allow a host to use a volume over NVMe/TCP
+    Allow(allow::AllowHost),
+    /// Revoke the access of an NVMe host to a volume, and wait until it is fenced
+    Deny(deny::DenyHost),
     /// Forcibly detach a volume from its guest, so that it can be attached elsewhere
     Evict(EvictVolume),
     /// Move a volume and its snapshots to the trash
@@ -163,7 +168,7 @@ pub(crate) enum DomainArg {
 /// Handling of writes when devices are full.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OnFullArg {
-    /// Follow the profile; by default, block over vhost-user and block devices, and fail with ENOSPC over NBD
+    /// Follow the profile; by default, block over vhost-user, NVMe and block devices, and fail with ENOSPC over NBD
     Auto = OnFull::Auto as isize,
     /// Fail the write, unless moving replicas can make room
     Error = OnFull::Error as isize,
@@ -460,6 +465,8 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
             VolumeCommand::Flatten(args) => flatten(global, ops, args).await,
             VolumeCommand::Compact(args) => compact(global, ops, args).await,
             VolumeCommand::Rekey(args) => rekey(global, ops, args).await,
+            VolumeCommand::Allow(args) => allow::run(global, meta, args).await,
+            VolumeCommand::Deny(args) => deny::run(global, meta, args).await,
             VolumeCommand::Evict(args) => evict::run(global, meta, args).await,
             VolumeCommand::Copy(args) => transfer::copy(global, ops, args).await,
             VolumeCommand::Import(args) => transfer::import(global, ops, args).await,
@@ -597,7 +604,8 @@ fn table(volumes: &[Volume]) -> String {
     let mut table =
         Table::new(&["NAME", "SIZE", "DATA", "STORED", "REPLICAS", "KEY", "CLIENT", "HOST"]).right(&[1, 2, 3, 4]);
     for volume in volumes {
-        let guest = volume.guest.as_ref().map(describe_guest);
+        let hosts = volume.nvme.as_ref().map(describe_hosts);
+        let guest = hosts.or(volume.guest.as_ref().map(describe_guest));
         let attached = volume.attachment.as_ref().map(|it| owner::client(&it.address));
         let (client, host) = guest.or(attached).unwrap_or(("-".to_string(), "-".to_string()));
         table.row([
@@ -612,6 +620,12 @@ fn table(volumes: &[Volume]) -> String {
         ]);
     }
     table.render()
+}
+
+/// Returns the number of a volume's NVMe hosts, and the export that serves them.
+fn describe_hosts(target: &NvmeTarget) -> (String, String) {
+    let export = target.serving_path().map_or("-", |path| &path.export);
+    (target.hosts_summary(), export.to_string())
 }
 
 fn describe_guest(guest: &Guest) -> (String, String) {
@@ -634,6 +648,9 @@ async fn show(global: &Global, meta: &MetaClient, args: &ShowVolume) -> Result<(
 
 fn describe(volume: &Volume) -> String {
     let mut text = facts(volume).render();
+    if let Some(target) = &volume.nvme {
+        text += &format!("\n{}", nvme::text::describe(target));
+    }
     if let Some((placement, health)) = volume.placement.as_ref().zip(volume.health.as_ref()) {
         text += &format!("\n{}", groups_table(placement, health));
         if !health.repairs.is_empty() {
@@ -726,8 +743,10 @@ fn facts(volume: &Volume) -> Table {
         }
         None => table.row(["client", "none"]),
     }
-    match &volume.guest {
-        Some(guest) => {
+    match (&volume.nvme, &volume.guest) {
+        (Some(target), _) if volume.shared => table.row(["guest", &format!("shared: {}", target.hosts_summary())]),
+        (Some(target), _) => table.row(["guest", &target.hosts_summary()]),
+        (None, Some(guest)) => {
             let (mut name, host) = describe_guest(guest);
             if volume.attachment.is_none() && guest.state() != GuestState::Dead {
                 name = format!("{}: disconnected, may reconnect", owner::guest(&guest.description).0);
@@ -735,8 +754,10 @@ fn facts(volume: &Volume) -> Table {
             table.row(["guest", &name]);
             table.row(["guest host", &host]);
         }
-        None if volume.shared => table.row(["guest", "shared: multiple guests can write through the same export"]),
-        None => {}
+        (None, None) if volume.shared => {
+            table.row(["guest", "shared: multiple guests can write through the same export"])
+        }
+        (None, None) => {}
     }
     if volume.tcp_takeover == Some(true) {
         table.row([
@@ -812,7 +833,11 @@ async fn resize(global: &Global, ops: &Ops, args: &ResizeVolume) -> Result<(), F
     print_coverage(global, &volume);
     output::show(global.json, &Json(&volume), || {
         let size = ByteSize(volume.size_bytes);
-        format!("resized volume {} to {size}\n{}", volume.name, resize_effect(&volume))
+        let effect = match before.nvme {
+            Some(_) => "Connected NVMe hosts are notified of the new size within seconds.\n",
+            None => resize_effect(&volume),
+        };
+        format!("resized volume {} to {size}\n{effect}", volume.name)
     })
 }
 
@@ -1009,8 +1034,23 @@ mod tests {
     }
 
     #[test]
+    fn nvme_hosts_take_the_place_of_the_guest() {
+        let volume = Volume {
+            nvme: Some(nvme::text::tests::target()),
+            guest: Some(Guest::default()),
+            ..volume("demo", None)
+        };
+        let text = describe(&volume);
+        assert!(
+            text.contains("guest     1 NVMe host\n") && text.contains("nqn.a"),
+            "{text}"
+        );
+        assert!(table(&[volume]).ends_with("1 NVMe host  host-2\n"));
+    }
+
+    #[test]
     fn volumes_have_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm compaction compression coverage created_unix_ms description effective_compression effective_on_full failure_domain first_groups flatten former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium name on_full origin own_limits placement profile purge_unix_ms replica_change replicas replicas_missing retained schedules shared size_before_import size_bytes stored_bytes tcp_takeover tenant trashed_unix_ms used_bytes write_quorum");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm compaction compression coverage created_unix_ms description effective_compression effective_on_full failure_domain first_groups flatten former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium name nvme on_full origin own_limits placement profile purge_unix_ms replica_change replicas replicas_missing retained schedules shared size_before_import size_bytes stored_bytes tcp_takeover tenant trashed_unix_ms used_bytes write_quorum");
     }
 
     #[test]

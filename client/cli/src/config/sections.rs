@@ -151,9 +151,16 @@ pub struct ExportSection {
     /// Address on which this process serves metrics; overrides `metrics` under `[process]`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<SocketAddr>,
-    /// Whether TCP clients may connect without TLS. Such clients can open all volumes.
+    /// Whether NBD clients may connect over TCP without TLS. Such clients can open all volumes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub plain_tcp: bool,
+    /// TCP address on which to serve NVMe, to the hosts named with `cairn volume allow`. The standard port is 4420.
+    /// Requires `nvme_plain`, and can't be combined with `read_only` or `volumes`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nvme_tcp: Option<SocketAddr>,
+    /// Whether NVMe may be served without encryption. Anyone on the network path can then read and change the data.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub nvme_plain: bool,
     /// Maximum number of concurrent NBD connections; by default 4096. One user can use at most half of the connections
     /// not used by others.
     #[serde(skip_serializing_if = "Option::is_none")]

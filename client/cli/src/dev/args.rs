@@ -66,9 +66,12 @@ pub(crate) struct Dev {
     /// Also serve the volumes over NBD on this TCP address; clients need TLS and a certificate, except on loopback
     #[arg(long, value_name = "ADDR")]
     pub(crate) nbd_tcp: Option<SocketAddr>,
-    /// Also accept TCP connections without TLS: anyone who can reach the address can read and write the volumes
+    /// Also accept NBD connections without TLS: anyone who can reach the address can read and write the volumes
     #[arg(long)]
     pub(crate) plain_tcp: bool,
+    /// Also serve NVMe over TCP on this address, without encryption, to the hosts named with `cairn volume allow`
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) nvme_tcp: Option<SocketAddr>,
     #[command(flatten)]
     pub(crate) socket: Socket,
 }

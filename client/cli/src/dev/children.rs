@@ -44,6 +44,8 @@ pub(crate) struct ChildSettings {
     pub(crate) nbd_tcp: Option<SocketAddr>,
     /// Whether NBD clients may connect over TCP without TLS.
     pub(crate) plain_tcp: bool,
+    /// TCP address on which volumes are served over NVMe, if any.
+    pub(crate) nvme_tcp: Option<SocketAddr>,
     /// Group and file mode of the Unix socket on which volumes are served, which determine who can connect.
     pub(crate) socket: Socket,
     /// Number of threads of the export process, which serves volumes to VMs. `None` for the default.
@@ -133,6 +135,8 @@ pub(crate) fn write_configs(
                     nbd_tcp: settings.nbd_tcp,
                     threads: settings.export_threads,
                     plain_tcp: settings.plain_tcp,
+                    nvme_tcp: settings.nvme_tcp,
+                    nvme_plain: settings.nvme_tcp.is_some(),
                     socket_group: settings.socket.group.clone(),
                     socket_mode: settings.socket.mode,
                     ..ExportSection::default()
@@ -339,6 +343,7 @@ mod tests {
             node_memory: ByteSize(64 << 20),
             nbd_tcp: None,
             plain_tcp: false,
+            nvme_tcp: None,
             export_threads: None,
             socket: Socket::default(),
             log: Some("debug".to_string()),

@@ -114,17 +114,12 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
         node_memory,
         nbd_tcp: args.nbd_tcp,
         plain_tcp: is_plain_tcp(args),
+        nvme_tcp: args.nvme_tcp,
         socket: args.socket.clone(),
         export_threads: args.export_threads.map(usize::from),
         log: global.log.clone(),
     };
-    if let Some(address) = args.nbd_tcp {
-        // The export would start without this address, and the announcement of it would be wrong.
-        std::net::TcpListener::bind(address).map_err(|error| {
-            Failure::new(FailureKind::Occupied, format!("can't serve NBD on {address}: {error}"))
-                .hint("Choose another address with --nbd-tcp.")
-        })?;
-    }
+    check_tcp_addresses(args)?;
     write_configs(&layout, &memory, &memory.parts(), &settings)?;
     ChildProcesses::remove_pid_files(&layout, &memory.parts());
     // Everything runs on this thread, because the child processes are killed when the thread that spawned them exits.
@@ -168,6 +163,27 @@ async fn create_store(layout: &Layout) -> Result<(), Failure> {
         Err(failure) if failure.kind != FailureKind::Exists => Err(failure),
         _ => Ok(()),
     }
+}
+
+/// Fails if a TCP address of the export is in use. The export would start without it, and the announcement of the
+/// address would be wrong.
+fn check_tcp_addresses(args: &Dev) -> Result<(), Failure> {
+    // The first listener stays open, to detect that both options name the same address.
+    let mut listeners = Vec::new();
+    for (protocol, option, address) in [
+        ("NBD", "--nbd-tcp", args.nbd_tcp),
+        ("NVMe", "--nvme-tcp", args.nvme_tcp),
+    ] {
+        let Some(address) = address else { continue };
+        listeners.push(std::net::TcpListener::bind(address).map_err(|error| {
+            Failure::new(
+                FailureKind::Occupied,
+                format!("can't serve {protocol} on {address}: {error}"),
+            )
+            .hint(format!("Choose another address with {option}."))
+        })?);
+    }
+    Ok(())
 }
 
 /// Returns whether NBD clients may connect over TCP without TLS. Always allowed on a loopback address, so that local
@@ -439,6 +455,12 @@ impl Cluster<'_> {
                              {program} --config {config} access create NAME --role guest --volume {volume} --pem DIR\n"
                         ),
                     });
+                }
+                if let Some(address) = self.args.nvme_tcp {
+                    text.push_str(&format!(
+                        "Over NVMe, at {address} and without encryption, a host needs permission:\n  \
+                         {program} --config {config} volume allow {volume} --host NQN --secret-out FILE\n"
+                    ));
                 }
             }
             None => text.push_str(&format!(

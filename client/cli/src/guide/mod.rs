@@ -94,7 +94,7 @@ fn each_problem_has_a_section_an_alert_and_tests_of_both() {
     let [rules, rule_tests] =
         ["yml", "test.yml"].map(|end| read(format!("client/deploy/prometheus/cairn.rules.{end}")));
     let tests = files("client/cli/tests", "rs").into_iter().map(read);
-    let tests = String::from_iter(tests.filter(|text| text.contains("Runbook::")));
+    let tests = String::from_iter(tests.filter(|text| text.contains("Runbook::") || text.contains(".runbook()")));
     let codes = BTreeSet::from_iter(ProblemCode::ALL.iter().map(|code| code.as_str()));
     for (what, text, before, after) in [
         ("sections", &page, "\n### ", '\n'),

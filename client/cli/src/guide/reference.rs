@@ -272,7 +272,7 @@ roles. An automated test verifies each cell against a real server.
 - *meta* is a running metadata server. The `guest` role is not permitted to make any call.
 - The `node` role can list and retire only the devices of its own node, and reserve only its own restart.
 - A session in a shared console has the roles of its person. It can't create, rotate or refresh credentials, set
-  passwords, request sign-in codes, or fetch a backup of the metadata.
+  passwords, request sign-in codes, allow NVMe hosts, or fetch a backup of the metadata.
 - The `backup` role can delete only snapshots that were created with the same credential.
 - All tenants can list, read and clone a snapshot that is marked `--public`.
 - Permission to read a clone includes permission to read its origin snapshots.

@@ -102,12 +102,13 @@ pub(crate) struct Node {
     pub(crate) process: Process,
 }
 
-/// Run an export, which serves volumes to hypervisors over vhost-user-blk and NBD.
+/// Run an export, which serves volumes to hypervisors over vhost-user-blk, NBD and NVMe over TCP.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
   cairn serve export --credential host-4.cairn --dir /run/cairn
   cairn serve export --credential host-4.cairn --nbd-tcp 127.0.0.1:10809 --volume vm1
+  cairn serve export --credential host-4.cairn --dir /run/cairn --nvme-tcp 10.0.0.4:4420 --nvme-plain
   nbdinfo 'nbd+unix:///vm1?socket=/run/cairn/nbd.sock'")]
 pub(crate) struct Export {
     /// Runtime directory: NBD is served on DIR/nbd.sock, and `cairn attach` creates its sockets in DIR/vhost
@@ -126,9 +127,15 @@ pub(crate) struct Export {
     /// Serve NBD on this TCP address; clients must use TLS with a guest certificate
     #[arg(long, value_name = "ADDR")]
     pub(crate) nbd_tcp: Option<SocketAddr>,
-    /// Also accept TCP connections without TLS: anyone who can reach the address can read and write the volumes
+    /// Also accept NBD connections without TLS: anyone who can reach the address can read and write the volumes
     #[arg(long)]
     pub(crate) plain_tcp: bool,
+    /// Serve NVMe over TCP on this address, to the hosts named with `cairn volume allow`; requires --nvme-plain
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) nvme_tcp: Option<SocketAddr>,
+    /// Accept that NVMe over TCP is not encrypted: anyone on the network path can read and change the data
+    #[arg(long)]
+    pub(crate) nvme_plain: bool,
     #[command(flatten)]
     pub(crate) socket: Socket,
     /// Number of I/O threads [default: one per two CPU cores, at most 4]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cairn_api::MetaClient;
@@ -106,6 +106,9 @@ async fn serve(
         if plain_tcp && matches!(place, ListenAddress::Tcp(_)) {
             tracing::warn!("plain_tcp is set: anyone who can connect to {place} can read and write the volumes");
         }
+    }
+    if let Some(address) = server.nvme_address() {
+        tracing::info!("serving NVMe over TCP on {address}, without encryption");
     }
     let mut _pid_file = None;
     let succeed = || {
@@ -240,6 +243,55 @@ fn access(args: &Export, section: &ExportSection) -> Result<Access, Failure> {
     })
 }
 
+/// Fails if an export with these settings can't serve NVMe. The metadata servers make any export that serves NVMe a
+/// path of any volume, so it must be able to write to all of them.
+pub(crate) fn check_nvme(is_plain: bool, is_read_only: bool, volumes: &[String]) -> Result<(), Failure> {
+    if !is_plain {
+        let message = "NVMe over TCP is not encrypted: anyone on the network path can read and change the data";
+        return Err(Failure::usage(message)
+            .hint("On a network that you trust, pass --nvme-plain, or set `nvme_plain = true` under [export]."));
+    }
+    if is_read_only {
+        return Err(Failure::usage("a read-only export can't serve NVMe over TCP")
+            .hint("Remove --read-only or `read_only`, or serve NVMe from another export."));
+    }
+    if !volumes.is_empty() {
+        return Err(
+            Failure::usage("an export that is limited to some volumes can't serve NVMe over TCP").hint(
+                "Remove --volume or `volumes`. An NVMe host gets only the volumes named with `cairn volume allow`.",
+            ),
+        );
+    }
+    Ok(())
+}
+
+/// Returns the addresses on which the export serves NBD. `dir` is its runtime directory.
+fn nbd_addresses(args: &Export, section: &ExportSection, dir: Option<&Path>) -> Result<Vec<ListenAddress>, Failure> {
+    let unix = args.nbd_unix.clone().or(section.nbd_unix.clone());
+    let unix = unix.or_else(|| Some(dir?.join("nbd.sock"))).map(ListenAddress::Unix);
+    if args.take_over && unix.is_none() {
+        return Err(
+            Failure::usage("taking over from a running export process requires a Unix socket")
+                .hint("Start both export processes with --dir DIR."),
+        );
+    }
+    let tcp = args.nbd_tcp.or(section.nbd_tcp).map(ListenAddress::Tcp);
+    let listen: Vec<ListenAddress> = unix.into_iter().chain(tcp).collect();
+    if listen.is_empty() && args.nvme_tcp.or(section.nvme_tcp).is_some() {
+        return Err(
+            Failure::usage("an export that serves NVMe over TCP also needs a runtime directory")
+                .hint("Pass --dir DIR, or set `dir` under [export]."),
+        );
+    }
+    if listen.is_empty() {
+        return Err(Failure::usage("no socket or address is configured for the export to listen on").hint(
+            "Pass --dir DIR, --nbd-unix PATH or --nbd-tcp ADDR, or set `dir`, `nbd_unix` or `nbd_tcp` under [export] \
+             in the --config file.",
+        ));
+    }
+    Ok(listen)
+}
+
 fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<ExportConfig, Failure> {
     let section = config
         .export
@@ -251,7 +303,12 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         return Err(Failure::usage("`nbd_connections` under [export] must not be 0")
             .hint("Set it to 1 or more, or remove the setting."));
     }
-    let dir = args.dir.clone().or(section.dir).map(std::path::absolute).transpose();
+    let dir = args
+        .dir
+        .clone()
+        .or(section.dir.clone())
+        .map(std::path::absolute)
+        .transpose();
     let dir = dir.map_err(|error| Failure::usage(format!("the export's directory is not a valid path: {error}")))?;
     let block_devices = args.block_devices || args.block_service || section.block_devices;
     if block_devices && dir.is_none() {
@@ -259,35 +316,23 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
             Failure::usage("serving block devices requires a runtime directory for the export").hint("Pass --dir DIR."),
         );
     }
-    let unix = args.nbd_unix.clone().or(section.nbd_unix);
-    let unix = unix
-        .or_else(|| Some(dir.as_ref()?.join("nbd.sock")))
-        .map(ListenAddress::Unix);
-    let takes_over = args.take_over || args.replace.is_some();
-    if args.take_over && unix.is_none() {
-        return Err(
-            Failure::usage("taking over from a running export process requires a Unix socket")
-                .hint("Start both export processes with --dir DIR."),
-        );
-    }
-    let tcp = args.nbd_tcp.or(section.nbd_tcp).map(ListenAddress::Tcp);
-    let listen: Vec<ListenAddress> = unix.into_iter().chain(tcp).collect();
-    if listen.is_empty() {
-        return Err(Failure::usage("no socket or address is configured for the export to listen on").hint(
-            "Pass --dir DIR, --nbd-unix PATH or --nbd-tcp ADDR, or set `dir`, `nbd_unix` or `nbd_tcp` under [export] \
-             in the --config file.",
-        ));
-    }
+    let listen = nbd_addresses(args, &section, dir.as_deref())?;
     let volumes = if args.volumes.is_empty() {
         section.volumes
     } else {
         args.volumes.clone()
     };
+    let read_only = args.read_only || section.read_only;
+    let nvme = args.nvme_tcp.or(section.nvme_tcp);
+    if nvme.is_some() {
+        check_nvme(args.nvme_plain || section.nvme_plain, read_only, &volumes)?;
+    }
     let only = (!volumes.is_empty()).then(|| volumes.iter().cloned().collect());
     // If only one volume is exported, NBD clients need not name it.
     let default_export = volumes.first().filter(|_| volumes.len() == 1).cloned();
     Ok(ExportConfig {
         listen,
+        nvme,
         dir,
         block_devices,
         libvirt: section.libvirt.then(|| Libvirt {
@@ -304,7 +349,7 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         threads: args.threads.map(usize::from).or(section.threads),
         nbd_connections: section.nbd_connections,
         snapshot_cache: section.snapshot_cache,
-        read_only: args.read_only || section.read_only,
+        read_only,
         description: format!(
             "cairn serve export on {} (process {})",
             super::host_name(),
@@ -312,14 +357,12 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         ),
         busy_poll: settings.busy_poll,
         allows_takeover: true,
-        takes_over,
+        takes_over: args.take_over || args.replace.is_some(),
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::path::{Path, PathBuf};
-
     use clap::Parser as _;
 
     use super::*;
@@ -370,6 +413,31 @@ mod tests {
         assert_eq!(access("", "[export.users]").unwrap().users, Some(BTreeMap::new()));
         let failure = access("", "users = { xyzzy = ['a'] }").unwrap_err();
         assert!(failure.to_string().contains("user `xyzzy` not found"), "{failure}");
+    }
+
+    #[test]
+    fn nvme_needs_consent_to_plain_text_and_an_unrestricted_export() {
+        let export = |flags: &str, keys: &str| {
+            let file = format!("version = 1\n[export]\ndir = '/d'\nnvme_tcp = '10.0.0.4:4420'\n{keys}\n");
+            parse(&format!("cairn serve export {flags}"), &file)
+        };
+        let config = export("--nvme-plain", "").unwrap();
+        assert_eq!(config.nvme, "10.0.0.4:4420".parse().ok());
+        assert!(!config.access.plain_tcp);
+        let config = export("--nvme-tcp [::1]:4421", "nvme_plain = true").unwrap();
+        assert_eq!(config.nvme, "[::1]:4421".parse().ok());
+        assert_eq!(export("--block-service --dir /b", "").unwrap().nvme, None);
+        for (flags, keys, message) in [
+            ("--plain-tcp", "", "not encrypted"),
+            ("--nvme-plain --read-only", "", "read-only"),
+            ("--nvme-plain", "volumes = ['a']", "limited to some volumes"),
+        ] {
+            let failure = export(flags, keys).unwrap_err();
+            assert!(
+                failure.kind == FailureKind::Usage && failure.message.contains(message),
+                "{failure}"
+            );
+        }
     }
 
     #[test]

@@ -20,7 +20,7 @@ use cairn_storage_node::process::{NodeError, memory};
 use serde::Serialize;
 
 use super::host::{Host, Service, systemctl};
-use super::plan::{Plan, Port, has};
+use super::plan::{Plan, Port, Purpose, has};
 use crate::limits::{INDEX_MIN_PER_TIB, NODE_MEMORY_BESIDE, STATE_FREE_MIN, STORE_CHECK_BOUND};
 use crate::output::{Table, count};
 
@@ -384,8 +384,22 @@ fn space(dir: &Path) -> Finding {
     }
 }
 
-fn listen(plan: &Plan, Port { service, address, .. }: &Port, keep: Option<&mut Vec<TcpListener>>) -> Finding {
-    let is_own = || has(&plan.before, *service) && (!plan.host.has_systemd || plan.host.is_running(*service));
+fn listen(plan: &Plan, port: &Port, keep: Option<&mut Vec<TcpListener>>) -> Finding {
+    let Port {
+        service,
+        address,
+        purpose,
+    } = port;
+    let was_configured = match purpose {
+        Purpose::Nvme => super::nvme::address(&plan.before).is_some_and(|it| it.port() == address.port()),
+        _ => has(&plan.before, *service),
+    };
+    let option = if *purpose == Purpose::Nvme {
+        "--nvme-tcp ADDR"
+    } else {
+        "--address IP"
+    };
+    let is_own = || was_configured && (!plan.host.has_systemd || plan.host.is_running(*service));
     match (TcpListener::bind(address), keep) {
         (Ok(listener), Some(keep)) => {
             // Do not hold the port of an already configured server: it may be starting right now, and this command may
@@ -399,8 +413,10 @@ fn listen(plan: &Plan, Port { service, address, .. }: &Port, keep: Option<&mut V
         ),
         (Err(error), _) if error.kind() != ErrorKind::AddrInUse => failed_check(
             format!("can't listen on {address}: {error}"),
-            "Run `ip address` to list the addresses of this host. If it has a new one, run `cairn setup join \
-             --address IP`.",
+            format!(
+                "Run `ip address` to list the addresses of this host. If it has a new one, run `cairn setup join \
+                 {option}`."
+            ),
         ),
         _ if is_own() => Ok(format!("cairn-{service} is listening on {address}")),
         _ => failed_check(

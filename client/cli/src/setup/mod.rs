@@ -15,6 +15,7 @@ pub(crate) mod devices;
 pub(crate) mod erase;
 mod host;
 mod leave;
+mod nvme;
 mod paths;
 mod plan;
 pub(crate) mod refresh;
@@ -32,7 +33,7 @@ use cairn_trust::Role;
 use checks::Report;
 use clap::{Args, Subcommand};
 use host::{Host, Service};
-use plan::Plan;
+use plan::{Plan, Purpose};
 use serde_json::json;
 
 use crate::args::Global;
@@ -63,6 +64,7 @@ installed are kept. A reinstalled host gets its former place back, with the data
 Examples:
   cairn setup join host2.cairn --device /dev/nvme1n1
   cairn setup join --device /dev/nvme2n1
+  cairn setup join --nvme-tcp 10.0.0.2:4420 --nvme-plain
   cairn setup join --address 10.0.1.2")]
     Join {
         /// Credential files from `cairn access create`, with the roles meta, node, hypervisor or mover
@@ -94,6 +96,8 @@ pub(crate) struct Options {
     dry_run: bool,
     #[command(flatten)]
     console: console::ConsoleOptions,
+    #[command(flatten)]
+    nvme: nvme::NvmeOptions,
     #[command(flatten)]
     scope: Scope,
 }
@@ -197,12 +201,11 @@ fn closing_message(plan: &Plan, joined: Option<&[PathBuf]>) -> String {
     let host = &plan.host;
     let mut text = "\nThis host is set up. Allow these TCP ports in its firewall:\n".to_string();
     for port in plan.ports() {
-        let users = if port.is_http {
-            "metrics, for Prometheus"
-        } else if port.service == Service::Console {
-            "for browsers"
-        } else {
-            "from all cluster hosts"
+        let users = match port.purpose {
+            Purpose::Cluster => "from all cluster hosts",
+            Purpose::Console => "for browsers",
+            Purpose::Metrics => "metrics, for Prometheus",
+            Purpose::Nvme => "only from the hosts that use NVMe over TCP",
         };
         text += &format!("  {}  {}, {users}\n", port.address, port.service);
     }

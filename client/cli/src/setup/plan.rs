@@ -51,7 +51,16 @@ pub(super) struct Plan {
 pub(super) struct Port {
     pub(super) service: Service,
     pub(super) address: SocketAddr,
-    pub(super) is_http: bool,
+    pub(super) purpose: Purpose,
+}
+
+/// The kind of traffic on a port, which determines who must be able to reach it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Purpose {
+    Cluster,
+    Console,
+    Metrics,
+    Nvme,
 }
 
 pub(super) fn has(config: &Config, service: Service) -> bool {
@@ -70,24 +79,29 @@ pub(super) fn ports(config: &Config) -> Vec<Port> {
     let node = config.node.as_ref();
     let export = config.export.as_ref();
     let all = [
-        (Service::Meta, meta.and_then(|it| it.listen), false),
-        (Service::Node, node.and_then(|it| it.listen), false),
+        (Service::Meta, meta.and_then(|it| it.listen), Purpose::Cluster),
+        (Service::Node, node.and_then(|it| it.listen), Purpose::Cluster),
         (
             Service::Console,
             config.console.as_ref().and_then(|it| it.listen),
-            false,
+            Purpose::Console,
         ),
-        (Service::Meta, meta.and_then(|it| it.metrics), true),
-        (Service::Node, node.and_then(|it| it.metrics), true),
-        (Service::Export, export.and_then(|it| it.metrics), true),
-        (Service::Mover, config.mover.as_ref().and_then(|it| it.metrics), true),
+        (Service::Meta, meta.and_then(|it| it.metrics), Purpose::Metrics),
+        (Service::Node, node.and_then(|it| it.metrics), Purpose::Metrics),
+        (Service::Export, export.and_then(|it| it.metrics), Purpose::Metrics),
+        (
+            Service::Mover,
+            config.mover.as_ref().and_then(|it| it.metrics),
+            Purpose::Metrics,
+        ),
+        (Service::Export, super::nvme::address(config), Purpose::Nvme),
     ];
     all.into_iter()
-        .filter_map(|(service, address, is_http)| {
+        .filter_map(|(service, address, purpose)| {
             Some(Port {
                 service,
                 address: address?,
-                is_http,
+                purpose,
             })
         })
         .collect()
@@ -317,6 +331,7 @@ impl Plan {
                 }
             }
         }
+        options.nvme.apply(config)?;
         self.add_devices(&options.devices)
     }
 
@@ -370,8 +385,9 @@ impl Plan {
     }
 
     fn configured_address(&self) -> Option<IpAddr> {
-        let mut addresses = self.ports().into_iter().map(|port| port.address.ip());
-        addresses.find(|ip| !ip.is_unspecified())
+        // NVMe often has a network of its own, which the other hosts of the cluster don't reach.
+        let ports = self.ports().into_iter().filter(|port| port.purpose != Purpose::Nvme);
+        ports.map(|port| port.address.ip()).find(|ip| !ip.is_unspecified())
     }
 
     /// Whether this host had no service before this run.

@@ -35,6 +35,8 @@ pub(super) enum Step {
     Restart(Service),
     Start(Service),
     ReloadNode,
+    /// Replaces the running export by one that listens on the new NVMe address.
+    ReloadExport,
 }
 
 pub(super) fn missing(plan: &Plan) -> Vec<Step> {
@@ -104,6 +106,7 @@ pub(super) fn missing(plan: &Plan) -> Vec<Step> {
     );
     let lacks_device = plan.config.node != plan.before.node || plan.devices_up < Some(plan.devices(&plan.config).len());
     steps.extend((lacks_device && host.is_in_state("active", Service::Node)).then_some(Step::ReloadNode));
+    steps.extend(super::nvme::needs_reload(plan).then_some(Step::ReloadExport));
     steps
 }
 
@@ -136,6 +139,7 @@ impl Step {
             Step::Config => format!("write {}", config.display()),
             Step::Start(service) => format!("enable and start cairn-{service}"),
             Step::ReloadNode => "reload cairn-node".to_string(),
+            Step::ReloadExport => "reload cairn-export".to_string(),
         }
     }
 
@@ -179,6 +183,7 @@ impl Step {
                 .and_then(|_| systemctl(&["start"], *service))
                 .map(drop),
             Step::ReloadNode => systemctl(&["reload"], Service::Node).map(drop),
+            Step::ReloadExport => address::restart(plan, Service::Export),
         }
     }
 }

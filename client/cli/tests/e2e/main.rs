@@ -54,6 +54,7 @@ mod movers;
 mod nbd_clients;
 mod neighbours;
 mod nodes;
+mod nvme;
 mod on_full;
 mod one_guest;
 mod optional_parts;

@@ -204,10 +204,29 @@ const ALL: &[Action] = &[
         command: "volume compact {on} --no-wait",
         ..PLAIN
     },
+    // A form must not name a file on the console's host, so secrets are left to the command line.
+    Action {
+        id: "allow-host", label: "Allow host", call: "AllowHost", redirect_to: "volume",
+        about: "Anyone at these addresses who knows the NQN can then use the volume, and all other guests are \
+             refused. The data is not encrypted. To require a secret, run `cairn volume allow` instead.",
+        command: "volume allow {on} --host {nqn} --no-secret --from {networks} --family={family}",
+        fields: &[
+            ("nqn", "Host NQN", "nqn.2014-08.com.example:esx1"),
+            ("networks", "Networks, separated by commas", "10.0.0.31/32"), ("family", "Family", ""),
+        ],
+        preview: Preview::Volume, ..PLAIN
+    },
+    Action {
+        id: "deny-host", label: "Deny host", call: "DenyHost", redirect_to: "volume",
+        about: "The NVMe host loses access to the volume. If it is connected, it gets I/O errors.",
+        command: "volume deny {on} --host {nqn} --yes --timeout=30s",
+        fields: &[("nqn", "Host NQN", "nqn.2014-08.com.example:esx1")],
+        danger: Danger::High, preview: Preview::Volume, ..PLAIN
+    },
     Action {
         id: "evict", label: "Evict", call: "EvictVolume", redirect_to: "volume",
         about: "The current guest permanently loses access to the volume and gets I/O errors. Another guest can use \
-             the volume immediately.",
+             the volume immediately. All NVMe hosts are denied.",
         command: "volume evict {on} --yes",
         danger: Danger::High, preview: Preview::Volume, ..PLAIN
     },

@@ -47,6 +47,7 @@ async fn volume(visit: &PageContext<'_>, name: &str) -> Result<Markup, Failure> 
     Ok(html! {
         (fact("Attached by", volume.attachment.as_ref().map_or("no client", |it| it.address.as_str())))
         (fact("Guest", prose(volume.guest.as_ref().map_or("none", |it| it.description.as_str()))))
+        @if let Some(target) = &volume.nvme { (fact("Allowed", target.hosts_summary())) }
         (fact("Replicas", format!("{}, write quorum {}", volume.replicas, volume.write_quorum)))
         (fact("Data", volume.used_bytes.map(text::bytes).unwrap_or_default()))
     })

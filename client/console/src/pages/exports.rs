@@ -25,7 +25,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let body = html! {
         (heading(
             "Exports",
-            "An export is the process that serves volumes to the VMs on its host.",
+            "An export is the process that serves volumes to the VMs on its host, and to NVMe hosts.",
             search(&visit.params, "Search exports", &[]),
         ))
         section.card { (table(&headings, none, html! { @for it in shown { (row(it)) } })) (pager) }
@@ -35,7 +35,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
 
 fn row(export: &Export) -> Markup {
     html! { tr {
-        td { b { (export.name) } }
+        td { b { (export.name) } @if let Some(address) = &export.nvme_address { p.dim { "NVMe " (address) } } }
         td { (state(export.state())) }
         td.long {
             @for it in export.guests.iter().take(GLANCE_MAX) {

@@ -6,6 +6,7 @@ mod devices;
 mod events;
 mod exports;
 mod hosts;
+mod nvme;
 mod overview;
 mod problems;
 mod receivers;

@@ -50,7 +50,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
                 @for id in ["snapshot", "back-up", "resize", "limit", "label"] { (button(visit, id, name)) }
                 @let allow = volume.tcp_takeover().to_string();
                 (button_with(visit, "tcp-takeover", "TCP takeover", name, &[("allow", &allow)]))
-                @if volume.guest.is_some() { (button(visit, "evict", name)) }
+                @if volume.guest.is_some() || volume.nvme.is_some() { (button(visit, "evict", name)) }
                 (button(visit, "delete", name))
             },
         ))
@@ -73,6 +73,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         div.columns {
             div.stack {
                 (card("Latency breakdown", "", time_spent(&slow)))
+                (super::nvme::of_volume(visit, &volume))
                 (card("Snapshots and clones", "", family))
                 (super::backups::of_volume(&series))
                 (super::schedules::of_volume(visit, &volume))

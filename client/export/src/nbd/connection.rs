@@ -45,7 +45,7 @@ enum Stage {
     Transmission(Box<Transmission>),
 }
 
-pub(super) struct Connection {
+pub(crate) struct Connection {
     export: Arc<ExportState>,
     _gauge_guard: GaugeGuard,
     readiness: Readiness,
@@ -188,7 +188,7 @@ impl Frontend for Connection {
 }
 
 impl Connection {
-    pub(super) fn new(export: Arc<ExportState>, stream: Stream, now: Time) -> io::Result<Connection> {
+    pub(crate) fn new(export: Arc<ExportState>, stream: Stream, now: Time) -> io::Result<Connection> {
         let caller = PeerOrigin::of(&stream)?;
         Ok(Connection {
             _gauge_guard: GaugeGuard::new(&export.nbd_connections),
@@ -244,7 +244,12 @@ impl Connection {
             Event::Close(CloseCause::Shutdown) => return Err(EndReason::Shutdown),
             Event::Close(CloseCause::Outdated) => return Err(EndReason::Superseded),
             Event::Close(CloseCause::Io(error)) => return Err(error.into()),
-            Event::Resume | Event::HandedOver | Event::Device(_) | Event::Request(..) | Event::Message(_) => {}
+            Event::Resume
+            | Event::HandedOver
+            | Event::Device(_)
+            | Event::Path(_)
+            | Event::Request(..)
+            | Event::Message(_) => {}
         }
         self.drive(cx, false)
     }

@@ -23,6 +23,26 @@ fn a_volume_without_room_is_given_no_more() {
 }
 
 #[test]
+fn a_deep_queue_does_not_starve_another_client_of_the_volume() {
+    let world = World::start();
+    let mut greedy = world.client();
+    let mut modest = world.client();
+    world.change(|shared| (shared.hold, shared.room) = (true, Some(1)));
+    for cookie in 0..10 {
+        greedy.send(READ, cookie, 0, 512, &[]);
+    }
+    world.wait_for_event("read 0+512");
+    modest.send(READ, 99, 4096, 512, &[]);
+    // After another handshake, the export has seen all of these requests.
+    let _barrier = world.client();
+    world.change(|shared| shared.hold = false);
+    world.wait_for_event("read 4096+512");
+    let shared = world.shared();
+    let mut reads = shared.events.iter().filter(|event| event.starts_with("read "));
+    assert_eq!(reads.nth(1).unwrap(), "read 4096+512");
+}
+
+#[test]
 fn a_client_that_leaves_in_the_middle_leaves_no_trace() {
     let world = World::start();
     world.change(|shared| shared.hold = true);

@@ -154,6 +154,7 @@ impl Frontend for Handle {
             | Event::Listed(_)
             | Event::Admission(_)
             | Event::HandedOver
+            | Event::Path(_)
             | Event::Device(_) => {}
         }
         if cx.is_draining() && self.waiters.is_empty() {

@@ -43,6 +43,7 @@ const CHECKABLE: &[Rpc] = &[
     Rpc::UnlockSnapshots,
     Rpc::FinishUpgrade,
     Rpc::EvictVolume,
+    Rpc::DenyHost,
     Rpc::TrashVolume,
     Rpc::DeleteVolume,
     Rpc::PurgeVolume,
@@ -329,6 +330,11 @@ impl Call {
         });
         let then: OnApplied = Box::new(move |outcome, leader, cx| Box::new(then(outcome, leader, cx)));
         downcast(self.propose_erased(make, then))
+    }
+
+    /// Returns the IP address from which the call came.
+    pub(crate) fn peer_ip(&self) -> std::net::IpAddr {
+        self.remote.from.ip()
     }
 
     /// Describes the origin of a request that claims an identity, and has this `instance_id`.

@@ -42,6 +42,7 @@ mod snapshots;
 mod space;
 
 mod split;
+mod targets;
 mod tenants;
 mod upgrades;
 pub(crate) mod volumes;
@@ -72,6 +73,7 @@ fn services() -> Vec<(ServiceMethods, Rpc, usize)> {
         internal::processes::service(),
         internal::hosts::service(),
         internal::paths::service(),
+        internal::targets::service(),
     ];
     let mut services = Vec::from(for_all_roles.map(|service| (service, Rpc::GetStatus, REQUEST_BYTES_MAX)));
     services.extend([

@@ -31,6 +31,7 @@ use tonic::Status;
 use crate::api::call::{Call, refusal_status};
 use crate::api::reclaim::with_reclaim;
 use crate::api::recovery;
+use crate::api::targets::{allow_host, deny_host};
 
 service! {
     "cairn.admin.v1.Volumes" {
@@ -39,6 +40,8 @@ service! {
         ListVolumes: unary(list_volumes),
         ResizeVolume: unary(resize_volume),
         EvictVolume: unary(evict_volume),
+        AllowHost: unary(allow_host),
+        DenyHost: unary(deny_host),
         UpdateVolume: unary(update_volume),
         SetVolumeLimits: unary(set_volume_limits),
         RekeyVolume: unary(rekey_volume),

@@ -18,6 +18,7 @@ mod servers;
 mod services;
 mod slow_volumes;
 mod space;
+mod targets;
 mod volumes;
 
 use cairn_api::ProblemCode;
@@ -113,6 +114,10 @@ scenarios! {
     GuestErrors => guest_errors::an_error_outlasts_the_leader_until_it_is_acknowledged,
     TenantGuests => guest_errors::an_error_at_a_quota_is_a_notice_until_it_is_acknowledged,
     GuestWaits => guests::a_guest_waits_until_its_client_reports_that_io_has_resumed,
+    NvmePathMissing => targets::a_host_lacks_a_path_until_it_connects_to_the_serving_export,
+    NvmePathDown => targets::a_standby_path_is_down_until_its_export_reports,
+    NvmeDenialPending => targets::a_denial_is_pending_until_the_holder_confirms_it,
+    NvmeHostsUnconfirmed => targets::a_host_is_unconfirmed_after_a_recovery_until_it_is_allowed_again,
 
     Recovering => recovery::a_recovery_is_reported_until_the_operator_finishes_it,
     MetadataBehind => recovery::metadata_is_behind_a_device_with_a_later_volume_id_until_it_is_recovered,

@@ -73,6 +73,7 @@ impl State {
     fn reserve_volume(&mut self, time_ms: u64, by: &str, command: &QueueRestoreInPlace) -> Result<(), Refusal> {
         let (id, volume) = self.find_live(&VolumeRef::Id(command.volume))?;
         volume.check_no_import(None)?;
+        self.check_all_denied(id)?;
         // An evicted guest is about to be fenced. Until then the snapshot is refused with a transient error.
         if !volume.is_evicted() {
             volume.check_unused(&format!(", or evict it with `cairn volume evict {}`", volume.name))?;

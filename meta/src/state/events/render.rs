@@ -118,6 +118,16 @@ impl fmt::Display for Message<'_> {
                 "{guest} was refused, because volume `{volume}` is in use by {owner}: stop that guest, or evict it \
                  with `cairn volume evict {volume}`"
             ),
+            InitiatorAllowed { host, is_update: false } => write!(f, "host `{host}` allowed on volume `{volume}`"),
+            InitiatorAllowed { host, .. } => write!(f, "access of host `{host}` to volume `{volume}` updated"),
+            InitiatorDenied { host } => write!(f, "host `{host}` denied on volume `{volume}`"),
+            InitiatorFenced { host } => write!(f, "denied host `{host}` can no longer write to volume `{volume}`"),
+            TargetMoved { export, previous } => {
+                write!(
+                    f,
+                    "export `{export}` now serves volume `{volume}` instead of `{previous}`"
+                )
+            }
             TcpTakeoverSet { is_allowed: true } => {
                 write!(f, "guests over TCP may now take volume `{volume}` from a running guest")
             }

@@ -2,7 +2,7 @@
 //! a shared volume on one export (D12). These rules apply from feature level 2 on, in addition to D1 to D8.
 
 use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Ruling, Verdict};
-use cairn_proto::ids::{ExportId, Generation, GuestName, GuestTurn, VolumeId};
+use cairn_proto::ids::{Generation, GuestName, GuestTurn, VolumeId};
 use cairn_proto::level::Level;
 
 use super::{CurrentGuest, FOLLOWER, Guests, LastClaim};
@@ -105,8 +105,7 @@ impl Guests {
         let Some(owner) = &self.guest else {
             return self.has_follower();
         };
-        let is_same_export = owner.last.run == claim.run
-            || (owner.guest.export != ExportId::default() && owner.guest.export == claim.guest.export);
+        let is_same_export = owner.is_at_export_of(claim);
         match claim.guest.name {
             _ if self.shared => !is_same_export,
             name if name != owner.guest.name => true,
@@ -175,7 +174,7 @@ impl Guests {
         }
     }
 
-    fn describe_owner(&self) -> &str {
+    pub(super) fn describe_owner(&self) -> &str {
         self.guest.as_ref().map_or(FOLLOWER, |owner| &owner.guest.description)
     }
 
@@ -230,6 +229,12 @@ impl State {
             true => command.liveness,
             false => Liveness::Unknown,
         };
+        if self.is_target_claim(id, claim) {
+            self.check_claim(&command.volume, claim)?;
+            return Ok(Outcome::ClaimDecided(
+                self.rule_on_target_claim(time_ms, by, id, claim, liveness),
+            ));
+        }
         let owner = guests.is_taken().then(|| guests.describe_owner().to_string());
         let is_migrated = guests.is_migrated(claim);
         let mut ruling = self.rule_on_claim(time_ms, by, &command.volume, claim, |guests, held| {
@@ -247,7 +252,7 @@ impl State {
     }
 
     /// Logs that a guest was refused, unless a recent event says the same. Hypervisors and platforms retry a start.
-    fn log_refusal(&mut self, time_ms: u64, id: VolumeId, claim: &Claim, owner: String) {
+    pub(in crate::state) fn log_refusal(&mut self, time_ms: u64, id: VolumeId, claim: &Claim, owner: String) {
         let guest = claim.guest.description.clone();
         let event = Event::new(time_ms, EventDetails::GuestRefused { guest, owner });
         let event = event.of_volume(id, &self.volumes[&id].name);

@@ -108,13 +108,13 @@ impl Volume {
 
 impl State {
     pub(in crate::state) fn evict_volume(&mut self, time_ms: u64, command: &EvictVolume) -> Result<Outcome, Refusal> {
-        self.find_live(&command.volume)?;
-        let (id, volume) = self.find_mut(&command.volume)?;
+        let (id, volume) = self.find_live(&command.volume)?;
         let holder = volume
             .holder
             .as_ref()
             .filter(|it| !it.repair_worker && !volume.is_evicted());
-        if holder.is_none() && !volume.guests.is_taken() {
+        let is_unused = holder.is_none() && !volume.guests.is_taken();
+        if is_unused && self.check_all_denied(id).is_ok() {
             return Ok(Outcome::Volume(id, volume.clone()));
         }
         if command.turn != volume.guests.turn {
@@ -126,6 +126,11 @@ impl State {
         }
         let guest = volume.guests.guest.as_ref().map(|owner| &owner.guest.description);
         let guest = guest.or(holder.map(|it| &it.address)).cloned();
+        self.deny_initiators(time_ms, id, None);
+        if is_unused {
+            return Ok(self.outcome_of(id));
+        }
+        let (_, volume) = self.find_mut(&command.volume)?;
         volume.evict("`cairn volume evict`", time_ms);
         // Devices must store the new descriptor promptly, or a metadata recovery could give the volume back to the
         // evicted guest.

@@ -489,6 +489,11 @@ fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, a
     if matches!(claim.kind, ClaimKind::Plug | ClaimKind::Resume | ClaimKind::Follow) {
         return check_device(before, claim, verdict, after);
     }
+    if matches!(claim.kind, ClaimKind::Path | ClaimKind::Drained) {
+        assert!(matches!(verdict, Verdict::Lost(_) | Verdict::NotGranted), "NV2");
+        assert_eq!(after, before, "NV2: a host that is not listed changes nothing");
+        return;
+    }
     if let Some(loser) = before.lost.iter().find(|loser| loser.name == name) {
         let is_known = loser.is_side_reader && loser.last.run == claim.run && loser.last.number >= claim.known_since;
         let is_known = is_known || loser.quiet_turn == Some(before.turn);

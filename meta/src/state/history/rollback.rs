@@ -110,6 +110,7 @@ impl State {
                 return Err(Refusal::new(Code::StaleGeneration, message));
             }
             if !command.force {
+                self.check_no_initiators(target.volume)?;
                 volume.check_unused(", or evict it with --force")?;
             }
             if command.keep_undone {
@@ -137,6 +138,7 @@ impl State {
     pub(in crate::state) fn evict_guests(&mut self, time_ms: u64, command: &EvictGuests) -> Result<Outcome, Refusal> {
         self.check_rollback(&command.rollback)?;
         for target in &command.rollback.targets {
+            self.deny_initiators(time_ms, target.volume, None);
             let volume = self.volumes.get_mut(&target.volume).expect("it was just found");
             if volume.is_held_for_guest() && !volume.is_evicted() {
                 volume.evict(TAKER, time_ms);
@@ -192,6 +194,7 @@ impl State {
         for (id, volume, details) in changed {
             self.volumes.insert(id, volume);
             self.reindex_volume(id);
+            self.deny_initiators(time_ms, id, None);
             self.log_volume_event(id, time_ms, details);
         }
         Ok(Outcome::Done)

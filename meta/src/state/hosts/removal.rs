@@ -267,7 +267,7 @@ impl State {
             self.retire_node(node);
         }
         for name in &parts.exports {
-            self.exports.remove(name);
+            self.forget_export(name);
         }
         let members = parts.members.iter().filter(|id| self.members.contains_key(id));
         self.hosts.retired_members.extend(members);

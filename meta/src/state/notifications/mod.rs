@@ -71,11 +71,12 @@ impl State {
         &self.notifications.receivers
     }
 
-    /// Returns a copy of the state without the URLs and passwords of receivers, for a backup (rule NT6).
+    /// Returns a copy of the state without the secrets of receivers and initiators, for a backup (rule NT6).
     pub(crate) fn without_secrets(&self) -> State {
         let mut copy = self.clone();
         let receivers = &mut copy.notifications.receivers;
         receivers.change_range(.., |_, receiver| receiver.destination.secret = Secret::default());
+        copy.erase_initiator_secrets();
         copy
     }
 }

@@ -28,7 +28,7 @@ impl Secret {
         Secret(text)
     }
 
-    /// Returns the value, which must go only to the receiver.
+    /// Returns the value, which must go only to the receiver, or to the export that checks it.
     pub fn expose(&self) -> &str {
         &self.0
     }

@@ -155,6 +155,7 @@ impl State {
         };
         if !self.volumes.contains_key(&id) {
             self.protection.forget_volume(id);
+            self.targets.remove(&id);
         }
         self.deletions += 1;
         let event = Event::new(time_ms, details);
@@ -331,6 +332,10 @@ impl State {
         }
         if !volume.tenant.is_empty() {
             self.tenants.get_or_insert_with(volume.tenant.clone(), Default::default);
+        }
+        // The devices know of a later use of the volume, so its initiators have been denied since the backup.
+        if volume.guests.is_taken() || volume.trash.is_some() || volume.history.import.is_some() {
+            self.targets.remove(&id);
         }
         self.volumes.insert(id, volume);
         self.restore_locks(time_ms, id, &locks);

@@ -127,6 +127,7 @@ impl State {
         self.hosts.reset_for_recovery();
         self.recovery.last_grants = self.last_grants();
         self.abandon_jobs(restart.time_ms, restart.incarnation.0);
+        self.unconfirm_initiators();
         self.unserve_all();
         self.forget_all_logins();
         (self.incarnation, self.members, self.former_members) = (restart.incarnation, restart.members, Vec::new());

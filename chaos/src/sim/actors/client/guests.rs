@@ -199,7 +199,7 @@ impl ClientActor {
         self.tell_gate(ctx, id, GuestEvent::Ruling(result));
     }
 
-    fn tell_gate(&mut self, ctx: &mut Ctx<'_>, id: VolumeId, event: GuestEvent) {
+    pub(super) fn tell_gate(&mut self, ctx: &mut Ctx<'_>, id: VolumeId, event: GuestEvent) {
         self.core.handle(ctx.now, Event::Guest(id, Box::new(event)));
     }
 }

@@ -20,7 +20,7 @@ fn key_of(role: Role) -> Fingerprint {
 }
 
 /// Returns the identity with which `process` calls the metadata servers.
-pub(super) fn caller(process: Process) -> Caller {
+pub(crate) fn caller(process: Process) -> Caller {
     let (name, role) = match process {
         Process::Node(_) | Process::RepairWorker(_) | Process::Twin => PRINCIPALS[0],
         Process::Client(_) => PRINCIPALS[1],
@@ -37,7 +37,7 @@ pub(super) fn caller(process: Process) -> Caller {
 }
 
 /// Returns the command that creates the next principal that `state` lacks: at the start, or after a recovery.
-pub(super) fn missing(state: &State) -> Option<CreatePrincipal> {
+pub(crate) fn missing(state: &State) -> Option<CreatePrincipal> {
     let (name, role) = PRINCIPALS
         .into_iter()
         .find(|(name, _)| !state.principals().contains_key(*name))?;

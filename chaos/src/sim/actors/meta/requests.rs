@@ -1,6 +1,7 @@
 //! Passes the requests of simulated processes to the leader and to Raft, as the server's gRPC handlers do.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
 use cairn_api::Code;
 use cairn_meta::convert;
@@ -16,6 +17,7 @@ use cairn_proto::ids::{DeviceId, Layer, NodeId, VolumeId};
 use cairn_proto::level::Level;
 
 use super::{MetaActor, Order, Waiter, credentials};
+use crate::sim::actors::client::describe_volume;
 use crate::sim::actors::hostile::INTRUDER;
 use crate::sim::actors::{Ctx, Output, instance_id_of};
 use crate::sim::msg::{Answer, Msg, Placed, Request};
@@ -111,6 +113,17 @@ impl MetaActor {
                 let response = leader.handle_path_report(&cx, &access, report)?;
                 return Ok(Step::Respond(Answer::Paths(response)));
             }
+            Request::Initiators(report) => {
+                let Some(register) =
+                    leader
+                        .view(&cx)
+                        .portal_registration(&access, report, Ipv4Addr::LOCALHOST.into())?
+                else {
+                    let response = leader.handle_initiator_report(&cx, &access, report)?;
+                    return Ok(Step::Respond(Answer::Initiators(response)));
+                };
+                register.into()
+            }
             Request::RepairTasks(name) => {
                 cx.check_leader()?;
                 let node = cx.state.lookup().nodes_by_name.of(name).next().copied();
@@ -122,7 +135,11 @@ impl MetaActor {
                 let response = leader.assign_jobs(&cx, &(access.name, report.mover))?;
                 return Ok(Step::Respond(Answer::Jobs(response.jobs)));
             }
-            Request::Volume(_) | Request::Sources(..) | Request::Volumes | Request::Inventory(_) => {
+            Request::Volume(_)
+            | Request::Sources(..)
+            | Request::Volumes
+            | Request::Inventory(_)
+            | Request::AdmitInitiator(_) => {
                 return Ok(Step::Read);
             }
             Request::FinishJob(result) => {
@@ -246,6 +263,12 @@ impl MetaActor {
                     }
                 }
                 Ok(answer)
+            }
+            Request::AdmitInitiator(request) => {
+                let access = self.leader.admit(&cx, &credentials::caller(Process::Client(0)))?;
+                let response = self.leader.view(&cx).admit_initiator(&access, &request)?;
+                let (id, volume) = state.find(&VolumeRef::Id(VolumeId(request.volume_id)))?;
+                Ok(Answer::Admission(response.grant, describe_volume(id, volume).into()))
             }
             Request::Inventory(page) => {
                 let proof = page.proof.as_ref().map(convert::found_volume).transpose()?;

@@ -5,6 +5,7 @@
 
 mod library;
 mod nbd;
+mod nvme;
 mod toy;
 mod vhost;
 
@@ -35,11 +36,20 @@ const AT: u64 = 1 << 20;
 trait Server: Sized {
     /// Whether a connected guest learns that its disk has grown.
     const TELLS_GROWTH: bool;
+    /// Whether a guest that may not have the disk is refused when it connects, instead of at its first request.
+    const FENCES_AT_CONNECT: bool = false;
+    /// Part of the error of a guest that can't connect to a read-only server.
+    const READ_ONLY_REFUSAL: &str = "read-only";
 
     fn start(cluster: &Cluster, rights: Rights) -> Self;
 
     /// Connects the guest with this ID.
     fn connect(&mut self, cluster: &Cluster, volume: &str, id: &str) -> Result<Box<dyn Guest>, String>;
+
+    /// Takes the volume from its guest.
+    fn evict(cluster: &Cluster, volume: &str) {
+        cluster.cairn(&["volume", "evict", volume, "--yes"]);
+    }
 
     /// Begins an orderly end.
     fn stop(&mut self, cluster: &Cluster) -> Ending;
@@ -100,13 +110,17 @@ impl Cluster {
     }
 
     fn start_export(&self, rights: Rights) -> ExportServer {
+        self.start_export_with(rights, ExportConfig::default())
+    }
+
+    fn start_export_with(&self, rights: Rights, base: ExportConfig) -> ExportServer {
         let config = ExportConfig {
             listen: vec![ListenAddress::Unix(self.dir().join("nbd.sock"))],
             dir: Some(self.dir()),
             only: (rights == Rights::None).then(|| ["another".to_string()].into()),
             read_only: rights == Rights::Read,
             threads: Some(2),
-            ..ExportConfig::default()
+            ..base
         };
         // The control socket of the last export goes a moment after its end.
         assert!(wait_until(ANSWER_BOUND, || !self
@@ -188,7 +202,7 @@ fn deny<S: Server>(cluster: &Cluster, server: &mut S, volume: &str) {
             assert_eq!(guest.read(AT), Ok(1));
         }
         // libblkio wants to write, so it leaves when the disk says that it is read-only.
-        Err(why) => assert!(why.contains("read-only"), "{why}"),
+        Err(why) => assert!(why.contains(S::READ_ONLY_REFUSAL), "{why}"),
     }
 }
 
@@ -196,21 +210,28 @@ fn deny<S: Server>(cluster: &Cluster, server: &mut S, volume: &str) {
 fn take_over<S: Server>(cluster: &Cluster, server: &mut S, volume: &str) -> [Box<dyn Guest>; 2] {
     let mut first = server.connect(cluster, volume, "a").unwrap();
     first.write(AT, 1).unwrap();
-    cluster.cairn(&["volume", "evict", volume, "--yes"]);
+    S::evict(cluster, volume);
     let mut second = server.connect(cluster, volume, "b").unwrap();
     assert_eq!(second.read(AT), Ok(1));
     second.write(AT, 2).unwrap();
     [first, second]
 }
 
+/// Connects a guest that must not be able to write.
+#[track_caller]
+fn connect_fenced<S: Server>(cluster: &Cluster, server: &mut S, volume: &str, id: &str) -> Option<Box<dyn Guest>> {
+    let connected = server.connect(cluster, volume, id);
+    assert_eq!(connected.is_err(), S::FENCES_AT_CONNECT, "{:?}", connected.err());
+    let mut guest = connected.ok()?;
+    assert!(guest.write(AT, 3).is_err());
+    Some(guest)
+}
+
 fn fence<S: Server>(cluster: &Cluster, server: &mut S, volume: &str) {
     let [mut first, mut second] = take_over(cluster, server, volume);
     assert!(first.write(AT, 3).is_err() && first.read(AT).is_err());
-    let mut third = server.connect(cluster, volume, "c").unwrap();
-    assert!(
-        third.write(AT, 4).is_err(),
-        "a new guest takes no disk from a living one"
-    );
+    // A new guest takes no disk from a living one.
+    let _third = connect_fenced(cluster, server, volume, "c");
     assert_eq!(second.read(AT), Ok(2));
 }
 
@@ -235,8 +256,7 @@ fn restart<S: Server>(cluster: &Cluster, server: &mut S, volume: &str) {
     let connected = take_over(cluster, server, volume);
     replace(cluster, server, Rights::All);
     drop(connected);
-    let mut first = server.connect(cluster, volume, "a").unwrap();
-    assert!(first.write(AT, 3).is_err());
+    let _first = connect_fenced(cluster, server, volume, "a");
     let mut second = server.connect(cluster, volume, "b").unwrap();
     assert_eq!(second.read(AT), Ok(2));
     second.write(AT, 4).unwrap();

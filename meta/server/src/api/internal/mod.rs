@@ -14,4 +14,5 @@ mod readers;
 pub(crate) mod relay;
 mod revoked;
 mod store_usage;
+pub(super) mod targets;
 pub(crate) mod tasks;

@@ -1,0 +1,358 @@
+//! Checks the promises to remote hosts, from the events of the exports and the committed list of hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_client::fencing::api::{PathNotice, SessionId};
+use cairn_client::fencing::limits::CHALLENGE_TIMEOUT;
+use cairn_client::volume::api::OpId;
+use cairn_meta::state::State;
+use cairn_meta::state::guests::CurrentGuest;
+use cairn_meta::state::model::Volume;
+use cairn_meta::state::targets::Target;
+use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName, VolumeId};
+use cairn_proto::time::Time;
+
+use super::portal::export_id;
+use super::{BLOCKS, Completion, ExportEvent, ExportMessage, INTRUDER, Io, nqn_of};
+
+const NO_STALE_WRITE: &str = "no stale write replaces a newer one";
+const DENIAL_FENCES: &str = "no write of a host takes effect after its denial";
+const NO_INTRUDER: &str = "a volume with hosts serves no other guest";
+const ONE_WINNER: &str = "a compare-and-write is atomic";
+const NOT_STRANDED: &str = "a volume stays with hosts that cannot follow it";
+const NO_ERROR: &str = "an allowed host gets no error";
+pub(crate) const DENIALS_COMPLETE: &str = "each denial completes";
+pub(crate) const PROGRESS: &str = "all hosts are served once everything has healed";
+
+/// An export counts as live while its acknowledged reports are at most this far apart.
+const REPORT_GAP_MAX: Duration = Duration::from_secs(2);
+/// Time by which an older report may arrive after a newer one.
+const REPORT_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Time for which the leader may still believe in a path that is closed.
+const REPORT_LIFETIME: Duration = Duration::from_secs(7);
+
+/// The life of a path as its export sees it.
+#[derive(Default)]
+struct PathRecord {
+    host: usize,
+    export: usize,
+    name: GuestName,
+    /// The time of the last challenge, until the path is served or ceases to be preferred.
+    challenged_at: Option<Time>,
+    first_served_at: Option<Time>,
+    closed_at: Option<Time>,
+}
+
+/// One attempt at a command, with the facts that held when it was sent.
+#[derive(Clone, Copy)]
+struct Attempt {
+    path: SessionId,
+    io: Io,
+    known: Block,
+    was_fenced: bool,
+    reserved_since: Option<OpId>,
+}
+
+/// The knowledge about one block. The values of its register and its counter only grow.
+#[derive(Clone, Copy, Default)]
+struct Block {
+    /// The highest value of the register that was acknowledged or read.
+    register: u64,
+    /// The highest value of the counter that was acknowledged or read.
+    counter: u64,
+    last_issued: u64,
+    /// The last value whose write was unfinished when the denial of its host completed.
+    given_up: u64,
+}
+
+/// A period in which an export has reported a host without a gap.
+struct ReportStreak {
+    first_acknowledged_at: Time,
+    last_sent_at: Time,
+}
+
+#[derive(Default)]
+pub(crate) struct Checker {
+    paths: Vec<PathRecord>,
+    attempts: Vec<Attempt>,
+    blocks: [Block; BLOCKS],
+    /// The values of registers that were absent after their host's denial, and so must never appear.
+    void: BTreeSet<(usize, u64)>,
+    /// The values of counters that a compare-and-write has replaced.
+    won: BTreeSet<(usize, u64)>,
+    target: Target,
+    volume: Option<Volume>,
+    /// The hosts whose denial is complete, with the volume's generation at that time.
+    fenced: BTreeMap<GuestName, Generation>,
+    /// The attempt since which the volume has had hosts without a break, and no evicted guest that may still write.
+    reserved_since: Option<OpId>,
+    claimed_at: BTreeMap<(ClientId, ClaimNumber), Time>,
+    streaks: BTreeMap<(usize, GuestName), ReportStreak>,
+    /// How often each case has occurred.
+    pub(crate) counts: BTreeMap<&'static str, u64>,
+    /// The first broken promise, and its evidence.
+    pub(crate) violation: Option<(&'static str, String)>,
+}
+
+impl Checker {
+    pub(crate) fn count(&mut self, name: &'static str) {
+        *self.counts.entry(name).or_default() += 1;
+    }
+
+    pub(crate) fn fail(&mut self, promise: &'static str, evidence: String) {
+        self.violation.get_or_insert((promise, evidence));
+    }
+
+    /// Returns the committed list of hosts.
+    pub(crate) fn target(&self) -> &Target {
+        &self.target
+    }
+
+    pub(super) fn is_listed(&self, host: usize) -> bool {
+        let nqn = nqn_of(host);
+        self.target.initiators.iter().any(|it| it.nqn == nqn)
+    }
+
+    fn is_allowed(&self, name: GuestName) -> bool {
+        self.target.allowed().any(|it| it.name == name)
+    }
+
+    pub(super) fn add_path(&mut self, host: usize, export: usize) -> SessionId {
+        self.paths.push(PathRecord {
+            host,
+            export,
+            ..PathRecord::default()
+        });
+        SessionId(self.paths.len() as u64 - 1)
+    }
+
+    pub(super) fn open_paths(&self, export: usize) -> Vec<SessionId> {
+        let open = self
+            .paths
+            .iter()
+            .zip(0..)
+            .filter(|(it, _)| it.export == export && it.closed_at.is_none());
+        open.map(|(_, id)| SessionId(id)).collect()
+    }
+
+    pub(super) fn path_of(&self, op: OpId) -> SessionId {
+        self.attempts[op.0 as usize].path
+    }
+
+    pub(super) fn next_write(&mut self, block: usize) -> Io {
+        self.blocks[block].last_issued += 1;
+        Io::Write(block, self.blocks[block].last_issued)
+    }
+
+    pub(super) fn next_increment(&self, block: usize) -> Io {
+        Io::Increment(block, self.blocks[block].counter)
+    }
+
+    pub(super) fn note_given_up(&mut self, io: Io) {
+        if let Io::Write(block, value) = io {
+            self.blocks[block].given_up = value;
+            self.count("host-writes-given-up");
+        }
+    }
+
+    pub(super) fn add_attempt(&mut self, path: SessionId, io: Io) -> OpId {
+        self.attempts.push(Attempt {
+            path,
+            io,
+            known: if let Io::Read(block) = io {
+                self.blocks[block]
+            } else {
+                Block::default()
+            },
+            was_fenced: self.fenced.contains_key(&self.paths[path.0 as usize].name),
+            reserved_since: self.reserved_since,
+        });
+        OpId(self.attempts.len() as u64 - 1)
+    }
+
+    pub(super) fn observe_export(&mut self, now: Time, export: usize, event: &ExportEvent) {
+        match event {
+            ExportEvent::Sent(id, message) => self.observe_message(now, *id, message),
+            ExportEvent::Completed(op, completion, generation) => self.check_access(now, *op, completion, *generation),
+            ExportEvent::Claimed(run, number) => _ = self.claimed_at.entry((*run, *number)).or_insert(now),
+            ExportEvent::Reported(sent_at, names) => {
+                self.streaks.retain(|(other, name), it| {
+                    *other != export || (names.contains(name) && now <= it.last_sent_at + REPORT_GAP_MAX)
+                });
+                for name in names {
+                    let new = ReportStreak {
+                        first_acknowledged_at: now,
+                        last_sent_at: *sent_at,
+                    };
+                    self.streaks.entry((export, *name)).or_insert(new).last_sent_at = *sent_at;
+                }
+            }
+        }
+    }
+
+    fn observe_message(&mut self, now: Time, id: SessionId, message: &ExportMessage) {
+        let path = &mut self.paths[id.0 as usize];
+        match message {
+            ExportMessage::Connected(name) => path.name = *name,
+            ExportMessage::Notice(PathNotice::Challenge(_)) => {
+                path.challenged_at = Some(now);
+                self.count("host-challenges");
+            }
+            ExportMessage::Notice(PathNotice::Preferred(false)) => path.challenged_at = None,
+            ExportMessage::Closed => {
+                path.closed_at.get_or_insert(now);
+                // The tolerance covers the drift of the export's clock.
+                let is_timeout = |at| now.saturating_since(at).abs_diff(CHALLENGE_TIMEOUT) < CHALLENGE_TIMEOUT / 400;
+                if path.challenged_at.take().is_some_and(is_timeout) {
+                    self.count("host-challenge-timeouts");
+                }
+            }
+            ExportMessage::Notice(_) | ExportMessage::Completed(..) => {}
+        }
+    }
+
+    /// Checks that the sender of the attempt `op` was entitled to its outcome.
+    fn check_access(&mut self, now: Time, op: OpId, completion: &Completion, generation: Option<Generation>) {
+        let attempt = self.attempts[op.0 as usize];
+        let PathRecord { host, name, .. } = self.paths[attempt.path.0 as usize];
+        let evidence = || format!("{op:?}, {:?} of host {host}, ends as {completion:?}", attempt.io);
+        match completion {
+            Completion::Failed(_) if host == INTRUDER => return self.count("host-intruders-refused"),
+            Completion::Failed(_) if self.is_allowed(name) => return self.fail(NO_ERROR, evidence()),
+            Completion::PathError | Completion::Failed(_) => return self.count("host-path-errors"),
+            _ => self.count("host-commands"),
+        }
+        if host == INTRUDER && self.reserved_since.is_some() && self.reserved_since == attempt.reserved_since {
+            self.fail(NO_INTRUDER, evidence());
+        }
+        // A fenced holder may learn late of a write that took effect in time. The current holder has no such excuse.
+        let is_late = self
+            .fenced
+            .get(&name)
+            .is_some_and(|current| generation >= Some(*current));
+        if attempt.was_fenced || (is_late && *completion == Completion::Written) {
+            self.fail(DENIAL_FENCES, evidence());
+        }
+        if self.is_allowed(name) {
+            self.reserved_since.get_or_insert(op);
+        }
+        let path = &mut self.paths[attempt.path.0 as usize];
+        path.challenged_at = None;
+        path.first_served_at.get_or_insert(now);
+        if let Err((promise, reason)) = self.check_content(attempt, completion) {
+            self.fail(promise, format!("{}, but {reason}", evidence()));
+        }
+    }
+
+    fn check_content(&mut self, attempt: Attempt, completion: &Completion) -> Result<(), (&'static str, String)> {
+        let known = attempt.known;
+        let (block, register, counter) = match (attempt.io, completion) {
+            (Io::Read(block), &Completion::Read(register, counter)) => {
+                if register < known.register || counter < known.counter {
+                    return Err((
+                        NO_STALE_WRITE,
+                        format!("the block had {} and {}", known.register, known.counter),
+                    ));
+                }
+                if register < known.given_up {
+                    self.void.insert((block, known.given_up));
+                }
+                (block, register, counter)
+            }
+            (Io::Write(block, value), Completion::Written) => (block, value, 0),
+            (Io::Increment(block, value), Completion::Written) => {
+                self.count("host-compares-won");
+                if !self.won.insert((block, value)) {
+                    return Err((ONE_WINNER, "another attempt has won that value".to_string()));
+                }
+                (block, 0, value + 1)
+            }
+            (Io::Increment(block, _), Completion::Mismatch) => {
+                self.count("host-compares-lost");
+                if self.attempts.iter().filter(|it| it.io == attempt.io).count() == 1 {
+                    return Err((ONE_WINNER, "it had no rival".to_string()));
+                }
+                (block, 0, 0)
+            }
+            (Io::Scratch, Completion::Written) => return Ok(()),
+            _ => return Err((NO_ERROR, "that is the outcome of another kind of command".to_string())),
+        };
+        let state = &mut self.blocks[block];
+        state.register = state.register.max(register);
+        state.counter = state.counter.max(counter);
+        match self.void.contains(&(block, state.register)) {
+            true => Err((
+                DENIAL_FENCES,
+                format!("{} was absent after its host's denial", state.register),
+            )),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) fn observe_state(&mut self, now: Time, state: &State, id: VolumeId) {
+        let volume = &state.volumes()[&id];
+        let former = std::mem::replace(&mut self.target, state.target(id).cloned().unwrap_or_default());
+        let gone = Vec::from_iter(
+            former
+                .initiators
+                .iter()
+                .filter(|it| self.target.initiator(it.name).is_none()),
+        );
+        if gone.len() == former.initiators.len() {
+            let is_vacant = volume.generation == Generation::NONE && !self.target.initiators.is_empty();
+            self.reserved_since = is_vacant.then_some(OpId(self.attempts.len() as u64));
+        }
+        for initiator in gone {
+            self.fenced.insert(initiator.name, volume.generation);
+            self.count(match initiator.denial {
+                Some(denial) if denial.fenced_by.is_some() => "host-denials-fenced",
+                Some(_) if volume.holder.is_some() => "host-denials-confirmed",
+                _ => "host-denials-at-rest",
+            });
+        }
+        let Some(old) = self.volume.replace(volume.clone()) else {
+            return;
+        };
+        let holder_of = |volume: &Volume| volume.holder.as_ref().map(|it| it.client);
+        if volume.generation > old.generation && holder_of(volume) == holder_of(&old) {
+            self.count("host-renewals");
+        }
+        if let Some((from, to)) = old.guests.guest.as_ref().zip(volume.guests.guest.as_ref())
+            && from.guest.export != to.guest.export
+            && volume.guests.turn.0 == old.guests.turn.0 + 1
+        {
+            self.check_move(now, from, to);
+        }
+    }
+
+    /// Checks that a move strands no host of an export that was live from before the claim until now.
+    fn check_move(&mut self, now: Time, from: &CurrentGuest, to: &CurrentGuest) {
+        self.count("host-moves");
+        let claimed_at = self.claimed_at[&(to.last.run, to.last.number)];
+        let can_follow = |name| {
+            let mut there = self
+                .paths
+                .iter()
+                .filter(|it| it.name == name && export_id(it.export) == to.guest.export);
+            there.any(|it| it.closed_at.is_none_or(|at| claimed_at < at + REPORT_LIFETIME))
+        };
+        let is_live = |it: &ReportStreak| {
+            it.first_acknowledged_at + REPORT_DELAY_MAX <= claimed_at && now <= it.last_sent_at + REPORT_GAP_MAX
+        };
+        let stranded = self.paths.iter().find(|it| {
+            export_id(it.export) == from.guest.export
+                && it.closed_at.is_none()
+                && it.first_served_at.is_some_and(|at| at <= claimed_at)
+                && self.streaks.get(&(it.export, it.name)).is_some_and(is_live)
+                && self.is_allowed(it.name)
+                && !can_follow(it.name)
+        });
+        if let Some(PathRecord { host, export, .. }) = stranded {
+            self.fail(
+                NOT_STRANDED,
+                format!("the volume leaves the live export {export}, and host {host} has no path to the new one"),
+            );
+        }
+    }
+}

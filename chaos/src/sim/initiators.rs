@@ -1,0 +1,404 @@
+//! Seeds about remote hosts (rules NV2, NV4, NV5 and NV7). The clients are exports, and the hosts of
+//! [`crate::initiators`] take the place of guests. The cluster is small, so a seed is cheap.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_client::fencing::api::SessionId;
+use cairn_meta::state::command::{SetVolume, VolumeRef};
+use cairn_proto::time::Time;
+use cairn_testkit::rng::Rng;
+
+use super::actors::client::Wish;
+use super::actors::meta::Order;
+use super::actors::{Actor, Input};
+use super::faulting::Strike;
+use super::nemesis::FaultKind;
+use super::options::{FaultOptions, Options};
+use super::process::Process;
+use super::setup::process_of;
+use super::world::{Event, World};
+use crate::checker::history::{Broken, Checked};
+use crate::initiators::{
+    BLOCKS, DENIALS_COMPLETE, ExportEvent, HOSTS, Hosts, INTRUDER, PROGRESS, VOLUME_BYTES, Workload, next_command,
+};
+
+/// Duration of the phase with faults.
+const FAULTY: Duration = Duration::from_secs(12);
+/// Longest time between two turns of the hosts, and so the longest usual delay of their messages.
+const TURN_MAX: Duration = Duration::from_millis(20);
+/// Interval at which hosts reconnect, and the operator repeats a command.
+const RETRY_INTERVAL: Duration = Duration::from_millis(400);
+/// Virtual time in which each step of the set-up and of the ending must finish.
+const STEP_BOUND: Duration = Duration::from_secs(60);
+/// The chance of each host to issue commands in one turn.
+const ISSUE_PERMILLE: u32 = 35;
+/// The chance of an [`Incident`] in one turn.
+const INCIDENT_PERMILLE: u32 = 7;
+
+/// A fault or an operation that is aimed at the hosts or their serving export.
+#[derive(Clone, Copy, Debug)]
+enum Incident {
+    /// A path delivers nothing for a while.
+    StallPath,
+    /// A host closes one of its paths.
+    ResetPath,
+    FreezeHolder,
+    /// In odd seeds the other exports also lose the nodes, so that they get the volume and can't fence the holder.
+    CutHolderFromMeta,
+    /// The operator denies or allows a host.
+    ToggleHost,
+    /// The same, while the holder's writes can't reach the nodes.
+    ToggleHostDuringWrites,
+    /// An ordinary guest opens the volume.
+    Intrude,
+}
+
+const INCIDENTS: [(Incident, u32); 7] = [
+    (Incident::StallPath, 6),
+    (Incident::ResetPath, 2),
+    (Incident::FreezeHolder, 1),
+    (Incident::CutHolderFromMeta, 1),
+    (Incident::ToggleHost, 3),
+    (Incident::ToggleHostDuringWrites, 2),
+    (Incident::Intrude, 2),
+];
+
+/// The hosts of a seed, and the state of their faults.
+pub(super) struct Initiators {
+    pub(super) hosts: Hosts,
+    rng: Rng,
+    /// Number of hosts that take part.
+    count: usize,
+    /// The hosts that the operator wants to be allowed.
+    wanted: [bool; HOSTS],
+    /// The only export that each host reaches while the faults last, if it does not reach all.
+    only_export: [Option<usize>; HOSTS],
+    paths_per_export: usize,
+    /// Time after which a host abandons a path that has not completed a command.
+    timeout: Duration,
+    weights: [u32; INCIDENTS.len()],
+    stalled_until: BTreeMap<SessionId, Time>,
+    retry_at: Time,
+    /// The last log index that the checker has seen.
+    applied: u64,
+}
+
+impl Initiators {
+    pub(super) fn new(options: &Options) -> Initiators {
+        let mut rng = Rng::stream(options.seed, "initiators");
+        let count = *rng.pick(&[1, 2, 2, HOSTS]);
+        let pinned_permille = *rng.pick(&[0, 0, 600]);
+        Initiators {
+            hosts: Hosts::default(),
+            count,
+            wanted: std::array::from_fn(|host| host < count),
+            only_export: std::array::from_fn(|host| rng.permille(pinned_permille).then_some(host % 2)),
+            paths_per_export: *rng.pick(&[1, 1, 2]),
+            timeout: Duration::from_millis(*rng.pick(&[400, 1500, 3000])),
+            weights: INCIDENTS.map(|(_, weight)| weight * rng.pick(&[1, 1, 5])),
+            stalled_until: BTreeMap::new(),
+            retry_at: Time::ZERO,
+            applied: 0,
+            rng,
+        }
+    }
+}
+
+impl Options {
+    /// A seed about remote hosts.
+    pub fn with_initiators(seed: u64) -> Options {
+        use FaultKind as F;
+        let rng = &mut Rng::stream(seed, "initiator-options");
+        let weights = FaultKind::ALL.map(|kind| match kind {
+            F::KillClient | F::KillMeta | F::Full => *rng.pick(&[0, 3]),
+            F::PowerNode | F::Freeze | F::Isolate | F::OneWay | F::SlowNetwork | F::Reset => *rng.pick(&[0, 1]),
+            _ => 0,
+        });
+        let mut options = Options {
+            initiators: true,
+            size: false,
+            metas: *rng.pick(&[1, 1, 1, 3]),
+            clients: *rng.pick(&[2, 2, 2, 3]),
+            model_store: true,
+            tiny_limits: rng.permille(300),
+            faulty: FAULTY,
+            faults: FaultOptions {
+                interval: Duration::from_secs(4),
+                span: Duration::from_secs(1),
+                weights,
+            },
+            ..Options::at_size(seed)
+        };
+        if rng.permille(400) {
+            options.network = Options::of_seed(seed).network;
+        }
+        options.volumes[0].bytes = VOLUME_BYTES;
+        options.volumes[0].regions = vec![(0, BLOCKS as u64)];
+        options.volumes[0].gains_groups = false;
+        options
+    }
+}
+
+impl World {
+    /// Takes the place of all phases after the set-up.
+    pub(super) fn serve_initiators(&mut self) -> Result<Checked, Broken> {
+        let shared = Some(self.initiators.rng.permille(500));
+        let volume = VolumeRef::Id(self.volumes[0].created.id);
+        self.tell_leader(Order::Command(
+            SetVolume {
+                volume,
+                shared,
+                force: false,
+            }
+            .into(),
+        ))?;
+        (0..self.options.clients).try_for_each(|client| self.start_portal(client))?;
+        self.schedule.at(self.now(), Event::Initiators);
+        let is_ready = |it: &Initiators| it.hosts.is_idle() && it.hosts.checker.target().allowed().count() == it.count;
+        self.await_hosts(PROGRESS, is_ready)?;
+
+        self.faulting.active = true;
+        if self.options.has_faults() {
+            let delay = self.initiators.rng.span(Duration::ZERO, self.options.faults.interval);
+            self.later(delay, Strike::Next);
+        }
+        self.pass(self.options.faulty)?;
+        self.heal()?;
+        (0..self.options.nodes).for_each(|node| self.fill(node, false));
+        self.initiators.stalled_until.clear();
+        self.initiators.only_export = [None; HOSTS];
+        self.await_hosts(DENIALS_COMPLETE, |it| {
+            it.hosts.checker.target().denied().next().is_none()
+        })?;
+
+        let count = self.initiators.count;
+        self.initiators.wanted[..count].fill(true);
+        self.await_hosts(PROGRESS, is_ready)?;
+        for block in 0..BLOCKS {
+            self.initiators.hosts.issue(block % count, Workload::Read, block);
+            self.initiators.hosts.issue(block % count, Workload::Increment, block);
+            self.await_hosts(PROGRESS, is_ready)?;
+        }
+        self.check_hosts()?;
+        self.faulting.counts.append(&mut self.initiators.hosts.checker.counts);
+        Ok(Checked {
+            blocks: BLOCKS,
+            undecided: 0,
+        })
+    }
+
+    fn await_hosts(&mut self, promise: &'static str, is_done: impl Fn(&Initiators) -> bool) -> Result<(), Broken> {
+        if self.run_until(STEP_BOUND, |world| is_done(&world.initiators))? {
+            return Ok(());
+        }
+        let hosts = &self.initiators.hosts;
+        Err(self.broken(promise, format!("{}; {:?}", hosts.describe(), hosts.checker.target())))
+    }
+
+    fn check_hosts(&mut self) -> Result<(), Broken> {
+        let violation = self.initiators.hosts.checker.violation.take();
+        violation.map_or(Ok(()), |(promise, evidence)| Err(self.broken(promise, evidence)))
+    }
+
+    /// Makes a client an export of the volume, if that exists already.
+    pub(super) fn start_portal(&mut self, client: u8) -> Result<(), Broken> {
+        let Some(volume) = self.volumes.first() else {
+            return Ok(());
+        };
+        self.deliver(
+            Process::Client(client),
+            Input::Guest(Wish::ServeHosts(client.into(), volume.created.id)),
+        )
+    }
+
+    pub(super) fn handle_export_event(&mut self, process: Process, event: ExportEvent) -> Result<(), Broken> {
+        let Process::Client(client) = process else {
+            unreachable!("only clients are exports")
+        };
+        self.note(format_args!("{process}: {event:?}"));
+        self.initiators
+            .hosts
+            .handle_export_event(self.schedule.now(), client.into(), event);
+        self.check_hosts()
+    }
+
+    /// Shows the state of `process` to the checker, if it is the first metadata server to have applied an entry.
+    pub(super) fn watch_target(&mut self, process: Process) -> Result<(), Broken> {
+        if let Some(Actor::Meta(meta)) = &self.slots[&process].actor
+            && let Some(id) = self.volumes.first().map(|it| it.created.id)
+            && meta.applied() > self.initiators.applied
+            && meta.state().volumes().contains_key(&id)
+        {
+            let now = self.now();
+            self.initiators.applied = meta.applied();
+            self.initiators.hosts.observe_state(now, meta.state(), id);
+            let volume = &meta.state().volumes()[&id];
+            let target = meta.state().target(id);
+            self.trace.note(
+                now,
+                format_args!(
+                    "committed: {:?} {:?} {:?} {target:?}",
+                    volume.generation, volume.holder, volume.guests
+                ),
+            );
+        }
+        self.check_hosts()
+    }
+
+    pub(super) fn initiators_turn(&mut self) -> Result<(), Broken> {
+        let now = self.now();
+        if now >= self.initiators.retry_at {
+            self.reconnect_and_operate()?;
+        }
+        if self.faulting.active {
+            self.load_hosts();
+        }
+        let Initiators { hosts, rng, count, .. } = &mut self.initiators;
+        for host in 0..*count {
+            hosts.send(now, host, rng.word() as usize, self.faulting.active && rng.permille(40));
+        }
+        self.schedule
+            .at(now + rng.span(Duration::ZERO, TURN_MAX), Event::Initiators);
+        if self.faulting.active && rng.permille(INCIDENT_PERMILLE) {
+            self.cause_incident();
+        }
+        self.initiators.stalled_until.retain(|_, until| now < *until);
+        for path in Vec::from_iter(self.initiators.hosts.paths.keys().copied()) {
+            if !self.initiators.stalled_until.contains_key(&path) {
+                self.carry_messages(path)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn reconnect_and_operate(&mut self) -> Result<(), Broken> {
+        let exports = usize::from(self.options.clients);
+        let it = &mut self.initiators;
+        it.retry_at = self.schedule.now() + RETRY_INTERVAL;
+        // A denied host is refused, so few of its attempts are worth their cost.
+        for host in (0..it.count).filter(|host| it.wanted[*host] || it.rng.permille(200)) {
+            for export in (0..exports).filter(|export| it.only_export[host].is_none_or(|only| only == *export)) {
+                it.hosts.connect(host, export, it.paths_per_export);
+            }
+        }
+        let wanted = it.wanted;
+        let command = self
+            .newest_state()
+            .and_then(|state| next_command(state, self.volumes[0].created.id, wanted, exports));
+        command.map_or(Ok(()), |command| self.tell_leader(Order::Command(command)))
+    }
+
+    /// Issues commands, and abandons the paths on which one has timed out.
+    fn load_hosts(&mut self) {
+        let now = self.now();
+        let Initiators {
+            hosts,
+            rng,
+            count,
+            timeout,
+            ..
+        } = &mut self.initiators;
+        // The hosts move on to new blocks, because a full device still accepts overwrites.
+        let first = now.saturating_since(Time::ZERO).as_secs() as usize / 2;
+        for host in 0..*count {
+            if rng.permille(ISSUE_PERMILLE) {
+                let block = (first + rng.index(2)) % BLOCKS;
+                (0..rng.within(1, 2)).for_each(|_| hosts.issue(host, *rng.pick(&Workload::ALL), block));
+            }
+        }
+        for path in hosts.paths_waiting_since(Time::ZERO + now.saturating_since(Time::ZERO + *timeout)) {
+            self.trace.note(now, format_args!("{path:?} is abandoned by its host"));
+            hosts.abandon(path);
+        }
+    }
+
+    fn carry_messages(&mut self, path: SessionId) -> Result<(), Broken> {
+        let now = self.now();
+        while let Some((export, message)) = self
+            .initiators
+            .hosts
+            .take_for_export(path, self.initiators.rng.index(4))
+        {
+            let process = Process::Client(export as u8);
+            self.trace.event(
+                now,
+                &[120, path.0],
+                format_args!("{process} gets {message:?} on {path:?}"),
+            );
+            match self.client(export as u8) {
+                Some(_) => self.deliver(process, Input::Guest(Wish::FromHost(path, message)))?,
+                None => self.initiators.hosts.reset_paths(now, export),
+            }
+            // A path may recover only in part, so that a late command arrives long before the disconnect.
+            let Initiators {
+                hosts,
+                rng,
+                stalled_until,
+                ..
+            } = &mut self.initiators;
+            if self.faulting.active && hosts.is_abandoned(path) && rng.permille(400) {
+                stalled_until.insert(path, now + rng.span(Duration::ZERO, Duration::from_secs(4)));
+                break;
+            }
+        }
+        while self.initiators.hosts.receive(path) {}
+        Ok(())
+    }
+
+    fn cause_incident(&mut self) {
+        let now = self.now();
+        let id = self.volumes[0].created.id;
+        let holder = self
+            .newest_state()
+            .and_then(|state| state.volumes().get(&id)?.holder.as_ref());
+        let holder = holder.map_or(Process::Client(0), |it| process_of(it.client));
+        let it = &mut self.initiators;
+        let (incident, _) = INCIDENTS[it.rng.weighted(&it.weights)];
+        let span = it.rng.span(Duration::from_millis(300), Duration::from_secs(6));
+        let mut paths = it
+            .hosts
+            .paths
+            .iter()
+            .filter(|(_, path)| Process::Client(path.export as u8) == holder)
+            .cycle();
+        let path = paths.nth(it.rng.index(12)).map(|(id, _)| *id);
+        self.trace.event(
+            now,
+            &[121, incident as u64],
+            format_args!("fault: {incident:?} ({holder}, {path:?}, {span:?})"),
+        );
+        match incident {
+            Incident::StallPath => it.stalled_until.extend(path.map(|path| (path, now + span))),
+            Incident::ResetPath => path.into_iter().for_each(|path| it.hosts.abandon(path)),
+            Incident::Intrude => it.hosts.connect(INTRUDER, it.rng.index(self.options.clients.into()), 1),
+            Incident::FreezeHolder => {
+                self.slots.entry(holder).and_modify(|slot| slot.frozen += 1);
+                self.later(span, Strike::Thaw(holder));
+            }
+            Incident::CutHolderFromMeta => {
+                let mut ways = Vec::from_iter((0..self.options.metas).map(|meta| (holder, Process::Meta(meta))));
+                let exports = (0..self.options.clients).map(Process::Client);
+                for other in exports.filter(|it| *it != holder && self.options.seed % 2 == 1) {
+                    ways.extend((0..self.options.nodes).map(|node| (other, Process::Node(node))));
+                }
+                ways.iter().for_each(|(from, to)| self.net.block(now, *from, *to, true));
+                self.later(span * 2, Strike::Unblock(ways));
+            }
+            Incident::ToggleHost | Incident::ToggleHostDuringWrites => {
+                let denied = it.wanted[..it.count].iter().position(|is_wanted| !is_wanted);
+                let host = denied
+                    .filter(|_| it.rng.permille(600))
+                    .unwrap_or(it.rng.index(it.count));
+                it.wanted[host] ^= true;
+                if matches!(incident, Incident::ToggleHostDuringWrites) {
+                    self.block(
+                        (0..self.options.nodes)
+                            .map(|node| (holder, Process::Node(node)))
+                            .collect(),
+                    );
+                }
+            }
+        }
+    }
+}

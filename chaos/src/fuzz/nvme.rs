@@ -218,6 +218,8 @@ impl Server {
     }
 
     fn receive(&mut self, control: u8, mut bytes: &[u8]) -> Option<()> {
+        // A queue takes no input until the commands that an earlier segment has left in the backlog are started.
+        self.serve(control)?;
         while !bytes.is_empty() {
             let queue = self.queue(control & CONNECTION)?;
             if control & IGNORES_OUTPUT == 0 {

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use cairn_proto::block::Content;
 use cairn_proto::ids::{ChunkIndex, Generation, GroupId};
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, SECTOR_BYTES};
 use cairn_proto::units::BlockRange;
@@ -107,8 +106,9 @@ impl World {
             };
             let op = self.history.op(number);
             let words = self.covers(op, block, &content);
-            // The device stored the write, and the simulator damaged it before the last member answered.
-            let has_rotted = state.content == Content::Damaged && self.has_rotted(node, op, block);
+            // The device stored the write, and the simulator damaged it before the last member responded. In the last
+            // commit such damage looks like a torn write, so the device then shows the former content.
+            let has_rotted = self.has_rotted(node, op, block);
             has += usize::from((words.is_ok() || has_rotted) && in_sync.contains(&node));
             let words = words.err().unwrap_or_else(|| "has it".to_string());
             seen.insert(node, format!("{state:?} {words}"));

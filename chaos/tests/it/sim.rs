@@ -843,6 +843,17 @@ fn a_holder_stops_confirming_a_quorum_that_a_recovery_has_lost() {
 }
 
 #[test]
+fn rot_in_the_last_commit_takes_a_write_from_one_device() {
+    let given = Given {
+        compression: Some(true),
+        snapshots: Some(false),
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(90_209_230, given, Keep::Hash).0);
+}
+
+#[test]
 fn blocks_are_compressed_repacked_and_damaged_the_same_twice() {
     let names = [
         "blocks-compressed",

@@ -28,6 +28,7 @@ pub mod limits;
 pub mod matrix;
 pub mod meta;
 pub mod migrate;
+pub mod mirror;
 pub mod model;
 pub mod neighbours;
 pub mod nvme;

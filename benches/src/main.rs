@@ -11,6 +11,7 @@ use cairn_benches::limits::{self, LimitsOptions};
 use cairn_benches::matrix::{self, MatrixOptions};
 use cairn_benches::meta::{self, MetaOptions};
 use cairn_benches::migrate::{self, MigrateOptions};
+use cairn_benches::mirror::{self, MirrorOptions};
 use cairn_benches::model::{self, ModelOptions};
 use cairn_benches::neighbours::{self, NeighboursOptions};
 use cairn_benches::nvme::{self, NvmeOptions};
@@ -57,6 +58,8 @@ enum Benches {
     Snapshots(SnapshotsOptions),
     /// What a backup to MinIO costs. Example: cargo run --release -p cairn-benches -- backups
     Backups(BackupsOptions),
+    /// The cost of a mirror in a second cluster. Example: cargo run --release -p cairn-benches -- mirror
+    Mirror(MirrorOptions),
     /// The cost of compression for guests. Example: cargo run --release -p cairn-benches -- compression
     Compression(CompressionOptions),
     /// Two volumes on two threads of an export, beside one. Example: cargo run --release -p cairn-benches -- threads
@@ -288,6 +291,7 @@ fn main() -> ExitCode {
         Benches::Limits(options) => limits::run(&options),
         Benches::Neighbours(options) => neighbours::run(&options),
         Benches::Backups(options) => backups::run(&options),
+        Benches::Mirror(options) => mirror::run(&options),
         Benches::Compression(options) => compression::run(&options),
         Benches::Size(options) => size::run(&options),
         Benches::Snapshots(options) => snapshots::run(&options),

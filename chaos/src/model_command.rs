@@ -68,6 +68,7 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
         walked::WATERMARK.list();
         walked::QUORUMS.list();
         walked::INITIATORS.list();
+        walked::MIRRORS.list();
         snapshots::list();
         return ExitCode::SUCCESS;
     }
@@ -80,6 +81,7 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
             |args: &_, name: &_| walked::WATERMARK.without(args, name),
             |args: &_, name: &_| walked::QUORUMS.without(args, name),
             |args: &_, name: &_| walked::INITIATORS.without(args, name),
+            |args: &_, name: &_| walked::MIRRORS.without(args, name),
         ];
         if let Some(is_found) = models.iter().find_map(|without| without(args, name)) {
             return crate::exit_code(is_found);
@@ -103,8 +105,15 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
     let has_watermark = args.scope.as_ref().is_none_or(|name| name == walked::WATERMARK.scope);
     let has_quorums = args.scope.as_ref().is_none_or(|name| name == walked::QUORUMS.scope);
     let has_initiators = args.scope.as_ref().is_none_or(|name| name == walked::INITIATORS.scope);
-    let has_small_model =
-        has_initiators || has_rings || has_watermark || has_quorums || has_snapshots || has_recovery || has_guests;
+    let has_mirrors = args.scope.as_ref().is_none_or(|name| name == walked::MIRRORS.scope);
+    let has_small_model = has_mirrors
+        || has_initiators
+        || has_rings
+        || has_watermark
+        || has_quorums
+        || has_snapshots
+        || has_recovery
+        || has_guests;
     if chosen.is_empty() && !has_small_model {
         eprintln!("there is no such scope: `chaos model --list` names them");
         return ExitCode::from(2);
@@ -138,6 +147,8 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
     good &= is_kept != Some(false);
     let (is_kept, initiators) = has_initiators.then(|| walked::INITIATORS.check(args)).unzip();
     good &= is_kept != Some(false);
+    let (is_kept, mirrors) = has_mirrors.then(|| walked::MIRRORS.check(args)).unzip();
+    good &= is_kept != Some(false);
     let (is_kept, snapshots) = has_snapshots.then(|| snapshots::check(args)).unzip();
     good &= is_kept != Some(false);
     let recovery = has_recovery.then(|| recovery::check(args));
@@ -149,7 +160,7 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
             json!({
                 "kept": good, "scopes": result, "walks": walks, "canaries": canaries,
                 "recovery": recovery, "guests": guests, "rings": rings, "snapshots": snapshots,
-                "watermark": watermark, "quorums": quorums, "initiators": initiators,
+                "watermark": watermark, "quorums": quorums, "initiators": initiators, "mirrors": mirrors,
             })
         );
     }

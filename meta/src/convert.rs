@@ -360,6 +360,9 @@ pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
         origin: volume.history.origin.map(admin::CloneOrigin::from),
         flatten: volume.history.flatten,
         importing: volume.history.import.is_some(),
+        mirror: volume.mirror.as_ref().map(|it| it.mirror.name.clone()),
+        follower: volume.is_follower(),
+        round_client_id: None,
         size_before_import: volume
             .history
             .import

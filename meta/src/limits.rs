@@ -200,6 +200,10 @@ pub(crate) const STORE_FREE_PERCENT_MIN: u64 = 15;
 pub(crate) const STORE_FREE_BYTES_MIN: u64 = 1 << 30;
 /// Maximum number of movers (backup worker processes) in a cluster.
 pub const MOVERS_MAX: usize = 64;
+/// Maximum number of volumes that are being filled from backups. Each mover gets their list every second.
+pub const BACKUP_ORIGINS_MAX: usize = 1024;
+/// Time in milliseconds without progress after which the filling of a volume from its backup is a problem.
+pub const FILL_STALL_MS: u64 = 600_000;
 /// Time without a report after which a mover (a backup worker process) loses the leases on its backup jobs, which are
 /// then reassigned to other movers.
 pub const MOVER_LEASE_MS: u64 = 30_000;
@@ -215,6 +219,47 @@ pub const MOVER_WAIT_MS: u64 = 1000;
 /// Interval at which the leader checks for new work for a mover (a backup worker process) that is waiting in the
 /// long-polling `Attend` RPC.
 pub const MOVER_POLL_MS: u64 = 100;
+
+/// Maximum number of mirrors that operators can create in a cluster.
+pub const MIRRORS_MAX: usize = 1024;
+/// Maximum number of mirrors in one page of their list.
+pub const MIRROR_PAGE_MAX: usize = 32;
+/// Maximum number of members of a follower, retired ones included.
+pub const MIRROR_MEMBERS_MAX: usize = 2 * cairn_api::limits::MIRROR_VOLUMES_MAX;
+/// The allowed intervals between the rounds of a mirror.
+pub const MIRROR_EVERY_MS: std::ops::RangeInclusive<u64> = 60_000..=7 * 86_400_000;
+/// Default interval between the rounds of a mirror.
+pub const MIRROR_EVERY_DEFAULT_MS: u64 = 300_000;
+/// By default, a peer can grow the volumes of a mirror to this multiple of their total size.
+pub const MIRROR_SIZE_FACTOR: u64 = 4;
+/// Lower bound in bytes of that default.
+pub const MIRROR_SIZE_LIMIT_MIN: u64 = 100 << 30;
+/// Time after which the ticket of a switchover expires, unless the peer has made an offer.
+pub const MIRROR_TICKET_MS: u64 = 120_000;
+/// Number of fenced rounds whose clients the state remembers.
+pub const FENCED_ROUNDS_MAX: usize = 4096;
+/// Interval between the probes of a mirror's peer.
+pub const MIRROR_PROBE_MS: u64 = 60_000;
+/// That interval while the last probe has failed, or has not found exactly one primary.
+pub const MIRROR_REPROBE_MS: u64 = 5000;
+/// Maximum number of probes that operators' requests are waiting for.
+pub const MIRROR_PROBES_REQUESTED_MAX: usize = 256;
+/// The shortest and the longest pause after a failed round. The pause doubles with each failure.
+pub const MIRROR_RETRY_MS: (u64, u64) = (1000, 15_000);
+/// Pause between a successful round and the next one that nobody has requested.
+pub const MIRROR_ROUND_PAUSE_MS: u64 = 10_000;
+/// Number of consecutive failures from which a mirror is reported as failing.
+pub const MIRROR_FAILURES_REPORTED: u32 = 3;
+/// Time without a report after which a mover's tasks for mirrors are reassigned.
+pub const MIRROR_LEASE_MS: u64 = 15_000;
+/// Time after which a round yields its slot to a mirror that is waiting.
+pub const MIRROR_SLICE_MS: u64 = 120_000;
+/// Number of points and offers that a peer may request in a burst, for each mirror.
+pub const MIRROR_BURST_MAX: u64 = 32;
+/// Interval at which a peer may request further points and offers after a burst.
+pub const MIRROR_PACE_MS: u64 = 5000;
+/// Number of mirrors whose devices the leader checks for free space each second.
+pub const MIRROR_SPACE_CHECKS_MAX: usize = 8;
 /// Maximum number of pending queries that list one backup store: in total, and per principal.
 pub const QUERIES_MAX: (usize, usize) = (64, 8);
 /// Interval at which a request that lists backups polls for the response of the mover, the worker process that reads

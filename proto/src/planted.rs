@@ -437,6 +437,46 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     FindingsDropped = ("findings-dropped", "backup"),
     /// Planted bug: a restore moves its cursor past writes that have not completed (rule JC1).
     CursorBeforeWrites = ("cursor-before-writes", "backup"),
+    /// Planted bug: the sweep deletes a backup from which a volume is still being filled (rule IR5).
+    SweepIgnoresPins = ("sweep-ignores-pins", "backup"),
+    /// Planted bug: a volume that is being filled reads the damaged blocks of its backup as zeroes (rule IR6).
+    OriginDamageAsZeroes = ("origin-damage-as-zeroes", "backup"),
+    /// Planted bug: a round copies only the blocks that have changed at the peer (rule MR1).
+    MirrorOneList = ("mirror-one-list", "mirror"),
+    /// Planted bug: a newer point continues at the cursor of an interrupted one (rule MR2).
+    MirrorCursorKept = ("mirror-cursor-kept", "mirror"),
+    /// Planted bug: a round releases the common point before its commit (rule MR3).
+    MirrorEarlyRelease = ("mirror-early-release", "mirror"),
+    /// Planted bug: a follower that shrinks keeps the data beyond its new size (rule MR4).
+    MirrorTailKept = ("mirror-tail-kept", "mirror"),
+    /// Planted bug: a point is committed for one volume before the others (rule MR5).
+    MirrorPartialCommit = ("mirror-partial-commit", "mirror"),
+    /// Planted bug: a promotion keeps the writes of an incomplete round (rule MR5).
+    MirrorNoRollback = ("mirror-no-rollback", "mirror"),
+    /// Planted bug: a promotion does not fence the mover (rule MR6).
+    MirrorUnfenced = ("mirror-unfenced", "mirror"),
+    /// Planted bug: a primary takes its last point while a guest can still write (rule MR7).
+    MirrorOfferBeforeClose = ("mirror-offer-before-close", "mirror"),
+    /// Planted bug: a switchover does not copy the offered point (rule MR7).
+    MirrorLastPointSkipped = ("mirror-last-point-skipped", "mirror"),
+    /// Planted bug: a follower is promoted while its peer can still withdraw the offer (rule MR8).
+    MirrorOfferNotTaken = ("mirror-offer-not-taken", "mirror"),
+    /// Planted bug: a follower copies an offer that was made for another ticket (rule MR9).
+    MirrorAnyOffer = ("mirror-any-offer", "mirror"),
+    /// Planted bug: a follower is promoted for a ticket that is no longer open (rule MR9).
+    MirrorAnyTicket = ("mirror-any-ticket", "mirror"),
+    /// Planted bug: a demotion keeps no snapshot of the demoted side (rule MR10).
+    MirrorSplitDropped = ("mirror-split-dropped", "mirror"),
+    /// Planted bug: a ticket stays open after the peer has refused the switchover (rule MR12).
+    MirrorTicketKept = ("mirror-ticket-kept", "mirror"),
+    /// Planted bug: a primary accepts a request for an offer from before its last point or role (rule MR12).
+    MirrorAnyEpoch = ("mirror-any-epoch", "mirror"),
+    /// Planted bug: a follower deletes points at the request of its peer (rule MR13).
+    MirrorFollowerReleases = ("mirror-follower-releases", "mirror"),
+    /// Planted bug: a round without a common point transfers blocks that the follower already has (rule MR14).
+    MirrorHashesIgnored = ("mirror-hashes-ignored", "mirror"),
+    /// Planted bug: a primary sends zeroes for blocks that it can't read (rule MR15).
+    MirrorLostAsZeroes = ("mirror-lost-as-zeroes", "mirror"),
     /// Planted bug: the metadata service gives two snapshot attempts the same snapshot number, which also tags the
     /// writes made after the snapshot (rule V11).
     ReusedNumber = ("reused-number", "meta"),

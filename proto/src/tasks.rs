@@ -49,6 +49,29 @@ pub struct CloneOrigin {
     pub size_bytes: u64,
 }
 
+impl CloneOrigin {
+    /// Value of `volume` if the origin is a backup in a store. No volume has this id.
+    pub const BACKUP_VOLUME: VolumeId = VolumeId(0);
+    /// Snapshot number under which movers serve the backup of a volume. No snapshot has it, so a capability for it
+    /// gives no access to devices.
+    pub const BACKUP_LAYER: Layer = Layer(u32::MAX - 1);
+
+    /// Returns the origin for the backup with this `tag`, a random number that identifies it in any store.
+    pub fn backup(tag: u64, size_bytes: u64) -> CloneOrigin {
+        CloneOrigin {
+            volume: Self::BACKUP_VOLUME,
+            layer: Self::BACKUP_LAYER,
+            cut: Version::from_bits(tag),
+            size_bytes,
+        }
+    }
+
+    /// Returns whether the origin is a backup. `cut` then holds the backup's tag.
+    pub fn is_backup(&self) -> bool {
+        self.volume == Self::BACKUP_VOLUME
+    }
+}
+
 /// A snapshot-related instruction from the metadata leader to the client that has attached a volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Task {

@@ -6,7 +6,7 @@
 
 mod backup;
 mod images;
-mod mutate;
+pub(crate) mod mutate;
 mod nvme;
 mod store;
 mod targets;

@@ -22,7 +22,7 @@ const INTERESTING: [u64; 12] = [
 const INPUT_BYTES_MAX: usize = 1 << 20;
 
 /// One of the corpus, broken in one to four places.
-pub(super) fn mutated(corpus: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
+pub(crate) fn mutated(corpus: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
     let mut input = pick(corpus, rng).clone();
     for _ in 0..rng.within(1, 4) {
         mutate(&mut input, corpus, rng);

@@ -24,6 +24,7 @@ pub mod fingerprint;
 pub mod guests;
 pub mod initiators;
 pub mod message;
+pub mod mirrors;
 pub mod promises;
 pub mod quorums;
 pub mod recovery;

@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use cairn_chaos::model::{initiators, quorums, rings, watermark};
+use cairn_chaos::model::{initiators, mirrors, quorums, rings, watermark};
+use cairn_proto::planted::{self, Planted};
 use serde_json::{Value, json};
 
 use super::ModelArgs;
@@ -54,6 +55,14 @@ pub(super) const INITIATORS: Walked<initiators::Rule> = Walked {
     rules: initiators::RULES,
     search: initiators::search,
     walks_divisor: 5,
+};
+
+/// Mirrors. Their rules are disabled by planted bugs, which only a build with the feature `canary` has.
+pub(super) const MIRRORS: Walked<Planted> = Walked {
+    scope: "mirrors",
+    rules: if planted::BUILT_IN { mirrors::BUGS } else { &[] },
+    search: mirrors::search,
+    walks_divisor: 10,
 };
 
 impl<R: Copy> Walked<R> {

@@ -383,9 +383,11 @@ pub fn hunt_one(planted: Planted, first: Option<u64>, seeds_max: u64) -> Found {
     }
 }
 
-/// The simulator makes no backups. The model in the tests of `cairn-backup` finds their bugs.
+/// The simulator has no backups or mirrors. Their own models find their bugs.
 fn simulated() -> impl Iterator<Item = &'static Planted> {
-    Planted::ALL.iter().filter(|planted| planted.component() != "backup")
+    Planted::ALL
+        .iter()
+        .filter(|planted| !["backup", "mirror"].contains(&planted.component()))
 }
 
 /// Hunts all bugs that seeds can show, or the one of this name; `print` gets a table, line by line. Whether all were

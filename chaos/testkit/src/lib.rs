@@ -7,7 +7,7 @@
 //! | processes | [`process`], [`addresses`], [`scrape`], [`signals`] |
 //! | clusters | [`dev`] runs `cairn dev`; [`cluster`] starts each process by its own command line |
 //! | guests | [`nbd`], [`nvme`], [`vhost`], [`tls`], [`stamped`], [`fio`], [`machine`] and [`linux`] (QEMU) |
-//! | backup stores | [`s3`] |
+//! | backup stores and mirrors | [`s3`], [`peer_link`] |
 //! | formats | [`golden`], [`samples`] |
 //! | faults | [`inject`], [`meta_disk`], [`seccomp`] |
 
@@ -28,6 +28,7 @@ pub mod machine;
 pub mod meta_disk;
 pub mod nbd;
 pub mod nvme;
+pub mod peer_link;
 pub mod process;
 pub mod rng;
 pub mod s3;

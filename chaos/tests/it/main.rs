@@ -7,6 +7,7 @@
 )]
 
 mod initiators;
+mod mirrors;
 mod model;
 mod netns;
 mod shim;

@@ -97,7 +97,12 @@ impl SeriesFolder<'_> {
         self.get_range(id, start..length + 1).await
     }
 
-    async fn index<R: Record>(self, id: ObjectId, shape: ObjectShape, kind: Kind) -> Result<FormatResult<R>> {
+    pub(crate) async fn index<R: Record>(
+        self,
+        id: ObjectId,
+        shape: ObjectShape,
+        kind: Kind,
+    ) -> Result<FormatResult<R>> {
         Ok(self
             .get_tail(id, shape.index_offset, shape.length)
             .await?

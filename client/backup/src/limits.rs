@@ -95,6 +95,13 @@ pub const GRACE: Duration = Duration::from_secs(3 * 86_400);
 /// delete objects while a change might still commit, so it fences off an abandoned one by committing an empty change.
 pub const RUN_ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
 
+/// Time for which a pin protects a backup from the sweep (IR5).
+pub const PIN_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
+/// Maximum bytes of maps in an `IndexCache`. It always keeps the last one.
+pub const CACHED_MAP_BYTES_MAX: usize = 128 << 20;
+/// Maximum bytes of frame tables in an `IndexCache`.
+pub const CACHED_TABLE_BYTES_MAX: usize = 32 << 20;
+
 const _: () = assert!(SECTION_CHUNKS as usize * (CHUNK_PACKS_RENEWED_AT + 8) <= SECTION_PACKS_MAX);
 const _: () = assert!(SECTION_PACKS_MAX * 50 <= PART_BYTES_MAX);
 const _: () = assert!(BACKUPS_MAX * 3 * TEXT_BYTES_MAX <= PART_BYTES_MAX);

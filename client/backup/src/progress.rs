@@ -90,7 +90,13 @@ impl Progress {
         self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn enter(&self, phase: Phase, done_bytes: u64, total_bytes: u64) {
+    /// Counts `bytes` as sent or received.
+    pub fn add_transferred(&self, bytes: u64) {
+        self.status().transferred_bytes += bytes;
+    }
+
+    /// Sets the phase, and the position in bytes within it.
+    pub fn enter(&self, phase: Phase, done_bytes: u64, total_bytes: u64) {
         let mut status = self.status();
         (status.phase, status.done_bytes, status.total_bytes) = (phase, done_bytes.min(total_bytes), total_bytes);
     }

@@ -29,7 +29,7 @@ use crate::{
     VolumeInfo,
 };
 
-const CHECKED: &str = "the map was checked when it was loaded";
+pub(crate) const CHECKED: &str = "the map was checked when it was loaded";
 
 /// Reader for one backup. Keeps the block map of only one 64 GiB section in memory at a time.
 pub struct Reader {
@@ -300,7 +300,8 @@ impl Reader {
                 && let Some((place, own)) = wanted.pop_first()
             {
                 let pack = self.map.packs[&place];
-                let (range, offsets) = frames_with(&self.indexes, &pack, &own).unzip();
+                let index = self.indexes.of(&pack).ok();
+                let (range, offsets) = index.and_then(|it| frames_with(&it.frames, &pack, &own)).unzip();
                 let range = range.unwrap_or(0..pack.shape.length);
                 gets.push(range.len() as u64, async move {
                     Ok((pack, own, offsets, folder.get_range(pack.id(), range).await?))
@@ -461,7 +462,7 @@ impl GapHandler {
 
 /// Iterator over the undamaged compressed groups of blocks in a backup's data object. Skips groups whose block numbers
 /// do not ascend, so that no block is counted twice.
-struct Frames {
+pub(crate) struct Frames {
     pack: FormatResult<SealedBytes>,
     offsets: std::vec::IntoIter<u32>,
     last_block: Option<(u32, u32)>,
@@ -469,7 +470,7 @@ struct Frames {
 }
 
 impl Frames {
-    fn new(pack: FormatResult<SealedBytes>, offsets: Vec<u32>) -> Frames {
+    pub(crate) fn new(pack: FormatResult<SealedBytes>, offsets: Vec<u32>) -> Frames {
         Frames {
             error: pack.as_ref().err().copied(),
             pack,
@@ -480,7 +481,7 @@ impl Frames {
 
     /// Returns the error to report when the pack (data object) has not yielded all expected blocks: the first damage
     /// encountered, or else a generic format error.
-    fn error(&self) -> FormatError {
+    pub(crate) fn error(&self) -> FormatError {
         self.error.unwrap_or(invalid("blocks"))
     }
 }
@@ -502,10 +503,9 @@ impl Iterator for Frames {
 }
 
 /// Computes the ranged read that fetches `blocks` from the data object `pack`. Returns the byte range to read, and the
-/// offset of each compressed group of blocks in that range. Returns `None` if the object's index is damaged or does not
+/// offset of each compressed group of blocks in that range. Returns `None` if the table `frames` does not
 /// cover `blocks`.
-fn frames_with(indexes: &Indexes, pack: &Pack, blocks: &[u64]) -> Option<(Range<u32>, Vec<u32>)> {
-    let frames = &indexes.of(pack).ok()?.frames;
+pub(crate) fn frames_with(frames: &[(u64, u32)], pack: &Pack, blocks: &[u64]) -> Option<(Range<u32>, Vec<u32>)> {
     let behind = |block: &u64| frames.partition_point(|(first, _)| first <= block);
     let start = behind(blocks.first()?).checked_sub(1)?;
     let end = behind(blocks.last()?);
@@ -536,7 +536,7 @@ fn live_data(frame: Frame, page: &Page, place: BlockLocation, size: u64) -> Vec<
 
 /// Returns the volume byte ranges that the block map `map` assigns to the location `place`, excluding the blocks in
 /// `found`.
-fn ranges_of(map: &Map, size: u64, place: BlockLocation, found: &[u64]) -> Ranges {
+pub(crate) fn ranges_of(map: &Map, size: u64, place: BlockLocation, found: &[u64]) -> Ranges {
     let mut ranges = Ranges::default();
     let visited = map.visit(size, |bytes, at| {
         if at == place {

@@ -13,6 +13,7 @@ use crate::fetch::{Lister, SeriesFolder};
 use crate::format::FormatError;
 use crate::format::seal::{Kind, Sealer};
 use crate::limits::{FORMAT, LOG_ENTRIES_MAX, RUN_NUMBER_MAX};
+use crate::pins::Pin;
 use crate::store::{random, unsuitable_store};
 use crate::{Catalog, Error, ErrorKind, Result, RunId};
 
@@ -32,6 +33,8 @@ pub(crate) struct Log {
     pub(crate) entries: VecDeque<Entry>,
     /// Id of the newest committed change, that is, the highest one that has written a catalog (list of backups).
     pub(crate) latest_catalog: Option<RunId>,
+    /// The pins of backups from which volumes are being filled (IR5).
+    pub(crate) pins: Vec<Pin>,
 }
 
 impl Log {
@@ -58,6 +61,9 @@ impl SeriesFolder<'_> {
         while let Some(object) = listing.next().await? {
             let name = object.name.strip_prefix(&prefix).and_then(|name| name.split_once('.'));
             let Some((run, kind @ ("begin" | "catalog"))) = name else {
+                if log.pins.len() < LOG_ENTRIES_MAX {
+                    log.pins.extend(Pin::of(&prefix, &object));
+                }
                 continue;
             };
             let is_catalog = kind == "catalog";

@@ -208,7 +208,7 @@ impl Store {
         Ok(now)
     }
 
-    fn random_name(&self, prefix: &str) -> String {
+    pub(crate) fn random_name(&self, prefix: &str) -> String {
         format!("{prefix}{:032x}", u128::from_be_bytes(random(&*self.host)))
     }
 

@@ -8,7 +8,7 @@ use cairn_proto::planted::Planted;
 use crate::fetch::{Lister, SeriesFolder};
 use crate::format::FormatError;
 use crate::format::names::ObjectId;
-use crate::limits::{RUN_ABANDONED_AFTER, STORE_REQUESTS_MAX};
+use crate::limits::{PIN_LIFETIME, RUN_ABANDONED_AFTER, STORE_REQUESTS_MAX};
 use crate::reachable::ReachableSet;
 use crate::run::{Entry, Log};
 use crate::window::Window;
@@ -90,6 +90,9 @@ impl Store {
         {
             sweep.report.skipped = sweep.keep_older(&log, floor).await?;
         }
+        if sweep.report.skipped.is_none() {
+            sweep.report.skipped = sweep.keep_pinned(&log, now).await?;
+        }
         floor = floor.filter(|_| sweep.report.skipped.is_none());
         sweep.delete_below(&log, floor).await?;
         while let Some((id, _)) = sweep.reachable.pop() {
@@ -152,6 +155,23 @@ impl Sweep<'_> {
                 }
             }
         }
+        Ok(self.unreadable())
+    }
+
+    /// Marks the objects of the pinned backups, and deletes the pins that have expired by `now_unix_ms` (IR5). Returns
+    /// an error message if an index object is unreadable.
+    async fn keep_pinned(&mut self, log: &Log, now_unix_ms: u64) -> Result<Option<String>> {
+        let mut runs = Vec::new();
+        for pin in &log.pins {
+            if Duration::from_millis(now_unix_ms.saturating_sub(pin.stamp_unix_ms)) >= PIN_LIFETIME {
+                self.delete(pin.name.clone()).await?;
+            } else if !self.folder.store.has_bug(Planted::SweepIgnoresPins) {
+                runs.push(pin.run);
+            }
+        }
+        self.deletes.finish().await?;
+        runs.dedup();
+        self.reachable.add(self.folder, runs).await?;
         Ok(self.unreadable())
     }
 

@@ -39,9 +39,9 @@ Exit codes:
   0  success
   1  general failure
   2  invalid command line or configuration file
-  3  not found: no such volume, snapshot, backup, job, profile, tenant, host, node, device, export or receiver
+  3  not found: no such volume, snapshot, backup, job, mirror, profile, tenant, host, node, device, export or receiver
   4  already exists
-  5  unreachable: no metadata server responded in time, they have no quorum, or a store or receiver failed
+  5  unreachable: no metadata server responded in time, they have no quorum, or a store, peer or receiver failed
   6  refused in the current state: in use, too few devices, not confirmed, or a key is missing
   7  busy: a port, socket or directory is in use by another process
   8  unhealthy: `cairn status --check` found problems
@@ -104,6 +104,9 @@ pub(crate) enum Command {
     /// Back up volumes to an external backup store, and restore them
     #[command(subcommand)]
     Backup(crate::commands::backup::BackupCommand),
+    /// Mirror volumes to a second cluster; run drills, switch over, fail over and fail back
+    #[command(subcommand, after_help = crate::commands::mirror::MIRROR_HELP)]
+    Mirror(crate::commands::mirror::MirrorCommand),
     /// Schedule periodic snapshots or backups, with automatic deletion of old ones
     #[command(subcommand)]
     Schedule(ScheduleCommand),

@@ -239,3 +239,12 @@ pub(crate) const FENCE_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) const FENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which a command reports that it is still waiting for such a fence.
 pub(crate) const FENCE_NOTICE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time for which a command repeats a change of a mirror while the leader waits for the peer or the volumes.
+pub(crate) const MIRROR_CHANGE_BOUND: Duration = Duration::from_secs(120);
+/// Time without progress after which a command stops watching a mirror whose rounds fail.
+pub(crate) const MIRROR_STALL_BOUND: Duration = Duration::from_secs(120);
+/// Time that a command waits for a mover to query another cluster. A forced promotion is delayed by at most this time.
+pub(crate) const PEER_PROBE_BOUND: Duration = Duration::from_secs(15);
+/// Time for which `cairn mirror pair --accept` retries its test of the connection.
+pub(crate) const PAIRING_BOUND: Duration = Duration::from_secs(10);

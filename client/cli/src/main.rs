@@ -80,6 +80,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Volume(command) => commands::volume::run(global, command),
         Command::Snapshot(command) => commands::snapshot::run(global, command),
         Command::Backup(command) => commands::backup::run(global, command),
+        Command::Mirror(command) => commands::mirror::run(global, command),
         Command::Schedule(command) => commands::schedule::run(global, command),
         Command::Trash(command) => commands::trash::run(global, command),
         Command::Host(command) => commands::host::run(global, command),

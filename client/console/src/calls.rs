@@ -30,7 +30,7 @@ pub(crate) struct Row {
     pub(crate) host: Option<Box<str>>,
     pub(crate) is_attached: bool,
     pub(crate) is_encrypted: bool,
-    /// False if a label says that the volume needs no backup, or if it is still being imported or restored.
+    /// False if a label says that the volume needs no backup, or if an import, a restore or a mirror writes it.
     pub(crate) needs_backup: bool,
     /// Whether every replica group of the volume keeps a majority and its write quorum if any single host fails.
     pub(crate) survives_a_host: bool,
@@ -49,6 +49,7 @@ impl From<Volume> for Row {
             is_attached: attachment.is_some(),
             survives_a_host: it.replicas > it.write_quorum.max(2) && it.failure_domain() != FailureDomain::Device,
             needs_backup: !it.importing
+                && !it.follower
                 && it
                     .labels
                     .get(NO_BACKUP_LABEL.0)
@@ -278,6 +279,17 @@ impl PageContext<'_> {
     pub(crate) async fn schedules(&self) -> QueryResult<Schedules> {
         self.require("ListSchedules")?;
         self.query("list the schedules", schedules).await
+    }
+
+    pub(crate) async fn mirrors(&self) -> QueryResult<ListMirrorsResponse> {
+        self.require("ListMirrors")?;
+        query!(self, "list the mirrors", all_mirrors())
+    }
+
+    pub(crate) async fn mirror(&self, name: &str) -> QueryResult<Mirror> {
+        self.require("GetMirror")?;
+        let request = GetMirrorRequest { name: name.to_string() };
+        query!(self, &format!("look up mirror `{name}`"), get_mirror(request))
     }
 
     pub(crate) async fn stores(&self) -> QueryResult<Stores> {

@@ -15,9 +15,9 @@ macro_rules! pages {
 pub(crate) const PAGES: &[(&str, &str)] = pages! {
     "operate": "troubleshooting" "monitoring" "slow" "replace-disk" "add-node" "maintenance" "space" "qos" "tenants"
         "compression";
-    "operate": "credentials" "new-root" "lost-metadata" "console" "notifications" "changes";
+    "operate": "credentials" "new-root" "lost-metadata" "console" "notifications" "changes" "failover";
     "install": "upgrade";
-    "use": "qemu" "snapshots" "backups" "import-export" "encryption";
+    "use": "qemu" "snapshots" "backups" "import-export" "encryption" "mirrors";
     "reference": "devices" "services";
 };
 

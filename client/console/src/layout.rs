@@ -16,12 +16,13 @@ const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; i
 
 /// Navigation entries, as `(name, link, required admin API call, SVG path of the icon)`.
 #[rustfmt::skip]
-const SECTIONS: [(&str, &str, &str, &str); 13] = [
+const SECTIONS: [(&str, &str, &str, &str); 14] = [
     ("Overview", "./", "GetStatus", "M2 2h5v7H2zM10 2h4v3h-4zM10 8h4v6h-4zM2 12h5v2H2z"),
     ("Problems", "problems", "GetStatus", "M8 2l6.5 12h-13zM8 7v2.5M8 11.7v.1"),
     ("Volumes", "volumes", "ListVolumes", "M3 4c0-3 10-3 10 0S3 7 3 4v8c0 3 10 3 10 0V4M3 8c0 3 10 3 10 0"),
     ("Backups", "backups", "ListJobs", "M2 2h12v4H2zM3 6v8h10V6M6.5 9h3"),
     ("Schedules", "schedules", "ListSchedules", "M2 3h12v11H2zM2 7h12M5 1.5v3M11 1.5v3"),
+    ("Mirrors", "mirrors", "ListMirrors", "M2 5h12l-3-3M14 11H2l3 3"),
     ("Hosts", "hosts", "ListHosts", "M2 2h12v5H2zM2 9h12v5H2zM4.5 4.5h1M4.5 11.5h1"),
     ("Devices", "devices", "ListNodes", "M2 9l2-6h8l2 6v4H2zM2 9h12M10.5 11h1"),
     ("Exports", "exports", "ListExports", "M2 3h12v8H2zM8 11v3M5 14h6"),

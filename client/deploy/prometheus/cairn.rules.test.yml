@@ -277,6 +277,58 @@ tests:
             exp_annotations:
               summary: A backup is damaged or is missing blocks
               runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#backup-damaged
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="mirror-split"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnMirrorSplit, eval_time: 1m}
+      - {alertname: CairnMirrorSplit, eval_time: 3m}
+      - alertname: CairnMirrorSplit
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: mirror-split, severity: critical}
+            exp_annotations:
+              summary: Both clusters are the primary of a mirror (split brain)
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#mirror-split
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="mirror-no-primary"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnMirrorNoPrimary, eval_time: 1m}
+      - {alertname: CairnMirrorNoPrimary, eval_time: 3m}
+      - alertname: CairnMirrorNoPrimary
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: mirror-no-primary, severity: warning}
+            exp_annotations:
+              summary: A mirror has no primary, or its role is undecided after a recovery
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#mirror-no-primary
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="mirror-failing"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnMirrorFailing, eval_time: 1m}
+      - {alertname: CairnMirrorFailing, eval_time: 3m}
+      - alertname: CairnMirrorFailing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: mirror-failing, severity: warning}
+            exp_annotations:
+              summary: The rounds of a mirror fail, or its peer is unreachable
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#mirror-failing
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="mirror-late"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnMirrorLate, eval_time: 1m}
+      - {alertname: CairnMirrorLate, eval_time: 3m}
+      - alertname: CairnMirrorLate
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: mirror-late, severity: warning}
+            exp_annotations:
+              summary: The last complete point of a mirror is older than two intervals
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#mirror-late
   # Each subject has its own alert, and the link follows the external label.
   - interval: 1m
     external_labels: {cairn_console: "https://console.example:7480"}

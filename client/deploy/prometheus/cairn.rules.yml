@@ -145,6 +145,34 @@ groups:
         annotations:
           summary: A backup is damaged or is missing blocks
           runbook_url: *runbook
+      - alert: CairnMirrorSplit
+        expr: max by (job, code, subject) (cairn_meta_problem{code="mirror-split"}) > 0
+        for: 1m
+        labels: {code: mirror-split, severity: critical}
+        annotations:
+          summary: Both clusters are the primary of a mirror (split brain)
+          runbook_url: *runbook
+      - alert: CairnMirrorNoPrimary
+        expr: max by (job, code, subject) (cairn_meta_problem{code="mirror-no-primary"}) > 0
+        for: 1m
+        labels: {code: mirror-no-primary, severity: warning}
+        annotations:
+          summary: A mirror has no primary, or its role is undecided after a recovery
+          runbook_url: *runbook
+      - alert: CairnMirrorFailing
+        expr: max by (job, code, subject) (cairn_meta_problem{code="mirror-failing"}) > 0
+        for: 1m
+        labels: {code: mirror-failing, severity: warning}
+        annotations:
+          summary: The rounds of a mirror fail, or its peer is unreachable
+          runbook_url: *runbook
+      - alert: CairnMirrorLate
+        expr: max by (job, code, subject) (cairn_meta_problem{code="mirror-late"}) > 0
+        for: 1m
+        labels: {code: mirror-late, severity: warning}
+        annotations:
+          summary: The last complete point of a mirror is older than two intervals
+          runbook_url: *runbook
       - alert: CairnNodeDown
         expr: max by (job, code, subject) (cairn_meta_problem{code="node-down"}) > 0
         for: 1m

@@ -172,6 +172,7 @@ fn kind_of(code: Code) -> FailureKind {
         | Code::SnapshotNotFound
         | Code::BackupNotFound
         | Code::JobNotFound
+        | Code::MirrorNotFound
         | Code::DeviceNotFound
         | Code::NodeNotFound
         | Code::HostNotFound
@@ -181,9 +182,9 @@ fn kind_of(code: Code) -> FailureKind {
         | Code::TenantNotFound
         | Code::PrincipalNotFound => FailureKind::NotFound,
         Code::NameTaken => FailureKind::Exists,
-        Code::BackupDamaged => FailureKind::Damaged,
+        Code::BackupDamaged | Code::PointDamaged => FailureKind::Damaged,
         Code::StoreDenied => FailureKind::Denied,
-        Code::StoreUnreachable | Code::DeliveryFailed => FailureKind::Unreachable,
+        Code::StoreUnreachable | Code::PeerUnreachable | Code::DeliveryFailed => FailureKind::Unreachable,
         Code::Unreachable | Code::Timeout | Code::NotLeader | Code::NotReady | Code::Busy => FailureKind::Unreachable,
         Code::VolumeAttached
         | Code::Checked
@@ -195,7 +196,12 @@ fn kind_of(code: Code) -> FailureKind {
         | Code::StoreRefused
         | Code::SeriesTakenOver
         | Code::SeriesInUse
+        | Code::BackupInUse
         | Code::NoMover
+        | Code::IsFollower
+        | Code::NotPrimary
+        | Code::SwitchoverRefused
+        | Code::PeerInvalid
         | Code::SnapshotInUse
         | Code::SnapshotLocked
         | Code::PrivateOrigin

@@ -122,6 +122,8 @@ pub const MAP_FILLS_MAX: usize = 4;
 pub const SNAPSHOT_TICK: Duration = Duration::from_millis(50);
 /// Interval at which the replicas and the metadata servers are retried while a snapshot can't be read.
 pub const SNAPSHOT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time after which a read from a backup is also sent to another mover.
+pub const MOVER_PATIENCE: Duration = Duration::from_secs(3);
 /// Time for which a device may leave a snapshot request unanswered before its connection is reopened.
 pub const SNAPSHOT_SILENCE: Duration = Duration::from_secs(10);
 /// Interval at which an open snapshot or clone asks the metadata servers again which devices store the snapshots that

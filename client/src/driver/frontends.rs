@@ -299,6 +299,11 @@ impl Driver {
             Ok(volume) if !self.entry(from).is_some_and(|entry| entry.frontend.may_open(&volume)) => {
                 Err(OpenError::NotFound(name))
             }
+            Err(OpenError::IsFollower(volume, _))
+                if !self.entry(from).is_some_and(|entry| entry.frontend.may_open(&volume)) =>
+            {
+                Err(OpenError::NotFound(name))
+            }
             Ok(volume) if !self.volumes.has_room(disk_id(&volume)) => Err(OpenError::TooMany),
             Ok(mut volume) if matches!(volume.encryption, Encryption::Locked(_)) => {
                 // If the volume is already open, reuse its key, so that no KEK is needed.

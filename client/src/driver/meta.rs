@@ -66,6 +66,9 @@ pub enum OpenError {
     /// disk does not descend from it. A full backup is needed. Holds the error message.
     #[error("{0}")]
     MarkUnusable(String),
+    /// The volume follows the mirror with the given name, so its current contents may be incomplete.
+    #[error("{} (is-follower)", cairn_api::names::follower_message(&.0.name, .1))]
+    IsFollower(Box<VolumeDescription>, String),
     /// The export's old process still serves this volume, and has not yet handed it over.
     #[error("the old export process has not yet handed this volume over to the new one")]
     Withheld,
@@ -305,24 +308,15 @@ async fn run_job(client: MetaClient, identity: &Identity, job: Job) -> Command {
             result: snapshots::unlock(&unlocker, volume).await,
         },
         Job::Describe { ticket, name, deadline } => {
-            let response = describe(&client.with_deadline(deadline), &name, identity.is_command).await;
+            let response = describe(&client.with_deadline(deadline), &name, identity).await;
             Command::Described {
                 ticket,
                 result: response,
             }
         }
         Job::DescribeId { ticket, id, only_live } => {
-            let response = get_volume(&client.with_deadline(DESCRIBE_DEADLINE), id).await;
-            let response = response
-                .map_err(failed)
-                .and_then(|volume| match volume.trashed_unix_ms {
-                    Some(_) if only_live => Err(MetaError::NotFound(volume.name)),
-                    _ => description_for_guest(volume),
-                });
-            let response = response.map_err(|error| match error {
-                MetaError::NotFound(_) => OpenError::NotFound(format!("with id {id}")),
-                other => other.into(),
-            });
+            let response =
+                describe_for_frontend(&client.with_deadline(DESCRIBE_DEADLINE), id, only_live, identity).await;
             Command::Described {
                 ticket,
                 result: response,
@@ -578,7 +572,40 @@ fn description_for_guest(mut volume: admin::Volume) -> Result<VolumeDescription,
     description(&volume)
 }
 
-async fn describe(client: &MetaClient, name: &str, is_command: bool) -> Result<VolumeDescription, OpenError> {
+/// Refuses to open a follower's volume, unless this client runs the mirror's round. The metadata servers would refuse
+/// only the first I/O, when a VM has already started.
+fn check_not_follower(volume: &admin::Volume, identity: &Identity) -> Result<(), OpenError> {
+    match volume.follower && volume.round_client_id() != identity.client.to_string() {
+        true => Err(OpenError::IsFollower(
+            Box::new(description(volume)?),
+            volume.mirror().to_string(),
+        )),
+        false => Ok(()),
+    }
+}
+
+async fn describe_for_frontend(
+    client: &MetaClient,
+    id: VolumeId,
+    only_live: bool,
+    identity: &Identity,
+) -> Result<VolumeDescription, OpenError> {
+    let not_found = || OpenError::NotFound(format!("with id {id}"));
+    let volume = get_volume(client, id).await.map_err(|error| match failed(error) {
+        MetaError::NotFound(_) => not_found(),
+        other => other.into(),
+    })?;
+    if only_live && volume.trashed_unix_ms.is_some() {
+        return Err(not_found());
+    }
+    // A guest that already had the volume gets I/O errors from its next claim instead.
+    if only_live {
+        check_not_follower(&volume, identity)?;
+    }
+    Ok(description_for_guest(volume)?)
+}
+
+async fn describe(client: &MetaClient, name: &str, identity: &Identity) -> Result<VolumeDescription, OpenError> {
     if name.contains('@') {
         return snapshots::describe(client, name, snapshots::select_name(name)).await;
     }
@@ -589,7 +616,8 @@ async fn describe(client: &MetaClient, name: &str, is_command: bool) -> Result<V
         Code::VolumeNotFound | Code::InvalidName => OpenError::NotFound(name.to_string()),
         _ => OpenError::from(failed(error)),
     })?;
-    Ok(if is_command {
+    check_not_follower(&volume, identity)?;
+    Ok(if identity.is_command {
         description(&volume)
     } else {
         description_for_guest(volume)

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cairn_api::{ClientError, Code, MetaClient, admin};
-pub use cairn_crypt::Kek;
-use cairn_crypt::{KeyOwner, VolumeKey, WrappedKey};
-use cairn_proto::ids::VolumeId;
+pub use cairn_crypt::{Kek, VolumeKey};
+use cairn_crypt::{KeyOwner, WrappedKey};
+use cairn_proto::ids::{ClusterId, VolumeId};
 use cairn_trust::{random, secret_file};
 
 use self::limits::STORE_TRIES;
@@ -148,6 +148,46 @@ impl Keks {
             ),
             (ResolvedKek::Command(line), ticket) => command::unwrap(&line, name, ticket).await,
         }
+    }
+
+    /// Generates a key for `volume`, and returns it wrapped. `None` if the volume is not encrypted.
+    ///
+    /// # Errors
+    /// [`Code::KeyUnavailable`] if the volume's KEK is missing.
+    pub async fn generate_key(
+        &self,
+        cluster: ClusterId,
+        volume: &admin::Volume,
+    ) -> Result<Option<admin::VolumeKey>, ClientError> {
+        let Some(key) = &volume.key else { return Ok(None) };
+        let wrapper = self.key_wrapper(
+            KeyOwner {
+                cluster,
+                volume: VolumeId(volume.id),
+            },
+            &volume.name,
+        );
+        Ok(Some(wrapper.draft(&key.kek).await?.stored.into()))
+    }
+
+    /// Unwraps the key of `volume`. `None` if the volume is not encrypted.
+    ///
+    /// # Errors
+    /// [`Code::KeyUnavailable`] if the volume's KEK is missing or wrong, or if the volume has no key yet.
+    pub async fn unwrap_key(
+        &self,
+        cluster: ClusterId,
+        volume: &admin::Volume,
+    ) -> Result<Option<VolumeKey>, ClientError> {
+        let Some(key) = &volume.key else { return Ok(None) };
+        let wrapper = self.key_wrapper(
+            KeyOwner {
+                cluster,
+                volume: VolumeId(volume.id),
+            },
+            &volume.name,
+        );
+        wrapper.open(&key.clone().into()).await.map(Some)
     }
 
     pub(crate) fn key_wrapper<'a>(&'a self, owner: KeyOwner, name: &'a str) -> KeyWrapper<'a> {

@@ -1,4 +1,4 @@
-//! The audit log: one line of JSON for each command that this server applies.
+//! The audit log: one line of JSON for each command that this server applies, except the routine steps of mirrors.
 //!
 //! The file is not synced. After a crash the server replays its Raft log and writes the missing lines. If a snapshot
 //! has replaced those entries, a line marks the gap instead.

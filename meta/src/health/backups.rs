@@ -61,6 +61,9 @@ pub(super) fn check<'a>(cluster: &'a ClusterView<'_>, access: &Access) -> Vec<Pr
         };
         report(ProblemCode::BackupFailing, &spec.store, &spec.volume, &message);
     }
+    for it in super::filling::findings(cluster) {
+        report(it.code, it.subject, it.volume, &|| it.message.clone());
+    }
     for it in super::upkeep::failing(cluster.state) {
         report(ProblemCode::BackupFailing, &it.task.store, it.volume, &|| it.message());
     }

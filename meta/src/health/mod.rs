@@ -12,10 +12,12 @@ pub(crate) mod devices;
 mod disk_space;
 mod disks;
 mod few_replicas;
+mod filling;
 pub(crate) mod gauges;
 mod guests;
 mod headroom;
 mod hosts;
+mod mirrors;
 mod nodes;
 mod paths;
 pub(crate) mod problem_gauges;
@@ -65,6 +67,12 @@ pub fn operator() -> Access {
 /// Builds the cluster status. The counters cover the whole cluster, but only volumes that the caller may see are named.
 pub fn status(cluster: &ClusterView<'_>, access: &Access) -> ClusterStatus {
     let mut status = with_problems(cluster, access);
+    let now_ms = cluster.clocks().stamp_ms();
+    for mirror in cluster.state.mirrors().values() {
+        status.mirrors += 1;
+        status.mirrors_primary += u64::from(mirror.role == crate::state::mirrors::MirrorRole::Primary);
+        status.mirror_lag_ms = status.mirror_lag_ms.max(Some(mirror.lag_ms(now_ms)));
+    }
     if cluster.is_leader {
         status.drains = progress::drains(cluster);
         (status.client_count, status.attachments) = progress::holders(cluster, access);
@@ -193,6 +201,7 @@ fn survey(cluster: &ClusterView<'_>, access: &Access) -> ClusterStatus {
     problems.extend(volumes::unfinished(cluster, access));
     problems.extend(few_replicas::check(cluster, access));
     problems.extend(backups::check(cluster, access));
+    problems.extend(mirrors::check(cluster, access));
     problems.extend(tenants::check(cluster, access));
     problems.extend(receivers::check(cluster, access));
     problems.extend(hosts::check(cluster, access));

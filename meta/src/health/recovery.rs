@@ -30,7 +30,7 @@ pub(super) fn check(cluster: &ClusterView<'_>, report: &mut impl FnMut(Problem))
         (
             ProblemCode::OriginMissing,
             origins
-                .filter(|(origin, _)| state.source_of(origin).is_none())
+                .filter(|(origin, _)| !origin.is_backup() && state.source_of(origin).is_none())
                 .map(|(_, count)| count)
                 .sum::<usize>(),
             "cloned from a snapshot that the metadata recovery did not restore",

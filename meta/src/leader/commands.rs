@@ -64,6 +64,11 @@ impl Leader {
             | Command::DrainDevice(command::DrainDevice { unresponsive, .. }) => {
                 unresponsive.extend(self.known_unresponsive(state, cx.now)?);
             }
+            Command::CreateMirror(command::CreateMirror { silent, .. })
+            | Command::BeginPoint(command::BeginPoint { silent, .. })
+            | Command::TestMirror(command::TestMirror { silent, .. }) => {
+                silent.extend(self.recently_unresponsive(state, cx.now)?);
+            }
             Command::SetReplicas(set) => self.prepare_replicas(cx, set)?,
             Command::SetProfile(set) | Command::SetProfileOnFull(command::SetProfileOnFull { set, .. }) => {
                 self.check_profile_change(state, set)?;

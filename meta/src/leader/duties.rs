@@ -240,6 +240,7 @@ impl Leader {
         commands.extend(self.plan_backups(cx, &queues));
         commands.extend(self.plan_hosts(cx));
         commands.extend(self.plan_compactions(cx));
+        commands.extend(self.plan_mirrors(cx));
         for command in commands {
             self.propose(cx, Proposer::Round, None, command);
         }

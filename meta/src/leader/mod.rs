@@ -24,6 +24,7 @@ pub mod keys;
 mod liveness;
 pub(crate) mod load;
 pub mod members;
+pub mod mirrors;
 pub mod nodes;
 mod paths;
 mod problem_log;
@@ -146,6 +147,7 @@ pub struct Leader {
     compression_policies: compression::CompressionPolicies,
     compactions: compression::Compactions,
     backups: BackupMonitor,
+    mirrors: mirrors::MirrorMonitor,
     hosts: hosts::HostApprovals,
     keys: keys::KeyUse,
     root_steps: root_steps::RootSteps,
@@ -192,6 +194,7 @@ impl Leader {
         self.snapshot_jobs.reset(cx.state);
         self.retention = Retention::new(cx.now);
         self.compactions = Default::default();
+        self.mirrors = Default::default();
         self.devices = Default::default();
         self.disks = Default::default();
         self.twins = Default::default();
@@ -246,6 +249,10 @@ impl Leader {
 
     pub(crate) fn backups(&self) -> &BackupMonitor {
         &self.backups
+    }
+
+    pub(crate) fn mirrors(&self) -> &mirrors::MirrorMonitor {
+        &self.mirrors
     }
 
     pub(crate) fn slow_changes(&self) -> &SlowChanges {

@@ -136,7 +136,12 @@ pub fn check_not_read(cluster: &ClusterView<'_>, snapshot: (VolumeId, Layer), na
 pub fn check_not_open(cluster: &ClusterView<'_>, selector: &VolumeRef, when_unused: bool) -> Result<(), Refusal> {
     let (id, volume) = cluster.state.find(selector)?;
     let they_stay = when_unused && volume.has_lasting_snapshots();
-    let mut layers = volume.history.snapshots.keys().filter(|_| !they_stay);
+    let doomed = volume
+        .history
+        .snapshots
+        .iter()
+        .filter(|(_, it)| !they_stay && !it.is_point());
+    let mut layers = doomed.map(|(layer, _)| layer);
     if let Some(reader) = layers.find_map(|layer| cluster.leader.readers.reader_of((id, *layer), cluster.now)) {
         let message = format!(
             "a snapshot of volume `{}` is open in {reader}: close it there, or use --force",

@@ -173,8 +173,12 @@ fn to_job(cluster: &ClusterView<'_>, id: u64, job: &backups::Job, is_first: bool
         true if !is_ready(cluster, job) => "the devices to confirm the backup's snapshot",
         true => "an available mover",
     });
+    let target = job
+        .partial
+        .or_else(|| cluster.state.names().get(order.target()?).copied());
     Job {
         id,
+        filling: state == JobState::Done && target.is_some_and(|id| cluster.state.backup_origin(id).is_some()),
         kind: order.kind.to_proto().into(),
         state: state.into(),
         store: order.store.clone(),

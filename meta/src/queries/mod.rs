@@ -6,6 +6,7 @@ pub mod backups;
 pub mod exports;
 pub mod hosts;
 pub mod load;
+pub mod mirrors;
 pub mod own_devices;
 pub mod slow;
 pub mod snapshots;

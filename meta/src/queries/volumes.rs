@@ -14,8 +14,17 @@ use crate::state::lookup::{Audience, Listing};
 /// Builds the API message for volume `id`, including the space usage that nodes have reported. The volume must exist.
 pub fn with_usage(cluster: &ClusterView<'_>, id: VolumeId) -> Volume {
     let mut volume = to_volume(id, &cluster.state.volumes()[&id]);
+    if let Some((origin, backup)) = volume.origin.as_mut().zip(cluster.state.backup_origin(id)) {
+        origin.backup = Some(backup.name());
+        origin.store = Some(backup.spec.store.clone());
+        origin.filled_bytes = Some(flattened_bytes(cluster, id).min(origin.size_bytes));
+    }
     volume.tcp_takeover = Some(cluster.state.allows_tcp_takeover(id));
     volume.nvme = cluster.state.target(id).map(|_| super::targets::to_target(cluster, id));
+    volume.round_client_id = cluster
+        .state
+        .round_writing(&cluster.state.volumes()[&id])
+        .map(|(client, _)| client.to_string());
     if let Some(guest) = &mut volume.guest {
         guest.set_state(cluster.guest_state(id));
     }

@@ -592,7 +592,10 @@ impl<L: LogStore> MetaNode<L> {
             if result.is_ok() {
                 self.change_members(&logged.command)?;
             }
-            if let Some(audit) = &mut self.audit {
+            let is_routine = result.is_ok()
+                && self.state.last_event() == last_event
+                && self.state.is_command_of_round(&logged.command);
+            if let Some(audit) = self.audit.as_mut().filter(|_| !is_routine) {
                 let events = self.state.events_after(last_event);
                 audit.push(AppliedChange::Command {
                     index: entry.index,

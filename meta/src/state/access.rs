@@ -136,10 +136,26 @@ table! {
     ListStores:        All      All      No         All         All    No   No   No    "list stores";
     SweepStore:        All      No       No         No          No     No   No   No    "sweep stores";
     ForgetStore:       All      No       No         No          No     No   No   No    "forget stores";
+    ListMirrors:       All      Own      No         Own         No     No   No   No    "list mirrors";
+    GetMirror:         All      Own      No         Own         No     No   No   No    "view mirrors";
+    CreateMirror:      All      No       No         No          No     No   No   No    "create mirrors";
+    ProbeMirror:       All      No       No         No          No     No   No   All   "contact peer clusters";
+    FollowMirror:      All      No       No         No          No     No   No   No    "follow mirrors";
+    UpdateMirror:      All      No       No         No          No     No   No   No    "change mirrors";
+    RemoveMirrorVolumes: All    No       No         No          No     No   No   No    "change mirrors";
+    SyncMirror:        All      No       No         No          No     No   No   No    "start rounds of mirrors";
+    TestMirror:        All      No       No         No          No     No   No   No    "test mirrors";
+    PromoteMirror:     All      No       No         No          No     No   No   No    "promote mirrors";
+    DemoteMirror:      All      No       No         No          No     No   No   No    "demote mirrors";
+    DeleteMirror:      All      No       No         No          No     No   No   No    "delete mirrors";
+    AttendMirrors:     No       No       No         No          No     No   No   All   "run a mover";
+    GetMirrorState:    No       No       No         No          No     No   No   All   "run a mover";
+    StepMirror:        No       No       No         No          No     No   No   All   "run a mover";
     Attend:            No       No       No         No          No     No   No   All   "run a mover";
     FinishJob:         No       No       No         No          No     No   No   All   "run a mover";
     SaveCheckpoint:    No       No       No         No          No     No   No   All   "run a mover";
     ClaimTarget:       No       No       No         No          No     No   No   All   "run a mover";
+    ReportOriginDamage: No      No       No         No          No     No   No   All   "run a mover";
     AnswerQuery:       No       No       No         No          No     No   No   All   "run a mover";
     ReportStoreUsage:  No       No       No         No          No     No   No   All   "run a mover";
     GetSeriesState:    No       No       No         No          No     No   No   All   "run a mover";
@@ -324,8 +340,20 @@ impl Access {
             |id| !matches!(rpc, Rpc::UpdateVolume | Rpc::DeleteVolume) && state.overwrites.contains_key(&id);
         let restores =
             |id, volume| self.roles.has(Role::Mover) && (state.is_being_restored(id, volume) || overwrites(id));
+        let mirrors = |volume: &Volume| {
+            self.roles.has(Role::Mover)
+                && volume.is_follower()
+                && !matches!(
+                    rpc,
+                    Rpc::UpdateVolume | Rpc::DeleteVolume | Rpc::SetVolumeLimits | Rpc::CreateVolume
+                )
+        };
         match state.find(selector) {
-            Ok((id, volume)) if self.permits_volume(rpc, volume, repairs(id) || restores(id, volume)) => Ok(()),
+            Ok((id, volume))
+                if self.permits_volume(rpc, volume, repairs(id) || restores(id, volume) || mirrors(volume)) =>
+            {
+                Ok(())
+            }
             Err(doubt) if doubt.code != Code::VolumeNotFound => Err(doubt),
             _ => Err(self.not_found(selector)),
         }
@@ -510,6 +538,9 @@ impl State {
                 .and(by_id(Rpc::RollBack, queue.volume)),
             Command::SaveCheckpoint(_) => access.check(Rpc::SaveCheckpoint),
             Command::ClaimTarget(_) => access.check(Rpc::ClaimTarget),
+            Command::QueueInstantRestore(queue) => access.check_job_request(&queue.spec),
+            Command::FinishInstantRestore(_) => access.check(Rpc::FinishJob),
+            Command::NoteOriginDamage(_) => access.check(Rpc::ReportOriginDamage),
             Command::CancelJob(cancel) => access.check_cancellation(self, cancel.id),
             Command::FinishJob(_) | Command::ExpectBackups(_) => access.check(Rpc::FinishJob),
             Command::NoteUsage(_) => access.check(Rpc::ReportStoreUsage),
@@ -551,6 +582,25 @@ impl State {
             Command::EvictVolume(evict) => on(Rpc::EvictVolume, &evict.volume, false),
             Command::AllowInitiator(allow) => on(Rpc::AllowHost, &allow.volume, false),
             Command::DenyInitiator(deny) => on(Rpc::DenyHost, &deny.volume, false),
+            Command::CreateMirror(_) => access.check(Rpc::CreateMirror),
+            Command::UpdateMirror(_) => access.check(Rpc::UpdateMirror),
+            Command::RemoveMirrorVolumes(_) => access.check(Rpc::RemoveMirrorVolumes),
+            Command::DeleteMirror(_) => access.check(Rpc::DeleteMirror),
+            Command::SyncMirror(_) => access.check(Rpc::SyncMirror),
+            Command::TestMirror(_) => access.check(Rpc::TestMirror),
+            Command::PromoteMirror(_) => access.check(Rpc::PromoteMirror),
+            Command::DemoteMirror(_) => access.check(Rpc::DemoteMirror),
+            Command::FenceMirror(_) => access.check(Rpc::PromoteMirror),
+            Command::ClaimMirror(_)
+            | Command::BeginPoint(_)
+            | Command::SaveCursor(_)
+            | Command::CommitPoint(_)
+            | Command::PreparePoint(_)
+            | Command::ReleasePoints(_)
+            | Command::MakeOffer(_)
+            | Command::TakeOffer(_)
+            | Command::FinishSwitchover(_)
+            | Command::CloseTicket(_) => access.check(Rpc::StepMirror),
             Command::RegisterPortal(_) => access.check(Rpc::ReportInitiators),
             Command::SetVolume(set) => on(Rpc::UpdateVolume, &set.volume, false),
             Command::UpdateVolume(update) => on(Rpc::UpdateVolume, &update.volume, false),
@@ -685,6 +735,8 @@ impl State {
             | Command::NumberLayers(_)
             | Command::UndoImport(_)
             | Command::DropSeries(_)
+            | Command::BookmarkPoints(_)
+            | Command::AdoptInterval(_)
             | Command::NoteKeyUsed(_) => Err(access.denied("run commands that are reserved for the metadata leader")),
         }
     }

@@ -308,22 +308,45 @@ impl<K: Codec + Ord, V: Codec> Codec for std::collections::BTreeMap<K, V> {
     }
 }
 
-/// Encodes two values in one byte. The encoding of each must be one byte below 16.
-pub(crate) fn encode_nibbles(low: &impl Codec, high: &impl Codec, out: &mut Vec<u8>) {
+/// A value whose encoding begins with a byte below 16, which can be stored in the high half of another byte.
+pub(crate) trait HighNibble: Codec {
+    /// Decodes the value from its first byte, `nibble`, and from any further bytes in `reader`.
+    fn decode_after(nibble: u8, _reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Self::decode(&mut Reader::new(&[nibble]))
+    }
+}
+
+impl HighNibble for super::compression::Compression {}
+
+impl<T: Codec> HighNibble for Option<T> {
+    fn decode_after(nibble: u8, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Reader::new(&[nibble])
+            .bool("presence")?
+            .then(|| T::decode(reader))
+            .transpose()
+    }
+}
+
+/// Encodes `low`, which must be one byte below 16, in the same byte as the start of `high`.
+pub(crate) fn encode_nibbles(low: &impl Codec, high: &impl HighNibble, out: &mut Vec<u8>) {
     let start = out.len();
     low.encode(out);
-    high.encode(out);
-    let [low @ 0..16, high @ 0..16] = out[start..] else {
-        panic!("{:?} do not fit into one byte", &out[start..]);
+    let [low @ 0..16] = out[start..] else {
+        panic!("{:?} does not fit into half a byte", &out[start..]);
     };
     out.truncate(start);
-    out.push(high << 4 | low);
+    high.encode(out);
+    assert!(out[start] < 16, "{} does not fit into half a byte", out[start]);
+    out[start] = out[start] << 4 | low;
 }
 
 /// Decodes the output of [`encode_nibbles`].
-pub(crate) fn decode_nibbles<L: Codec, H: Codec>(reader: &mut Reader<'_>) -> Result<(L, H), DecodeError> {
+pub(crate) fn decode_nibbles<L: Codec, H: HighNibble>(reader: &mut Reader<'_>) -> Result<(L, H), DecodeError> {
     let byte = reader.u8()?;
-    Codec::decode(&mut Reader::new(&[byte & 15, byte >> 4]))
+    Ok((
+        L::decode(&mut Reader::new(&[byte & 15]))?,
+        H::decode_after(byte >> 4, reader)?,
+    ))
 }
 
 /// Defines a struct that is encoded as its fields in declaration order. The field order is part of the persistent

@@ -18,6 +18,7 @@ pub use super::history::{
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::access::Caller;
 pub use crate::state::audit_events::{NoteBackup, NoteRead};
+pub use crate::state::backups::instant::{FinishInstantRestore, NoteOriginDamage, QueueInstantRestore};
 pub use crate::state::backups::quota::SetBackupQuota;
 pub use crate::state::backups::usage::{NoteUsage, QueueSweep};
 pub use crate::state::backups::{CancelJob, DropSeries, ExpectBackups, FinishJob, ForgetStore, QueueJob};
@@ -38,6 +39,11 @@ pub use crate::state::hosts::{EndHostMaintenance, NoteMemberCredential, Register
 pub use crate::state::labels::UpdateVolume;
 pub use crate::state::load_archive::NoteLoad;
 pub use crate::state::logins::{CloseSession, CreateSignInCode, NoteFailedSignIn, OpenSession, SetPassword};
+pub use crate::state::mirrors::{
+    AdoptInterval, BeginPoint, BookmarkPoints, ClaimMirror, CloseTicket, CommitPoint, CreateMirror, DeleteMirror,
+    DemoteMirror, FenceMirror, FinishSwitchover, MakeOffer, PreparePoint, PromoteMirror, ReleasePoints,
+    RemoveMirrorVolumes, SaveCursor, SyncMirror, TakeOffer, TestMirror, UpdateMirror,
+};
 use crate::state::model::{FailureDomain, MovePurpose, Spread, VolumeKey};
 pub use crate::state::mutes::{EndMute, MuteProblem};
 pub use crate::state::nodes::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
@@ -563,6 +569,48 @@ commands! {
     AdvanceDenials = 652 since 2,
     /// Records the address at which an export accepts remote hosts.
     RegisterPortal = 653 since 2,
+    /// Creates a primary or a follower of a mirror.
+    CreateMirror = 720 since 2,
+    /// Changes the settings of a mirror, or adds members.
+    UpdateMirror = 721 since 2,
+    /// Removes members from a mirror.
+    RemoveMirrorVolumes = 722 since 2,
+    /// Deletes this side of a mirror.
+    DeleteMirror = 723 since 2,
+    /// Requests a round of a mirror.
+    SyncMirror = 724 since 2,
+    /// Clones the last point of a mirror.
+    TestMirror = 725 since 2,
+    /// Starts a switchover, withdraws an offer, or forces a promotion.
+    PromoteMirror = 726 since 2,
+    /// Makes this side of a mirror the follower.
+    DemoteMirror = 727 since 2,
+    /// Ends the round of a mirror.
+    FenceMirror = 728 since 2,
+    /// Starts a round of a mirror.
+    ClaimMirror = 729 since 2,
+    /// Prepares a follower for copying a point.
+    BeginPoint = 730 since 2,
+    /// Records the progress of a round.
+    SaveCursor = 731 since 2,
+    /// Completes a point at a follower.
+    CommitPoint = 732 since 2,
+    /// Adds the selected volumes to a primary before a point.
+    PreparePoint = 733 since 2,
+    /// Deletes points of a primary.
+    ReleasePoints = 734 since 2,
+    /// Makes a primary the follower in a switchover.
+    MakeOffer = 735 since 2,
+    /// Makes the offer of a switchover final.
+    TakeOffer = 736 since 2,
+    /// Makes a follower the primary in a switchover.
+    FinishSwitchover = 737 since 2,
+    /// Abandons a switchover.
+    CloseTicket = 738 since 2,
+    /// Turns the points of a primary into bookmarks.
+    BookmarkPoints = 739 since 2,
+    /// Gives a follower the interval of its primary.
+    AdoptInterval = 740 since 2,
     /// Starts a change of a volume's number of replicas and write quorum.
     SetReplicas = 490 since 2,
     /// Confirms an announced change of a volume's number of replicas and write quorum.
@@ -697,6 +745,12 @@ commands! {
     SaveCheckpoint = 451 since 2,
     /// Hands the target volume of a restore over to another client.
     ClaimTarget = 452 since 2,
+    /// Queues a restore whose volume is usable at once.
+    QueueInstantRestore = 1100 since 2,
+    /// Links the volume of such a restore to its backup, and finishes the job.
+    FinishInstantRestore = 1101 since 2,
+    /// Records damage in the backup from which a volume is being filled.
+    NoteOriginDamage = 1102 since 2,
     /// Cancels a backup-store job.
     CancelJob = 152,
     /// Removes the record of a backup store.

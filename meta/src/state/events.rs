@@ -215,6 +215,16 @@ numbered! {
         JobFailed = 152,
         /// A backup store was removed from the cluster with `cairn store forget`.
         StoreForgotten = 153,
+        /// A mirror was created, as the primary or as the follower.
+        MirrorCreated = 160,
+        /// The settings or members of a mirror were changed, or a switchover started or was abandoned.
+        MirrorSet = 161,
+        /// This cluster became the primary of a mirror.
+        MirrorPromoted = 162,
+        /// This cluster became the follower of a mirror.
+        MirrorDemoted = 163,
+        /// This cluster's side of a mirror was deleted.
+        MirrorDeleted = 164,
         /// A root key rotation advanced to its next step.
         RootRotated = 240,
         /// A credential was confirmed after a metadata recovery, which restores its permissions.
@@ -292,6 +302,8 @@ impl EventKind {
             Attached | TakenOver | GuestRefused | Probed | VolumeCloned | SnapshotRead | MetadataBackedUp
             | JobQueued => EventRing::Access,
             PasswordSet => EventRing::Credentials,
+            MirrorCreated => EventRing::Access,
+            MirrorPromoted | MirrorDemoted | MirrorDeleted => EventRing::Deletions,
             SignedIn | SignedOut | InitiatorAllowed | InitiatorDenied => EventRing::Access,
             HostRemoved => EventRing::Credentials,
             ProblemStarted | ProblemEnded => EventRing::Problems,
@@ -340,6 +352,11 @@ impl EventKind {
             EventKind::JobDone => "job-done",
             EventKind::JobFailed => "job-failed",
             EventKind::StoreForgotten => "store-forgotten",
+            EventKind::MirrorCreated => "mirror-created",
+            EventKind::MirrorSet => "mirror-set",
+            EventKind::MirrorPromoted => "mirror-promoted",
+            EventKind::MirrorDemoted => "mirror-demoted",
+            EventKind::MirrorDeleted => "mirror-deleted",
             EventKind::RootRotated => "root-rotated",
             EventKind::PasswordSet => "password-set",
             EventKind::SignedIn => "signed-in",
@@ -542,6 +559,9 @@ impl State {
 
     /// Appends an event to the log, and evicts older events if there are too many.
     pub(super) fn log_event(&mut self, mut event: Event) {
+        if self.is_event_of_round(&event) {
+            return;
+        }
         if let Some(volume) = event.volume.and_then(|id| self.volumes.get(&id)) {
             event.tenant.clone_from(&volume.tenant);
         }

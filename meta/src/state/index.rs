@@ -156,6 +156,7 @@ impl State {
                 Volume {
                     name: format!("copy-{new}"),
                     replica_change: None,
+                    mirror: None,
                     ..volume.clone()
                 },
             );

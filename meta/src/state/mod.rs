@@ -35,6 +35,7 @@ mod logins_tests;
 pub(crate) mod lookup;
 pub mod map;
 mod members;
+pub mod mirrors;
 pub mod model;
 pub mod mutes;
 pub mod nodes;
@@ -230,6 +231,27 @@ impl State {
             Command::DenyInitiator(command) => self.deny_initiator(time_ms, command),
             Command::AdvanceDenials(command) => self.advance_denials(time_ms, command),
             Command::RegisterPortal(command) => self.register_portal(by, command),
+            Command::CreateMirror(command) => self.create_mirror(time_ms, command),
+            Command::UpdateMirror(command) => self.update_mirror(time_ms, command),
+            Command::RemoveMirrorVolumes(command) => self.remove_mirror_volumes(time_ms, command),
+            Command::DeleteMirror(command) => self.delete_mirror(time_ms, command),
+            Command::SyncMirror(command) => self.sync_mirror(time_ms, command),
+            Command::TestMirror(command) => self.test_mirror(time_ms, command),
+            Command::PromoteMirror(command) => self.promote_mirror(time_ms, command),
+            Command::DemoteMirror(command) => self.demote_mirror(time_ms, command),
+            Command::FenceMirror(command) => self.fence_mirror(time_ms, command),
+            Command::ClaimMirror(command) => self.claim_mirror(time_ms, by, command),
+            Command::BeginPoint(command) => self.begin_point(time_ms, command),
+            Command::SaveCursor(command) => self.save_cursor(time_ms, command),
+            Command::CommitPoint(command) => self.commit_point(time_ms, command),
+            Command::PreparePoint(command) => self.prepare_point(time_ms, command),
+            Command::ReleasePoints(command) => self.release_points(time_ms, command),
+            Command::MakeOffer(command) => self.make_offer(time_ms, command),
+            Command::TakeOffer(command) => self.take_offer(time_ms, command),
+            Command::FinishSwitchover(command) => self.finish_switchover(time_ms, command),
+            Command::CloseTicket(command) => self.close_ticket(time_ms, command),
+            Command::BookmarkPoints(command) => self.bookmark_points(time_ms, command),
+            Command::AdoptInterval(command) => self.adopt_interval(time_ms, command),
             Command::DeleteVolume(command) => self.delete_volume(time_ms, command),
             Command::Attach(command) => self.attach(time_ms, by, command),
             Command::Detach(command) => self.detach(time_ms, command),
@@ -316,6 +338,9 @@ impl State {
             Command::QueueRestoreInPlace(command) => self.queue_restore_in_place(time_ms, by, command),
             Command::SaveCheckpoint(command) => self.save_checkpoint(command),
             Command::ClaimTarget(command) => self.claim_target(time_ms, command),
+            Command::QueueInstantRestore(command) => self.queue_instant_restore(time_ms, by, command),
+            Command::FinishInstantRestore(command) => self.finish_instant_restore(time_ms, command),
+            Command::NoteOriginDamage(command) => self.note_origin_damage(time_ms, command),
             Command::CancelJob(command) => self.cancel_job(time_ms, by, command),
             Command::ForgetStore(command) => self.forget_store(time_ms, command),
             Command::NoteDomain(command) => self.note_domain(command),
@@ -361,6 +386,7 @@ impl State {
         self.backups.check()?;
         self.check_replica_changes()?;
         self.check_targets()?;
+        self.check_mirrors()?;
         let fail = |what: String| Err(what);
         let named = self.volumes.values().filter(|volume| volume.trash.is_none()).count();
         if self.names.len() != named {

@@ -171,6 +171,10 @@ record! {
         pub write_quorum: u8,
         /// Whether writes continue when only one replica is in sync.
         pub allow_single_replica: bool,
+        high_nibble {
+            /// The volume's part in a mirror, if any. Needs feature level 2.
+            pub mirror: Option<Box<super::mirrors::Membership>>,
+        }
         /// Treatment of writes for which the devices have no room.
         pub on_full: OnFull,
         high_nibble {
@@ -443,6 +447,12 @@ pub struct State {
     pub(crate) portals: Map<String, super::targets::Portal>,
     /// The changes of the number of replicas that are in progress. Stored from feature level 2 on.
     pub(crate) replica_changes: Map<VolumeId, super::redundancy::ReplicaChange>,
+    /// The mirrors, by name. Stored from feature level 2 on.
+    pub(crate) mirrors: Map<String, super::mirrors::Mirror>,
+    /// The clients and principals of the last rounds of mirrors that were fenced while writing, numbered in that order.
+    pub(crate) fenced_rounds: Map<(ClientId, String), u64>,
+    /// See [`State::plant`].
+    pub(crate) planted: cairn_proto::planted::Planted,
     pub(crate) groups: Groups,
     pub(crate) devices: Map<DeviceId, Device>,
     pub(crate) nodes: Map<NodeId, Node>,
@@ -467,6 +477,10 @@ pub struct State {
     pub(crate) job_checkpoints: Map<u64, Vec<u8>>,
     /// The existing volumes that open restore jobs overwrite. Stored from feature level 2 on.
     pub(crate) overwrites: Map<VolumeId, super::backups::Overwrite>,
+    /// The open jobs that are instant restores, each with the volume that it resumes. Stored from feature level 2 on.
+    pub(crate) instant_jobs: Map<u64, Option<VolumeId>>,
+    /// The backups from which volumes are being filled. Stored from feature level 2 on.
+    pub(crate) backup_origins: Map<VolumeId, super::backups::instant::BackupOrigin>,
     pub(crate) tenants: Map<String, super::tenants::Tenant>,
     /// Monotonic clock by which snapshot deletion locks expire: total time in milliseconds during which the cluster had
     /// both a leader and a locked snapshot.

@@ -79,6 +79,13 @@ pub fn state(level: Level, facts: &mut SchemaFacts) -> State {
     fill! { replica_changes }
     fill! { compression }
     fill! { targets portals }
+    fill! { mirrors fenced_rounds }
+    if level >= super::mirrors::MIRRORS_LEVEL {
+        state
+            .volumes
+            .change_range(.., |_, volume| volume.mirror = Sample::sample(seed, facts));
+    }
+    fill! { instant_jobs backup_origins }
     state
 }
 

@@ -10,6 +10,7 @@ use cairn_proto::level::{FEATURE_LEVEL, Level, LevelError};
 
 use crate::state::backups::BackupState;
 use crate::state::backups::CHECKPOINTS_LEVEL;
+use crate::state::backups::instant::INSTANT_RESTORE_LEVEL;
 use crate::state::backups::quota::BACKUP_SHARES_LEVEL;
 use crate::state::backups::usage::{USAGE_LEVEL, Usage};
 use crate::state::compression::{COMPRESSION_LEVEL, CompressionState};
@@ -199,6 +200,14 @@ impl State {
             out.map(&self.targets)?;
             out.map(&self.portals)?;
         }
+        if self.feature_level >= INSTANT_RESTORE_LEVEL {
+            out.map(&self.instant_jobs)?;
+            out.map(&self.backup_origins)?;
+        }
+        if self.encodes_mirrors() {
+            out.map(&self.mirrors)?;
+            out.map(&self.fenced_rounds)?;
+        }
         out.finish()
     }
 
@@ -311,6 +320,14 @@ impl State {
         if feature_level >= TARGETS_LEVEL {
             state.targets = reader.map()?;
             state.portals = reader.map()?;
+        }
+        if feature_level >= INSTANT_RESTORE_LEVEL {
+            state.instant_jobs = reader.map()?;
+            state.backup_origins = reader.map()?;
+        }
+        if state.encodes_mirrors() {
+            state.mirrors = reader.map()?;
+            state.fenced_rounds = reader.map()?;
         }
         reader.finish()?;
         if let Some(id) = state.groups.keys().find(|id| !state.volumes.contains_key(&id.volume)) {

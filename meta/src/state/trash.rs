@@ -212,6 +212,7 @@ impl State {
         let when_unused = is_retained || (command.when_unused && self.feature_level >= RECLAIM_LEVEL);
         let until_ms = Some(time_ms.saturating_add(self.settings.trash_keep_ms));
         self.deny_initiators(time_ms, id, None);
+        self.leave_mirror(time_ms, id);
         let (_, volume) = self.find_mut(&command.volume)?;
         volume.trash = Some(TrashRecord {
             since_ms: time_ms,
@@ -258,6 +259,7 @@ impl State {
         let named = (self.incarnation, self.last_event);
         let (_, volume) = self.find_mut(&command.volume)?;
         (volume.trash, volume.name, volume.named) = (None, name.clone(), named);
+        volume.history.flatten |= volume.is_filling();
         volume.revise_urgently();
         let volume = volume.clone();
         self.log_event(Event::new(time_ms, EventDetails::VolumeRestored).of_volume(id, &name));

@@ -207,6 +207,7 @@ impl State {
     pub(super) fn admit(&mut self, time_ms: u64, by: &str, command: &Command) -> Result<Outcome, Refusal> {
         let joining = command.joining_level();
         joining.map_or(Ok(()), |level| self.check_program(level))?;
+        self.check_mirror_guards(by, command)?;
         let outcome = self.dispatch(time_ms, by, command)?;
         if joining == Some(self.feature_level) {
             self.upgrade.ready_ms = None;

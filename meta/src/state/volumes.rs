@@ -172,6 +172,7 @@ impl State {
             replicas_equal: true,
             holder_revoked: false,
             replica_change: None,
+            mirror: None,
         };
         volume.qos.inherited = self.defaults_of(&volume);
         self.check_floor_quota(&volume.tenant, volume.qos.floor())?;
@@ -236,6 +237,7 @@ impl State {
         self.volumes[&id].check_not_retained(id)?;
         self.volumes[&id].check_unlocked("until then its volume can be moved to the trash, but not purged")?;
         self.check_may_delete(id, command.force)?;
+        self.leave_mirror(time_ms, id);
         self.start_expiry(time_ms, id);
         self.remove_groups(id);
         let volume = self.volumes.remove(&id).expect("it was just found");

@@ -105,6 +105,8 @@ codes! {
     SeriesTakenOver = "series-taken-over" / FailedPrecondition,
     /// A take-over of the backup series would stop the backups of a volume that may still exist, and was not confirmed.
     SeriesInUse = "series-in-use" / FailedPrecondition,
+    /// A volume is still being filled from the backup.
+    BackupInUse = "backup-in-use" / FailedPrecondition,
     /// No running mover is configured for the backup store.
     NoMover = "no-mover" / FailedPrecondition,
     /// The job does not exist, or is not assigned to this mover.
@@ -113,6 +115,20 @@ codes! {
     JobFailed = "job-failed" / Aborted,
     /// The job was cancelled.
     Cancelled = "cancelled" / Aborted,
+    /// The mirror does not exist.
+    MirrorNotFound = "mirror-not-found" / NotFound,
+    /// The volume follows a mirror, so it takes no guests, and only the mirror changes its contents.
+    IsFollower = "is-follower" / FailedPrecondition,
+    /// The request needs the primary of the mirror, and that side has another role.
+    NotPrimary = "not-primary" / FailedPrecondition,
+    /// The roles of the mirror can't change in its current state.
+    SwitchoverRefused = "switchover-refused" / FailedPrecondition,
+    /// No mover of the peer cluster is responding.
+    PeerUnreachable = "peer-unreachable" / FailedPrecondition,
+    /// The peer cluster has violated the protocol, or has another mirror of that name.
+    PeerInvalid = "peer-invalid" / FailedPrecondition,
+    /// A block of a mirror's point can't be read.
+    PointDamaged = "point-damaged" / DataLoss,
     /// The tenant does not exist.
     TenantNotFound = "tenant-not-found" / NotFound,
     /// The tenant still has volumes or credentials.

@@ -1,7 +1,7 @@
 //! Display text and error codes for backup jobs.
 
 use crate::Code;
-use crate::admin::{Job, JobFailure, JobKind, JobState, StoredBackup};
+use crate::admin::{CloneOrigin, Job, JobFailure, JobKind, JobState, StoredBackup};
 
 impl Job {
     /// Returns a human-readable name of the job's subject, such as `volume@backup`.
@@ -19,6 +19,17 @@ impl StoredBackup {
     /// Returns the name of the volume that made the backup. After a take-over it may differ from that of the series.
     pub fn made_as(&self) -> &str {
         self.former_volume.as_deref().unwrap_or(&self.volume)
+    }
+}
+
+impl CloneOrigin {
+    /// Describes the backup from which a volume is being filled. `None` if the origin is a snapshot.
+    pub fn filling_text(&self) -> Option<String> {
+        let percent = self.filled_bytes().saturating_mul(100) / self.size_bytes.max(1);
+        (self.volume_id == 0).then(|| match &self.backup {
+            Some(backup) => format!("backup {backup} in store {}, {percent} % filled", self.store()),
+            None => "a backup whose location is unknown: see `cairn status`".to_string(),
+        })
     }
 }
 

@@ -82,3 +82,16 @@ pub const DISKS_PER_DEVICE_MAX: usize = 8;
 pub const DISK_WARNINGS_MAX: usize = 8;
 /// Maximum number of series whose sizes a mover reports in one request.
 pub const USAGE_SERIES_MAX: usize = 64;
+
+/// Maximum number of volumes in a mirror.
+pub const MIRROR_VOLUMES_MAX: usize = 64;
+/// Maximum number of points in the description of a mirror.
+pub const MIRROR_POINTS_MAX: usize = 8;
+/// Maximum length of the name of a mirror or a peer.
+pub const MIRROR_NAME_BYTES_MAX: usize = 32;
+/// Maximum number of clusters with which one mover is paired.
+pub const PEERS_MAX: usize = 16;
+/// Maximum number of rounds that one mover runs concurrently with one peer.
+pub const ROUNDS_PER_PEER_MAX: usize = 8;
+/// Maximum number of probes that one mover runs concurrently with one peer.
+pub const PROBES_PER_PEER_MAX: usize = 4;

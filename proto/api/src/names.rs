@@ -24,3 +24,11 @@ pub fn full_name(tenant: &str, name: &str) -> String {
 pub fn former_name(name: &str) -> &str {
     name.split_once('~').map_or(name, |(former, _)| former)
 }
+
+/// Returns the message of the error `is-follower`, which both the metadata servers and clients raise.
+pub fn follower_message(volume: &str, mirror: &str) -> String {
+    format!(
+        "volume `{volume}` follows mirror `{mirror}`, so only the mirror may use or change it: run `cairn mirror test \
+         {mirror}` for a writable copy, or `cairn mirror promote {mirror}` to fail over"
+    )
+}

@@ -9,9 +9,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
-use cairn_proto::collections::Map;
-use cairn_trust::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_TIMEOUT};
-use cairn_trust::pending_connections::PendingConnections;
+use cairn_trust::limits::UNAUTHENTICATED_BYTES_MAX;
 use cairn_trust::rustls::ServerConfig;
 use cairn_trust::tokio_rustls::TlsAcceptor;
 use cairn_trust::{Identity, tls};
@@ -21,10 +19,10 @@ use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::limits::{ACCEPT_PAUSE, REFUSAL_LOG_PERIOD, RESPONSE_TIMEOUT, RESPONSES_MAX};
+use super::accept::accept_connections;
+use super::limits::{REFUSAL_LOG_PERIOD, RESPONSE_TIMEOUT, RESPONSES_MAX};
 use super::port::{HttpPort, Refusal};
 
 /// The first byte of a TLS handshake.
@@ -66,35 +64,13 @@ pub async fn serve_routes<P: Policy>(listener: TcpListener, policy: P, routes: R
         response_permits: turns,
         routes,
     });
-    let mut unauthenticated_peers = JoinSet::new();
-    let mut pending_connections = PendingConnections::default();
-    let mut handles = Map::default();
-    loop {
-        tokio::select! {
-            accepted = listener.accept() => match accepted {
-                Ok((socket, from)) => {
-                    let handle = unauthenticated_peers.spawn(timeout(UNAUTHENTICATED_TIMEOUT, shared.clone().admit(socket, from)));
-                    let displaced = pending_connections.admit(handle.id(), from.ip());
-                    handles.insert(handle.id(), handle);
-                    if let Some(handle) = displaced.and_then(|id| handles.remove(&id)) {
-                        handle.abort();
-                    }
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "can't accept an HTTP connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
-            },
-            Some(ended) = unauthenticated_peers.join_next_with_id() => {
-                let id = ended.as_ref().map_or_else(|error| error.id(), |(id, _)| *id);
-                pending_connections.remove(&id);
-                handles.remove(&id);
-                if let Ok((_, Ok(Ok(Some(response))))) = ended {
-                    tokio::spawn(timeout(P::RESPONSE_TIMEOUT, response));
-                }
-            }
+    let admit = |socket, from| shared.clone().admit(socket, from);
+    let respond = |admitted: io::Result<Option<ResponseFuture>>| {
+        if let Ok(Some(response)) = admitted {
+            tokio::spawn(timeout(P::RESPONSE_TIMEOUT, response));
         }
-    }
+    };
+    match accept_connections(listener, admit, respond).await {}
 }
 
 /// Future that finishes serving a connection after its request has been accepted.

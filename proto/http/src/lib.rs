@@ -3,6 +3,7 @@
 //! Metrics reveal the names of volumes and devices, so every address except loopback requires TLS and a bearer token:
 //! see [`HttpPort`].
 
+mod accept;
 pub mod catalog;
 mod connection;
 mod limits;
@@ -13,6 +14,7 @@ mod registry;
 use std::net::SocketAddr;
 use std::sync::OnceLock;
 
+pub use accept::accept_connections;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;

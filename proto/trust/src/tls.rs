@@ -45,6 +45,8 @@ pub enum ServerIdentity {
     Meta,
     /// A server whose key has one of the listed fingerprints.
     Keys(Vec<Fingerprint>),
+    /// A server whose certificate has this name.
+    Named(&'static str),
 }
 
 /// Builds the TLS configuration of a server that presents `key`. Cheap enough to call for each connection.
@@ -165,6 +167,7 @@ impl ServerCertVerifier for ExpectedServer {
         let judged = self.0.check(Some(certificate)).and_then(|peer| match &self.1 {
             ServerIdentity::Meta if peer.claims.roles.has(Role::Meta) && peer.claims.is_self_issued() => Ok(()),
             ServerIdentity::Keys(keys) if keys.contains(&peer.fingerprint) => Ok(()),
+            ServerIdentity::Named(name) if peer.claims.name == *name => Ok(()),
             _ => Err(TrustError::WrongServer(peer.claims.name, peer.fingerprint)),
         });
         match judged {

@@ -35,7 +35,8 @@ pub(super) struct Meta {
     leader: Leader,
 }
 
-fn node(number: u8) -> Command {
+/// Returns the command that registers the storage node `number`, with one device.
+pub(in crate::model) fn node(number: u8) -> Command {
     let device = DeviceRegistration {
         id: DeviceId {
             uuid: DeviceUuid([number; 16]),

@@ -6,7 +6,7 @@
 //! that enforces it.
 
 mod export;
-mod meta;
+pub(super) mod meta;
 mod world;
 
 use cairn_testkit::rng::Rng;

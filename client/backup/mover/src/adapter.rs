@@ -10,7 +10,7 @@ use cairn_api::admin::VolumeSelector;
 use cairn_api::{Code, MetaClient, admin};
 use cairn_backup::{Error, ErrorKind, Extents, Source, Uuid, async_trait};
 use cairn_client::driver::OpenError;
-use cairn_client::volume::api::VolumeError;
+use cairn_client::volume::api::{StatusExtent, VolumeError};
 use cairn_client::{Changes, Volume};
 
 use crate::job_error::JobError;
@@ -33,6 +33,48 @@ pub(crate) async fn snapshots_of(
 ) -> Result<impl Iterator<Item = admin::Snapshot>, JobError> {
     let all = meta.all_snapshots(VolumeSelector::id(volume_id)).await?;
     Ok(all.snapshots.into_iter().filter(|it| !it.hidden))
+}
+
+/// Runs a volume operation with a timeout. Volume I/O waits forever while too few replicas respond, but a job must
+/// not, because it would hold up the jobs queued behind it.
+pub(crate) async fn with_timeout<T>(
+    volume: &Volume,
+    operation: impl Future<Output = Result<T, VolumeError>>,
+) -> Result<T, JobError> {
+    let (code, why) = match tokio::time::timeout(IO_BOUND, operation).await {
+        Ok(Ok(value)) => return Ok(value),
+        Ok(Err(error @ VolumeError::NoSpace)) => (Code::NoSpace, error.to_string()),
+        // The leader may have declared this mover dead. The next attempt finds out what state remains.
+        Ok(Err(error @ (VolumeError::Fenced | VolumeError::Lost(_) | VolumeError::Gone(_)))) => {
+            (Code::Busy, error.to_string())
+        }
+        Ok(Err(error)) => (Code::JobFailed, error.to_string()),
+        Err(_) => (
+            Code::Timeout,
+            "too few replicas of the volume are responding: run `cairn status` to see which devices are down"
+                .to_string(),
+        ),
+    };
+    Err(JobError::new(code, format!("`{}`: {why}", volume.name())))
+}
+
+/// Reads a byte range. Returns `None` if the cluster has lost a block of it.
+pub(crate) async fn read_unless_damaged(volume: &Volume, range: Range<u64>) -> Result<Option<Bytes>, VolumeError> {
+    match volume.read(range.start, (range.end - range.start) as u32).await {
+        Err(VolumeError::Damaged) => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Converts consecutive `runs` that start at the byte `offset`.
+pub(crate) fn to_extents(offset: u64, runs: Vec<StatusExtent>) -> Extents {
+    let mut ranges = Vec::new();
+    let mut end = offset;
+    for run in runs {
+        ranges.extend(run.data.then_some(end..end + run.length));
+        end += run.length;
+    }
+    Extents { ranges, end }
 }
 
 impl<'a> VolumeAdapter<'a> {
@@ -58,24 +100,10 @@ impl<'a> VolumeAdapter<'a> {
         )
     }
 
-    /// Runs a volume operation with a timeout. Volume I/O waits forever while too few replicas respond, but a job must
-    /// not, because it would hold up the jobs queued behind it.
     async fn with_timeout<T>(&self, operation: impl Future<Output = Result<T, VolumeError>>) -> Result<T, Error> {
-        let (code, why) = match tokio::time::timeout(IO_BOUND, operation).await {
-            Ok(Ok(value)) => return Ok(value),
-            Ok(Err(error @ VolumeError::NoSpace)) => (Code::NoSpace, error.to_string()),
-            // The leader may have declared this mover dead. The next attempt finds out what state remains.
-            Ok(Err(error @ (VolumeError::Fenced | VolumeError::Lost(_) | VolumeError::Gone(_)))) => {
-                (Code::Busy, error.to_string())
-            }
-            Ok(Err(error)) => (Code::JobFailed, error.to_string()),
-            Err(_) => (
-                Code::Timeout,
-                "too few replicas of the volume are responding: run `cairn status` to see which devices are down"
-                    .to_string(),
-            ),
-        };
-        Err(self.fail(JobError::new(code, format!("`{}`: {why}", self.volume.name()))))
+        with_timeout(self.volume, operation)
+            .await
+            .map_err(|fault| self.fail(fault))
     }
 
     pub(crate) async fn write(&self, offset: u64, data: Bytes) -> Result<(), Error> {
@@ -140,22 +168,10 @@ impl Source for VolumeAdapter<'_> {
                 self.with_timeout(changes.list(offset, length)).await?
             }
         };
-        let mut ranges = Vec::new();
-        let mut end = offset;
-        for run in runs {
-            ranges.extend(run.data.then_some(end..end + run.length));
-            end += run.length;
-        }
-        Ok(Extents { ranges, end })
+        Ok(to_extents(offset, runs))
     }
 
     async fn read(&self, range: Range<u64>) -> Result<Option<Bytes>, Error> {
-        let read = async {
-            match self.volume.read(range.start, (range.end - range.start) as u32).await {
-                Err(VolumeError::Damaged) => Ok(None),
-                other => other.map(Some),
-            }
-        };
-        self.with_timeout(read).await
+        self.with_timeout(read_unless_damaged(self.volume, range)).await
     }
 }

@@ -207,6 +207,9 @@ impl Job {
                 }
                 result?;
             }
+            JobKind::Restore if order.restore.as_ref().is_some_and(|it| it.now) => {
+                return crate::instant::run(self, &store, report).await;
+            }
             JobKind::Restore => return restore::run(self, &store, report).await,
             JobKind::Delete => maintenance::delete(&store, order, report).await?,
             JobKind::Verify => {

@@ -54,6 +54,8 @@ impl From<OpenError> for JobError {
             // The job has just found the disk by its id, so it has since been renamed or deleted. The next attempt
             // shows which.
             OpenError::NotFound(_) => Code::Busy,
+            // A later round or an operator has fenced this round.
+            OpenError::IsFollower(..) => Code::StaleGeneration,
             OpenError::KeyUnavailable(_) => Code::KeyUnavailable,
             _ => Code::JobFailed,
         };

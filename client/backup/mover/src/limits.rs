@@ -58,3 +58,49 @@ pub(crate) const CHECKPOINTS_LEVEL: cairn_proto::level::Level = cairn_proto::lev
 pub(crate) const RECORD_ATTEMPTS_MAX: u32 = 3;
 /// Time after which a sweep drops the checkpoint of an unfinished backup that no job has resumed.
 pub(crate) const CHECKPOINT_KEPT: Duration = Duration::from_secs(7 * 86_400);
+
+/// Number of threads that serve backups to volumes which are being filled.
+pub(crate) const ORIGIN_THREADS: usize = 4;
+/// Number of blocks that one miss of a guest fetches: four frames.
+pub(crate) const GUEST_UNIT_BLOCKS: u32 = 128;
+/// Number of blocks that the filling of a volume fetches at once.
+pub(crate) const FILL_UNIT_BLOCKS: u32 = 1024;
+/// Number of such units that are fetched ahead of the filling.
+pub(crate) const FILL_UNITS_AHEAD: u32 = 2;
+/// Maximum bytes in each of a store's two caches of blocks, including those that are being fetched.
+pub(crate) const BLOCK_CACHE_BYTES: usize = 128 << 20;
+/// Maximum bytes in a store's cache of block lists.
+pub(crate) const LIST_CACHE_BYTES: usize = 16 << 20;
+/// Bytes that a cache entry counts at least, which bounds the number of entries. The longest block list has this size.
+pub(crate) const CACHE_ENTRY_BYTES_MIN: usize = 64 << 10;
+/// Maximum number of units that are being fetched for guests from one store.
+pub(crate) const GUEST_LOADS_MAX: usize = 32;
+/// Maximum number of units that are being fetched from one store to fill volumes.
+pub(crate) const FILL_LOADS_MAX: usize = 6;
+/// Time for which a fetched unit is kept for the filling that has requested it. Without it, many volumes would evict
+/// each other's units before they are used.
+pub(crate) const FILL_UNIT_RESERVED: Duration = Duration::from_secs(10);
+/// Time for which a failure, or a unit with damage, is served from a cache.
+pub(crate) const FAILURE_CACHED: Duration = Duration::from_secs(2);
+/// Time after which a client is told to retry a request. Clients close a connection that is silent for 10 s.
+pub(crate) const ORIGIN_RESPONSE_BOUND: Duration = Duration::from_secs(6);
+/// Time for which the failure to read a backup is reported unless a read succeeds. Longer than a request's retries.
+pub(crate) const ORIGIN_ERROR_KEPT: Duration = Duration::from_secs(120);
+/// Maximum number of connections to the restore listener.
+pub(crate) const ORIGIN_CONNECTIONS_MAX: usize = 2048;
+/// Maximum number of such connections from one IP address.
+pub(crate) const ORIGIN_CONNECTIONS_PER_HOST_MAX: usize = 128;
+/// Maximum number of requests in flight on one such connection.
+pub(crate) const ORIGIN_REQUESTS_MAX: u32 = 64;
+/// Maximum bytes of one request, apart from its frame header.
+pub(crate) const ORIGIN_REQUEST_BYTES_MAX: u32 = 1024;
+/// Timeout for sending one response on such a connection.
+pub(crate) const ORIGIN_SEND_BOUND: Duration = Duration::from_secs(10);
+/// Time without a request after which such a connection is closed.
+pub(crate) const ORIGIN_IDLE_BOUND: Duration = Duration::from_secs(300);
+/// Interval at which a mover pins each backup that it serves (IR5).
+pub(crate) const PIN_INTERVAL: Duration = Duration::from_secs(86_400);
+/// Delay before a failed pin is put again.
+pub(crate) const PIN_RETRY: Duration = Duration::from_secs(3600);
+/// Maximum number of backups in one store that are being pinned or unpinned.
+pub(crate) const PINS_AT_ONCE: usize = 4;

@@ -16,12 +16,13 @@ use crate::adapter::VolumeAdapter;
 use crate::backup::owner_of;
 use crate::job::Job;
 use crate::job_error::JobError;
+use crate::limits::CLOSE_BOUND;
 use crate::maintenance::{append_note, catalog_of, confirm, series_of};
 use crate::settings;
 use crate::target::{self, Target, TargetSink};
 
-/// Restores a backup. Also sends the job's final report while the volume is still attached, because at feature level 1
-/// the metadata leader deletes an unfinished import whose client has detached.
+/// Restores a backup, and sends the job's final report. At feature level 1 the volume stays attached until then,
+/// because the metadata leader deletes an unfinished import whose client has detached.
 pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<(), JobError> {
     let meta = &job.mover.meta;
     let options = job.order.restore.clone().unwrap_or_default();
@@ -93,6 +94,11 @@ pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest)
     if options.take_over {
         confirm(report, &store.take_over(series, &owner_of(job, volume_id), None).await?);
     }
+    // The report ends the mover's right to release the volume, so the first guest would have to wait for a timeout.
+    if job.has_checkpoints() {
+        drop(disk);
+        let _ = tokio::time::timeout(CLOSE_BOUND, target.volume.close()).await;
+    }
     job.send(&FinishJobRequest {
         restored_volume_id: volume_id,
         ..report.clone()
@@ -129,7 +135,7 @@ pub(crate) fn settings_of(volume: &admin::Volume) -> BTreeMap<String, String> {
     all.into_iter().map(|(key, value)| (key.to_string(), value)).collect()
 }
 
-async fn create(
+pub(crate) async fn create(
     job: &Job,
     old: &VolumeInfo,
     options: &admin::RestoreOptions,

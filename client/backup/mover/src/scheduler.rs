@@ -1,7 +1,7 @@
 //! The mover's main loop. It reports job progress to the metadata leader, starts newly assigned jobs, and stops jobs
 //! that are no longer assigned to this mover.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -16,17 +16,30 @@ use tokio::time::{sleep, timeout};
 
 use crate::job::Job;
 use crate::job_error::JobError;
-use crate::limits::{CALL_INTERVAL_MIN, CALL_PAUSE, LEAVE_BOUND, QUERIES_MAX, QUERY_BOUND, RATE_SAMPLES_MAX};
+use crate::limits::{CALL_INTERVAL_MIN, CALL_PAUSE, LEAVE_BOUND, QUERIES_MAX, QUERY_BOUND};
+use crate::meter::ProgressMeter;
+use crate::origins::OriginServer;
 use crate::retry::Retries;
 use crate::stores::lock;
 use crate::{Mover, maintenance};
 
 impl Mover {
-    /// Runs backup and restore jobs until `stop` completes, then stops them so that other workers can take them over.
+    /// Runs jobs and mirrors until `stop` completes, then stops them so that other workers can take them over.
     /// Requires a multi-threaded tokio runtime.
     pub async fn run(self, stop: impl Future<Output = ()>) {
+        let (stopping, stopped) = oneshot::channel::<Infallible>();
+        let mirrors = crate::mirror::run(self.clone(), async { drop(stopped.await) });
+        let jobs = self.run_jobs(async {
+            stop.await;
+            drop(stopping);
+        });
+        tokio::join!(jobs, mirrors);
+    }
+
+    async fn run_jobs(self, stop: impl Future<Output = ()>) {
         let meta = self.meta.clone();
         let mut work = JobScheduler {
+            origins: OriginServer::start(&self),
             mover: self,
             id: u64::from_le_bytes(*cairn_trust::random()),
             jobs: BTreeMap::new(),
@@ -70,6 +83,7 @@ struct JobScheduler {
     /// Jobs by id. A stopped job stays listed until its thread has exited, so that it never runs twice in one process.
     jobs: BTreeMap<u64, RunningJob>,
     queries: BTreeMap<u64, RunningQuery>,
+    origins: Option<OriginServer>,
 }
 
 struct RunningQuery {
@@ -84,8 +98,7 @@ struct RunningJob {
     cancel: Option<oneshot::Sender<Infallible>>,
     progress: Arc<Progress>,
     retries: Arc<Mutex<Retries>>,
-    /// Recent progress samples for computing rates: time, bytes done, and bytes transferred.
-    samples: VecDeque<(Instant, u64, u64)>,
+    meter: ProgressMeter,
 }
 
 impl JobScheduler {
@@ -97,6 +110,9 @@ impl JobScheduler {
             match self.mover.meta.attend(request).await {
                 Ok(response) => {
                     complaint = None;
+                    if let Some(server) = &mut self.origins {
+                        server.update(&response.origins);
+                    }
                     self.apply(response);
                     pause.await;
                 }
@@ -128,6 +144,8 @@ impl JobScheduler {
             queries: self.queries.keys().copied().collect(),
             leaving: false,
             slots_per_store: true,
+            restore_address: self.origins.as_ref().map(OriginServer::address).unwrap_or_default(),
+            origins: self.origins.as_ref().map(OriginServer::errors).unwrap_or_default(),
             instance_id: cairn_api::instance::of_machine(),
             version: cairn_api::version().to_string(),
         }
@@ -173,7 +191,7 @@ impl JobScheduler {
                     cancel: Some(wanted),
                     progress,
                     retries,
-                    samples: VecDeque::new(),
+                    meter: ProgressMeter::default(),
                 },
             );
         }
@@ -196,33 +214,18 @@ impl JobScheduler {
 
 impl RunningJob {
     fn report(&mut self) -> admin::JobProgress {
-        let now = self.progress.get();
-        if self.samples.len() == RATE_SAMPLES_MAX {
-            self.samples.pop_front();
-        }
-        self.samples
-            .push_back((Instant::now(), now.done_bytes, now.transferred_bytes));
-        let (since, done, transferred) = self.samples[0];
-        let rate = |new: u64, old: u64| (new.saturating_sub(old) as f64 / since.elapsed().as_secs_f64()) as u64;
         let (retry_reason, stalled) = lock(&self.retries).stall(Instant::now()).unzip();
         admin::JobProgress {
             retry_reason,
             stalled_seconds: stalled.unwrap_or_default().as_secs(),
-            phase: now.phase.name().to_string(),
-            done_bytes: now.done_bytes,
-            total_bytes: now.total_bytes,
-            bytes_per_second: rate(now.transferred_bytes, transferred),
-            seconds_left: now
-                .total_bytes
-                .saturating_sub(now.done_bytes)
-                .checked_div(rate(now.done_bytes, done)),
+            ..self.meter.sample(self.progress.get())
         }
     }
 }
 
 /// Runs `work` on a dedicated thread. Jobs do CPU-heavy compression and encryption; on the tokio threads this would
 /// delay the heartbeats to the metadata leader, which would then reassign the jobs.
-fn spawn(work: impl AsyncFnOnce() + Send + 'static) -> Option<JoinHandle<()>> {
+pub(crate) fn spawn(work: impl AsyncFnOnce() + Send + 'static) -> Option<JoinHandle<()>> {
     let runtime = tokio::runtime::Handle::current();
     let thread = std::thread::Builder::new().name("cairn-job".into());
     let spawned = thread.spawn(move || runtime.block_on(work()));

@@ -18,7 +18,7 @@ pub struct Stores(Arc<Mutex<BTreeMap<String, Arc<StoreEntry>>>>);
 pub(crate) struct StoreEntry {
     name: String,
     pub(crate) remote: Remote,
-    /// A second object store client without the bandwidth limit, used to list backups. Otherwise a listing, and a
+    /// A second object store client without the bandwidth limit, for lists and guests. Otherwise a listing, and a
     /// restore that needs it, would time out behind the uploads of a backup.
     list_remote: Remote,
     key: Arc<Mutex<KeptKey>>,

@@ -458,6 +458,7 @@ impl Model {
         if snapshot.check_with_kills(&self.store, self.series.id, &done.backup) != Ok(true) {
             return Err("a resumed restore lacks data");
         }
+        self.fill_a_volume(&done.backup, &snapshot)?;
         self.lose_the_key()?;
         self.lose_a_map(&done.backup, &snapshot)?;
         self.memory.bucket().objects.retain(|name, _| !name.contains("/log/"));
@@ -465,6 +466,33 @@ impl Model {
         match finish(self.store.backup(&request, &snapshot, &progress)) {
             Err(error) if error.kind == ErrorKind::StoreBehind => Ok(()),
             _ => Err("a lost log goes unnoticed"),
+        }
+    }
+
+    /// Reads `backup` by blocks from a copy of the store: after another cluster has deleted and swept it, and then
+    /// without its packs.
+    fn fill_a_volume(&self, backup: &Backup, snapshot: &Volume) -> Verdict {
+        let copy = MemoryStore::of(self.memory.bucket().objects.clone());
+        let mut store = self.store.clone();
+        store.objects = copy.clone();
+        let series = self.series.id;
+        let prepared = finish(async {
+            store.pin(series, backup.run, series).await?;
+            store
+                .delete(self.series, std::slice::from_ref(&backup.label.name))
+                .await?;
+            store.sweep(self.series, Duration::ZERO).await?;
+            store.image(series, backup.run, Arc::default()).await
+        });
+        let image = prepared.map_err(|_| "a pinned backup is gone")?;
+        let verdicts = || BLOCKS.map(|block| snapshot.matches_image(&image, block));
+        if verdicts().iter().any(|it| *it != Ok(Some(true))) {
+            return Err("a pinned backup has wrong content");
+        }
+        copy.bucket().objects.retain(|name, _| !name.ends_with(".pack"));
+        match verdicts().contains(&Ok(Some(false))) {
+            true => Err("a volume is filled with wrong content"),
+            false => Ok(()),
         }
     }
 

@@ -6,14 +6,15 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use cairn_proto::ids::VolumeId;
-use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::ids::{ChunkIndex, VolumeId};
+use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
+use cairn_proto::units::BlockRange;
 
 use super::{finish, lock, pause};
 use crate::format::BLOCK;
 use crate::{
-    Backup, BackupRequest, Error, ErrorKind, Extents, Label, Owner, Progress, RestoreOutcome, Result, SeriesId, Sink,
-    Source, Store, Uuid, VolumeInfo,
+    Backup, BackupImage, BackupRequest, Error, ErrorKind, Extents, ImageBlock, Label, Owner, Progress, RestoreOutcome,
+    Result, SeriesId, Sink, Source, Store, Uuid, VolumeInfo,
 };
 
 /// The written blocks of a test volume, by block index. Each value holds the seed from which the block's bytes are
@@ -117,6 +118,23 @@ impl Volume {
             }
         }
         bytes
+    }
+
+    /// Reads one block of `image`, and returns whether it equals this snapshot. `None` if it is reported as damaged.
+    pub fn matches_image(&self, image: &BackupImage, block: u64) -> Result<Option<bool>> {
+        let per_chunk = u64::from(BLOCKS_PER_CHUNK);
+        let range = BlockRange::new(ChunkIndex((block / per_chunk) as u32), (block % per_chunk) as u32, 1);
+        let read = finish(image.read(image.store(), range.expect("the block is in its chunk")))?;
+        let mut expected = match block * BLOCK < self.size {
+            true => self.bytes(block * BLOCK..self.size.min((block + 1) * BLOCK)),
+            false => Vec::new(),
+        };
+        expected.resize(BLOCK_BYTES, 0);
+        Ok(match &read.blocks[0] {
+            ImageBlock::Zero => Some(expected == [0; BLOCK_BYTES]),
+            ImageBlock::Data(data) => Some(*data == expected),
+            ImageBlock::Damaged => None,
+        })
     }
 
     /// Restores `backup`, and kills each attempt one step later than the previous one. Returns whether the attempts

@@ -5,6 +5,7 @@ mod counts;
 mod damage;
 mod expiry;
 mod faults;
+mod images;
 mod kept;
 mod keys;
 mod resume;

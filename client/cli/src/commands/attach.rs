@@ -4,7 +4,8 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use cairn_api::{admin, internal};
+use cairn_api::names::follower_message;
+use cairn_api::{ClientError, Code, admin, internal};
 use cairn_export::{AttachError, CONTROL_SOCKET};
 use cairn_ops::{Failure, FailureKind};
 use clap::Args;
@@ -160,7 +161,10 @@ fn check_exists(global: &Global, name: &str) -> Result<(), Failure> {
         .map_or((name, None), |(volume, snapshot)| (volume, Some(snapshot)));
     let volume = admin::VolumeSelector::name(volume);
     call(global, &doing, async |meta| match snapshot {
-        None => meta.get_volume(volume.into()).await.map(drop),
+        None => meta
+            .get_volume(volume.into())
+            .await
+            .and_then(|it| check_not_follower(&it)),
         Some(name) => {
             let snapshot = Some(admin::SnapshotSelector {
                 volume,
@@ -171,6 +175,18 @@ fn check_exists(global: &Global, name: &str) -> Result<(), Failure> {
                 .await
                 .map(drop)
         }
+    })
+}
+
+/// Refuses a follower now, because its socket would only refuse each VM.
+fn check_not_follower(volume: &admin::Volume) -> Result<(), ClientError> {
+    if !volume.follower {
+        return Ok(());
+    }
+    Err(ClientError {
+        code: Code::IsFollower,
+        message: follower_message(&volume.name, volume.mirror()),
+        outcome_unknown: false,
     })
 }
 

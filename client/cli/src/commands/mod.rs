@@ -21,6 +21,7 @@ mod host_removal;
 pub(crate) mod key;
 mod limit;
 pub(crate) mod meta;
+pub(crate) mod mirror;
 pub(crate) mod node;
 pub(crate) mod notify;
 mod nvme;

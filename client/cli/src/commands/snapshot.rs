@@ -285,6 +285,7 @@ fn table(snapshots: &[admin::Snapshot]) -> String {
                 .as_ref()
                 .map(|why| format!("file system freeze failed: {why}")),
             snapshot.unconfirmed.then(|| "unconfirmed".to_string()),
+            snapshot.mirror_point.then(|| "mirror point".to_string()),
             snapshot.public.then(|| "public".to_string()),
             snapshot
                 .locked_until_unix_ms

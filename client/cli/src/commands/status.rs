@@ -150,6 +150,7 @@ fn summary(status: &ClusterStatus) -> Table {
         table.row(["slow flush", &format!("{devices}: {advice}")]);
     }
     table.row(["volumes", &volumes(status)]);
+    super::mirror::add_status_row(&mut table, status);
     if !status.slow_volumes.is_empty() {
         let volumes = status.slow_volumes.join(", ");
         table.row([
@@ -393,7 +394,7 @@ pub(super) mod tests {
     #[test]
     fn the_state_of_the_cluster_has_stable_keys_for_programs() {
         insta::assert_snapshot!(output::keys(&Json(&status())), @"
-        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up devices_with_slow_flush drains feature_level groups groups_degraded groups_unavailable hosts_in_maintenance hosts_in_removal leader_address leader_id maintenance members move_remaining_bytes mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings slow_volumes state term unhealthy used_bytes version versions volumes volumes_unhealthy waits
+        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up devices_with_slow_flush drains feature_level groups groups_degraded groups_unavailable hosts_in_maintenance hosts_in_removal leader_address leader_id maintenance members mirror_lag_ms mirrors mirrors_primary move_remaining_bytes mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings slow_volumes state term unhealthy used_bytes version versions volumes volumes_unhealthy waits
         address directory id matched_index state version
         code extent message mute severity since_unix_ms subject volumes
         ");

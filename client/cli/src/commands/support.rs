@@ -187,7 +187,9 @@ impl Bundle<'_> {
         let exports = add!("exports", meta.all_exports()).exports;
         add!("jobs", meta.list_jobs(Default::default()));
         let stores = add!("stores", meta.list_stores(Default::default())).stores;
-        let movers = std::collections::BTreeSet::from_iter(stores.into_iter().flat_map(|it| it.movers));
+        let peers = add!("mirrors", meta.list_mirrors(Default::default())).peers;
+        let mut movers = BTreeSet::from_iter(stores.into_iter().flat_map(|it| it.movers));
+        movers.extend(peers.into_iter().flat_map(|it| it.movers));
 
         let nodes = nodes.iter().map(|it| ("node", &it.name, it.state()));
         let all = nodes.chain(exports.iter().map(|it| ("export", &it.name, it.state())));

@@ -122,6 +122,10 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
         .as_ref()
         .map_or(size.to_string(), |it| format!("{size}, {}", it.hosts_summary()));
     let prompt = match args.now {
+        true if volume.follower => format!(
+            "Permanently delete volume {name} ({about})? A failover of mirror {} lacks it until it is copied again.",
+            volume.mirror()
+        ),
         true => format!("Permanently delete volume {name} ({about}) with all its data and snapshots?"),
         false if args.when_unused => format!("Delete volume {name} ({about}), and keep its snapshots?"),
         false => format!("Move volume {name} ({about}) to the trash?"),

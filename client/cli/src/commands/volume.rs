@@ -673,7 +673,9 @@ fn facts(volume: &Volume) -> Table {
     for (key, value) in &volume.labels {
         table.row(["label", &format!("{key}={value}")]);
     }
-    if let Some(origin) = &volume.origin {
+    if let Some(text) = volume.origin.as_ref().and_then(|it| it.filling_text()) {
+        table.row(["origin", &text]);
+    } else if let Some(origin) = &volume.origin {
         let unnamed = format!("a snapshot of the volume with id {}", origin.volume_id);
         table.row(["origin", origin.name.as_ref().unwrap_or(&unnamed)]);
     }
@@ -682,6 +684,14 @@ fn facts(volume: &Volume) -> Table {
     }
     if let Some(until) = volume.locked_until_unix_ms {
         table.row(["locked", &format!("a snapshot is locked until {}", super::utc(until))]);
+    }
+    if let Some(mirror) = &volume.mirror {
+        let role = if volume.follower {
+            "follower: takes no guests"
+        } else {
+            "primary"
+        };
+        table.row(["mirror", &format!("{mirror} ({role})")]);
     }
     table.row(["size", &ByteSize(volume.size_bytes).to_string()]);
     if let Some(bytes) = volume.used_bytes {
@@ -1050,7 +1060,7 @@ mod tests {
 
     #[test]
     fn volumes_have_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm compaction compression coverage created_unix_ms description effective_compression effective_on_full failure_domain first_groups flatten former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium name nvme on_full origin own_limits placement profile purge_unix_ms replica_change replicas replicas_missing retained schedules shared size_before_import size_bytes stored_bytes tcp_takeover tenant trashed_unix_ms used_bytes write_quorum");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm compaction compression coverage created_unix_ms description effective_compression effective_on_full failure_domain first_groups flatten follower former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium mirror name nvme on_full origin own_limits placement profile purge_unix_ms replica_change replicas replicas_missing retained round_client_id schedules shared size_before_import size_bytes stored_bytes tcp_takeover tenant trashed_unix_ms used_bytes write_quorum");
     }
 
     #[test]

@@ -18,6 +18,7 @@
 mod device;
 mod error;
 mod keys;
+mod peers;
 mod sections;
 mod socket_mode;
 mod span;
@@ -30,6 +31,7 @@ use std::path::{Path, PathBuf};
 pub use device::{DeviceSection, WriteCache};
 pub use error::ConfigError;
 pub use keys::KeySection;
+pub use peers::PEER_PORT;
 pub use sections::{
     ClusterSection, ConsoleSection, ExportSection, MetaSection, MoverSection, NodeSection, ProcessSection,
 };
@@ -197,6 +199,9 @@ impl Config {
         if let Some(export) = &mut self.export {
             export.dir.as_mut().map(resolve);
             export.nbd_unix.as_mut().map(resolve);
+        }
+        if let Some(mover) = &mut self.mover {
+            mover.peers_dir.as_mut().map(resolve);
         }
         if let Some(console) = &mut self.console {
             console.dir.as_mut().map(resolve);

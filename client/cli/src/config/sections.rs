@@ -190,9 +190,22 @@ pub struct MoverSection {
     /// Mover name, as shown in job and store listings; by default the hostname.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+    /// Address at which the mover serves backups to the volumes of `cairn backup restore --now`; by default none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub listen: Option<SocketAddr>,
+    /// Address (`host:port`) that exports and storage nodes connect to; by default the listen address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub advertise: Option<String>,
     /// Interval at which a long-running backup checkpoints its progress in the store; by default `"5m"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub commit_interval: Option<Span>,
+    /// Address to listen on for the movers of other clusters, while this mover is paired with one; by default port
+    /// 7405 at the address of this host's other services, or else at all addresses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_listen: Option<SocketAddr>,
+    /// Directory in which `cairn mirror pair` installs the pairings; by default `peers` beside this file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peers_dir: Option<PathBuf>,
     /// Address on which this process serves metrics; overrides `metrics` under `[process]`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<SocketAddr>,

@@ -72,6 +72,9 @@ pub(crate) struct Dev {
     /// Also serve NVMe over TCP on this address, without encryption, to the hosts named with `cairn volume allow`
     #[arg(long, value_name = "ADDR")]
     pub(crate) nvme_tcp: Option<SocketAddr>,
+    /// Address on which the mover listens for paired clusters; kept for later starts [default: a free port on loopback]
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) peer_listen: Option<SocketAddr>,
     #[command(flatten)]
     pub(crate) socket: Socket,
 }

@@ -118,12 +118,19 @@ pub(crate) fn write_configs(
             }
             ChildId::Mover => {
                 config.mover = Some(MoverSection {
+                    peer_listen: memory.peer_listen(),
+                    peers_dir: Some(layout.peers()),
+                    listen: Some((std::net::Ipv4Addr::LOCALHOST, 0).into()),
                     name: Some(part.to_string()),
                     ..MoverSection::default()
                 });
             }
             ChildId::Export => {
                 let mut for_commands = common.clone();
+                for_commands.mover = Some(MoverSection {
+                    peer_listen: memory.peer_listen(),
+                    ..MoverSection::default()
+                });
                 for_commands.export = layout.separate_socket_dir().map(|dir| ExportSection {
                     dir: Some(dir.to_path_buf()),
                     ..ExportSection::default()

@@ -200,6 +200,11 @@ impl Layout {
         self.sub("keys")
     }
 
+    /// Returns the directory that holds the mover's pairings with other clusters.
+    pub(crate) fn peers(&self) -> PathBuf {
+        self.sub("peers")
+    }
+
     /// Returns the `file://` URL of the cluster's backup store.
     pub(crate) fn store_url(&self) -> String {
         format!("file://{}", percent_encoded(self.sub("backups").as_os_str()))

@@ -97,6 +97,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     for part in memory.assign(metas, nodes)? {
         say!("a port of {part} is in use by another process: assigned a new port");
     }
+    memory.assign_peer_listen(args.peer_listen)?;
     let node_memory = node_memory(args.memory, host_memory(), memory.counts().1)?;
     memory.store(&layout.state())?;
     let meta = client_of(&credentials::prepare(&layout, &memory, args.recover)?);

@@ -218,7 +218,7 @@ impl Startup<'_> {
         }
     }
 
-    /// Returns the names of the existing volumes, and the requested volumes that do not exist yet.
+    /// Returns the names of the existing volumes to probe, and the requested volumes that do not exist yet.
     async fn look_for_volumes(&self) -> Result<(BTreeSet<String>, Vec<VolumeSpec>), Failure> {
         self.progress.wait_for("the list of volumes");
         let report = |error: &ClientError| self.progress.wait_for(format!("the list of volumes: {error}"));
@@ -248,7 +248,10 @@ impl Startup<'_> {
                 missing.push(spec);
             }
         }
-        Ok((existing.into_iter().map(|volume| volume.name).collect(), missing))
+        // A volume that is being filled may wait for its backup store, or for a command that needs the running cluster.
+        let is_filling = |volume: &admin::Volume| volume.origin.as_ref().is_some_and(|it| it.volume_id == 0);
+        let independent = existing.into_iter().filter(|volume| !is_filling(volume));
+        Ok((independent.map(|volume| volume.name).collect(), missing))
     }
 
     async fn create_all(&self, missing: &[VolumeSpec], volumes: &Volumes) -> Result<(), Failure> {
@@ -384,8 +387,8 @@ fn note(last_error: &Mutex<String>, volume: &str, error: &dyn Display) {
     }
 }
 
-/// Retries a test read of `volume` until it succeeds, then returns true. Returns false if the volume was deleted or its
-/// encryption key is unavailable.
+/// Retries a test read of `volume` until it succeeds, then returns true. Returns false if the volume was deleted, if it
+/// follows a mirror, or if its encryption key is unavailable.
 async fn wait_until_readable(socket: &Path, meta: &MetaClient, volume: &str, last_error: &Mutex<String>) -> bool {
     while let Err(error) = read_first_block(socket, volume).await {
         note(last_error, volume, &error);
@@ -397,7 +400,7 @@ async fn wait_until_readable(socket: &Path, meta: &MetaClient, volume: &str, las
             let look = meta
                 .get_volume(cairn_api::admin::VolumeSelector::name(volume).into())
                 .await;
-            if look.is_err_and(|error| error.code == Code::VolumeNotFound) {
+            if look.map_or_else(|error| error.code == Code::VolumeNotFound, |found| found.follower) {
                 return false;
             }
         }

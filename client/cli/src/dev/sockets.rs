@@ -66,7 +66,9 @@ impl Sockets<'_> {
                 self.meta.identity().replace(&own);
             }
             if let Ok(volumes) = volumes {
-                self.attach_all(volumes.iter().map(|volume| volume.name.as_str())).await;
+                // A volume that follows a mirror gets its socket after a promotion.
+                let usable = volumes.iter().filter(|volume| !volume.follower);
+                self.attach_all(usable.map(|volume| volume.name.as_str())).await;
                 for volume in &volumes {
                     self.requested
                         .entry(volume.name.clone())

@@ -22,6 +22,9 @@ pub(crate) struct DevState {
     version: u32,
     /// Whether the cluster has ever become ready. If not, the next start must complete the initial setup.
     was_ready: bool,
+    /// Address on which the mover listens for other clusters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    peer_listen: Option<SocketAddr>,
     /// Ports of each process, keyed by process name such as `meta-1`.
     parts: BTreeMap<String, Ports>,
 }
@@ -53,6 +56,7 @@ impl DevState {
                 return Ok(DevState {
                     version: VERSION,
                     was_ready: false,
+                    peer_listen: None,
                     parts: BTreeMap::new(),
                 });
             }
@@ -134,7 +138,7 @@ impl DevState {
             .map(ChildId::Meta)
             .chain((1..=nodes).map(ChildId::Node))
             .chain([ChildId::Export, ChildId::Mover]);
-        let mut chooser = PortAllocator::new(self.parts.values());
+        let mut chooser = self.allocator();
         let mut changed = Vec::new();
         for part in parts {
             let old = self.parts.get(&part.to_string()).copied();
@@ -157,9 +161,30 @@ impl DevState {
         Ok(changed)
     }
 
+    /// Returns the address on which the mover listens for other clusters.
+    pub(crate) fn peer_listen(&self) -> Option<SocketAddr> {
+        self.peer_listen
+    }
+
+    /// Sets the mover's address for other clusters to `given`, or to a free port if it has none yet. A port that is in
+    /// use stays, because the pairings of the other clusters name it.
+    pub(crate) fn assign_peer_listen(&mut self, given: Option<SocketAddr>) -> Result<(), Failure> {
+        self.peer_listen = match given.or(self.peer_listen) {
+            None => Some(loopback(self.allocator().choose()?)),
+            known => known,
+        };
+        Ok(())
+    }
+
+    fn allocator(&self) -> PortAllocator {
+        let mut allocator = PortAllocator::new(self.parts.values());
+        allocator.chosen.extend(self.peer_listen.map(|address| address.port()));
+        allocator
+    }
+
     /// Adds storage nodes, with free ports, until there are `nodes` in total. Returns the added nodes.
     pub(crate) fn add_nodes(&mut self, nodes: u32) -> Result<Vec<ChildId>, Failure> {
-        let mut chooser = PortAllocator::new(self.parts.values());
+        let mut chooser = self.allocator();
         let added: Vec<ChildId> = (self.counts().1 + 1..=nodes).map(ChildId::Node).collect();
         let mut parts = self.parts.clone();
         for part in &added {
@@ -267,6 +292,7 @@ mod tests {
         DevState {
             version: VERSION,
             was_ready: false,
+            peer_listen: None,
             parts: BTreeMap::new(),
         }
     }

@@ -159,13 +159,22 @@ pub(crate) struct Export {
     pub(crate) process: Process,
 }
 
-/// Run a mover, which copies backups between the cluster and the configured stores.
+/// Run a mover, which copies backups to and from the configured stores, and mirrors between clusters.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn serve mover --config /etc/cairn/cairn.toml --credential mover.cairn")]
 pub(crate) struct Mover {
     /// Mover name, as shown in job and store listings [default: the hostname]
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
+    /// Serve backups at this address to the volumes of `cairn backup restore --now`, such as 10.0.0.4:7404
+    #[arg(long, value_name = "ADDR", value_parser = ip_port)]
+    pub(crate) listen: Option<SocketAddr>,
+    /// Address to listen on for the movers of paired clusters, as IP:PORT [default: port 7405]
+    #[arg(long, value_name = "ADDR", value_parser = ip_port)]
+    pub(crate) peer_listen: Option<SocketAddr>,
+    /// Directory with the pairings of `cairn mirror pair` [default: `peers` beside the configuration file]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) peers_dir: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) process: Process,
 }

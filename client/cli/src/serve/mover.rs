@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use cairn_api::limits::STORES_MAX;
 use cairn_cli::config::Config;
 use cairn_http::{HttpPort, serve_metrics};
-use cairn_mover::{Mover, Stores};
+use cairn_mover::{Mover, PeerSettings, RestoreListener, Stores};
 use cairn_ops::Failure;
 use cairn_trust::Role;
 use tokio::sync::watch;
@@ -24,11 +24,13 @@ pub(crate) fn run(global: &'static Global, args: &'static args::Mover) -> Result
     let found = context::credential(global, &config)?;
     let section = config.mover.clone().unwrap_or_default();
     let mover = Mover {
+        restore_listener: restore_listener(args, &section)?,
         meta: credential::client(&found, &[Role::Mover], "run a mover")?,
         name: args.name.clone().or(section.name).unwrap_or_else(super::host_name),
         keys: config.keks(),
         stores: stores.clone(),
         commit_interval: section.commit_interval.map(|span| span.0),
+        peers: peer_settings(args, &config),
     };
     let metrics = settings.http_port();
     let reloader = Reloader {
@@ -47,6 +49,35 @@ pub(crate) fn run(global: &'static Global, args: &'static args::Mover) -> Result
         reloader.spawn();
         super::check_level(&mover.meta).await?;
         serve(mover, metrics, shutdown).await
+    })
+}
+
+/// Returns the settings for other clusters. `None` if the mover has no directory for pairings.
+fn peer_settings(args: &args::Mover, config: &Config) -> Option<PeerSettings> {
+    Some(PeerSettings {
+        directory: args.peers_dir.clone().or_else(|| config.peers_dir())?,
+        listen: args.peer_listen.unwrap_or_else(|| config.peer_listen()),
+    })
+}
+
+/// Binds the port for instant restores. `--check` only validates its settings, because a mover may be running.
+fn restore_listener(
+    args: &args::Mover,
+    section: &cairn_cli::config::MoverSection,
+) -> Result<Option<RestoreListener>, Failure> {
+    let Some(address) = args.listen.or(section.listen) else {
+        return Ok(None);
+    };
+    if address.ip().is_unspecified() && section.advertise.is_none() {
+        return Err(
+            Failure::usage(format!("other hosts can't connect to the mover at {address}"))
+                .hint("Listen on one address of this host, or set `advertise` under [mover]."),
+        );
+    }
+    let bound = (!args.process.check).then(|| RestoreListener::bind(address, section.advertise.clone()));
+    bound.transpose().map_err(|error| {
+        Failure::failed(format!("can't listen on {address}: {error}"))
+            .hint("Choose another address with --listen, or with `listen` under [mover].")
     })
 }
 

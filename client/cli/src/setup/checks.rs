@@ -126,6 +126,7 @@ pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> R
         for name in plan.config.stores.keys() {
             report.add("store", store(plan, name).await);
         }
+        super::pairing::check(&plan.host, &mut report);
     }
     report.add("space", space(&plan.meta_dir()));
     // These listeners stand in for the servers that are not yet running, while the leader tests whether it can reach

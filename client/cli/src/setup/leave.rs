@@ -313,6 +313,7 @@ fn missing(host: &Host, config: &Config, departure: &Departure, kept: &[PathBuf]
             .chain(unfinished)
             .chain(token)
             .chain(marker)
+            .chain(super::pairing::files(config))
             .chain(credential_files(host));
         steps.extend(files.filter(|path| !is_kept(path)).map(Step::Delete));
         steps.extend(host.config().exists().then_some(Step::RetireConfig));

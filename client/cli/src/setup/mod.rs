@@ -15,7 +15,9 @@ pub(crate) mod devices;
 pub(crate) mod erase;
 mod host;
 mod leave;
+mod mover;
 mod nvme;
+pub(crate) mod pairing;
 mod paths;
 mod plan;
 pub(crate) mod refresh;
@@ -208,6 +210,12 @@ fn closing_message(plan: &Plan, joined: Option<&[PathBuf]>) -> String {
             Purpose::Nvme => "only from the hosts that use NVMe over TCP",
         };
         text += &format!("  {}  {}, {users}\n", port.address, port.service);
+    }
+    if plan.config.mover.is_some() {
+        text += &format!(
+            "  {}  mover, only from the movers of paired clusters\n",
+            plan.config.peer_listen()
+        );
     }
     if !host.has_systemd {
         text += match plan.relocation.is_pending {

@@ -82,6 +82,11 @@ pub(super) fn ports(config: &Config) -> Vec<Port> {
         (Service::Meta, meta.and_then(|it| it.listen), Purpose::Cluster),
         (Service::Node, node.and_then(|it| it.listen), Purpose::Cluster),
         (
+            Service::Mover,
+            config.mover.as_ref().and_then(|it| it.listen),
+            Purpose::Cluster,
+        ),
+        (
             Service::Console,
             config.console.as_ref().and_then(|it| it.listen),
             Purpose::Console,
@@ -316,6 +321,7 @@ impl Plan {
                 Service::Mover => {
                     config.mover = Some(MoverSection {
                         name: Some(self.name.clone()),
+                        listen: at(7404),
                         metrics: at(9404),
                         ..MoverSection::default()
                     });

@@ -21,15 +21,12 @@ use serde_json::json;
 
 use super::checks::has_permission;
 use super::host::{Host, Service, systemctl};
-use super::plan::Plan;
-use super::steps;
+use super::mover::{MoverHost, plan_mover, start_mover};
 use crate::args::Global;
 use crate::commands::block_on;
 use crate::commands::store::confirm_copy;
-use crate::context::command_config;
 use crate::output;
 
-const SYSTEM_CONFIG: &str = "/etc/cairn/cairn.toml";
 const DROP_IN_DIR: &str = "/etc/systemd/system/cairn-mover.service.d";
 /// Directories that `ProtectHome` and `PrivateTmp` hide from the mover's unit.
 const HIDDEN_DIRS: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
@@ -115,10 +112,7 @@ pub(crate) fn add_store(global: &Global, args: &AddStore) -> Result<(), Failure>
     let (addition, is_set_up) = Addition::find(global, args)?;
     let _lock = is_set_up.then(|| addition.host.lock()).transpose()?;
     let needs_mover = is_set_up && addition.config.mover.is_none();
-    let plan_mover = || {
-        let mut plan = Plan::from_host(Host::new(global, args.prefix.as_deref())?)?;
-        plan.add_mover().map(|()| plan)
-    };
+    let plan_mover = || plan_mover(global, args.prefix.as_deref());
     // Fail before the first change if this host can't get a mover.
     needs_mover.then(plan_mover).transpose()?;
     let files = addition.access_files()?;
@@ -144,43 +138,18 @@ pub(crate) fn add_store(global: &Global, args: &AddStore) -> Result<(), Failure>
     output::show(global.json, &result, || addition.summary(is_new, key_file.as_deref()))
 }
 
-async fn start_mover(mut plan: Plan) -> Result<(), Failure> {
-    let is_for_mover = |step: &steps::Step| match step {
-        steps::Step::Credential(service) | steps::Step::Start(service) => *service == Service::Mover,
-        steps::Step::Directory(_) | steps::Step::Config | steps::Step::Token(_) => true,
-        _ => false,
-    };
-    for step in steps::missing(&plan).into_iter().filter(is_for_mover) {
-        output::print_stderr(step.describe(&plan));
-        step.apply(&mut plan).await.map_err(super::with_rerun_hint)?;
-    }
-    Ok(())
-}
-
 impl<'a> Addition<'a> {
     /// Finds the configuration file. Also returns whether it belongs to a host that `cairn setup` manages.
     fn find(global: &Global, args: &'a AddStore) -> Result<(Addition<'a>, bool), Failure> {
-        let mut host = args
-            .prefix
-            .as_deref()
-            .map(|dir| Host::new(global, Some(dir)))
-            .transpose()?;
-        let config = match &host {
-            Some(host) => Config::load(&host.config())?,
-            None => command_config(global)?,
-        };
+        let MoverHost {
+            host,
+            config,
+            is_set_up,
+        } = MoverHost::find(global, args.prefix.as_deref())?;
         let path = config.path.clone().ok_or_else(|| {
             Failure::usage("this host has no configuration file")
                 .hint("Set the host up with `cairn setup`, or pass the mover's configuration file with --config.")
         })?;
-        if host.is_none() && path == Path::new(SYSTEM_CONFIG) && sd_notify::booted().unwrap_or(false) {
-            host = Some(Host::new(global, None)?);
-        }
-        let is_set_up = host.is_some();
-        let host = host.unwrap_or(Host {
-            root: PathBuf::from("/"),
-            has_systemd: false,
-        });
         let addition = Addition {
             args,
             host,

@@ -22,9 +22,17 @@ use crate::support::{cairn, start_with};
 const PAGE_BOUND: Duration = Duration::from_secs(180);
 /// Blocks that are not commands. A block must name its language, so that no command is overlooked.
 const OTHER_LANGUAGES: [&str; 8] = ["text", "hcl", "toml", "ini", "xml", "yaml", "rust", "mermaid"];
-/// A VM connects to its disks, and ends before it boots.
+/// A VM connects to its disks, and ends before it boots. `start_site_b` starts a second cluster with the given address
+/// for peers, and `at` selects the cluster of the next commands.
 const PRELUDE: &str = r#"
 qemu-system-x86_64() { echo quit | command qemu-system-x86_64 -S -nodefaults -display none -monitor stdio "$@"; }
+declare -A sites=([a]=$CAIRN_CONFIG [b]=$PWD/b/cairn.toml)
+at() { CAIRN_CONFIG=${sites[$1]}; }
+start_site_b() {
+  setpriv --pdeathsig KILL cairn dev --dir b --metas 1 --device-size 1G --volume other:8M --peer-listen "$1" >b.out &
+  trap "kill $!; wait $!" EXIT
+  until grep -qs 'cluster ready' b.out; do kill -0 $!; sleep 0.2; done
+}
 "#;
 
 fn repository() -> &'static Path {

@@ -48,6 +48,7 @@ mod locks;
 mod members;
 mod memory;
 mod migrate;
+mod mirrors;
 mod missing_copy;
 mod monitoring;
 mod movers;

@@ -29,6 +29,7 @@ pub(super) enum Preview {
     Node,
     Device,
     Host,
+    Mirror,
 }
 
 /// The way in which an action treats several subjects.
@@ -111,11 +112,12 @@ const ALL: &[Action] = &[
         about: "Restores the backup to a new volume. To replace a deleted volume, take over: the new volume then gets \
              its settings, and continues its backups.",
         command: "backup restore {on} {name} --store={store} --series={series} --profile={profile} [--settings] \
-             [--take-over] [--skip-damaged] --no-wait",
+             [--take-over] [--now] [--skip-damaged] --no-wait",
         fields: &[
             ("name", "Name of the new volume", "vm2"), ("profile", "Profile", ""), ("store", "", "s3"),
             ("series", "", ""), ("settings", "Restore labels, limits and schedules", ""),
             ("take-over", "Take over from the original volume", ""),
+            ("now", "Use at once, and fill in the background", ""),
             ("skip-damaged", "Write zeroes in place of damaged blocks", ""),
         ],
         ..PLAIN
@@ -321,6 +323,7 @@ fn all() -> impl Iterator<Item = &'static Action> {
     ALL.iter()
         .chain(super::schedule::ACTIONS)
         .chain(super::cluster::ACTIONS)
+        .chain(super::mirror::ACTIONS)
 }
 
 impl Action {

@@ -33,6 +33,7 @@ pub(super) async fn of_field(visit: &PageContext<'_>, action: &Action, key: &str
         "value" => menu("", setting_choices(params.get("on"))?),
         "profile" => menu("none", visit.profiles().await.ok()?.profiles.iter().map(|it| &it.name)),
         "tenant" => menu("default", visit.tenants().await.ok()?.tenants.iter().map(|it| &it.name)),
+        "peer" if !visit.is_tenant() => menu("", visit.mirrors().await.ok()?.peers.iter().map(|it| &it.name)),
         "store" => {
             let is_schedule = action.redirect_to == "schedules";
             let default = if is_schedule {

@@ -5,6 +5,7 @@ mod catalog;
 mod cluster;
 mod form;
 mod menus;
+mod mirror;
 mod preview;
 mod schedule;
 

@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use super::catalog::Preview;
 use crate::cache::PageContext;
 use crate::limits::{GLANCE_MAX, LONG_WAIT};
-use crate::pages::{find_device, find_node, not_found, tenant_facts};
+use crate::pages::{find_device, find_node, mirror_facts, not_found, tenant_facts};
 use crate::text;
 use crate::widgets::*;
 
@@ -21,6 +21,7 @@ pub(super) async fn card_of(visit: &PageContext<'_>, kind: Preview, subjects: &[
         Preview::Tenant => tenant(visit, on).await,
         Preview::Node | Preview::Device => stop(visit, kind, on).await,
         Preview::Host => host(visit, on).await,
+        Preview::Mirror => visit.mirror(on).await.map(|it| mirror_facts(&it)),
     };
     let title = match kind {
         Preview::Node | Preview::Device | Preview::Host => "Impact of this action",

@@ -6,6 +6,7 @@ mod devices;
 mod events;
 mod exports;
 mod hosts;
+mod mirrors;
 mod nvme;
 mod overview;
 mod problems;
@@ -21,6 +22,7 @@ mod volumes;
 use cairn_api::client::Boxed;
 use cairn_ops::{Failure, FailureKind};
 pub(crate) use devices::{find_device, find_node};
+pub(crate) use mirrors::mirror_facts;
 pub(crate) use settings::{setting_choices, setting_help};
 pub(crate) use tenants::tenant_facts;
 
@@ -40,6 +42,8 @@ pub(crate) async fn get(name: &str, visit: &PageContext<'_>) -> Page {
         "store" => Box::pin(stored::store(visit)),
         "series" => Box::pin(stored::series(visit)),
         "schedules" => Box::pin(schedules::page(visit)),
+        "mirrors" => Box::pin(mirrors::list(visit)),
+        "mirror" => Box::pin(mirrors::one(visit)),
         "hosts" => Box::pin(hosts::list(visit)),
         "host" => Box::pin(hosts::one(visit)),
         "settings" => Box::pin(settings::page(visit)),

@@ -132,6 +132,9 @@ pub(super) async fn one(visit: &PageContext<'_>) -> Result<Page, Failure> {
         .or(find_device(&nodes, subject).map(|_| "device"));
     let tools = html! {
         @if let Ok(kind) = kind { a.button href=(link(kind, &[("name", subject)])) { "Open the " (kind) } }
+        @if code.starts_with("mirror-") && !subject.is_empty() {
+            a.button href=(link("mirror", &[("name", subject)])) { "Open the mirror" }
+        }
         @if let Some(problem) = problem {
             @if code == cairn_api::ProblemCode::GuestErrors.as_str() && !subject.is_empty() {
                 (button(visit, "acknowledge", subject))

@@ -47,7 +47,8 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
             name,
             about,
             html! {
-                @for id in ["snapshot", "back-up", "resize", "limit", "label"] { (button(visit, id, name)) }
+                @if !volume.follower { @for id in ["snapshot", "back-up", "resize"] { (button(visit, id, name)) } }
+                @for id in ["limit", "label"] { (button(visit, id, name)) }
                 @let allow = volume.tcp_takeover().to_string();
                 (button_with(visit, "tcp-takeover", "TCP takeover", name, &[("allow", &allow)]))
                 @if volume.guest.is_some() || volume.nvme.is_some() { (button(visit, "evict", name)) }
@@ -131,6 +132,10 @@ fn details(volume: &Volume) -> Markup {
         (fact("Guest", prose(volume.guest.as_ref().map_or("", |it| it.description.as_str()))))
         @if volume.tcp_takeover == Some(true) { (fact("TCP takeover", "allowed")) }
         (fact("Attached by", volume.attachment.as_ref().map_or("no client", |it| it.address.as_str())))
+        @if let Some(mirror) = &volume.mirror {
+            @let role = if volume.follower { "follower" } else { "primary" };
+            (fact("Mirror", html! { (named("mirror", mirror)) span.tag { (role) } }))
+        }
         (fact("Limits", text::limits(volume.limits)))
         (fact("Replicas", format!("{}, write quorum {}", volume.replicas, volume.write_quorum)))
         @if let Some(it) = &volume.replica_change {
@@ -191,6 +196,8 @@ fn tree(visit: &PageContext<'_>, volume: &Volume, snapshots: &[Snapshot], clones
                         a.name href=(link("volume", &[("name", source)])) { (source) "@" (name) } span.tag { "origin" }
                     } ul { (own) }
                 }
+            } @else if let Some(text) = volume.origin.as_ref().and_then(|it| it.filling_text()) {
+                li { div { span.name { (text) } span.tag { "origin" } } ul { (own) } }
             } @else { (own) }
         }
         (pager)
@@ -209,6 +216,7 @@ fn snapshot(visit: &PageContext<'_>, it: &Snapshot, clones: &[&Row]) -> Markup {
         ("bookmark", it.bookmark),
         ("hidden", it.hidden),
         ("public", it.public),
+        ("mirror point", it.mirror_point),
         ("locked", it.locked_until_unix_ms.is_some()),
     ];
     html! { li {
@@ -219,7 +227,7 @@ fn snapshot(visit: &PageContext<'_>, it: &Snapshot, clones: &[&Row]) -> Markup {
             @if let Some(own) = it.exclusive_bytes {
                 span.dim title="Space freed by deleting this snapshot" { (bytes(own)) }
             }
-            @if !it.hidden { span.tools {
+            @if !it.hidden && !it.mirror_point { span.tools {
                 @if !it.bookmark { (button(visit, "clone", &name)) (button(visit, "roll-back", &name)) }
                 (button_with(visit, "delete-snapshot", "Delete", &name, &[]))
             } }

@@ -141,7 +141,7 @@ fn cells(volume: &Row, status: &ClusterStatus, load: Option<IoLoad>) -> Markup {
             (named("volume", &volume.name))
             @if volume.is_attached && volume.host.is_none() { span.tag { "attached" } }
             @if volume.replicas == 1 { span.tag { "1 replica" } }
-            @if volume.origin.is_some() { span.tag { "clone" } }
+            @if let Some((source, _)) = volume.origin { span.tag { @if source == 0 { "filling" } @else { "clone" } } }
             @if volume.is_encrypted { span.tag { "encrypted" } }
             @if let Some(limits) = &volume.limits { span.tag title=(text::limits(Some(**limits))) { "limits" } }
         }

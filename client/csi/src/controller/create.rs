@@ -217,7 +217,10 @@ impl Controller {
     async fn bound_origins(&self, clone: &admin::Volume) -> Result<(), ClientError> {
         let mut origin = clone.origin.clone();
         for _ in 1..FLATTEN_AT_ORIGINS {
-            let Some(next) = origin.take() else { break };
+            // A backup, whose volume id is 0, ends the chain.
+            let Some(next) = origin.take().filter(|it| it.volume_id != 0) else {
+                break;
+            };
             origin = match self
                 .acquire_permit()
                 .await

@@ -49,6 +49,10 @@ cluster:
     stores: {}
     # The Secret that contains the `secret_file` and the `ca_file` of the stores.
     secret: ""
+    # The Secret with the files of `cairn mirror pair`. It may be created later.
+    peersSecret: ""
+    # The Service through which paired clusters reach the mover. It exists only with `peersSecret`.
+    peerService: {type: LoadBalancer, annotations: {}}
     resources:
       requests: {cpu: 50m, memory: 256Mi}
 

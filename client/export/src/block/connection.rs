@@ -379,7 +379,7 @@ impl Connection {
         self.status
             .send_modify(|it| (it.open_error, it.reason) = (refusal, error.to_string()));
         match error {
-            OpenError::NotFound(_) => self.fail(error.to_string()),
+            OpenError::NotFound(_) | OpenError::IsFollower(..) => self.fail(error.to_string()),
             _ => self.describe_at = Some(cx.now() + DESCRIBE_PAUSE),
         }
     }

@@ -12,6 +12,7 @@ use cairn_proto::ids::{Correlation, DeviceId, GroupIndex, Layer, Version, Volume
 use cairn_proto::limits::FRAME_BLOCKS_MAX;
 use cairn_proto::message::{CollectSnapshot, Collected, Envelope, FailureKind, Message, ReadResponse, ReadSnapshot};
 use cairn_proto::replication::BlockChange;
+use cairn_proto::tasks::CloneOrigin;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 
@@ -20,7 +21,7 @@ use super::peer::{Link, Peer, PeerKey, SentRequest};
 use crate::core::api::{DeviceEntry, Source};
 use crate::core::backoff::Backoff;
 use crate::core::device::envelope;
-use crate::core::limits::{CoreLimits, SNAPSHOT_SILENCE, SNAPSHOT_TICK, SNAPSHOT_TIMEOUT};
+use crate::core::limits::{CoreLimits, MOVER_PATIENCE, SNAPSHOT_SILENCE, SNAPSHOT_TICK, SNAPSHOT_TIMEOUT};
 
 /// Identifies a snapshot for fetching and caching.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -213,7 +214,16 @@ impl Fetcher {
         let Some(fetch) = self.fetches.get_mut(&id) else { return };
         let (source, _) = &self.sources[&fetch.source];
         let members = source.members(fetch.range);
-        let turn = (fetch.range.volume_block(0) / u64::from(FRAME_BLOCKS_MAX)) as usize;
+        // A volume stays with one mover, because each further one would download the same data again.
+        let is_backup = source.layer == CloneOrigin::BACKUP_LAYER;
+        if is_backup && !fetch.outstanding.is_empty() && now < fetch.requested_at + MOVER_PATIENCE {
+            return;
+        }
+        let turn = match is_backup {
+            true => source.volume.0 as usize % members.len().max(1),
+            false => (fetch.range.volume_block(0) / u64::from(FRAME_BLOCKS_MAX)) as usize,
+        };
+        let late_after = if is_backup { MOVER_PATIENCE } else { SNAPSHOT_TICK };
         let mut candidates = Vec::new();
         for device in (0..members.len()).map(|i| members[(turn + i) % members.len()]) {
             let key = PeerKey {
@@ -237,7 +247,7 @@ impl Fetcher {
             if !fetch.outstanding.contains(&key) && !fetch.tried.contains(&device) {
                 candidates.push((
                     key,
-                    peer.delay(now) >= SNAPSHOT_TICK,
+                    peer.delay(now) >= late_after,
                     !matches!(peer.link, Link::Up { .. }),
                 ));
             }

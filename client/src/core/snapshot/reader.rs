@@ -8,6 +8,7 @@ use cairn_proto::block::Content;
 use cairn_proto::ids::{ChunkIndex, Version};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::replication::{BlockChange, OpError, Outcome};
+use cairn_proto::tasks::CloneOrigin;
 use cairn_proto::units::{BlockRange, ByteSize};
 
 use super::blocks::{Block, ChunkMap, Runs, between, join, overlay, split};
@@ -23,6 +24,16 @@ use crate::core::limits::CoreLimits;
 pub(super) struct Chain {
     pub(super) levels: Vec<Level>,
     pub(super) end: ChainEnd,
+}
+
+impl Chain {
+    /// Returns whether the last origin is a backup. Reads then ignore the bitmaps of written blocks, which omit the
+    /// blocks that flatten has copied since: those must not wait for the backup store.
+    pub(super) fn ends_in_backup(&self) -> bool {
+        self.levels
+            .last()
+            .is_some_and(|level| level.source.layer == CloneOrigin::BACKUP_LAYER)
+    }
 }
 
 #[derive(PartialEq, Eq)]
@@ -238,7 +249,7 @@ impl Reader {
 
     fn read_cached(&mut self, id: WalkId, walk: &mut Walk, range: BlockRange) {
         let source = walk.level().source;
-        if source.has_origin && self.is_unwritten(source, range) {
+        if source.has_origin && !walk.chain.ends_in_backup() && self.is_unwritten(source, range) {
             return;
         }
         let mut needed = walk.needed(range);

@@ -278,7 +278,7 @@ impl Resolver {
         if self
             .chain
             .as_ref()
-            .is_some_and(|chain| matches!(chain.end, ChainEnd::Gone(_)))
+            .is_some_and(|chain| matches!(chain.end, ChainEnd::Gone(_)) || chain.ends_in_backup())
         {
             return false;
         }

@@ -2,6 +2,7 @@
 
 use cairn_proto::block::{Cursor, Run};
 use cairn_proto::checksum::block_checksum;
+use cairn_proto::tasks::CloneOrigin;
 use cairn_proto::units::BlockRange;
 
 use super::*;
@@ -10,6 +11,8 @@ use crate::volume::crypt::StoredKey;
 const OWN: VolumeId = VolumeId(5);
 const MIDDLE: VolumeId = VolumeId(6);
 const GOLDEN: VolumeId = VolumeId(7);
+/// An origin that is described as a backup.
+const BACKUP: VolumeId = VolumeId(8);
 const ORIGIN_SIZE: ByteSize = ByteSize(1 << 20);
 const BLOCK: u64 = BLOCK_BYTES as u64;
 const DAMAGED: u8 = 255;
@@ -130,7 +133,11 @@ impl Bench {
     pub(super) fn sources(&self, with_keys: bool, devices: &[DeviceEntry]) -> MetaReply {
         let source = |volume: &VolumeId| Source {
             volume: *volume,
-            layer: Layer(0),
+            layer: if *volume == BACKUP {
+                CloneOrigin::BACKUP_LAYER
+            } else {
+                Layer(0)
+            },
             cut: Version::from_bits(100),
             size: ORIGIN_SIZE,
             encryption: match &self.encryption {
@@ -366,6 +373,17 @@ fn a_clone_reads_what_flatten_has_copied_when_its_origin_is_gone() {
     (bench.chain, bench.end) = (vec![MIDDLE], ChainEnd::Gone(ByteSize(1 << 20)));
     bench.pass(limits::SOURCES_INTERVAL);
     assert_eq!(bench.shown(1, 1).unwrap(), [22]);
+}
+
+#[test]
+fn a_block_that_flatten_has_copied_is_not_read_from_the_backup() {
+    let mut bench = Bench::of_kind(DiskKind::Clone);
+    bench.chain = vec![MIDDLE, BACKUP];
+    bench.put(BACKUP, 0, 1);
+    assert_eq!(bench.shown(0, 1).unwrap(), [1]);
+    bench.put(OWN, 10, 22);
+    bench.put(MIDDLE, 11, 33);
+    assert_eq!(bench.shown(10, 2).unwrap(), [22, 33]);
 }
 
 #[test]

@@ -15,6 +15,12 @@ use crate::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
 #[derive(Debug)]
 pub struct Changes<'a> {
     volume: &'a Volume,
+    base: ChangeBase,
+}
+
+/// The part of [`Changes`] that does not borrow the volume, for a caller that stores both.
+#[derive(Debug)]
+pub struct ChangeBase {
     above: Version,
     /// The base snapshot of the comparison, opened only if the volume does not descend from it, as after a rollback.
     /// The blocks that the base wrote after the two histories diverged then also count as changed.
@@ -59,11 +65,11 @@ impl Volume {
                 (parted, Some(other))
             }
         };
-        Ok(Changes {
-            volume: self,
+        let base = ChangeBase {
             above,
             other_branch: other_line,
-        })
+        };
+        Ok(Changes { volume: self, base })
     }
 
     async fn written_above(&self, offset: u64, length: u64, above: Version) -> Result<Vec<StatusExtent>, VolumeError> {
@@ -82,20 +88,39 @@ impl Changes<'_> {
     /// # Errors
     /// See [`VolumeError`].
     pub async fn list(&self, offset: u64, length: u64) -> Result<Vec<StatusExtent>, VolumeError> {
-        let own = self.volume.written_above(offset, length, self.above).await?;
-        let Some(other) = self.other_branch.as_ref().filter(|other| offset < other.size().0) else {
-            return Ok(own);
-        };
-        let listed: u64 = own.iter().map(|extent| extent.length).sum();
-        let length = listed.min(other.size().0 - offset);
-        Ok(union(own, other.written_above(offset, length, self.above).await?))
+        self.base.list(self.volume, offset, length).await
+    }
+
+    /// Ends the borrow of the volume.
+    pub fn into_base(self) -> ChangeBase {
+        self.base
     }
 
     /// Closes the base snapshot, if this query had to open it, and waits until it counts as closed.
     pub async fn close(self) {
-        if let Some(other) = self.other_branch {
+        if let Some(other) = self.base.other_branch {
             other.close().await;
         }
+    }
+}
+
+impl ChangeBase {
+    /// Like [`Changes::list`]. `volume` must be the one for which this base was prepared.
+    ///
+    /// # Errors
+    /// See [`VolumeError`].
+    pub async fn list(&self, volume: &Volume, offset: u64, length: u64) -> Result<Vec<StatusExtent>, VolumeError> {
+        let own = volume.written_above(offset, length, self.above).await?;
+        let Some(other) = &self.other_branch else {
+            return Ok(own);
+        };
+        let listed: u64 = own.iter().map(|extent| extent.length).sum();
+        let others = match other.size().0.saturating_sub(offset) {
+            // The base may have shrunk after the histories diverged, so even older data differs from it here.
+            0 => volume.block_status(offset, listed).await?,
+            rest => other.written_above(offset, listed.min(rest), self.above).await?,
+        };
+        Ok(union(own, others))
     }
 }
 

@@ -58,12 +58,17 @@ const CHECKABLE: &[Rpc] = &[
     Rpc::FinishRotation,
     Rpc::RevokePrincipal,
     Rpc::DiscardFound,
+    Rpc::PromoteMirror,
+    Rpc::DemoteMirror,
+    Rpc::DeleteMirror,
+    Rpc::RemoveMirrorVolumes,
 ];
 
 /// RPCs with which a process joins the cluster or starts to use a volume. For these, the leader checks that the
 /// caller's binary supports the cluster's feature level (the version of its data and wire formats). The admin API
 /// accepts all versions.
-const ENTRANCES: [Rpc; 7] = [
+const ENTRANCES: [Rpc; 8] = [
+    Rpc::AttendMirrors,
     Rpc::AddMember,
     Rpc::RegisterNode,
     Rpc::ReportExport,

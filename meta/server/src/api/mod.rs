@@ -28,6 +28,7 @@ pub(crate) mod internal;
 mod load;
 mod logins;
 pub(crate) mod metered;
+mod mirrors;
 mod nodes;
 
 pub(crate) mod problems;
@@ -58,6 +59,7 @@ fn services() -> Vec<(ServiceMethods, Rpc, usize)> {
         volumes::service(),
         snapshots::service(),
         backups::service(),
+        mirrors::service(),
         nodes::service(),
         space::service(),
         load::service(),
@@ -79,6 +81,7 @@ fn services() -> Vec<(ServiceMethods, Rpc, usize)> {
     services.extend([
         (internal::nodes::service(), Rpc::RegisterNode, REQUEST_BYTES_MAX),
         (internal::movers::service(), Rpc::Attend, PAGE_BYTES_MAX),
+        (internal::mirrors::service(), Rpc::AttendMirrors, PAGE_BYTES_MAX),
         (internal::members::service(), Rpc::AddMember, MEMBER_BYTES_MAX),
     ]);
     services

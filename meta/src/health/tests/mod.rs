@@ -10,6 +10,7 @@ mod disks;
 mod guest_errors;
 mod guests;
 mod hosts;
+mod mirrors;
 mod nodes;
 mod paths;
 mod receivers;
@@ -49,6 +50,10 @@ macro_rules! scenarios {
 }
 
 scenarios! {
+    MirrorLate => mirrors::a_mirror_is_late_after_two_intervals_until_its_follower_commits,
+    MirrorFailing => mirrors::a_mirror_is_failing_while_no_mover_has_its_peer,
+    MirrorSplit => mirrors::two_primaries_are_a_split_brain_until_one_is_demoted,
+    MirrorNoPrimary => mirrors::two_followers_lack_a_primary_until_one_is_promoted,
     NoLeader => servers::a_server_reports_no_leader_until_one_is_elected,
     HealthUnknown => servers::health_is_unknown_until_all_have_reported_to_a_new_leader,
     MetaDown => servers::a_silent_server_is_down_until_it_sends_again,

@@ -9,6 +9,7 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 
+use super::origins;
 use super::upkeep::retention_of;
 use crate::convert::uuid_text;
 use crate::convert::{invalid, single_line};
@@ -60,6 +61,8 @@ impl Leader {
             stores: request.stores.into_iter().collect(),
             jobs: request.jobs,
             has_slots_per_store: request.slots_per_store,
+            restore_address: single_line(&request.restore_address, TEXT_BYTES_MAX),
+            origin_errors: origins::errors_of(cx.state, &request.origins),
             last_seen: cx.now,
         };
         if request.leaving {
@@ -96,6 +99,7 @@ impl Leader {
             false => self.view(cx).clocks().agreed_ms(),
         };
         Ok(AttendResponse {
+            origins: origins::served_by(cx.state, self.backups.movers.get(id)),
             jobs: jobs.into_iter().map(|id| to_job(cx.state, id, now_ms)).collect(),
             queries: self.backups.queries.assign(id, &stores, cx.now),
         })
@@ -213,7 +217,8 @@ impl ClusterView<'_> {
             damage: damage.collect(),
             restored: VolumeId(request.restored_volume_id),
         };
-        self.check_lease(&mover, id).map(|()| finish.into())
+        self.check_lease(&mover, id)
+            .map(|()| origins::finish_command(finish, request.link))
     }
 
     /// Builds the command that stores a job's checkpoint.
@@ -311,8 +316,10 @@ pub(super) fn to_job(state: &State, id: u64, now_ms: Option<u64>) -> MoverJob {
     let volume = order.target().unwrap_or(&order.volume).to_string();
     let backed_up = order.owner.filter(|_| order.kind == JobKind::Backup);
     let history = order.owner.and_then(|id| state.set_history(id, &order.schedule));
+    let instant = state.instant_jobs.get(&id).copied();
     MoverJob {
         id,
+        resumed_volume_id: instant.flatten().unwrap_or_default().0,
         take_back: backed_up.is_some() && !order.series.is_empty(),
         cluster_schedules: backed_up.map_or(Vec::new(), |id| cluster_schedules(state, id)),
         kind: order.kind.to_proto().into(),
@@ -340,6 +347,8 @@ pub(super) fn to_job(state: &State, id: u64, now_ms: Option<u64>) -> MoverJob {
             decrypt: it.decrypt,
             skip_damaged: it.skip_damaged,
             in_place: state.overwritten_by(id).is_some(),
+            now: instant.is_some(),
+            resume: instant.flatten().is_some(),
             kek: it.kek,
             profile: it.profile,
         }),

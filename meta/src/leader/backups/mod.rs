@@ -4,6 +4,7 @@
 //! - `movers` leases jobs to movers, the processes that copy the data.
 //! - `shares` divides the job slots of a mover among stores and tenants.
 //! - `jobs` handles the movers' messages, and `monitor` runs the periodic work.
+//! - `origins` directs the volumes of instant restores to the movers that serve their backups.
 //! - `queries` forwards requests to list a store's backups to the movers.
 //! - `due` determines which backups and sweeps are due.
 //! - `survey` finds the backup series that are late or failing.
@@ -13,6 +14,7 @@ pub(crate) mod due;
 pub(crate) mod jobs;
 pub(crate) mod monitor;
 pub(crate) mod movers;
+mod origins;
 pub(crate) mod queries;
 mod shares;
 pub(crate) mod survey;

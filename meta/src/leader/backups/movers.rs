@@ -31,6 +31,10 @@ pub(crate) struct Mover {
     pub(crate) jobs: BTreeMap<u64, JobProgress>,
     /// Whether the mover has separate job slots for each store, which older movers lack.
     pub(crate) has_slots_per_store: bool,
+    /// Address at which the mover serves backups to volumes that are being filled; empty if it does not.
+    pub(crate) restore_address: String,
+    /// The reason why reads wait, for each volume whose backup the mover can't read.
+    pub(crate) origin_errors: BTreeMap<u64, String>,
     pub(crate) last_seen: Time,
 }
 
@@ -134,6 +138,13 @@ impl Movers {
 
     pub(crate) fn serves_store(&self, store: &str) -> bool {
         self.all().any(|mover| mover.stores.contains(store))
+    }
+
+    /// Iterates over the movers from which clients can read the backups in `store`.
+    pub(crate) fn listening_for<'a>(&'a self, store: &'a str) -> impl Iterator<Item = (&'a MoverId, &'a Mover)> {
+        self.all
+            .iter()
+            .filter(move |(_, it)| it.stores.contains(store) && !it.restore_address.is_empty())
     }
 
     pub(crate) fn holder_of(&self, job: u64) -> Option<(&MoverId, &Mover)> {

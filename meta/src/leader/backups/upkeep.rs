@@ -103,7 +103,12 @@ impl<'a> Room<'a> {
 /// Returns whether a restore from `series` in `store` is queued or running. No schedule deletes a backup of that series
 /// meanwhile (rule SC6).
 fn is_being_restored(state: &State, store: &str, series: &str) -> bool {
-    let mut specs = state.backups.open.values().map(|job| &job.spec);
+    // A volume in the trash relies on its pin (rule IR5), so that it does not stop the retention for days.
+    let filling = state
+        .filling_volumes()
+        .filter(|(id, _)| state.volumes()[id].trash.is_none());
+    let open = state.backups.open.values().map(|job| &job.spec);
+    let mut specs = open.chain(filling.map(|(_, origin)| &origin.spec));
     specs.any(|it| it.kind == JobKind::Restore && it.store == store && it.series == series)
 }
 

@@ -174,6 +174,11 @@ impl Observations {
         }
     }
 
+    /// Returns the time at which this leader has last seen the flattening of `volume` advance, or else was elected.
+    pub(crate) fn flatten_advanced_at(&self, volume: VolumeId) -> Time {
+        self.background_tasks.last_progress(&volume).max(self.leader_since)
+    }
+
     /// Returns the progress in bytes of flattening the clone `volume` (copying its origin's data into it), as last
     /// reported to this leader. Returns 0 if none was reported.
     pub fn flattened_bytes(&self, volume: VolumeId) -> u64 {

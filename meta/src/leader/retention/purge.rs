@@ -245,7 +245,10 @@ impl PlanInputs<'_> {
         let volume = &self.state.volumes()[&id];
         let all = volume.history.snapshots.iter().map(|(layer, it)| (*layer, it));
         all.filter(|(_, snapshot)| {
-            snapshot.kind == SnapshotKind::Live && !snapshot.may_have_clones && !volume.unclaimed
+            snapshot.kind == SnapshotKind::Live
+                && !snapshot.is_point()
+                && !snapshot.may_have_clones
+                && !volume.unclaimed
         })
     }
 

@@ -31,6 +31,8 @@ use crate::state::access::Caller;
 use crate::state::command::{Command, RollBack};
 use crate::state::events::EventKind;
 use crate::state::history::{RequestId, SnapshotOptions};
+use crate::state::map::Map;
+use crate::state::mirrors::Mirror;
 use crate::state::{Outcome, Refusal, State};
 
 /// A request to the leader to take snapshots or to roll volumes back.
@@ -131,6 +133,10 @@ pub struct SnapshotJobs {
     /// Volumes whose attached client must be notified of a change, such as a deleted snapshot, with the time of the
     /// next notification and the number sent so far.
     refreshes: BTreeMap<VolumeId, (Time, u8)>,
+    /// The mirrors as of the last step. Their points change snapshots without events.
+    mirrors: Map<String, Mirror>,
+    /// Volumes whose repair workers the next step asks to release them.
+    settling: BTreeSet<VolumeId>,
 }
 
 /// The context available to a snapshot or rollback job during one scheduler step.
@@ -168,6 +174,7 @@ impl SnapshotJobs {
         *self = SnapshotJobs {
             last_proposal: self.last_proposal,
             last_event: state.last_event(),
+            mirrors: state.mirrors().clone(),
             ..SnapshotJobs::default()
         };
     }
@@ -228,6 +235,11 @@ impl SnapshotJobs {
         orders.filter(move |order| order.principal == principal && order.guest.export == export)
     }
 
+    /// Has the next step ask the repair worker of volume `id` to release it early, as for a rollback.
+    pub(crate) fn settle(&mut self, id: VolumeId) {
+        self.settling.insert(id);
+    }
+
     /// Records the outcome of `proposal`. An unknown outcome is passed as an error.
     pub fn applied(&mut self, proposal: Proposal, outcome: Result<Outcome, Refusal>) {
         // Only `EndAttempt` has this outcome, and no job waits for it.
@@ -263,6 +275,9 @@ impl SnapshotJobs {
             }
             *count < REFRESHES
         });
+        for id in std::mem::take(&mut self.settling) {
+            turn.send_task(id, Step::Settle);
+        }
         self.jobs.retain(|_, job| {
             let is_wanted = now.saturating_since(job.polled_at) < Duration::from_millis(JOB_REQUEST_TTL_MS);
             if is_wanted {
@@ -293,6 +308,13 @@ impl SnapshotJobs {
             self.refreshes.extend(changed.map(|id| (id, (Time::ZERO, 0))));
         }
         self.last_event = state.last_event();
+        let seen = std::mem::replace(&mut self.mirrors, state.mirrors().clone());
+        for (_, old, new) in state.mirrors().changes_since(&seen) {
+            if let Some(old) = old.filter(|old| new.is_none_or(|new| new.points != old.points)) {
+                self.refreshes
+                    .extend(old.members.values().map(|id| (*id, (Time::ZERO, 0))));
+            }
+        }
     }
 }
 

@@ -124,6 +124,9 @@ impl State {
         if deletes_series {
             store.damaged.remove(&order.series);
         }
+        if self.is_resumption(command)? {
+            return Ok(());
+        }
         if let Some(id) = self.overwritten_by(command.id) {
             return self.finish_in_place(time_ms, id);
         }
@@ -254,7 +257,7 @@ impl State {
     /// Records the damaged backups that a job found in its store. Previously recorded damage is cleared only by a job
     /// that verified all backups of the volume. A sweep (garbage collection) cannot clear it, because it does not read
     /// the backed-up data.
-    fn note_damage(&mut self, order: &JobSpec, is_read: bool, found: &BTreeMap<String, Damage>) {
+    pub(super) fn note_damage(&mut self, order: &JobSpec, is_read: bool, found: &BTreeMap<String, Damage>) {
         let damaged = &mut self.backups.stores.get_mut(&order.store).expect("invariant 4").damaged;
         if is_read && order.kind == JobKind::Verify && order.backup.is_empty() {
             damaged.retain(|series, _| !order.series.is_empty() && *series != order.series);
@@ -387,6 +390,7 @@ impl State {
     }
 
     pub(in crate::state) fn forget_store(&mut self, time_ms: u64, command: &ForgetStore) -> Result<Outcome, Refusal> {
+        self.check_backup_unused(&command.name, "", "")?;
         let own = self
             .backups
             .open

@@ -11,6 +11,9 @@
 mod finish;
 pub(crate) mod full_backups;
 mod in_place;
+pub mod instant;
+#[cfg(test)]
+mod instant_tests;
 mod queue;
 pub mod quota;
 mod resume;
@@ -439,6 +442,7 @@ impl State {
             && self.access(caller, time_ms).is_ok_and(|it| it.roles.has(Role::Mover))
         {
             self.backups.open.get_mut(&job).expect("it was just found").partial = Some(id);
+            self.reserve_instant_target(job, id);
         }
     }
 

@@ -71,6 +71,9 @@ impl State {
         for text in [&order.series, &order.volume, &order.backup] {
             check_text(text, "a backup name", TEXT_BYTES_MAX)?;
         }
+        if order.kind == JobKind::Delete {
+            self.check_backup_unused(&order.store, &order.series, &order.backup)?;
+        }
         let stores = &self.backups.stores;
         if !stores.contains_key(&order.store) && stores.len() >= STORES_MAX {
             let message = format!(

@@ -100,7 +100,9 @@ impl State {
     pub(crate) fn is_unscheduled(&self, id: VolumeId, series: &Series) -> bool {
         let (key, value) = NO_BACKUP_LABEL;
         let is_exempt = |volume: &Volume| {
-            volume.history.import.is_some() || volume.attributes.labels.get(key).is_some_and(|it| it == value)
+            volume.history.import.is_some()
+                || volume.is_follower()
+                || volume.attributes.labels.get(key).is_some_and(|it| it == value)
         };
         !series.scheduled.is_empty()
             && self.volumes.get(&id).is_some_and(|it| !is_exempt(it))

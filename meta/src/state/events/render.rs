@@ -62,6 +62,27 @@ impl fmt::Display for Message<'_> {
             VolumeProfileCleared => write!(f, "volume `{volume}` no longer has a profile"),
             VolumeOnFullSet { value } => write!(f, "volume `{volume}` now has `on_full = {value}`"),
             VolumeCompressionSet { value } => write!(f, "volume `{volume}` now has `compression = {value}`"),
+            MirrorCreated {
+                mirror,
+                is_follower: false,
+            } => write!(f, "mirror `{mirror}` was created as the primary"),
+            MirrorCreated { mirror, .. } => write!(f, "mirror `{mirror}` was created as the follower"),
+            MirrorSet { mirror } => write!(f, "the settings of mirror `{mirror}` were changed"),
+            MirrorJoined { mirror } => write!(f, "volume `{volume}` was added to mirror `{mirror}`"),
+            MirrorLeft { mirror } => write!(f, "volume `{volume}` was removed from mirror `{mirror}`"),
+            MirrorRetired { mirror } => write!(f, "the primary of mirror `{mirror}` no longer sends volume `{volume}`"),
+            SwitchoverBegan { mirror } => write!(f, "a switchover of mirror `{mirror}` to this cluster has started"),
+            SwitchoverEnded { mirror } => write!(f, "the switchover of mirror `{mirror}` was abandoned"),
+            MirrorPromoted {
+                mirror,
+                is_forced: true,
+            } => write!(f, "mirror `{mirror}` was promoted by force"),
+            MirrorPromoted { mirror, .. } => write!(f, "mirror `{mirror}` was promoted in a switchover"),
+            MirrorDemoted { mirror, is_offer: true } => {
+                write!(f, "mirror `{mirror}` was demoted for a switchover to the peer")
+            }
+            MirrorDemoted { mirror, .. } => write!(f, "mirror `{mirror}` was demoted"),
+            MirrorDeleted { mirror } => write!(f, "mirror `{mirror}` was deleted"),
             CompactionStarted => write!(f, "the compaction of volume `{volume}` has started"),
             CompactionEnded { failure: None } => write!(f, "the compaction of volume `{volume}` has finished"),
             CompactionEnded { failure: Some(why) } => write!(f, "the compaction of volume `{volume}` has ended: {why}"),
@@ -453,6 +474,13 @@ impl fmt::Display for Message<'_> {
                 f,
                 "clone `{volume}` flattened: it no longer depends on its origin snapshot"
             ),
+            FillBegan { backup, store } => write!(
+                f,
+                "volume `{volume}` is usable, and is being filled from backup {backup} in store `{store}`"
+            ),
+            Filled => write!(f, "volume `{volume}` is filled: it no longer depends on its backup"),
+            FillDamaged { damage, zeroed: true } => write!(f, "volume `{volume}` gets ZEROES for {damage}"),
+            FillDamaged { damage, zeroed: false } => write!(f, "volume `{volume}` can't read {damage}"),
             JobQueued { job } => write!(f, "{job} was queued"),
             JobDone { job } => write!(f, "{job} completed"),
             JobFailed { job } => write!(f, "{job} failed"),

@@ -17,6 +17,9 @@ impl Event {
             (EventDetails::ClientTookOver { .. }, Some(EventCause::WorkerPreempted)) => Severity::Routine,
             (EventDetails::JobCancelled { .. }, _) => Severity::Notice,
             (EventDetails::CompactionEnded { failure: Some(_) }, _) => Severity::Warning,
+            (EventDetails::MirrorPromoted { is_forced: true, .. } | EventDetails::MirrorRetired { .. }, _) => {
+                Severity::Warning
+            }
             _ => self.severity_of_kind(),
         }
     }

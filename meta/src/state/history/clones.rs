@@ -255,7 +255,11 @@ impl State {
         (volume.history.origin, volume.history.flatten) = (None, false);
         volume.note_rewritten();
         volume.revise_urgently();
-        self.log_volume_event(id, time_ms, EventDetails::Flattened);
+        let details = match origin.is_backup() {
+            true => EventDetails::Filled,
+            false => EventDetails::Flattened,
+        };
+        self.log_volume_event(id, time_ms, details);
         self.release_origin(time_ms, id, &origin);
         Ok(self.outcome_of(id))
     }
@@ -283,6 +287,7 @@ impl State {
     /// snapshot `origin`. If that snapshot was already deleted and kept only for its clones, it is removed together
     /// with the last one.
     pub(in crate::state) fn release_origin(&mut self, time_ms: u64, clone: VolumeId, origin: &CloneOrigin) {
+        self.backup_origins.remove(&clone);
         let may_end_retention = self.may_end_retention(origin.volume);
         self.change_source(origin, |source| {
             source.clones.remove(&clone);

@@ -86,6 +86,7 @@ impl State {
             let Some(snapshot) = volume.history.snapshots.get(layer).cloned() else {
                 continue;
             };
+            snapshot.check_not_point(&volume.name, "deleted")?;
             if let Some(details) = self.delete_one(volume, *layer, snapshot, command)? {
                 let event = Event::new(time_ms, details);
                 events.push(event.of_volume(*id, &volume.name).with_cause(cause.clone()));
@@ -105,7 +106,7 @@ impl State {
 
     /// Deletes one snapshot from `volume`, a copy of the volume's record. Returns the event's details, or `None` if
     /// nothing changed.
-    fn delete_one(
+    pub(super) fn delete_one(
         &self,
         volume: &mut Volume,
         layer: Layer,

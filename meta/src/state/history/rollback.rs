@@ -93,6 +93,7 @@ impl State {
         for target in &command.targets {
             let (_, volume) = self.find_live(&VolumeRef::Id(target.volume))?;
             let history = &volume.history;
+            volume.check_not_follower()?;
             volume.check_no_import(None)?;
             volume.snapshot(target.snapshot)?;
             // Refuse a stale request. Otherwise:
@@ -222,7 +223,7 @@ impl Volume {
             && self.history.snapshots[&snapshot].size_bytes == self.size_bytes
     }
 
-    fn open_head(&mut self, snapshot: Layer, closed: ClosedHead, command: &RollBack) -> Result<(), Refusal> {
+    pub(super) fn open_head(&mut self, snapshot: Layer, closed: ClosedHead, command: &RollBack) -> Result<(), Refusal> {
         let undone = self.layer;
         self.set_table(self.history.table.roll_back(snapshot, closed.number, closed.cut)?);
         if !command.keep_undone {

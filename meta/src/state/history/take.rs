@@ -198,6 +198,7 @@ impl State {
         for (id, name) in names {
             check_name(name, "snapshot", VOLUME_NAME_BYTES_MAX)?;
             let (_, volume) = self.find_live(&VolumeRef::Id(*id))?;
+            volume.check_not_follower()?;
             volume.check_no_import(None)?;
             if let Some((_, other)) = volume.history.named(name) {
                 let what = if other.kind == SnapshotKind::Bookmark {
@@ -225,6 +226,9 @@ impl State {
         if let Some(order) = &details.job {
             let volumes = Vec::from_iter(names.iter().map(|(id, _)| self.volumes[id].name.as_str()));
             self.check_job_spec(order, &volumes)?;
+        }
+        if details.is_point() {
+            return self.check_point(names, details);
         }
         let mut ids = names.iter().map(|(id, _)| *id);
         match details.job.as_deref().filter(|job| self.has_reserved_places(job)) {
@@ -321,6 +325,10 @@ impl State {
         }
         let taken = Vec::from_iter(names.iter().map(|(id, _)| (*id, self.volumes[id].layer)));
         self.volumes.extend(changed);
+        if details.is_point() {
+            self.record_point(time_ms, details.id, &taken);
+            return Ok(Outcome::Done);
+        }
         for (id, name) in names {
             let freeze_failure = details.unfrozen.get(&id).cloned();
             let event = EventDetails::SnapshotTaken {

@@ -122,6 +122,10 @@ impl Volume {
             && (volume.profile.is_empty() || is_name(&volume.profile, PROFILE_NAME_BYTES_MAX))
             && volume.revision == descriptor.revision()
             && volume.key.as_ref().is_none_or(|key| key.check().is_ok())
+            && volume
+                .mirror
+                .as_ref()
+                .is_none_or(|it| it.is_valid() && volume.trash.is_none())
             && check_size(volume.size_bytes).is_ok()
             && check_size(volume.extent_bytes()).is_ok()
             && check_copies(volume.replicas, volume.write_quorum).is_ok();

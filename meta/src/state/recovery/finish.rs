@@ -109,6 +109,9 @@ impl State {
         for id in Vec::from_iter(self.volumes.keys().copied()) {
             self.link_clones(id);
         }
+        for id in Vec::from_iter(self.volumes.keys().copied()) {
+            self.rejoin_mirror(time_ms, id, command.accept_loss.contains(&id));
+        }
         let recovered = self.volumes.len() as u64;
         let left = self.discovered().len() as u64;
         let details = EventDetails::RecoveryFinished { recovered, left };
@@ -131,6 +134,7 @@ impl State {
             self.declare_lost(time_ms, missing);
             self.serve(time_ms, id, groups);
             self.link_clones(id);
+            self.rejoin_mirror(time_ms, id, command.accept_loss);
             let name = &self.volumes[&id].name;
             self.log_event(Event::new(time_ms, EventDetails::VolumeAdopted).of_volume(id, name));
         }

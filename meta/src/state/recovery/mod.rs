@@ -132,6 +132,7 @@ impl State {
         self.forget_all_logins();
         (self.incarnation, self.members, self.former_members) = (restart.incarnation, restart.members, Vec::new());
         self.nodes.change_range(.., |_, node| node.run = NO_RUN);
+        self.reset_mirrors(restart.time_ms);
         let first = restart.incarnation.0;
         if !restart.planted.is(Planted::IdsNotRaised) {
             self.recovery.unknown.insert(self.last_volume + 1..=first);

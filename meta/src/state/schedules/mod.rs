@@ -141,6 +141,10 @@ impl State {
     /// Returns the schedules that apply to `volume`, by name. The volume's own schedule overrides a schedule of the
     /// cluster with the same name.
     pub fn schedules_of<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a str, &'a Schedule> {
+        // A follower takes no snapshots, so its schedules rest until it is promoted.
+        if volume.is_follower() {
+            return BTreeMap::new();
+        }
         let shared = self.cluster_schedules().iter();
         let selecting = shared.filter(|(_, it)| it.selector.selects(volume));
         let all = selecting

@@ -175,7 +175,7 @@ impl State {
     }
 
     /// Returns the volumes of `tenant` with a label. Stops at one more than a set may have.
-    fn volumes_with_label(&self, tenant: &str, key: &str, value: &str) -> BTreeSet<VolumeId> {
+    pub(super) fn volumes_with_label(&self, tenant: &str, key: &str, value: &str) -> BTreeSet<VolumeId> {
         let has_label = |id: &VolumeId| {
             let volume = self.volumes.get(id).filter(|it| it.tenant == tenant);
             volume.is_some_and(|it| it.attributes.labels.get(key).is_some_and(|own| own == value))

@@ -51,6 +51,13 @@ impl MetaClient {
     }
 
     all_pages! {
+        /// Lists all mirrors.
+        all_mirrors() -> ListMirrorsResponse = list_mirrors.mirrors, |last| ListMirrorsRequest {
+            after: last.map_or(String::new(), |it: &Mirror| it.name.clone()),
+        }
+    }
+
+    all_pages! {
         /// Lists all hosts.
         all_hosts() -> ListHostsResponse = list_hosts.hosts, |last| ListHostsRequest {
             after: last.map_or(String::new(), |it: &Host| it.name.clone()),

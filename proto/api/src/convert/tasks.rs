@@ -50,6 +50,7 @@ impl From<CloneOrigin> for admin::CloneOrigin {
             name: None,
             cut: origin.cut.to_bits(),
             size_bytes: origin.size_bytes,
+            ..Default::default()
         }
     }
 }

@@ -104,6 +104,7 @@ A new volume is named NAME.restoring until the restore is complete. Only --in-pl
 
 Example:
   cairn backup restore demo@latest demo2
+  cairn backup restore demo@latest demo3 --now
   cairn backup restore demo@latest demo --in-place
   cairn backup restore db@20261224T180000Z db --store s3 --take-over
   cairn backup restore web@latest --set --suffix -test
@@ -148,6 +149,14 @@ pub(crate) struct Restore {
     /// are kept as a snapshot for one day
     #[arg(long, conflicts_with_all = ["take_over", "profile", "settings", "all"])]
     in_place: bool,
+    /// Make the volume usable at once, and fill it in the background. Until it is filled, its reads need a mover and
+    /// the store
+    #[arg(long, conflicts_with = "in_place")]
+    now: bool,
+    /// With --now: connect the volume NAME, which is still being filled, to its backup again. It keeps all writes
+    #[arg(long, requires = "now")]
+    #[arg(conflicts_with_all = ["all", "set", "take_over", "settings", "decrypt", "kek", "profile"])]
+    resume: bool,
     /// Do not encrypt the new volume, even if the original volume was encrypted
     #[arg(long, conflicts_with = "kek")]
     decrypt: bool,
@@ -375,6 +384,10 @@ async fn queue_restore(meta: &MetaClient, args: &Restore, backup: BackupSelector
         let prompt = format!("Overwrite volume {name}? The current contents will be kept as a snapshot for one day.");
         output::confirm(&prompt, args.yes)?;
     }
+    if args.resume && args.skip_damaged {
+        let prompt = format!("Fill the damaged ranges of {name} with zeroes? A later repair can't undo that.");
+        output::confirm(&prompt, args.yes)?;
+    }
     let mut response = retry_while_in_use(async || client.restore_backup(request.clone()).await).await;
     if let Err(error) = &response
         && error.code == Code::SeriesInUse
@@ -396,6 +409,8 @@ fn restore_request(args: &Restore, backup: BackupSelector, name: &str) -> Restor
             decrypt: args.decrypt,
             skip_damaged: args.skip_damaged,
             in_place: args.in_place,
+            now: args.now,
+            resume: args.resume,
             kek: args.kek.clone(),
             profile: args.profile.clone(),
             settings: args.settings || (args.all && !args.no_settings),

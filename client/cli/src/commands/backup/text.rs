@@ -204,6 +204,11 @@ pub(super) fn outcome(job: &Job) -> String {
     let remote = ByteSize(result.store_bytes);
     let line = match job.kind() {
         JobKind::Backup => format!("created backup {what} in store {store}: read {local}, uploaded {remote}"),
+        JobKind::Restore if job.filling => format!(
+            "volume {0} is usable, and is being filled from store {store}: run `cairn volume flatten {0}` to wait \
+             until it no longer depends on the backup",
+            job.target()
+        ),
         JobKind::Restore if result.lost_bytes > 0 => {
             format!(
                 "restored {what}, but {} of unreadable data was replaced with ZEROES",

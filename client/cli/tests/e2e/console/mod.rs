@@ -5,6 +5,7 @@ mod browser;
 mod charts;
 mod hosts;
 mod logins;
+mod mirrors;
 mod people;
 mod refusals;
 mod selection;

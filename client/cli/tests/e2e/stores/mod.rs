@@ -6,6 +6,7 @@ mod direct;
 mod disaster;
 mod each_object;
 mod full;
+mod instant;
 mod integrity;
 mod objects;
 mod refusals;

@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod export;
+pub(crate) mod model;
 pub(crate) mod runbook;
 
 use std::path::Path;

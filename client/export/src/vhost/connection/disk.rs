@@ -122,7 +122,9 @@ impl Connection {
                 self.presence = self.export.roster.presence.connect(volume.id, &self.guest);
                 (self.opened, self.disk) = (Some(disk_id(&volume)), DiskState::Open(volume.id));
             }
-            Err(error @ OpenError::NotFound(_)) if is_running && self.device.wants_message() => {
+            Err(error @ (OpenError::NotFound(_) | OpenError::IsFollower(..)))
+                if is_running && self.device.wants_message() =>
+            {
                 tracing::warn!(
                     socket = self.name,
                     "can't open the volume, so the guest gets I/O errors: {error}"

@@ -2,6 +2,7 @@
 
 mod catalog;
 mod in_place;
+mod instant;
 pub(super) mod lists;
 mod owners;
 
@@ -55,6 +56,8 @@ struct BackupRequestSpec {
     freeze: bool,
     /// For a restore in place: the volume to overwrite, and the size in bytes of the volume in the backup.
     overwrite: Option<(VolumeId, u64)>,
+    /// Set for an instant restore.
+    instant: Option<instant::Target>,
 }
 
 impl From<JobSpec> for BackupRequestSpec {
@@ -88,6 +91,7 @@ async fn enqueue(
         volumes,
         freeze,
         overwrite,
+        instant,
     } = wanted.await?;
     let read = call.read(move |cluster, access| {
         let mut ids = Vec::new();
@@ -112,6 +116,8 @@ async fn enqueue(
             |_, _| (),
         )
         .await?;
+    } else if let Some(target) = instant {
+        instant::queue(call, request, order, target).await?;
     } else if ids.is_empty() {
         call.propose(
             move |_, _| Ok(command::QueueJob { request, spec: order }.into()),
@@ -180,6 +186,7 @@ async fn create_backups(call: Call, request: CreateBackupsRequest) -> Result<Cre
             .collect(),
         freeze,
         overwrite: None,
+        instant: None,
     };
     let wanted = async {
         if take_back {
@@ -227,6 +234,7 @@ async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job
     }
     in_place::check_options(&options).map_err(refusal_status)?;
     let is_in_place = options.in_place;
+    let instant = instant::target_of(&options).map_err(refusal_status)?;
     let wanted = async {
         let backup = find(&call, &require_name(backup)?, options.as_of_unix_ms).await?;
         if backup.volume == METADATA {
@@ -253,11 +261,24 @@ async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job
             if is_in_place {
                 return in_place::plan(cluster, access, order, &restore.target, backup.size_bytes);
             }
+            match instant {
+                Some(instant::Target::Existing) => {
+                    return Ok(BackupRequestSpec {
+                        instant,
+                        ..order.into()
+                    });
+                }
+                Some(instant::Target::New) if !restore.skip_damaged => instant::check_intact(&backup)?,
+                _ => {}
+            }
             cluster.state.check_restore(&restore)?;
             if restore.take_over && !force {
                 owners::check_take_over(cluster.state, &order, &backup)?;
             }
-            check_capacity(cluster, &restore, &backup).map(|()| BackupRequestSpec::from(order))
+            check_capacity(cluster, &restore, &backup).map(|()| BackupRequestSpec {
+                instant,
+                ..order.into()
+            })
         });
         checked.await
     };

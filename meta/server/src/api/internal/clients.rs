@@ -265,6 +265,7 @@ async fn get_groups(mut call: Call, request: GetGroupsRequest) -> Result<GetGrou
         let write = (is_requester && cluster.holds(access, id)).then(|| grant(cluster, id, volume, Rights::Write, key));
         let may_probe = request.probe
             && volume.trash.is_none()
+            && !volume.is_follower()
             && volume.holder.is_some()
             && access.permits(Rpc::Attach, &volume.tenant, false);
         let probe = may_probe.then(|| grant(cluster, id, volume, Rights::Read, key));

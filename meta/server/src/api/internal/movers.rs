@@ -4,9 +4,11 @@
 use std::time::Duration;
 
 use cairn_api::internal::*;
+use cairn_api::limits::JOB_TEXT_BYTES_MAX;
 use cairn_meta::limits::{MOVER_POLL_MS, MOVER_WAIT_MS, PAGE_MAX, SCHEDULE_NAME_BYTES_MAX};
 use cairn_meta::state::Outcome;
 use cairn_meta::state::backups::{ExpectBackups, METADATA_ID, SETTINGS_LEVEL};
+use cairn_meta::state::command::NoteOriginDamage;
 use cairn_proto::ids::VolumeId;
 use tokio::time::Instant;
 use tonic::Status;
@@ -20,6 +22,7 @@ service! {
         FinishJob: unary(finish_job),
         SaveCheckpoint: unary(save_checkpoint),
         ClaimTarget: unary(claim_target),
+        ReportOriginDamage: unary(report_origin_damage),
         AnswerQuery: unary(handle_query_response),
         ReportStoreUsage: unary(report_store_usage),
         GetSeriesState: unary(get_series_state),
@@ -55,7 +58,12 @@ async fn handle_poll_jobs(call: Call, request: AttendRequest) -> Result<AttendRe
         }
         let has_news =
             !response.queries.is_empty() || response.jobs.iter().map(|it| &it.id).ne(running.iter().copied());
-        if has_news || Instant::now() >= end {
+        let has_other_origins = response
+            .origins
+            .iter()
+            .map(|it| &it.volume_id)
+            .ne(request.origins.keys());
+        if has_news || has_other_origins || Instant::now() >= end {
             return Ok(response);
         }
     }
@@ -144,6 +152,21 @@ async fn claim_target(call: Call, request: ClaimTargetRequest) -> Result<ClaimTa
         },
     );
     claimed.await
+}
+
+async fn report_origin_damage(
+    call: Call,
+    request: ReportOriginDamageRequest,
+) -> Result<ReportOriginDamageResponse, Status> {
+    let command = NoteOriginDamage {
+        volume: VolumeId(request.volume_id),
+        message: cairn_api::FreeText(&request.message)
+            .truncate(JOB_TEXT_BYTES_MAX)
+            .to_line(),
+        zeroed: request.zeroed,
+    };
+    call.propose(|_, _| Ok(command.into()), |_, _| ReportOriginDamageResponse {})
+        .await
 }
 
 async fn handle_query_response(call: Call, response: AnswerQueryRequest) -> Result<AnswerQueryResponse, Status> {

@@ -12,6 +12,7 @@ use cairn_meta::state::{command, model};
 use cairn_proto::capability::{Grant, Rights};
 use cairn_proto::ids::{Epoch, Generation, Layer, Revision, VolumeId};
 use cairn_proto::keys::Fingerprint;
+use cairn_trust::Role;
 use tonic::Status;
 
 use crate::api::call::{Call, refusal_status};
@@ -34,6 +35,9 @@ pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> R
         let layer = chain.first().map(|(_, layer)| *layer);
         // A holder that opens its volume's origins needs no audit event: the event of its attachment covers that.
         let trail = (layer.is_some() || !cluster.holds(access, id)).then_some(ReadTarget::Snapshot(id, layer));
+        // The event of a mirror's creation covers the reads of its points by movers.
+        let trail =
+            trail.filter(|_| !(access.roles.has(Role::Mover) && snapshot.as_ref().is_some_and(|it| it.mirror_point)));
         // Permission to read a clone includes its origins.
         chain.extend(
             cluster
@@ -43,9 +47,11 @@ pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> R
                 .map(|origin| (origin.volume, origin.layer)),
         );
         let while_public = !cluster.may_access(access, Rpc::OpenSnapshot, id);
+        let last = chain.last().map_or(id, |(id, _)| *id);
         let (sources, grants): (_, Vec<_>) = chain
             .into_iter()
             .map(|(id, layer)| source(cluster, id, layer, key))
+            .chain(backup_source(cluster, last, key))
             .map(|(source, grant)| (source, Grant { while_public, ..grant }))
             .unzip();
         let response = OpenSnapshotResponse {
@@ -121,6 +127,19 @@ fn source(cluster: &ClusterView<'_>, id: VolumeId, layer: Layer, key: Fingerprin
             ..grant(cluster, id, volume, Rights::Snapshot(layer), key)
         },
     )
+}
+
+/// Returns the backup from which volume `id` is being filled. Movers serve it with the key and the checksums of that
+/// volume (rule IR4).
+fn backup_source(cluster: &ClusterView<'_>, id: VolumeId, key: Fingerprint) -> Option<(SnapshotSource, Grant)> {
+    let mut source = cluster.backup_source(id)?;
+    let volume = &cluster.state.volumes()[&id];
+    source.volume = Some(admin::Volume {
+        origin: None,
+        ..to_reader_volume(id, volume)
+    });
+    let grant = grant(cluster, id, volume, Rights::Snapshot(Layer(source.layer)), key);
+    Some((source, grant))
 }
 
 /// Converts a volume for a snapshot reader. Omits private details, because the reader may belong to another tenant.

@@ -89,6 +89,7 @@ impl Member {
         let flags = [
             (args.take_over, " --take-over"),
             (args.in_place, " --in-place"),
+            (args.now, " --now"),
             (args.settings, " --settings"),
             (args.decrypt, " --decrypt"),
             (args.skip_damaged, " --skip-damaged"),

@@ -13,6 +13,10 @@ metadata:
 data:
   cairn.toml: |
     {{- include "cairn.config" $ | nindent 4 }}
+    {{- if .peersSecret }}
+    [mover]
+    peers_dir = "/etc/cairn-peers/..data"
+    {{- end }}
     {{- dict "stores" $stores | toToml | trim | nindent 4 }}
 ---
 apiVersion: apps/v1
@@ -38,19 +42,37 @@ spec:
       containers:
         - name: mover
           image: {{ include "cairn.image" $ }}
-          args: [serve, mover, "--metrics=[$(HOST_IP)]:9404", "--probes=[$(HOST_IP)]:9414"]
+          args:
+            - serve
+            - mover
+            - --listen=[$(HOST_IP)]:7404
+            - --metrics=[$(HOST_IP)]:9404
+            - --probes=[$(HOST_IP)]:9414
+            {{- if .peersSecret }}
+            - --peer-listen=[$(HOST_IP)]:7405
+            {{- end }}
           {{- include "cairn.env" (list $ (dict "name" "CAIRN_CONFIG" "value" "/etc/cairn/cairn.toml")) | nindent 10 }}
           {{- include "cairn.unprivileged" $ | nindent 10 }}
           {{- include "cairn.probes" 60 | nindent 10 }}
           ports:
+            - {name: restore, containerPort: 7404}
             - {name: metrics, containerPort: 9404}
             - {name: probes, containerPort: 9414}
+            {{- if .peersSecret }}
+            - {name: peers, containerPort: 7405}
+            {{- end }}
           resources: {{ toJson .resources }}
           volumeMounts:
             - {name: state, mountPath: /var/lib/cairn/mover}
             - {name: etc, mountPath: /etc/cairn, readOnly: true}
+            {{- if .peersSecret }}
+            - {name: peers, mountPath: /etc/cairn-peers, readOnly: true}
+            {{- end }}
       volumes:
         - {name: state, emptyDir: {}}
+        {{- if .peersSecret }}
+        - {name: peers, secret: {secretName: {{ quote .peersSecret }}, optional: true, defaultMode: 0400}}
+        {{- end }}
         - name: etc
           projected:
             defaultMode: 0400
@@ -61,5 +83,17 @@ spec:
               {{- range compact (list .secret $.Values.keysSecret) | uniq }}
               - secret: {name: {{ quote . }}}
               {{- end }}
+{{- if .peersSecret }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: cairn-mover
+  annotations: {{ toJson .peerService.annotations }}
+spec:
+  type: {{ .peerService.type }}
+  selector: {app.kubernetes.io/name: cairn-mover}
+  ports: [{name: peers, port: 7405}]
+{{- end }}
 {{- end }}
 {{- end }}

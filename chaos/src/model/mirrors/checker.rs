@@ -1,0 +1,298 @@
+//! The invariants of mirrors. The checker compares the devices with what the guests have written.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_api::limits::MIRROR_POINTS_MAX;
+use cairn_meta::state::mirrors::{Mirror, MirrorRole};
+use cairn_proto::ids::VolumeId;
+
+use super::cluster::Cluster;
+use super::hostile::Bystanders;
+use super::replicas::Image;
+use super::world::{Scenario, Side};
+use super::{Verdict, require};
+
+/// The contents of a mirror's members, by key.
+type Contents = BTreeMap<u64, Image>;
+
+#[derive(Default)]
+pub(super) struct Checker {
+    pub(super) sites: [SiteHistory; 2],
+    /// Whether a forced promotion, a demotion or a recovery has suspended invariant 2.
+    pub(super) is_forced: bool,
+    pub(super) has_damage: bool,
+    is_hostile: bool,
+    has_common_point: bool,
+    /// The number of points at the recovery, which may have lost a commit after which the peer releases older ones.
+    points_before_recovery: usize,
+    /// The id of each point that was ever taken, and what the guests had written by then. Oldest first.
+    points: Vec<(u64, Contents)>,
+    /// The latest contents of a primary.
+    latest: Contents,
+}
+
+/// The checker's knowledge of one cluster.
+#[derive(Default)]
+pub(super) struct SiteHistory {
+    /// The contents that the guests expect, for each volume that takes guests.
+    pub(super) expected: BTreeMap<VolumeId, Image>,
+    /// The states that volumes had when they stopped taking guests, and that the peer has not received.
+    pub(super) unreplicated: Vec<(VolumeId, PointImage)>,
+    pub(super) bystanders: Option<Bystanders>,
+    /// The last complete point of each volume that follows.
+    last_points: BTreeMap<VolumeId, PointImage>,
+    /// The mirror at the previous check.
+    mirror: Option<Mirror>,
+    tickets: BTreeSet<u64>,
+    /// The tickets that were closed before the peer's newest point.
+    outdated_tickets: BTreeSet<u64>,
+}
+
+/// The contents of one volume in a point.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct PointImage {
+    point: u64,
+    pub(super) image: Image,
+}
+
+/// Returns whether `snapshot` preserves `image`. A recovery gives a snapshot the largest size of its volume.
+pub(super) fn preserves(snapshot: &Image, image: &Image) -> bool {
+    snapshot.starts_with(image)
+}
+
+impl Checker {
+    pub(super) fn new(scenario: Scenario) -> Checker {
+        Checker {
+            is_hostile: scenario == Scenario::Hostile,
+            ..Checker::default()
+        }
+    }
+
+    /// Takes note of a recovery, in which the `outdated` volumes lose the changes that had not reached the devices.
+    pub(super) fn accept_recovery(&mut self, side: Side, outdated: &[VolumeId]) {
+        self.is_forced = true;
+        self.has_common_point = false;
+        self.points_before_recovery = self.points.len();
+        let site = &mut self.sites[side];
+        outdated.iter().for_each(|id| site.forget(*id));
+        site.mirror = None;
+    }
+
+    /// Checks the invariants after a change on `side`.
+    pub(super) fn check(&mut self, clusters: &[Cluster; 2], side: Side) -> Verdict {
+        let cluster = &clusters[side];
+        self.sites[side]
+            .bystanders
+            .iter()
+            .try_for_each(|it| it.check(cluster))?;
+        if let Some(mirror) = cluster.mirror().filter(|_| !self.is_hostile) {
+            self.check_tickets(side, mirror)?;
+            self.record_points(side, mirror);
+        }
+        self.check_followers(cluster, side)?;
+        self.sites[side].check_writable(cluster)?;
+        self.sites[side].check_unreplicated(cluster)?;
+        self.sites[side].check_points(cluster)?;
+        if !self.is_hostile {
+            self.check_primaries(clusters, side)?;
+            self.check_common_point(clusters)?;
+        }
+        self.sites[side].mirror = cluster.mirror().cloned();
+        Ok(())
+    }
+
+    fn position(&self, point: u64) -> Option<usize> {
+        self.points.iter().position(|(id, _)| *id == point)
+    }
+
+    fn record_points(&mut self, side: Side, mirror: &Mirror) {
+        for point in &mirror.points {
+            if self.position(point.id).is_none() {
+                self.points.push((point.id, self.sites[side].contents(mirror)));
+                let peer = &mut self.sites[1 - side];
+                let open = peer.mirror.as_ref().and_then(|it| Some(it.ticket?.id));
+                peer.outdated_tickets
+                    .extend(peer.tickets.iter().filter(|id| Some(**id) != open));
+            }
+        }
+    }
+
+    /// Rule MR12.
+    fn check_tickets(&mut self, side: Side, mirror: &Mirror) -> Verdict {
+        self.sites[side].tickets.extend(mirror.ticket.map(|it| it.id));
+        let known = self.sites[side].mirror.as_ref().and_then(|it| Some(it.offer?.ticket));
+        let new = mirror.offer.filter(|it| Some(it.ticket) != known);
+        let is_outdated = new.is_some_and(|it| self.sites[1 - side].outdated_tickets.contains(&it.ticket));
+        require(
+            !is_outdated,
+            "a primary hands over for a switchover that has long ended",
+        )
+    }
+
+    /// Invariant 1: the last point of each following volume has the primary's contents, until a newer one replaces it.
+    fn check_followers(&mut self, cluster: &Cluster, side: Side) -> Verdict {
+        for (id, volume) in cluster.state.volumes().iter().filter(|(_, it)| it.is_follower()) {
+            let site = &mut self.sites[side];
+            let written = site.expected.remove(id);
+            let Some((last, member)) = volume.last_point().zip(volume.mirror.as_ref()) else {
+                require(
+                    written.is_none() && !site.last_points.contains_key(id),
+                    "a volume has lost its last point",
+                )?;
+                continue;
+            };
+            let current = PointImage {
+                point: last.id,
+                image: cluster.view(*id, last.layer).image(),
+            };
+            site.unreplicated
+                .extend(written.map(|image| (*id, PointImage { point: last.id, image })));
+            let previous = site.last_points.insert(*id, current.clone());
+            require(
+                previous.as_ref().is_none_or(|it| it.point != last.id || *it == current),
+                "a point has changed",
+            )?;
+            if self.is_hostile {
+                continue;
+            }
+            let position = self.position(last.id);
+            let original = position.and_then(|at| self.points[at].1.get(&member.key));
+            require(original == Some(&current.image), "a point differs between the sites")?;
+            let is_newer = position >= previous.and_then(|it| self.position(it.point));
+            require(is_newer || self.is_forced, "a follower is set back to an older point")?;
+            self.sites[1 - side].unreplicated.retain(|(_, it)| *it != current);
+        }
+        Ok(())
+    }
+
+    /// Invariant 2.
+    fn check_primaries(&mut self, clusters: &[Cluster; 2], side: Side) -> Verdict {
+        let Some(mirror) = clusters[side]
+            .mirror()
+            .filter(|it| it.role == MirrorRole::Primary && !self.is_forced)
+        else {
+            return Ok(());
+        };
+        require(
+            !clusters[1 - side].has_role(MirrorRole::Primary),
+            "two primaries without --force",
+        )?;
+        let site = &self.sites[side];
+        let is_promoted = site.mirror.as_ref().is_some_and(|it| it.role != MirrorRole::Primary);
+        let previous = std::mem::replace(&mut self.latest, site.contents(mirror));
+        require(!is_promoted || previous == self.latest, "a switchover has lost writes")
+    }
+
+    /// Rule MR3.
+    fn check_common_point(&mut self, clusters: &[Cluster; 2]) -> Verdict {
+        let had_common_point = std::mem::take(&mut self.has_common_point);
+        let Some((one, other)) = clusters[0].mirror().zip(clusters[1].mirror()) else {
+            return Ok(());
+        };
+        self.has_common_point = one
+            .points
+            .iter()
+            .filter(|point| self.position(point.id) >= Some(self.points_before_recovery))
+            .any(|point| other.points.iter().any(|it| it.id == point.id));
+        // A round releases a point that it finds damaged, even if another round has copied it before the damage.
+        require(
+            self.has_common_point || !had_common_point || self.has_damage,
+            "the common point is lost",
+        )
+    }
+}
+
+impl SiteHistory {
+    /// Drops all expectations about a volume.
+    pub(super) fn forget(&mut self, id: VolumeId) {
+        self.expected.remove(&id);
+        self.last_points.remove(&id);
+        self.unreplicated.retain(|(own, _)| *own != id);
+    }
+
+    pub(super) fn contents(&self, mirror: &Mirror) -> Contents {
+        mirror
+            .members
+            .iter()
+            .filter_map(|(key, id)| Some((*key, self.expected.get(id)?.clone())))
+            .collect()
+    }
+
+    /// Invariants 1 and 3: a promotion or a drill starts from one point, and afterwards only guests change a volume.
+    fn check_writable(&mut self, cluster: &Cluster) -> Verdict {
+        let mut points = BTreeSet::new();
+        for (id, volume) in cluster
+            .state
+            .volumes()
+            .iter()
+            .filter(|(_, it)| !it.is_follower() && it.trash.is_none())
+        {
+            let image = cluster.head(*id).image();
+            if let Some(expected) = self.expected.get(id) {
+                require(*expected == image, "a volume differs from what its guest has written")?;
+                continue;
+            }
+            let start = match volume.history.origin {
+                Some(origin) => self.mirror.as_ref().and(self.last_points.get(&origin.volume)).cloned(),
+                None => self.last_points.remove(id),
+            };
+            if let Some(start) = start {
+                require(start.image == image, "guests get a state that the primary never had")?;
+                points.extend((volume.mirror.is_some() || volume.history.origin.is_some()).then_some(start.point));
+            }
+            self.unreplicated.retain(|(own, it)| own != id || it.image != image);
+            self.expected.insert(*id, image);
+        }
+        let is_live = |id| cluster.state.volumes().get(id).is_some_and(|it| it.trash.is_none());
+        require(
+            self.expected.keys().chain(self.last_points.keys()).all(is_live),
+            "a mirror has deleted a volume",
+        )?;
+        require(points.len() <= 1, "guests get volumes from different points")
+    }
+
+    /// Invariant 4.
+    fn check_unreplicated(&self, cluster: &Cluster) -> Verdict {
+        let is_kept = |(id, state): &(VolumeId, PointImage)| {
+            cluster.state.volumes().get(id).is_some_and(|volume| {
+                let mut layers = volume
+                    .history
+                    .snapshots
+                    .keys()
+                    .filter(|it| volume.snapshot(**it).is_ok());
+                layers.any(|layer| preserves(&cluster.view(*id, *layer).image(), &state.image))
+            })
+        };
+        require(
+            self.unreplicated.iter().all(is_kept),
+            "writes that the peer never received are gone",
+        )
+    }
+
+    /// Rule MR13: the points are bounded, and a follower keeps its last one until it has committed the next.
+    fn check_points(&self, cluster: &Cluster) -> Verdict {
+        let Some((mirror, before)) = cluster.mirror().zip(self.mirror.as_ref()) else {
+            return Ok(());
+        };
+        require(mirror.points.len() <= MIRROR_POINTS_MAX, "a mirror has too many points")?;
+        for id in mirror.members.values() {
+            let snapshots = cluster
+                .volume(*id)
+                .history
+                .snapshots
+                .values()
+                .filter(|it| it.is_point());
+            require(
+                snapshots.count() <= mirror.points.len() + 1,
+                "the snapshots of released points remain",
+            )?;
+        }
+        let last = |it: &Mirror| it.points.last().map(|point| point.id);
+        let is_committed = before.incoming.as_ref().is_some_and(|it| Some(it.id) == last(mirror));
+        let follows = [mirror.role, before.role] == [MirrorRole::Follower; 2];
+        require(
+            !follows || is_committed || last(mirror) == last(before),
+            "a follower has lost its last point",
+        )
+    }
+}

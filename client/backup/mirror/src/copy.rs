@@ -1,0 +1,206 @@
+//! Makes the volumes of a follower equal to a point of the peer (rules MR1, MR2, MR4 and MR14).
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use cairn_api::Code;
+use cairn_api::internal::step_mirror_request::Step;
+use cairn_api::internal::{
+    IncomingPoint, ListBlocksRequest, MemberState, MirrorState, PeerMirror, PeerPoint, PeerVolume, PointSnapshot,
+    RoundCursor,
+};
+use cairn_backup::Phase;
+use cairn_proto::planted::Planted;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use crate::block_set::{BLOCK, BlockSet};
+use crate::limits::BATCHES_AT_ONCE;
+use crate::local_disk::LocalDisk;
+use crate::round::local_points;
+use crate::{Error, Result, Round, batch};
+
+/// The copy of the incoming point.
+pub(crate) struct PointCopy<'a> {
+    round: &'a Round<'a>,
+    /// The local state after the point was begun.
+    state: &'a MirrorState,
+    source: &'a PeerMirror,
+    point: &'a PeerPoint,
+    cursor_saved_at: Cell<Duration>,
+}
+
+/// The copy of one member.
+struct MemberCopy<'a> {
+    key: u64,
+    target: LocalDisk<'a>,
+    /// The id and the local snapshot of the newest common point.
+    base: Option<(u64, &'a PointSnapshot)>,
+}
+
+/// The work for a range of a volume that ends at the block `end`.
+struct RangePlan {
+    clear: BlockSet,
+    fetch: BlockSet,
+    /// Blocks whose local data may already equal the peer's.
+    compare: BlockSet,
+    end: u64,
+}
+
+impl<'a> PointCopy<'a> {
+    pub(crate) fn new(
+        round: &'a Round<'a>,
+        state: &'a MirrorState,
+        source: &'a PeerMirror,
+        point: &'a PeerPoint,
+    ) -> Self {
+        PointCopy {
+            round,
+            state,
+            source,
+            point,
+            cursor_saved_at: Cell::new(round.site.elapsed()),
+        }
+    }
+
+    pub(crate) async fn run(&self) -> Result<()> {
+        let incoming = self.state.incoming.filter(|it| it.id == self.point.id);
+        let cursor = incoming.ok_or_else(mirror_changed)?.cursor.unwrap_or_default();
+        self.report(cursor);
+        for volume in self.point.volumes.iter().filter(|it| it.key >= cursor.member) {
+            let from = if volume.key == cursor.member { cursor.block } else { 0 };
+            self.copy_member(volume, from).await?;
+        }
+        Ok(())
+    }
+
+    async fn copy_member(&self, volume: &PeerVolume, mut from: u64) -> Result<()> {
+        let Round { site, tuning, .. } = *self.round;
+        let member = self.state.members.get(&volume.key).ok_or_else(mirror_changed)?;
+        let mut copy = MemberCopy {
+            key: volume.key,
+            target: LocalDisk::new(site, member, None, volume.size_bytes),
+            base: self.common_point(volume.key, member),
+        };
+        while from < copy.target.block_count() {
+            match self.copy_list(&copy, &mut from).await {
+                Err(error) if error.code == Code::MarkUnusable && copy.base.is_some() => copy.base = None,
+                result => result?,
+            }
+        }
+        if self.round.has_bug(Planted::MirrorTailKept) {
+            return Ok(());
+        }
+        let whole = LocalDisk::new(site, member, None, member.size_bytes);
+        whole.clear_from(volume.size_bytes, tuning.list_runs).await
+    }
+
+    fn common_point(&self, key: u64, member: &'a MemberState) -> Option<(u64, &'a PointSnapshot)> {
+        local_points(self.state).rev().find_map(|id| {
+            let remote = self.source.points.iter().find(|point| point.id == id)?;
+            let snapshot = member.snapshots.get(&id)?;
+            remote.volumes.iter().any(|it| it.key == key).then_some((id, snapshot))
+        })
+    }
+
+    /// Fetches one list from the peer, and copies the range that it covers. Advances `from` as parts are complete.
+    async fn copy_list(&self, copy: &MemberCopy<'_>, from: &mut u64) -> Result<()> {
+        let (base, since) = copy.base.unzip();
+        let request = ListBlocksRequest {
+            point: self.point.id,
+            member: copy.key,
+            base,
+            from_block: *from,
+        };
+        let remote = self.round.peer.list(request, copy.target.block_count()).await?;
+        while *from < remote.end {
+            let mut local = copy
+                .target
+                .list(since, *from..remote.end, self.round.tuning.list_runs)
+                .await?;
+            if self.round.has_bug(Planted::MirrorOneList) && base.is_some() {
+                local.blocks = BlockSet::default();
+            }
+            let listed = remote.listed.within(*from..local.end);
+            let holes = remote.holes.within(*from..local.end);
+            let plan = match base {
+                Some(_) => RangePlan {
+                    fetch: listed.union(&local.blocks).without(&holes),
+                    clear: holes,
+                    compare: BlockSet::default(),
+                    end: local.end,
+                },
+                None => RangePlan {
+                    clear: local.blocks.without(&listed),
+                    fetch: listed,
+                    compare: local.blocks,
+                    end: local.end,
+                },
+            };
+            self.execute(copy, &plan).await?;
+            *from = plan.end;
+        }
+        Ok(())
+    }
+
+    async fn execute(&self, copy: &MemberCopy<'_>, plan: &RangePlan) -> Result<()> {
+        // The holes come first, because the cursor passes them along with the batches.
+        copy.target.clear(&plan.clear).await?;
+        let batches = stream::iter(plan.fetch.batches(self.round.tuning.batch_blocks));
+        // `buffered` yields in order, so all earlier batches are durable when one is reported.
+        let mut ends = batches
+            .map(|blocks| self.copy_batch(copy, plan, blocks))
+            .buffered(BATCHES_AT_ONCE);
+        while let Some(end) = ends.try_next().await? {
+            self.advance(copy.key, end).await?;
+        }
+        self.advance(copy.key, plan.end).await
+    }
+
+    /// Copies `blocks`, and returns their end.
+    async fn copy_batch(&self, copy: &MemberCopy<'_>, plan: &RangePlan, blocks: BlockSet) -> Result<u64> {
+        let mut hashes = Vec::new();
+        if blocks.intersects(&plan.compare) && !self.round.has_bug(Planted::MirrorHashesIgnored) {
+            match copy.target.read(&blocks).await {
+                // Without hashes the whole batch is written, which repairs the local damage.
+                Err(error) if error.code == Code::PointDamaged => {}
+                local => hashes = batch::hashes(&local?),
+            }
+        }
+        let batch = self.round.peer.read(self.point.id, copy.key, &blocks, hashes).await?;
+        copy.target.clear(&batch.zeroes).await?;
+        copy.target.write(&batch.written, batch.data).await?;
+        Ok(blocks.end())
+    }
+
+    async fn advance(&self, member: u64, block: u64) -> Result<()> {
+        let cursor = RoundCursor { member, block };
+        self.report(cursor);
+        let now = self.round.site.elapsed();
+        if now.saturating_sub(self.cursor_saved_at.get()) < self.round.tuning.cursor_interval {
+            return Ok(());
+        }
+        self.cursor_saved_at.set(now);
+        let incoming = IncomingPoint {
+            id: self.point.id,
+            cursor: Some(cursor),
+        };
+        self.round.step(Step::SaveCursor(incoming)).await.map(drop)
+    }
+
+    fn report(&self, cursor: RoundCursor) {
+        let volumes = &self.point.volumes;
+        let complete: u64 = volumes
+            .iter()
+            .filter(|it| it.key < cursor.member)
+            .map(|it| it.size_bytes)
+            .sum();
+        let total = volumes.iter().map(|it| it.size_bytes).sum();
+        self.round
+            .progress
+            .enter(Phase::Copying, complete + cursor.block * BLOCK, total);
+    }
+}
+
+fn mirror_changed() -> Error {
+    Error::new(Code::Busy, "the mirror was changed during the round")
+}

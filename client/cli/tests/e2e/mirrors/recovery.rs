@@ -1,0 +1,62 @@
+//! One side loses its metadata, and has no backup of it (MR11, MR14).
+
+use cairn_testkit::dev::Dev;
+use cairn_testkit::nbd::Connection;
+
+use super::{BLOCK, assert_point, at, filled, show, sites, stall_round, start_mirror, sync_and_compare};
+use crate::recover::{ask, recover, wait_for, wait_heard};
+use crate::support::cluster::says;
+use crate::support::model::MIB;
+use crate::support::runbook::Runbook;
+
+fn lose_metadata(dev: &mut Dev) {
+    recover(dev, "");
+    wait_heard(dev, 3);
+    wait_for(dev, "access list", |list| list.to_string().contains("\"mover\""));
+    ask(dev, "meta recover finish");
+    ask(dev, "access confirm mover");
+    ask(dev, "upgrade finish --yes");
+    assert_eq!(show(dev)["role"], "recovered");
+    wait_for(dev, "mirror list", |list| list["peers"][0].is_object());
+}
+
+#[test]
+fn a_mirror_continues_after_a_recovery_on_each_side_without_a_full_copy() {
+    let (mut a, mut b, link) = sites(1);
+    let mut db = filled(&a, "db", 8 * MIB);
+    start_mirror(&a, &b, "db");
+    let before = link.bytes();
+
+    db.write(0, BLOCK);
+    lose_metadata(&mut a);
+    db.write(MIB, BLOCK);
+    db.discard(2 * MIB, BLOCK);
+    says(&b, 6, "mirror sync shop", "not the primary");
+    Runbook::of(&a).sees("mirror-no-primary").follow(|| ());
+    db.assert_is("db");
+    sync_and_compare(&b, &db);
+
+    lose_metadata(&mut b);
+    assert!(Connection::open(&b.socket(), "db").is_err());
+    says(&b, 6, "mirror promote shop", "cairn mirror demote");
+    db.write(3 * MIB, BLOCK);
+    ask(&b, "mirror demote shop --yes");
+    assert_point(&b, &db);
+    assert!(link.bytes() - before < MIB as u64, "{} bytes", link.bytes() - before);
+}
+
+#[test]
+fn a_follower_that_is_recovered_during_a_round_fails_over_to_its_last_point() {
+    let (a, mut b, link) = sites(1);
+    let mut disks = ["db", "log"].map(|name| filled(&a, name, MIB));
+    start_mirror(&a, &b, "db log");
+    disks[0].write(0, BLOCK);
+    sync_and_compare(&b, &disks[0]);
+    let point = disks.each_ref().map(|disk| at(&b, disk));
+    disks.iter_mut().for_each(|disk| disk.write(0, MIB));
+    stall_round(&b, &link, "sync");
+    drop(a);
+    lose_metadata(&mut b);
+    ask(&b, "mirror promote shop --force --yes");
+    point.iter().for_each(|disk| disk.assert_is(&disk.name));
+}

@@ -1,0 +1,169 @@
+//! Instant restores.
+
+use cairn_proto::tasks::CloneOrigin;
+use cairn_trust::Role;
+
+use super::instant::*;
+use super::tests::{done, failed, order, queue, restore};
+use super::*;
+use crate::state::access_tests::{apply, principal};
+use crate::state::command::{CreateVolume, EndOrigin, RestoreVolume, TrashVolume, VolumeRef};
+use crate::state::model::VolumeKey;
+use crate::state::tests::{Fixture, GIB, attach, by_name, create};
+
+const MOVER: Option<(&str, u8)> = Some(("mover", 9));
+const NEW: VolumeId = VolumeId(2);
+const TAG: u64 = 77;
+
+fn instant(number: u64, resume: bool) -> QueueInstantRestore {
+    let QueueJob { request, spec } = queue(number, restore("v", "new"));
+    QueueInstantRestore { request, spec, resume }
+}
+
+fn link(job: u64, tag: u64) -> FinishInstantRestore {
+    FinishInstantRestore {
+        finish: Box::new(FinishJob {
+            restored: NEW,
+            ..done(job)
+        }),
+        run: "run".into(),
+        backup: "b1".into(),
+        tag,
+        key: None,
+    }
+}
+
+fn created(kek: Option<&str>) -> Fixture {
+    let mut fixture = Fixture::with_volume();
+    fixture.0.feature_level = INSTANT_RESTORE_LEVEL;
+    fixture.apply(principal("mover", 9, &[Role::Mover])).unwrap();
+    fixture.apply(instant(1, false)).unwrap();
+    let create = CreateVolume {
+        kek: kek.map(String::from),
+        ..create("new.restoring", GIB)
+    };
+    apply(&mut fixture.0, MOVER, create).unwrap();
+    fixture
+}
+
+fn filling() -> Fixture {
+    let mut fixture = created(None);
+    for _ in 0..2 {
+        apply(&mut fixture.0, MOVER, link(1, TAG)).unwrap();
+    }
+    fixture
+}
+
+#[test]
+fn a_volume_is_unusable_until_it_is_linked_to_its_backup() {
+    let mut fixture = created(None);
+    assert!(fixture.0.volumes[&NEW].is_filling());
+    assert_eq!(fixture.refused(attach("new.restoring", 1, true)), Code::Recovering);
+    fixture.apply(*link(1, TAG).finish).unwrap();
+    assert!(fixture.0.is_deleted(NEW) && fixture.0.instant_jobs.is_empty());
+}
+
+#[test]
+fn an_encrypted_volume_gets_its_key_with_the_link() {
+    let mut fixture = created(Some("kek"));
+    assert_eq!(fixture.refused(link(1, TAG)), Code::JobFailed);
+    let key = Some(VolumeKey {
+        kek: "kek".into(),
+        wrapped: vec![1],
+    });
+    fixture
+        .apply(FinishInstantRestore {
+            key: key.clone(),
+            ..link(1, TAG)
+        })
+        .unwrap();
+    assert_eq!(fixture.0.volumes[&NEW].key, key);
+}
+
+#[test]
+fn no_job_deletes_a_usable_volume_or_gives_it_another_backup() {
+    let mut fixture = filling();
+    fixture.apply(attach("new", 1, false)).unwrap();
+    let before = fixture.0.volumes[&NEW].clone();
+    assert_eq!(before.history.origin, Some(CloneOrigin::backup(TAG, GIB)));
+    fixture.0.backup_origins.clear();
+    assert!(!fixture.0.is_origin_gone(NEW));
+    for job in 2..=4 {
+        fixture.apply(instant(job, true)).unwrap();
+    }
+    for id in 1..=2 {
+        fixture.apply(CancelJob { id }).unwrap();
+    }
+    fixture.apply(failed(3, Code::StoreMissing)).unwrap();
+    assert_eq!(fixture.refused(link(4, TAG + 1)), Code::JobFailed);
+    assert_eq!(fixture.0.volumes[&NEW], before);
+    fixture.apply(link(4, TAG)).unwrap();
+    assert_eq!(fixture.0.backup_origin(NEW).unwrap().name(), "v@b1");
+    assert_eq!(State::decode(&fixture.0.encode()), Ok(fixture.0));
+}
+
+#[test]
+fn the_backup_stays_until_the_volume_is_filled() {
+    let mut fixture = filling();
+    let delete = |number, backup: &str| {
+        queue(
+            number,
+            JobSpec {
+                series: "old".into(),
+                backup: backup.into(),
+                ..order(JobKind::Delete, "v")
+            },
+        )
+    };
+    fixture
+        .apply(TrashVolume {
+            volume: by_name("new"),
+            force: false,
+            when_unused: false,
+            dead: None,
+        })
+        .unwrap();
+    for backup in ["b1", ""] {
+        assert_eq!(fixture.refused(delete(2, backup)), Code::BackupInUse);
+    }
+    assert_eq!(fixture.refused(ForgetStore { name: "s3".into() }), Code::BackupInUse);
+    fixture.apply(delete(3, "b2")).unwrap();
+    fixture
+        .apply(RestoreVolume {
+            volume: VolumeRef::Id(NEW),
+            name: None,
+        })
+        .unwrap();
+    assert!(fixture.0.volumes[&NEW].history.flatten);
+
+    fixture.apply(attach("new", 1, false)).unwrap();
+    let end = EndOrigin {
+        volume: by_name("new"),
+        generation: fixture.0.volumes[&NEW].generation,
+        epochs: fixture.0.groups_of(NEW).map(|(_, group)| group.epoch).collect(),
+    };
+    fixture.apply(end).unwrap();
+    assert!(fixture.0.backup_origins.is_empty());
+    fixture.apply(delete(4, "b1")).unwrap();
+    assert_eq!(fixture.refused(instant(5, true)), Code::InvalidArgument);
+}
+
+#[test]
+fn zeroes_need_the_consent_of_the_user() {
+    let mut fixture = filling();
+    let damage = |zeroed| NoteOriginDamage {
+        volume: NEW,
+        message: "bytes 0 to 4095".into(),
+        zeroed,
+    };
+    assert_eq!(fixture.refused(damage(true)), Code::JobNotFound);
+    apply(&mut fixture.0, MOVER, damage(false)).unwrap();
+    assert_eq!(fixture.0.backups.stores["s3"].damaged["old"].message, "bytes 0 to 4095");
+}
+
+#[test]
+fn level_1_has_no_instant_restores() {
+    let mut fixture = Fixture::with_volume();
+    fixture.0.feature_level = cairn_proto::level::Level::FIRST;
+    assert_eq!(fixture.refused(instant(1, false)), Code::FeatureLevel);
+}

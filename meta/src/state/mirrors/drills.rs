@@ -1,0 +1,68 @@
+//! Clones a follower's last point for a drill.
+
+use cairn_proto::ids::DeviceId;
+
+use super::MirrorRef;
+use crate::state::codec::record;
+use crate::state::command::{CloneVolume, CreateVolume};
+use crate::state::history::RequestId;
+use crate::state::model::State;
+use crate::state::{Outcome, Refusal};
+
+record! {
+    /// Command that atomically clones all volumes of a follower's last point. Idempotent by request id.
+    #[derive(Default)]
+    pub struct TestMirror {
+        pub mirror: MirrorRef,
+        pub request: RequestId,
+        /// Appended to the name of each member to form that of its clone.
+        pub suffix: String,
+        /// The devices that the proposer considers dead.
+        pub silent: Vec<DeviceId>,
+    }
+}
+
+impl State {
+    pub(in crate::state) fn test_mirror(&mut self, time_ms: u64, command: &TestMirror) -> Result<Outcome, Refusal> {
+        self.change_mirror(time_ms, &command.mirror, |state, mirror| {
+            if mirror.is_retry(command.request) {
+                return Ok(());
+            }
+            for (key, layer) in state.complete_point(mirror)?.layers {
+                let id = mirror.members[&key];
+                let source = &state.volumes[&id];
+                let volume = CreateVolume {
+                    name: format!("{}{}", source.name, command.suffix),
+                    tenant: source.tenant.clone(),
+                    size_bytes: source.snapshot(layer)?.size_bytes,
+                    layout: None,
+                    replicas: source.target_redundancy().replicas,
+                    write_quorum: source.target_redundancy().write_quorum,
+                    allow_single_replica: source.allow_single_replica,
+                    on_full: source.on_full,
+                    compression: source.compression,
+                    kek: None,
+                    spread: state.spread_of(source),
+                    shared: source.guests.shared,
+                    labels: Default::default(),
+                    // A recovery may have lost the profile.
+                    profile: state
+                        .profile(&source.profile)
+                        .map_or(String::new(), |_| source.profile.clone()),
+                    force: false,
+                    silent: command.silent.clone(),
+                };
+                state.check_name_is_free(&volume.name)?;
+                state.clone_volume(
+                    time_ms,
+                    &CloneVolume {
+                        source: (id, layer),
+                        volume,
+                    },
+                )?;
+                state.update_lookup();
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,125 @@
+//! Rebuilds mirrors from the descriptors of their members in a metadata recovery (MR11).
+//!
+//! A backup of the metadata contributes only settings. Its roles and points may be outdated, and an accepted loss
+//! changes snapshots. So only a follower's last point survives, and the next round may compare hashes (MR14).
+
+use cairn_api::limits::MIRROR_NAME_BYTES_MAX;
+use cairn_proto::ids::VolumeId;
+
+use super::points::point_name;
+use super::settings::default_size_limit;
+use super::{MIRRORS_LEVEL, Membership, Mirror, MirrorRole, MirrorSettings};
+use crate::limits::MIRROR_EVERY_DEFAULT_MS;
+use crate::state::history::POINT_SCHEDULE;
+use crate::state::is_name;
+use crate::state::model::{State, Volume};
+use crate::state::volumes::check_size;
+
+impl Membership {
+    /// Returns whether a membership from a descriptor has valid values.
+    pub(in crate::state) fn is_valid(&self) -> bool {
+        is_name(&self.mirror.name, MIRROR_NAME_BYTES_MAX)
+            && is_name(&self.peer, MIRROR_NAME_BYTES_MAX)
+            && self.last.is_none_or(|last| check_size(last.size_bytes).is_ok())
+    }
+}
+
+impl Volume {
+    /// Gives the snapshot of a follower's last point what the devices don't know of it, and ends any round.
+    fn restore_follower(&mut self) {
+        // No guest can hold the volume, so there is no client to wait for.
+        self.unclaimed = false;
+        self.revoke_round();
+        let Some(last) = self.last_point() else { return };
+        let name = self.history.free_name(&point_name(last.id));
+        let size_bytes = last.size_bytes.min(self.extent_bytes());
+        if let Some(snapshot) = self.history.snapshots.get_mut(&last.layer).filter(|it| !it.is_point()) {
+            snapshot.name = name;
+            snapshot.schedule = POINT_SCHEDULE.to_string();
+            snapshot.size_bytes = size_bytes;
+            snapshot.taken_ms = last.taken_ms;
+        }
+    }
+}
+
+impl State {
+    /// Returns whether the encoded state has mirrors. A recovery without a backup begins one feature level lower than
+    /// the lost cluster (U4), whose processes have all known mirrors if a descriptor has one.
+    pub(in crate::state) fn encodes_mirrors(&self) -> bool {
+        self.feature_level >= MIRRORS_LEVEL || self.volumes.values().any(|it| it.mirror.is_some())
+    }
+
+    /// Reduces each mirror to its settings, at the start of a recovery.
+    pub(in crate::state) fn reset_mirrors(&mut self, time_ms: u64) {
+        for mut mirror in Vec::from_iter(std::mem::take(&mut self.mirrors).values().cloned()) {
+            mirror.members.clear();
+            self.mark_recovered(&mut mirror);
+            if self.feature_level >= MIRRORS_LEVEL {
+                self.store_mirror(time_ms, mirror);
+            }
+        }
+    }
+
+    fn mark_recovered(&mut self, mirror: &mut Mirror) {
+        self.set_role(mirror, MirrorRole::Recovered);
+        // The incarnation exceeds every value that the lost metadata has used.
+        mirror.epoch = mirror.epoch.max(self.incarnation.0);
+        mirror.generation = mirror.generation.max(self.incarnation.0);
+        mirror.points.clear();
+    }
+
+    /// Returns volume `id`, which a recovery has put back into service with its clones, to its mirror.
+    pub(in crate::state) fn rejoin_mirror(&mut self, time_ms: u64, id: VolumeId, has_loss: bool) {
+        let Some(member) = self.volumes[&id].mirror.clone() else {
+            return self.release_unused_snapshots(time_ms, &Mirror::default(), id);
+        };
+        let mut mirror = self.mirror_to_rejoin(time_ms, &self.volumes[&id], &member);
+        let is_from_backup = mirror.created_ms != time_ms;
+        let volume = self.member_mut(id);
+        volume.membership_mut().mirror = mirror.to_ref();
+        if member.is_follower {
+            volume.restore_follower();
+        }
+        if let Some(last) = volume.membership_mut().last.as_mut().filter(|_| has_loss) {
+            last.id = 0;
+        }
+        mirror.members.insert(member.key, id);
+        mirror.peer = member.peer;
+        self.mark_recovered(&mut mirror);
+        mirror.points = Vec::from_iter(self.complete_point(&mirror).ok());
+        mirror.replicated = mirror.points.last().map(|it| (it.id, it.taken_ms));
+        if !is_from_backup {
+            mirror.settings.max_size_bytes = default_size_limit(self.mirror_bytes(&mirror));
+        }
+        self.store_mirror(time_ms, mirror);
+    }
+
+    /// Finds or creates the recovered mirror of `member`. It gets another name if its own belongs to another mirror,
+    /// or to one that an operator has promoted or demoted without this volume.
+    fn mirror_to_rejoin(&self, time_ms: u64, volume: &Volume, member: &Membership) -> Mirror {
+        let own = &member.mirror.name;
+        let mut names = std::iter::once(own.clone()).chain((2u32..).map(|number| format!("{own:.20}-{number}")));
+        let is_same = |it: &Mirror| {
+            it.id == member.mirror.id && it.tenant == volume.tenant && !it.members.contains_key(&member.key)
+        };
+        let fits = |it: &Mirror| it.role == MirrorRole::Recovered && (is_same(it) || it.members.is_empty());
+        let name = names
+            .find(|name| self.mirrors.get(name).is_none_or(fits))
+            .expect("there are more names than mirrors");
+        self.mirrors
+            .get(&name)
+            .filter(|it| is_same(it))
+            .cloned()
+            .unwrap_or_else(|| Mirror {
+                name,
+                id: member.mirror.id,
+                tenant: volume.tenant.clone(),
+                settings: MirrorSettings {
+                    every_ms: MIRROR_EVERY_DEFAULT_MS,
+                    ..MirrorSettings::default()
+                },
+                created_ms: time_ms,
+                ..Mirror::default()
+            })
+    }
+}

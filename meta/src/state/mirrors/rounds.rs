@@ -1,0 +1,404 @@
+//! The steps of a follower's round: claim, begin, cursor and commit.
+
+use std::collections::BTreeMap;
+
+use cairn_api::Code;
+use cairn_api::limits::MIRROR_VOLUMES_MAX;
+use cairn_proto::ids::{ClientId, DeviceId, VolumeId};
+use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
+use cairn_proto::planted::Planted;
+use cairn_proto::units::ByteSize;
+
+use super::steps::peer_invalid;
+use super::{IncomingPoint, Mirror, MirrorRef, MirrorRole, Point, RoundClaim, SourceVolume};
+use crate::convert::{invalid, non_empty};
+use crate::limits::{DEFAULT_REPLICAS, FENCED_ROUNDS_MAX, MIRROR_MEMBERS_MAX, SNAPSHOT_FREE_PERCENT_MIN};
+use crate::state::codec::record;
+use crate::state::command::{CreateVolume, DeleteVolume, VolumeRef};
+use crate::state::events::EventDetails;
+use crate::state::labels::check_count;
+use crate::state::model::{Spread, State, Volume};
+use crate::state::volumes::check_size;
+use crate::state::{Outcome, Refusal, is_name};
+
+record! {
+    /// Selects a follower's round.
+    pub struct RoundRef {
+        pub mirror: MirrorRef,
+        /// The mirror's generation as the round knows it. Any other one refuses the step (MR6).
+        pub generation: u64,
+    }
+}
+
+record! {
+    /// Command that requests a round whose point is taken after this command.
+    #[derive(Default)]
+    pub struct SyncMirror {
+        pub mirror: MirrorRef,
+    }
+}
+
+record! {
+    /// Command that starts a round, and fences all earlier ones.
+    pub struct ClaimMirror {
+        /// The round that this one replaces.
+        pub round: RoundRef,
+        /// The client with which the new round attaches volumes.
+        pub client: ClientId,
+    }
+}
+
+record! {
+    /// Command that creates and grows the volumes for a point of the peer, and lets the round write to them.
+    pub struct BeginPoint {
+        pub round: RoundRef,
+        pub point: u64,
+        /// The time in milliseconds since the peer took the point.
+        pub age_ms: u64,
+        /// The members in the point, by key.
+        pub volumes: BTreeMap<u64, SourceVolume>,
+        /// The devices that the proposer considers dead.
+        pub silent: Vec<DeviceId>,
+    }
+}
+
+record! {
+    /// Command that records how far the incoming point is durable.
+    pub struct SaveCursor {
+        pub round: RoundRef,
+        pub point: u64,
+        /// See [`IncomingPoint::cursor`].
+        pub cursor: (u64, u64),
+    }
+}
+
+record! {
+    /// Command that takes the snapshots of the incoming point, and drops all older points (MR3, MR5).
+    pub struct CommitPoint {
+        pub round: RoundRef,
+        pub point: u64,
+    }
+}
+
+impl Mirror {
+    fn stale_round(&self) -> Refusal {
+        let message = format!(
+            "another round or an operator has ended this round of mirror `{}`",
+            self.name
+        );
+        Refusal::new(Code::StaleGeneration, message)
+    }
+
+    fn incoming_mut(&mut self, point: u64) -> Result<&mut IncomingPoint, Refusal> {
+        let stale = self.stale_round();
+        self.incoming.as_mut().filter(|it| it.id == point).ok_or(stale)
+    }
+
+    fn set_writing(&mut self, is_writing: bool) -> Result<(), Refusal> {
+        let stale = self.stale_round();
+        self.claim.as_mut().ok_or(stale)?.is_writing = is_writing;
+        Ok(())
+    }
+}
+
+impl Volume {
+    /// Ends the use of a follower's volume by a round. The round is not recorded as a lost guest, because rounds would
+    /// push the real guests out of that list.
+    pub(super) fn revoke_round(&mut self) {
+        self.holder_revoked |= self.holder.take_if(|holder| !holder.repair_worker).is_some();
+        self.guests.next_turn();
+        if self.guests.guest.take().is_some() {
+            self.revise();
+        }
+    }
+}
+
+impl State {
+    pub(super) fn check_round(&self, mirror: &Mirror, round: &RoundRef) -> Result<(), Refusal> {
+        let is_current = mirror.generation == round.generation || self.planted.is(Planted::MirrorUnfenced);
+        match is_current && mirror.role == MirrorRole::Follower {
+            true => Ok(()),
+            false => Err(mirror.stale_round()),
+        }
+    }
+
+    /// Ends the current round (MR6). The devices reject its writes once another client has attached the volumes, and
+    /// they are not at rest before then.
+    pub(super) fn fence_round(&mut self, mirror: &mut Mirror) {
+        mirror.generation += 1;
+        let Some(claim) = mirror.claim.take().filter(|it| it.is_writing) else {
+            return;
+        };
+        for id in mirror.members.values() {
+            self.member_mut(*id).revoke_round();
+        }
+        let number = self.fenced_rounds.values().max().map_or(0, |last| last + 1);
+        self.fenced_rounds.insert(claim.client, number);
+        if self.fenced_rounds.len() > FENCED_ROUNDS_MAX {
+            let oldest = self.fenced_rounds.iter().min_by_key(|(_, number)| **number);
+            let client = oldest.expect("the list is full").0.clone();
+            self.fenced_rounds.remove(&client);
+        }
+    }
+
+    pub(in crate::state) fn sync_mirror(&mut self, time_ms: u64, command: &SyncMirror) -> Result<Outcome, Refusal> {
+        self.change_mirror(time_ms, &command.mirror, |_, mirror| {
+            if mirror.role != MirrorRole::Follower {
+                return Err(invalid(format!(
+                    "only the follower of mirror `{}` runs rounds: run this there",
+                    mirror.name
+                )));
+            }
+            mirror.sync = Some((mirror.generation, time_ms));
+            Ok(())
+        })
+    }
+
+    pub(in crate::state) fn claim_mirror(
+        &mut self,
+        time_ms: u64,
+        by: &str,
+        command: &ClaimMirror,
+    ) -> Result<Outcome, Refusal> {
+        self.change_mirror(time_ms, &command.round.mirror, |state, mirror| {
+            let client = (command.client, by.to_string());
+            if mirror.claim.as_ref().is_none_or(|it| it.client != client) {
+                state.check_round(mirror, &command.round)?;
+                state.fence_round(mirror);
+                mirror.claim = Some(RoundClaim {
+                    client,
+                    is_writing: false,
+                });
+            }
+            Ok(())
+        })
+    }
+
+    pub(in crate::state) fn begin_point(&mut self, time_ms: u64, command: &BeginPoint) -> Result<Outcome, Refusal> {
+        self.change_mirror(time_ms, &command.round.mirror, |state, mirror| {
+            state.check_round(mirror, &command.round)?;
+            mirror.set_writing(true)?;
+            let is_known =
+                mirror.points.iter().any(|it| it.id == command.point) && !state.planted.is(Planted::MirrorAnyOffer);
+            if command.point == 0 || command.volumes.is_empty() || is_known {
+                return Err(peer_invalid("point"));
+            }
+            state.provide_volumes(time_ms, mirror, &command.volumes, &command.silent)?;
+            state.keep_unreplicated(mirror);
+            mirror.epoch += u64::from(mirror.offer.take().is_some());
+            mirror.ticket.iter_mut().for_each(|ticket| ticket.has_offer = true);
+            let new = IncomingPoint {
+                id: command.point,
+                taken_ms: time_ms.saturating_sub(command.age_ms),
+                generation: mirror.generation,
+                sizes: command.volumes.iter().map(|(key, it)| (*key, it.size_bytes)).collect(),
+                names: command
+                    .volumes
+                    .iter()
+                    .map(|(key, it)| (*key, mirror.local_name(it)))
+                    .collect(),
+                cursor: (0, 0),
+            };
+            // The primary may have removed members from the point since it was begun.
+            let is_same = |old: &IncomingPoint| {
+                old.id == new.id && new.sizes.iter().all(|(key, size)| old.sizes.get(key) == Some(size))
+            };
+            mirror.incoming = Some(match mirror.incoming.take() {
+                Some(old) if is_same(&old) => IncomingPoint {
+                    sizes: new.sizes,
+                    names: new.names,
+                    ..old
+                },
+                Some(old) if state.planted.is(Planted::MirrorCursorKept) => IncomingPoint {
+                    cursor: old.cursor,
+                    ..new
+                },
+                _ => new,
+            });
+            Ok(())
+        })
+    }
+
+    /// Gives a follower a member of sufficient size for each of the peer's `volumes`, within the limits of MR13.
+    pub(super) fn provide_volumes(
+        &mut self,
+        time_ms: u64,
+        mirror: &mut Mirror,
+        volumes: &BTreeMap<u64, SourceVolume>,
+        silent: &[DeviceId],
+    ) -> Result<(), Refusal> {
+        let is_valid =
+            |it: &SourceVolume| is_name(&it.name, VOLUME_NAME_BYTES_MAX) && check_size(it.size_bytes).is_ok();
+        if volumes.len() > MIRROR_VOLUMES_MAX || volumes.contains_key(&0) || !volumes.values().all(is_valid) {
+            return Err(peer_invalid("list of volumes"));
+        }
+        // These members hold only a part of an abandoned point. In the trash they would escape the limits.
+        for (key, id) in mirror.members.clone() {
+            if !volumes.contains_key(&key) && self.volumes[&id].history.snapshots.is_empty() {
+                self.unlink_member(time_ms, mirror, id);
+                self.delete_volume(
+                    time_ms,
+                    &DeleteVolume {
+                        volume: VolumeRef::Id(id),
+                        force: true,
+                    },
+                )?;
+            }
+        }
+        self.check_size_limit(mirror, volumes)?;
+        for (key, source) in volumes {
+            // Quotas must count the volumes of the earlier iterations.
+            self.update_lookup();
+            match mirror.members.get(key).copied() {
+                Some(id) if source.size_bytes > self.volumes[&id].size_bytes => {
+                    let growth = self.plan_growth(id, source.size_bytes, false, silent)?;
+                    self.grow(time_ms, id, growth);
+                }
+                Some(_) => {}
+                None => {
+                    check_count(
+                        mirror.members.len() + 1,
+                        MIRROR_MEMBERS_MAX,
+                        "current and retired volumes per mirror",
+                    )?;
+                    let create = self.follower_volume(mirror, *key, source, silent)?;
+                    self.create_volume(time_ms, &create)?;
+                    self.join_mirror(time_ms, mirror, *key, self.names[&create.name]);
+                }
+            }
+            self.check_space(mirror.members[key], SNAPSHOT_FREE_PERCENT_MIN)?;
+        }
+        Ok(())
+    }
+
+    fn check_size_limit(&self, mirror: &Mirror, volumes: &BTreeMap<u64, SourceVolume>) -> Result<(), Refusal> {
+        let extent = |key: &u64| mirror.members.get(key).map_or(0, |id| self.volumes[id].extent_bytes());
+        let growth: u64 = volumes
+            .iter()
+            .map(|(key, it)| it.size_bytes.saturating_sub(extent(key)))
+            .sum();
+        let total = self.mirror_bytes(mirror).saturating_add(growth);
+        if growth == 0 || total <= mirror.settings.max_size_bytes {
+            return Ok(());
+        }
+        let message = format!(
+            "the volumes of mirror `{}` would total {}, and its limit is {}: raise --max-size (see `cairn mirror \
+             set`), or remove retired volumes",
+            mirror.name,
+            ByteSize(total),
+            ByteSize(mirror.settings.max_size_bytes)
+        );
+        Err(Refusal::new(Code::QuotaExceeded, message))
+    }
+
+    fn follower_volume(
+        &self,
+        mirror: &Mirror,
+        key: u64,
+        source: &SourceVolume,
+        silent: &[DeviceId],
+    ) -> Result<CreateVolume, Refusal> {
+        let settings = &mirror.settings;
+        let name = self.new_member_name(mirror, key, source)?;
+        // A former primary was never given a KEK, so it uses that of another member.
+        let inherited = self
+            .mirror_members(mirror)
+            .find_map(|(_, it)| Some(it.key.as_ref()?.kek.clone()));
+        let kek = non_empty(&settings.kek).or(inherited.filter(|_| source.is_encrypted));
+        if source.is_encrypted && kek.is_none() {
+            return Err(invalid(format!(
+                "the peer's volume `{}` is encrypted: give this side a key with --kek",
+                source.name
+            )));
+        }
+        let profile = non_empty(&settings.profile)
+            .map(|name| self.profile(&name))
+            .transpose()?;
+        Ok(CreateVolume {
+            name,
+            tenant: mirror.tenant.clone(),
+            size_bytes: source.size_bytes,
+            layout: None,
+            replicas: profile.map_or(DEFAULT_REPLICAS, |it| it.replicas),
+            write_quorum: profile.map_or(DEFAULT_REPLICAS / 2 + 1, |it| it.write_quorum),
+            allow_single_replica: false,
+            on_full: Default::default(),
+            compression: Default::default(),
+            kek,
+            spread: profile.map_or(Spread::Host, |it| it.spread),
+            shared: source.is_shared,
+            labels: BTreeMap::new(),
+            profile: settings.profile.clone(),
+            force: false,
+            silent: silent.to_vec(),
+        })
+    }
+
+    pub(in crate::state) fn save_cursor(&mut self, time_ms: u64, command: &SaveCursor) -> Result<Outcome, Refusal> {
+        self.change_mirror(time_ms, &command.round.mirror, |state, mirror| {
+            state.check_round(mirror, &command.round)?;
+            let incoming = mirror.incoming_mut(command.point)?;
+            incoming.cursor = incoming.cursor.max(command.cursor);
+            mirror
+                .members
+                .values()
+                .try_for_each(|id| state.check_space(*id, SNAPSHOT_FREE_PERCENT_MIN))
+        })
+    }
+
+    pub(in crate::state) fn commit_point(&mut self, time_ms: u64, command: &CommitPoint) -> Result<Outcome, Refusal> {
+        self.change_mirror(time_ms, &command.round.mirror, |state, mirror| {
+            state.check_round(mirror, &command.round)?;
+            if mirror.points.last().is_some_and(|it| it.id == command.point) {
+                return Ok(());
+            }
+            let incoming = mirror.incoming_mut(command.point)?.clone();
+            mirror.set_writing(false)?;
+            let copied = BTreeMap::from_iter(incoming.sizes.keys().map(|key| (*key, mirror.members[key])));
+            for (key, id) in &mirror.members {
+                state.finish_copy(time_ms, mirror, *id, incoming.sizes.get(key).copied());
+            }
+            let mut point = Point {
+                id: incoming.id,
+                taken_ms: incoming.taken_ms,
+                ..Point::default()
+            };
+            state.take_last_point(&mut point, &copied, false)?;
+            copied.values().for_each(|id| state.member_mut(*id).revoke_round());
+            state.reassign_names(time_ms, mirror, &incoming.names)?;
+            mirror.sync.take_if(|(generation, since_ms)| {
+                let was_clock_set_back = time_ms < *since_ms;
+                incoming.generation > *generation && (incoming.taken_ms >= *since_ms || was_clock_set_back)
+            });
+            mirror.replicated = Some((point.id, point.taken_ms));
+            mirror.points = vec![point];
+            mirror.incoming = None;
+            Ok(())
+        })
+    }
+
+    /// Gives member `id` its size in the new point (MR4), or retires it if the point lacks it (MR11).
+    fn finish_copy(&mut self, time_ms: u64, mirror: &Mirror, id: VolumeId, size_bytes: Option<u64>) {
+        let volume = self.member_mut(id);
+        let was_retired = std::mem::replace(&mut volume.membership_mut().is_retired, size_bytes.is_none());
+        match size_bytes {
+            Some(size_bytes) if size_bytes < volume.size_bytes => {
+                volume.history.largest_bytes = volume.extent_bytes();
+                // A clone can't be smaller than its origin.
+                volume.size_bytes = size_bytes.max(volume.history.origin.map_or(0, |it| it.size_bytes));
+                self.reindex_volume(id);
+            }
+            None if !was_retired => {
+                volume.revise_urgently();
+                self.log_volume_event(
+                    id,
+                    time_ms,
+                    EventDetails::MirrorRetired {
+                        mirror: mirror.name.clone(),
+                    },
+                );
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,586 @@
+//! Mirrors in the state machine. The model in `chaos` covers the interleavings of two sides.
+
+use cairn_api::limits::MIRROR_POINTS_MAX;
+use cairn_trust::Role;
+
+use super::*;
+use crate::limits::{MIRROR_TICKET_MS, UNDONE_KEPT_MS};
+use crate::state::access_tests::{caller, principal};
+use crate::state::command::{Attach, Command, CreateSnapshots, DeleteVolume, GrowVolume, NoteFound, VolumeRef};
+use crate::state::history::SnapshotKind;
+use crate::state::history::tests::{V, W, delete};
+use crate::state::labels::tests::update;
+use crate::state::protection::tests::lock;
+use crate::state::recovery::tests::{finish, restart, told};
+use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
+use crate::state::trash::tests::trash;
+
+pub(crate) const NAME: &str = "m";
+pub(crate) const PEER: &str = "b";
+
+pub(crate) fn create_primary(volumes: &[VolumeId]) -> CreateMirror {
+    CreateMirror {
+        name: NAME.into(),
+        peer: PEER.into(),
+        volumes: volumes.to_vec(),
+        ..Default::default()
+    }
+}
+
+pub(crate) fn create_follower(name: &str) -> CreateMirror {
+    CreateMirror {
+        name: name.into(),
+        source: Some(MirrorSource::default()),
+        ..create_primary(&[])
+    }
+}
+
+/// Returns a primary with the volumes `v` and `w`.
+fn primary() -> Fixture {
+    let mut site = Fixture::with_volume();
+    site.0.feature_level = MIRRORS_LEVEL;
+    site.apply(create("w", GIB)).unwrap();
+    site.apply(create_primary(&[V, W])).unwrap();
+    site
+}
+
+/// Returns a follower whose volumes `v` and `w` have the complete point 1.
+fn follower() -> Fixture {
+    let mut site = Fixture::new(3);
+    site.0.feature_level = MIRRORS_LEVEL;
+    site.apply(create_follower(NAME)).unwrap();
+    site.copy_point(1, &["v", "w"]);
+    site
+}
+
+impl Fixture {
+    pub(crate) fn mirror(&self) -> &Mirror {
+        &self.0.mirrors[NAME]
+    }
+
+    pub(crate) fn round(&self) -> RoundRef {
+        RoundRef {
+            mirror: self.mirror().to_ref(),
+            generation: self.mirror().generation,
+        }
+    }
+
+    pub(crate) fn promotion(&self, force: bool) -> PromoteMirror {
+        let DemoteMirror { mirror, request, epoch } = self.demotion();
+        PromoteMirror {
+            mirror,
+            request,
+            epoch,
+            force,
+        }
+    }
+
+    pub(crate) fn demotion(&self) -> DemoteMirror {
+        let request = RequestId(u128::from(self.0.last_event).to_le_bytes());
+        DemoteMirror {
+            mirror: self.mirror().to_ref(),
+            request,
+            epoch: self.mirror().epoch,
+        }
+    }
+
+    fn offer(&self, ticket: u64) -> MakeOffer {
+        MakeOffer {
+            mirror: self.mirror().to_ref(),
+            ticket,
+            epoch: self.mirror().offer_epoch(),
+        }
+    }
+
+    /// Claims the mirror for client `number`, and returns the command that begins the point with that id.
+    fn claim_round(&mut self, number: u8, names: &[&str]) -> BeginPoint {
+        self.apply(ClaimMirror {
+            round: self.round(),
+            client: ClientId([number; 16]),
+        })
+        .unwrap();
+        let volumes = names.iter().map(|name| {
+            let known = self.0.find(&by_name(name)).ok().and_then(|(_, it)| it.mirror.as_ref());
+            let source = SourceVolume {
+                name: name.to_string(),
+                size_bytes: GIB,
+                is_encrypted: false,
+                is_shared: false,
+            };
+            (known.map_or(name.as_bytes()[0].into(), |it| it.key), source)
+        });
+        BeginPoint {
+            round: self.round(),
+            point: number.into(),
+            age_ms: 0,
+            volumes: volumes.collect(),
+            silent: Vec::new(),
+        }
+    }
+
+    fn begin_copy(&mut self, number: u8, names: &[&str]) {
+        let begin = self.claim_round(number, names);
+        self.apply(begin).unwrap();
+        for name in names {
+            self.apply(attach(name, number, false)).unwrap();
+        }
+    }
+
+    pub(crate) fn copy_point(&mut self, number: u8, names: &[&str]) {
+        self.begin_copy(number, names);
+        names.iter().for_each(|name| self.release(self.0.names[*name], true));
+        self.apply(CommitPoint {
+            round: self.round(),
+            point: number.into(),
+        })
+        .unwrap();
+    }
+
+    /// Has a repair worker bring all volumes to rest.
+    fn settle_all(&mut self) {
+        for (id, volume) in &self.0.volumes.clone() {
+            let displace = Some(volume.generation);
+            self.apply(Attach {
+                volume: VolumeRef::Id(*id),
+                repair_worker: true,
+                displace,
+                ..attach("", 99, false)
+            })
+            .unwrap();
+            self.release(*id, true);
+        }
+    }
+
+    pub(crate) fn point_snapshots(&mut self, point: u64) -> CreateSnapshots {
+        let (names, details) = self.0.point_request(NAME, point).unwrap();
+        CreateSnapshots {
+            snapshots: names
+                .iter()
+                .flat_map(|(id, name)| self.ready(*id, name).snapshots)
+                .collect(),
+            details,
+        }
+    }
+
+    fn take_point(&mut self, point: u64) -> Result<Outcome, Refusal> {
+        self.apply(PreparePoint {
+            mirror: self.mirror().to_ref(),
+        })?;
+        let snapshots = self.point_snapshots(point);
+        self.apply(snapshots)
+    }
+
+    fn is_rolled_back(&self, id: VolumeId) -> bool {
+        self.0.volumes[&id].history.rollback.is_some()
+    }
+}
+
+#[test]
+fn a_follower_admits_only_its_current_round() {
+    let mut site = follower();
+    let point = Layer(0);
+    let grow = GrowVolume {
+        volume: by_name("v"),
+        size_bytes: 2 * GIB,
+        force: true,
+        silent: Vec::new(),
+    };
+    let commands: [Command; 5] = [
+        attach("v", 1, true).into(),
+        site.ready(V, "s").into(),
+        site.rollback(point, true).into(),
+        trash("v", true).into(),
+        grow.into(),
+    ];
+    for command in commands {
+        assert_eq!(site.refused(command), Code::IsFollower);
+    }
+    assert_eq!(site.refused(delete(point)), Code::SnapshotInUse);
+    assert_eq!(site.refused(lock(V, point, 1)), Code::SnapshotInUse);
+
+    site.apply(principal("host", 1, &[Role::Hypervisor])).unwrap();
+    site.begin_copy(2, &["v", "w"]);
+    assert_eq!(
+        site.send(&caller("host", 1), attach("v", 2, true)),
+        Err(Code::IsFollower)
+    );
+    let old = site.round();
+    site.begin_copy(3, &["v", "w"]);
+    assert_eq!(site.refused(attach("v", 2, true)), Code::IsFollower);
+    assert_eq!(
+        site.refused(ClaimMirror {
+            round: old,
+            client: ClientId([2; 16])
+        }),
+        Code::StaleGeneration
+    );
+    assert_eq!(State::decode(&site.0.encode()).as_ref(), Ok(&site.0));
+}
+
+#[test]
+fn a_round_replaces_the_point_without_events_and_a_drill_keeps_its_own_hidden() {
+    let mut site = follower();
+    let DemoteMirror { mirror, request, .. } = site.demotion();
+    site.apply(TestMirror {
+        mirror,
+        request,
+        suffix: "-drill".into(),
+        silent: Vec::new(),
+    })
+    .unwrap();
+    let last_event = site.0.last_event;
+    site.copy_point(2, &["v", "w"]);
+    site.copy_point(3, &["v", "w"]);
+    assert_eq!(site.0.last_event, last_event);
+    assert_eq!(
+        site.snapshot_names(),
+        ["mirror-0000000000000001", "mirror-0000000000000003"]
+    );
+    assert_eq!(site.history().snapshots[&Layer(0)].kind, SnapshotKind::Hidden);
+    site.apply(attach("w-drill", 7, false)).unwrap();
+}
+
+#[test]
+fn a_peer_can_neither_reach_other_volumes_nor_exceed_the_limits() {
+    let mut site = follower();
+    site.apply(create("own", GIB)).unwrap();
+    let valid = site.claim_round(2, &["x"]);
+    let mut refused = |change: fn(&mut SourceVolume)| {
+        let mut begin = valid.clone();
+        begin.volumes.values_mut().for_each(change);
+        site.refused(begin)
+    };
+    assert_eq!(refused(|it| it.name = "own".into()), Code::NameTaken);
+    assert_eq!(refused(|it| it.name = "tenant/x".into()), Code::PeerInvalid);
+    assert_eq!(refused(|it| it.size_bytes = u64::MAX), Code::PeerInvalid);
+    assert_eq!(refused(|it| it.size_bytes = 99 * GIB), Code::QuotaExceeded);
+    assert_eq!(refused(|it| it.is_encrypted = true), Code::InvalidArgument);
+    assert_eq!(site.refused(BeginPoint { point: 1, ..valid }), Code::PeerInvalid);
+    assert_eq!(
+        site.0.mirror_state(NAME, "other", 0).unwrap_err().code,
+        Code::MirrorNotFound
+    );
+
+    site.apply(ReleasePoints {
+        mirror: site.mirror().to_ref(),
+        points: vec![1],
+        committed: 0,
+    })
+    .unwrap();
+    site.begin_copy(3, &["x"]);
+    site.begin_copy(4, &["y"]);
+    assert_eq!(
+        Vec::from_iter(site.0.volumes.values().map(|it| &it.name)),
+        ["v", "w", "own", "y"]
+    );
+    assert_eq!(site.mirror().points.len(), 1);
+}
+
+#[test]
+fn a_promotion_and_a_deletion_leave_no_half_round() {
+    for is_deletion in [false, true] {
+        let mut site = follower();
+        site.copy_point(2, &["v"]);
+        assert!(site.0.volumes[&W].is_retired());
+        site.begin_copy(3, &["v", "x"]);
+        let command: Command = match is_deletion {
+            true => DeleteMirror {
+                mirror: site.mirror().to_ref(),
+            }
+            .into(),
+            false => site.promotion(true).into(),
+        };
+        assert_eq!(site.refused(command.clone()), Code::Busy);
+        site.apply(site.0.due_fence(NAME).unwrap()).unwrap();
+        site.settle_all();
+        site.apply(command).unwrap();
+        assert!(site.is_rolled_back(V) && !site.is_rolled_back(W));
+        assert_eq!(Vec::from_iter(site.0.names.keys()), ["v", "w"]);
+        assert_eq!(site.0.volumes[&W].mirror, None);
+        assert_eq!(site.refused(attach("v", 3, true)), Code::IsFollower);
+        site.apply(attach("v", 7, false)).unwrap();
+    }
+}
+
+#[test]
+fn a_name_moves_to_its_new_member_only_at_the_commit() {
+    let mut site = follower();
+    let mut copy_as = |point: u8, names: &[(u8, &str)]| {
+        let before = site.0.names["v"];
+        let mut begin = site.claim_round(point, &["v"]);
+        let (_, source) = begin.volumes.pop_first().unwrap();
+        for (key, name) in names {
+            begin.volumes.insert(
+                u64::from(*key),
+                SourceVolume {
+                    name: name.to_string(),
+                    ..source.clone()
+                },
+            );
+        }
+        site.apply(begin).unwrap();
+        assert_eq!(site.0.names["v"], before);
+        site.settle_all();
+        site.apply(CommitPoint {
+            round: site.round(),
+            point: point.into(),
+        })
+        .unwrap();
+        Vec::from_iter(site.0.volumes.values().map(|it| it.name.clone()))
+    };
+    assert_eq!(copy_as(2, &[(b'v', "w"), (b'w', "v")]), ["w", "v"]);
+    assert_eq!(copy_as(3, &[(b'v', "w"), (b'x', "v")]), ["w", "v-00000077", "v"]);
+}
+
+#[test]
+fn a_lost_copy_can_be_deleted_by_force_and_then_stops_neither_a_round_nor_a_promotion() {
+    for has_peer in [false, true] {
+        let mut site = follower();
+        site.begin_copy(2, &["v", "w"]);
+        let deletion = |force| DeleteVolume {
+            volume: by_name("w"),
+            force,
+        };
+        assert_eq!(site.refused(deletion(false)), Code::IsFollower);
+        site.apply(deletion(true)).unwrap();
+        assert_eq!(site.refused(attach("v", 2, true)), Code::IsFollower);
+        if has_peer {
+            site.copy_point(3, &["v", "w"]);
+        }
+        site.settle_all();
+        site.apply(site.promotion(true)).unwrap();
+        assert_eq!(site.0.names.contains_key("w"), has_peer);
+    }
+}
+
+#[test]
+fn a_clock_that_was_set_back_neither_stops_rounds_nor_repeats_them() {
+    let mut site = follower();
+    let mirror = site.0.mirrors.get_mut(NAME).unwrap();
+    mirror.replicated = Some((1, UNDONE_KEPT_MS));
+    mirror.sync = Some((mirror.generation, UNDONE_KEPT_MS));
+    assert!(mirror.lag_ms(0) > mirror.settings.every_ms);
+    site.copy_point(2, &["v", "w"]);
+    assert_eq!(site.mirror().sync, None);
+}
+
+#[test]
+fn a_corrected_kek_reaches_the_members_without_a_key() {
+    let mut site = follower();
+    for (point, kek) in [(2, "mistyped"), (3, "correct")] {
+        let edits = Box::new(MirrorEdits {
+            kek: Some(kek.into()),
+            ..Default::default()
+        });
+        site.apply(UpdateMirror {
+            mirror: site.mirror().to_ref(),
+            edits,
+            ..Default::default()
+        })
+        .unwrap();
+        let begin = site.claim_round(point, &["v", "x"]);
+        site.apply(begin).unwrap();
+        assert_eq!(site.0.volumes[&site.0.names["x"]].key.as_ref().unwrap().kek, kek);
+        assert_eq!(site.0.volumes[&V].key, None);
+    }
+}
+
+#[test]
+fn a_primary_adds_labelled_volumes_and_bounds_its_points() {
+    let mut site = primary();
+    let edits = Box::new(MirrorEdits {
+        label: Some("vm=shop".into()),
+        ..Default::default()
+    });
+    site.apply(UpdateMirror {
+        mirror: site.mirror().to_ref(),
+        edits,
+        ..Default::default()
+    })
+    .unwrap();
+    site.apply(create("x", GIB)).unwrap();
+    site.apply(update("x", |it| {
+        it.labels = [("vm".into(), Some("shop".into()))].into()
+    }))
+    .unwrap();
+    let outdated = site.point_snapshots(99);
+    site.apply(attach("v", 1, false)).unwrap();
+    for point in 1..MIRROR_POINTS_MAX as u64 {
+        site.take_point(point).unwrap();
+    }
+    assert_eq!(site.mirror().points[0].layers.len(), 3);
+    assert_eq!(site.refused(outdated), Code::Busy);
+    assert_eq!(site.take_point(98).unwrap_err().code, Code::TooMany);
+
+    site.apply(trash("w", false)).unwrap();
+    assert!(site.0.volumes[&W].history.snapshots.is_empty());
+    assert_eq!(site.0.due_bookmarks(site.mirror()), None);
+    site.0
+        .devices
+        .change_range(.., |_, it| it.used_bytes = it.capacity_bytes);
+    site.apply(site.0.due_bookmarks(site.mirror()).unwrap()).unwrap();
+    assert!(
+        site.history()
+            .snapshots
+            .values()
+            .all(|it| it.kind == SnapshotKind::Bookmark)
+    );
+    site.apply(DeleteMirror {
+        mirror: site.mirror().to_ref(),
+    })
+    .unwrap();
+    assert!(site.history().snapshots.is_empty());
+}
+
+#[test]
+fn a_former_primary_keeps_its_state_unless_the_peer_has_taken_it() {
+    let kept_after = |step_down: fn(&mut Fixture)| {
+        let mut site = primary();
+        step_down(&mut site);
+        site.copy_point(1, &["v", "w"]);
+        let kept = site.history().snapshots[&Layer(0)].clone();
+        site.apply(delete(Layer(0))).unwrap();
+        (kept.name, kept.expires_ms)
+    };
+    let split = ("split-19700101T000000Z".to_string(), None);
+    assert_eq!(kept_after(|site| drop(site.apply(site.demotion()).unwrap())), split);
+    assert_eq!(kept_after(|site| drop(site.apply(site.offer(5)).unwrap())), split);
+    let (_, expires_ms) = kept_after(|site| {
+        site.apply(site.offer(5)).unwrap();
+        site.apply(TakeOffer {
+            mirror: site.mirror().to_ref(),
+            ticket: 5,
+            point: site.mirror().points[0].id,
+        })
+        .unwrap();
+    });
+    assert_eq!(expires_ms, Some(5 + UNDONE_KEPT_MS));
+}
+
+#[test]
+fn an_offer_needs_unused_volumes_and_a_withdrawn_one_stays_refused() {
+    let mut site = primary();
+    site.apply(attach("w", 1, false)).unwrap();
+    assert_eq!(site.refused(site.offer(5)), Code::VolumeAttached);
+    assert_eq!(site.refused(site.demotion()), Code::VolumeAttached);
+    site.release(W, true);
+    let delayed = site.offer(4);
+    site.apply(site.offer(5)).unwrap();
+    let take = TakeOffer {
+        mirror: site.mirror().to_ref(),
+        ticket: 5,
+        point: site.mirror().points[0].id,
+    };
+    site.apply(site.promotion(false)).unwrap();
+    assert_eq!(site.mirror().role, MirrorRole::Primary);
+    assert_eq!(site.refused(take), Code::SwitchoverRefused);
+    assert_eq!(site.refused(site.offer(5)), Code::SwitchoverRefused);
+    assert_eq!(site.refused(delayed), Code::StaleGeneration);
+}
+
+#[test]
+fn a_ticket_expires_only_until_its_offer_arrives() {
+    let mut site = follower();
+    site.apply(site.promotion(false)).unwrap();
+    let ticket = site.mirror().ticket.unwrap().id;
+    assert_eq!(site.0.due_ticket_expiry(NAME, MIRROR_TICKET_MS / 2), None);
+    assert!(site.0.due_ticket_expiry(NAME, 2 * MIRROR_TICKET_MS).is_some());
+    site.copy_point(2, &["v", "w"]);
+    assert_eq!(site.0.due_ticket_expiry(NAME, 2 * MIRROR_TICKET_MS), None);
+    assert_eq!(
+        site.refused(FinishSwitchover {
+            round: site.round(),
+            ticket,
+            point: 1
+        }),
+        Code::SwitchoverRefused
+    );
+    site.apply(FinishSwitchover {
+        round: site.round(),
+        ticket,
+        point: 2,
+    })
+    .unwrap();
+    assert!(!site.0.volumes[&V].is_follower() && !site.is_rolled_back(V));
+}
+
+/// Recovers from `backup`, with devices that know `v` and `w` as they are in `told_by`, and then raises the level.
+fn recovered(backup: &State, told_by: [&Fixture; 2], accept_loss: &[VolumeId]) -> Fixture {
+    let mut site = Fixture(backup.clone().recover(restart(10)).unwrap());
+    for number in 1..=3 {
+        let mut register = node(&format!("n{number}"), [""; 3], vec![registration(device(number))]);
+        register.feature_level = MIRRORS_LEVEL.0;
+        site.apply(register).unwrap();
+        let volumes = vec![told(told_by[0], V), told(told_by[1], W)];
+        site.apply(NoteFound {
+            device: device(number),
+            incarnation: site.0.incarnation,
+            volumes,
+            last: true,
+        })
+        .unwrap();
+    }
+    site.apply(finish(&[], accept_loss)).unwrap();
+    assert_eq!(State::decode(&site.0.encode()).as_ref(), Ok(&site.0));
+    assert_eq!(site.mirror().role, MirrorRole::Recovered);
+    site.0.feature_level = MIRRORS_LEVEL;
+    site.settle_all();
+    site
+}
+
+#[test]
+fn a_recovered_follower_takes_no_guests_and_is_promoted_only_to_a_complete_point() {
+    let early = follower();
+    let mut old = follower();
+    old.copy_point(2, &["v", "w"]);
+    old.begin_copy(3, &["v", "w"]);
+    for backup in [&early.0, &State::default()] {
+        let mut site = recovered(backup, [&old, &old], &[]);
+        assert_eq!(site.refused(attach("v", 3, true)), Code::IsFollower);
+        assert_eq!(site.refused(site.promotion(false)), Code::SwitchoverRefused);
+        site.apply(site.promotion(true)).unwrap();
+        assert_eq!(
+            site.history().rollback.as_ref().unwrap().snapshot,
+            old.0.volumes[&V].last_point().unwrap().layer
+        );
+
+        for mut site in [
+            recovered(backup, [&old, &early], &[]),
+            recovered(backup, [&old, &old], &[W]),
+        ] {
+            assert_eq!(site.refused(site.promotion(true)), Code::SwitchoverRefused);
+            site.apply(site.demotion()).unwrap();
+            assert_eq!(site.mirror().points, []);
+            site.copy_point(4, &["v", "w"]);
+            site.apply(site.promotion(true)).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_volume_whose_descriptor_is_older_than_its_table_survives_the_deletion_of_its_mirror() {
+    let mut old = follower();
+    let earlier = old.0.volumes[&V].mirror.clone();
+    old.copy_point(2, &["v", "w"]);
+    old.0.member_mut(V).mirror = earlier;
+    let mut site = recovered(&State::default(), [&old, &old], &[]);
+    site.apply(DeleteMirror {
+        mirror: site.mirror().to_ref(),
+    })
+    .unwrap();
+    assert_eq!(Vec::from_iter(site.0.names.keys()), ["v", "w"]);
+}
+
+#[test]
+fn a_recovered_primary_takes_guests_even_if_the_backup_shows_a_follower() {
+    let mut old = follower();
+    let early = old.0.clone();
+    old.apply(old.promotion(true)).unwrap();
+    for backup in [&early, &State::default()] {
+        let mut site = recovered(backup, [&old, &old], &[]);
+        site.apply(attach("v", 7, false)).unwrap();
+        assert_eq!(site.take_point(2).unwrap_err().code, Code::NotPrimary);
+        site.apply(site.promotion(true)).unwrap();
+        assert!(site.0.volumes[&V].is_held_for_guest() && !site.is_rolled_back(V));
+    }
+}

@@ -85,13 +85,13 @@ fn check_encryption(
 }
 
 /// Writes a backup to a [`Target`].
-pub(crate) struct TargetSink<'a> {
-    pub(crate) disk: &'a VolumeAdapter<'a>,
+pub(crate) struct TargetSink<'a, 'volume> {
+    pub(crate) disk: &'a VolumeAdapter<'volume>,
     pub(crate) target: &'a Target,
 }
 
 #[async_trait]
-impl Sink for TargetSink<'_> {
+impl Sink for TargetSink<'_, '_> {
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), Error> {
         // A block that is written again takes space beside the snapshot, and is a change for the next backup.
         let old = match self.target.undo_snapshot {

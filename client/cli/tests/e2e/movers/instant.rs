@@ -85,6 +85,12 @@ fn a_volume_is_used_while_it_is_filled() {
     ends(dev, 0, RESUME);
     ends(dev, 0, "backup create copy --to local");
     ends(dev, 0, "backup restore copy@latest again --store local");
+    let restored = json(dev, &["volume", "show", "again"]);
+    assert_eq!(
+        restored.get("guest"),
+        Some(&serde_json::Value::Null),
+        "the mover has kept its claim: {restored}"
+    );
     model.assert_is("again");
     fill(dev);
     assert_all();

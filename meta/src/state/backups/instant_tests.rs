@@ -165,5 +165,6 @@ fn zeroes_need_the_consent_of_the_user() {
 fn level_1_has_no_instant_restores() {
     let mut fixture = Fixture::with_volume();
     fixture.0.feature_level = cairn_proto::level::Level::FIRST;
-    assert_eq!(fixture.refused(instant(1, false)), Code::FeatureLevel);
+    let refusal = fixture.0.check_may_propose(&instant(1, false).into()).unwrap_err();
+    assert_eq!(refusal.code, Code::FeatureLevel);
 }

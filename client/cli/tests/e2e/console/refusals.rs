@@ -19,10 +19,10 @@ fn roles_tokens_hosts_and_origins_are_checked() {
         return;
     }
     let dev = start_with(DevOptions::new(cairn()).args(&["--metas", "1"]));
-    let browser = Browser::start(false);
     attack_an_operator(&dev);
-    observe(&dev, &browser);
-    serve_a_tenant(&dev, &browser);
+    // Each console gets its own browser, because the timed reload of the last page could cancel the next navigation.
+    observe(&dev, &Browser::start(false));
+    serve_a_tenant(&dev, &Browser::start(false));
     ends(&dev, 3, "volume show forged");
     ends(&dev, 0, "volume show demo");
 }

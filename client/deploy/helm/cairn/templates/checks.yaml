@@ -4,7 +4,7 @@
 {{- range $list := list "storageClasses" "snapshotClasses" "groupSnapshotClasses" }}
   {{- $names := list }}
   {{- $defaults := list }}
-  {{- range get $.Values $list }}
+  {{- range get $.Values $list | default list }}
     {{- if has .name $names }}
       {{- fail (printf "%s has two classes named %s: rename one" $list .name) }}
     {{- end }}

@@ -94,3 +94,13 @@ fn some_cuts_while_random_bytes_fill_a_compressed_device() {
     });
     assert!(totals.compressed > 0 && totals.no_space > 0, "{totals:?}");
 }
+
+/// With the rig's short ages, failed rewrites are retried more than 10,000 times before the write's deadline.
+#[test]
+fn a_write_stops_waiting_while_rewrites_keep_failing() {
+    let totals = passes(&CrashRun {
+        only: Some(647),
+        ..CrashRun::from_seed(27)
+    });
+    assert!(totals.recoveries > 0, "{totals:?}");
+}

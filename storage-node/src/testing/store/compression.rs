@@ -7,6 +7,7 @@ use cairn_proto::level::FEATURE_LEVEL;
 
 use super::content::GROUP;
 use super::rig::Rig;
+use crate::store::limits::RELIEF_WAIT_MAX;
 use crate::store::{CompressionLimits, CompressionPolicy, StoreReply, StoreRequest};
 
 /// Limits with which data is cold after a few disk operations of a rig.
@@ -55,14 +56,21 @@ impl Rig {
     }
 
     /// Runs compression and the store's timers for as long as the request `ticket` waits for space.
+    ///
+    /// # Panics
+    /// Compression keeps the request waiting beyond its deadline (rule CP11), or loops while no time passes.
     pub fn compress_until_answered(&mut self, ticket: u64) {
-        for _ in 0..STEPS_MAX {
-            if self.replies.contains_key(&ticket) || self.store.compression_demand(self.now).is_none() {
-                return;
-            }
+        let mut waited = Duration::ZERO;
+        let mut instant_steps = 0;
+        while !self.replies.contains_key(&ticket) && self.store.compression_demand(self.now).is_some() {
+            assert!(waited <= RELIEF_WAIT_MAX, "a request waits too long for compression");
+            assert!(instant_steps < STEPS_MAX, "a request waits, and no time passes");
+            let before = self.now;
             if !self.compress_if_due() {
                 self.advance_time();
             }
+            waited += self.now.saturating_since(before);
+            instant_steps = if self.now == before { instant_steps + 1 } else { 0 };
         }
     }
 

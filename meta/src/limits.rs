@@ -202,6 +202,8 @@ pub(crate) const STORE_FREE_BYTES_MIN: u64 = 1 << 30;
 pub const MOVERS_MAX: usize = 64;
 /// Maximum number of volumes that are being filled from backups. Each mover gets their list every second.
 pub const BACKUP_ORIGINS_MAX: usize = 1024;
+/// The share of one tenant in those volumes.
+pub const TENANT_BACKUP_ORIGINS_MAX: usize = BACKUP_ORIGINS_MAX / 4;
 /// Time in milliseconds without progress after which the filling of a volume from its backup is a problem.
 pub const FILL_STALL_MS: u64 = 600_000;
 /// Time without a report after which a mover (a backup worker process) loses the leases on its backup jobs, which are
@@ -258,6 +260,10 @@ pub const MIRROR_SLICE_MS: u64 = 120_000;
 pub const MIRROR_BURST_MAX: u64 = 32;
 /// Interval at which a peer may request further points and offers after a burst.
 pub const MIRROR_PACE_MS: u64 = 5000;
+/// Number of events that a peer's points may cause in a burst, for each mirror. Replacing all members causes fewer.
+pub const MIRROR_CHURN_EVENTS_MAX: u64 = 512;
+/// Interval at which a peer's points may cause further events.
+pub const MIRROR_CHURN_PACE_MS: u64 = 120_000;
 /// Number of mirrors whose devices the leader checks for free space each second.
 pub const MIRROR_SPACE_CHECKS_MAX: usize = 8;
 /// Maximum number of pending queries that list one backup store: in total, and per principal.

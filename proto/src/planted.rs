@@ -477,6 +477,12 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     MirrorHashesIgnored = ("mirror-hashes-ignored", "mirror"),
     /// Planted bug: a primary sends zeroes for blocks that it can't read (rule MR15).
     MirrorLostAsZeroes = ("mirror-lost-as-zeroes", "mirror"),
+    /// Planted bug: a follower forgets the last point of a member that the primary has removed (rule MR11).
+    MirrorRetiredDropped = ("mirror-retired-dropped", "mirror"),
+    /// Planted bug: a follower leaves a name with its old member (rule MR16).
+    MirrorNamesKept = ("mirror-names-kept", "mirror"),
+    /// Planted bug: a follower deletes its previous point at the commit (rule MR17).
+    MirrorNoFallback = ("mirror-no-fallback", "mirror"),
     /// Planted bug: the metadata service gives two snapshot attempts the same snapshot number, which also tags the
     /// writes made after the snapshot (rule V11).
     ReusedNumber = ("reused-number", "meta"),

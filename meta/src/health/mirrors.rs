@@ -49,6 +49,10 @@ fn roles(cluster: &ClusterView<'_>, mirror: &Mirror) -> Option<Problem> {
             "mirror `{name}` has stopped after a metadata recovery: run `cairn mirror demote {name}` if peer `{peer}` \
              is the primary, or else `cairn mirror promote {name} --force`"
         ),
+        MirrorRole::Follower if peer_role == Some(admin::MirrorRole::Recovered) => format!(
+            "mirror `{name}` has stopped after a metadata recovery at peer `{peer}`, whose guests may still run: see \
+             `cairn status` there"
+        ),
         MirrorRole::Follower if lacks_primary && !is_switching => format!(
             "neither this cluster nor peer `{peer}` is the primary of mirror `{name}`: promote the side that had \
              guests last with `cairn mirror promote {name} --force`"

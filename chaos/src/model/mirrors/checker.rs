@@ -276,12 +276,13 @@ impl SiteHistory {
         };
         require(mirror.points.len() <= MIRROR_POINTS_MAX, "a mirror has too many points")?;
         for id in mirror.members.values() {
-            let snapshots = cluster
-                .volume(*id)
+            let volume = cluster.volume(*id);
+            let fallback = volume.mirror.as_ref().and_then(|it| Some(it.fallback?.layer));
+            let snapshots = volume
                 .history
                 .snapshots
-                .values()
-                .filter(|it| it.is_point());
+                .iter()
+                .filter(|(layer, it)| it.is_point() && Some(**layer) != fallback);
             require(
                 snapshots.count() <= mirror.points.len() + 1,
                 "the snapshots of released points remain",

@@ -278,6 +278,22 @@ impl Cluster {
             .collect()
     }
 
+    /// Returns whether the devices of each member know it as part of a received point that has exactly the present
+    /// members. The points may differ.
+    pub(super) fn has_delivered_points(&self) -> bool {
+        let members = self.members();
+        let follows = |volume: &Volume| {
+            let last = volume
+                .mirror
+                .as_ref()
+                .filter(|it| it.is_follower && !it.is_retired)
+                .and_then(|it| it.last);
+            last.is_some_and(|it| !it.is_unreplicated && it.volumes as usize == members.len())
+        };
+        let is_delivered = |id: &VolumeId| self.replicas[id].delivered.as_ref().is_some_and(follows);
+        !members.is_empty() && members.iter().all(|id| follows(self.volume(*id)) && is_delivered(id))
+    }
+
     /// Loses the metadata and the guests, and runs production's recovery from the backup and the devices.
     pub(super) fn recover(&mut self) -> Result<(), Refusal> {
         let volumes = Vec::from_iter(self.state.volumes().keys().filter_map(|id| self.report(*id)));

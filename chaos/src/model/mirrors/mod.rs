@@ -1,4 +1,4 @@
-//! Model of a mirror between two clusters (rules MR1 to MR16 in `client/backup/mirror/DESIGN.md`).
+//! Model of a mirror between two clusters (rules MR1 to MR17 in `client/backup/mirror/DESIGN.md`).
 //!
 //! The model runs production's rounds, responders and metadata states. Read `walk` (the schedule), `checker` (the
 //! invariants) and `liveness` first. `users` and `operator` have the actions of people, `mover` connects a round to the
@@ -52,6 +52,9 @@ pub const BUGS: &[(Planted, &str, &str)] = &[
     ),
     bug(Planted::MirrorHashesIgnored, "a round compares no hashes"),
     bug(Planted::MirrorLostAsZeroes, "damaged blocks are sent as zeroes"),
+    bug(Planted::MirrorRetiredDropped, "a retired member loses its last point"),
+    bug(Planted::MirrorNamesKept, "a name stays with a replaced member"),
+    bug(Planted::MirrorNoFallback, "a commit deletes the previous point"),
 ];
 
 const fn bug(planted: Planted, effect: &'static str) -> (Planted, &'static str, &'static str) {

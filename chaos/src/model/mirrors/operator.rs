@@ -10,6 +10,7 @@ use cairn_proto::ids::VolumeId;
 
 use super::cluster::{MIRROR, PEER};
 use super::hostile::SIZE_LIMIT_BYTES;
+use super::require;
 use super::world::{PERMANENT_MEMBER, Side, World};
 
 /// The number of volumes in a cluster at which the operator creates no more.
@@ -206,8 +207,14 @@ impl World {
             }
         }
         let outdated = self.clusters[side].undelivered();
+        let needs_point = self.clusters[side].has_delivered_points();
         self.clusters[side].recover().expect("all devices report");
         self.checker.accept_recovery(side, &outdated);
+        let has_point = self.clusters[side].mirror().is_some_and(|it| !it.points.is_empty());
+        self.record(require(
+            has_point || !needs_point,
+            "a recovered follower has no complete point",
+        ));
         Ok(())
     }
 }

@@ -8,6 +8,7 @@ use cairn_backup::{Phase, Progress};
 use cairn_proto::planted::Planted;
 
 use crate::copy::PointCopy;
+use crate::local_disk::LocalDisk;
 use crate::peer::{Peer, readable_point};
 use crate::{Error, Link, Result, Site, Tuning};
 
@@ -116,6 +117,14 @@ impl<'a> Round<'a> {
     }
 
     async fn switch_over(&self, state: &MirrorState, described: PeerMirror, ticket: u64) -> Result<()> {
+        if described.role() == MirrorRole::Primary
+            && let Err(error) = self.check_keys(state).await
+        {
+            if error.code == Code::KeyUnavailable {
+                self.step(Step::CloseTicket(ticket)).await?;
+            }
+            return Err(error);
+        }
         let step = match self.obtain_offer(state, described, ticket).await {
             Ok(offer) => Step::Promote(offer),
             Err(error) if self.has_bug(Planted::MirrorTicketKept) => return Err(error),
@@ -126,6 +135,22 @@ impl<'a> Round<'a> {
             Err(error) => return Err(error),
         };
         self.step(step).await.map(drop)
+    }
+
+    /// Opens the last point of each encrypted member, so that a missing key shows while the peer is still the primary.
+    async fn check_keys(&self, state: &MirrorState) -> Result<()> {
+        let Some(point) = state.public.as_ref().and_then(|own| own.points.last()) else {
+            return Ok(());
+        };
+        for volume in point.volumes.iter().filter(|it| it.encrypted) {
+            if let Some(member) = state.members.get(&volume.key)
+                && let Some(snapshot) = member.snapshots.get(&point.id)
+            {
+                let disk = LocalDisk::new(self.site, member, Some(snapshot.clone()), volume.size_bytes);
+                disk.list(None, 0..1, 1).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Performs steps 2 to 4 of a switchover, and returns the offer that the peer can no longer withdraw.

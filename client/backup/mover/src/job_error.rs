@@ -59,7 +59,9 @@ impl From<OpenError> for JobError {
             OpenError::KeyUnavailable(_) => Code::KeyUnavailable,
             _ => Code::JobFailed,
         };
-        JobError::new(code, error.to_string())
+        // The client's message may end with the code, which is appended again wherever a job's error is shown.
+        let suffix = format!(" ({})", code.as_str());
+        JobError::new(code, error.to_string().trim_end_matches(&suffix))
     }
 }
 

@@ -18,7 +18,7 @@ use crate::queries::snapshots::is_unconfirmed;
 use crate::state::access::{Access, Caller};
 use crate::state::command::{Command, FenceMirror, Logged};
 use crate::state::history::RequestId;
-use crate::state::mirrors::Mirror;
+use crate::state::mirrors::{Mirror, MirrorSource};
 use crate::state::{Refusal, is_name};
 
 /// The next step towards applying a command about a mirror.
@@ -53,6 +53,15 @@ impl ClusterView<'_> {
     pub(super) fn check_mirror_is_current(&self, mirror: &Mirror) -> Result<(), Refusal> {
         self.check_ids_are_new()?;
         mirror.members.values().try_for_each(|id| self.check_grant_is_new(*id))
+    }
+
+    /// Checks that the follower `name` can begin a point with the volumes of `source`.
+    ///
+    /// # Errors
+    /// The refusal that the round would get.
+    pub fn check_can_follow(&self, name: &str, source: &MirrorSource) -> Result<(), Refusal> {
+        self.state
+            .check_can_follow(self.clocks().stamp_ms(), self.state.mirror(name)?, source, &[])
     }
 
     /// Fails if a VM has a member plugged in. A paused VM may not have claimed its disk yet.

@@ -8,7 +8,7 @@ use cairn_proto::level::Level;
 use cairn_proto::tasks::CloneOrigin;
 
 use super::{Damage, FinishJob, JobSpec, no_job};
-use crate::limits::BACKUP_ORIGINS_MAX;
+use crate::limits::{BACKUP_ORIGINS_MAX, TENANT_BACKUP_ORIGINS_MAX};
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
 use crate::state::events::EventDetails;
@@ -77,6 +77,10 @@ impl BackupOrigin {
 }
 
 impl JobSpec {
+    fn target_tenant(&self) -> &str {
+        super::tenant_of(self.target().unwrap_or_default())
+    }
+
     pub(crate) fn skips_damaged(&self) -> bool {
         self.restore.as_ref().is_some_and(|it| it.skip_damaged)
     }
@@ -144,13 +148,32 @@ impl State {
         };
         self.check_job_spec(&checked, &[&spec.volume])?;
         let is_counted = resumed.is_some_and(|id| self.backup_origins.contains_key(&id));
-        if !is_counted && self.filling_volumes().count() + self.instant_jobs.len() >= BACKUP_ORIGINS_MAX {
-            let message = format!("{BACKUP_ORIGINS_MAX} volumes are being filled from backups: wait, or omit --now");
-            return Err(Refusal::new(Code::TooMany, message));
+        if !is_counted {
+            self.check_filling_limits(&spec)?;
         }
         self.queue(time_ms, by, command.request, vec![(spec, None)]);
         self.instant_jobs.insert(self.backups.last_job, resumed);
         Ok(Outcome::Done)
+    }
+
+    /// Fails if the cluster, or the tenant of the target of `spec`, can't fill one more volume.
+    pub(super) fn check_filling_limits(&self, spec: &JobSpec) -> Result<(), Refusal> {
+        let tenant = spec.target_tenant();
+        let queued = self
+            .instant_jobs
+            .keys()
+            .filter_map(|id| Some(&self.backups.open.get(id)?.spec));
+        let all = Vec::from_iter(self.filling_volumes().map(|(_, it)| &it.spec).chain(queued));
+        let own = all.iter().filter(|it| it.target_tenant() == tenant).count();
+        let volumes = if all.len() >= BACKUP_ORIGINS_MAX {
+            format!("{BACKUP_ORIGINS_MAX} volumes")
+        } else if !tenant.is_empty() && own >= TENANT_BACKUP_ORIGINS_MAX {
+            format!("{own} volumes of tenant `{tenant}`")
+        } else {
+            return Ok(());
+        };
+        let message = format!("{volumes} are being filled from backups: wait, or omit --now");
+        Err(Refusal::new(Code::TooMany, message))
     }
 
     fn resumable_target(&self, spec: &JobSpec) -> Result<VolumeId, Refusal> {

@@ -6,6 +6,7 @@ use cairn_trust::Role;
 use super::instant::*;
 use super::tests::{done, failed, order, queue, restore};
 use super::*;
+use crate::limits::TENANT_BACKUP_ORIGINS_MAX;
 use crate::state::access_tests::{apply, principal};
 use crate::state::command::{CreateVolume, EndOrigin, RestoreVolume, TrashVolume, VolumeRef};
 use crate::state::model::VolumeKey;
@@ -167,4 +168,21 @@ fn level_1_has_no_instant_restores() {
     fixture.0.feature_level = cairn_proto::level::Level::FIRST;
     let refusal = fixture.0.check_may_propose(&instant(1, false).into()).unwrap_err();
     assert_eq!(refusal.code, Code::FeatureLevel);
+}
+
+#[test]
+fn a_tenant_gets_only_its_share_of_the_filling_volumes() {
+    let mut state = filling().0;
+    let mut origin = state.backup_origins[&NEW].clone();
+    origin.spec = restore("v", "busy/new");
+    for number in 0..TENANT_BACKUP_ORIGINS_MAX as u64 {
+        assert_eq!(state.check_filling_limits(&origin.spec), Ok(()));
+        state.volumes.insert(VolumeId(10 + number), state.volumes[&NEW].clone());
+        state.backup_origins.insert(VolumeId(10 + number), origin.clone());
+    }
+    assert_eq!(
+        state.check_filling_limits(&origin.spec).unwrap_err().code,
+        Code::TooMany
+    );
+    assert_eq!(state.check_filling_limits(&restore("v", "other/new")), Ok(()));
 }

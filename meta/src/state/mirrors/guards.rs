@@ -8,7 +8,7 @@ use cairn_proto::planted::Planted;
 
 use crate::state::Refusal;
 use crate::state::command::{ArbitrateClaim, ClaimVolume, Command, VolumeRef};
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventCause, EventKind};
 use crate::state::model::{State, Volume};
 
 impl Volume {
@@ -131,12 +131,16 @@ impl State {
     /// Returns whether every round would cause `event`: an attachment at the follower, or a repair worker that delivers
     /// the snapshots of an idle member.
     pub(in crate::state) fn is_event_of_round(&self, event: &Event) -> bool {
+        let is_takeover = matches!(
+            event.cause,
+            Some(EventCause::ClientUnresponsive | EventCause::WorkerUnresponsive)
+        );
         event
             .volume
             .and_then(|id| self.volumes.get(&id))
             .is_some_and(|volume| match event.kind {
                 EventKind::Attached | EventKind::Detached | EventKind::TakenOver => volume.is_follower(),
-                EventKind::RepairWorkerBegan | EventKind::RepairWorkerDone => volume.mirror.is_some(),
+                EventKind::RepairWorkerBegan | EventKind::RepairWorkerDone => volume.mirror.is_some() && !is_takeover,
                 _ => false,
             })
     }

@@ -171,14 +171,28 @@ impl State {
             .fold(0, u64::saturating_add);
         mirror.settings.max_size_bytes = default_size_limit(total_bytes);
         self.edit_mirror(mirror, &command.edits)?;
-        // A trial on copies refuses now what would fail the first round.
-        self.clone()
-            .provide_volumes(time_ms, &mut mirror.clone(), &source.volumes, &command.silent)?;
+        self.check_can_follow(time_ms, mirror, source, &command.silent)?;
         self.log_mirror_event(time_ms, mirror, |mirror| EventDetails::MirrorCreated {
             mirror,
             is_follower: true,
         });
         Ok(())
+    }
+
+    /// Tries on a copy of the state whether the follower `mirror` can begin a point with the volumes of `source`, at the
+    /// Unix time `time_ms`, without the `silent` devices.
+    ///
+    /// # Errors
+    /// The refusal that the round would get, for example for lack of space, or for a name that is taken.
+    pub(crate) fn check_can_follow(
+        &self,
+        time_ms: u64,
+        mirror: &Mirror,
+        source: &MirrorSource,
+        silent: &[DeviceId],
+    ) -> Result<(), Refusal> {
+        let mut state = self.clone();
+        state.provide_volumes(time_ms, &mut mirror.clone(), &source.volumes, silent)
     }
 
     /// Returns the total of the largest sizes that the members have had.
@@ -226,6 +240,7 @@ impl State {
             is_follower: mirror.role == MirrorRole::Follower,
             is_retired: false,
             last: None,
+            fallback: None,
         }));
         volume.revise_urgently();
         self.log_volume_event(

@@ -1,5 +1,5 @@
 //! This cluster's side of each mirror: its role, members and points. `client/backup/mirror/DESIGN.md` has the rules MR1
-//! to MR16, and the commands here enforce all that concern the metadata. Invariants:
+//! to MR17, and the commands here enforce all that concern the metadata. Invariants:
 //!
 //! 1. A volume has a [`Membership`] exactly if a mirror lists it. It is then not in the trash.
 //! 2. Unless the mirror is recovered, all members have its role.
@@ -8,8 +8,10 @@
 //! Only a primary's points are taken under running guests. All other snapshots and rollbacks need their volumes at
 //! rest, so each step is one atomic command, which is `busy` until then.
 
+mod churn;
 mod describe;
 mod drills;
+mod fallback;
 mod guards;
 mod members;
 mod names;
@@ -31,6 +33,7 @@ use cairn_proto::keys::sha256;
 use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 
+pub use self::churn::ChurnBucket;
 pub use self::drills::TestMirror;
 pub use self::members::{CreateMirror, DeleteMirror, MirrorSource, RemoveMirrorVolumes, SourceVolume};
 pub(crate) use self::points::SPLIT_PREFIX;
@@ -105,6 +108,8 @@ record! {
         pub last_request: Option<RequestId>,
         /// Unix time in milliseconds at which this side was created.
         pub created_ms: u64,
+        /// The recent changes that the peer has made to the members.
+        pub churn: ChurnBucket,
     }
 }
 
@@ -186,6 +191,9 @@ record! {
         pub is_retired: bool,
         /// The state to which a follower's volume returns before it takes guests. `None` before its first point.
         pub last: Option<LastPoint>,
+        /// The previous point, which a recovery needs if only some devices know the last one (MR17). A recovery that
+        /// chooses it exchanges the two.
+        pub fallback: Option<LastPoint>,
     }
 }
 

@@ -168,12 +168,15 @@ impl State {
         for (key, id) in members {
             let is_skipped =
                 self.planted.is(Planted::MirrorPartialCommit) && !is_unreplicated && !point.layers.is_empty();
+            let keeps_fallback = !self.planted.is(Planted::MirrorNoFallback);
             let volume = self.member_mut(*id);
             let layer = match volume.last_point().filter(|_| is_skipped) {
                 Some(old) => old.layer,
                 None => volume.take_point_at_rest(&point_name(point.id), point.taken_ms)?,
             };
             point.layers.insert(*key, layer);
+            // An operator has given up an unreplicated state, so no recovery may return to it.
+            volume.membership_mut().fallback = volume.last_point().filter(|it| keeps_fallback && !it.is_unreplicated);
             volume.membership_mut().last = Some(LastPoint {
                 id: point.id,
                 layer,
@@ -258,7 +261,7 @@ impl State {
         let volume = &self.volumes[&id];
         let is_used = |layer: &Layer| {
             volume.mirror.as_ref().is_some_and(|member| {
-                member.last.is_some_and(|last| last.layer == *layer)
+                member.last.iter().chain(&member.fallback).any(|it| it.layer == *layer)
                     || mirror
                         .points
                         .iter()

@@ -20,24 +20,29 @@ impl Membership {
     pub(in crate::state) fn is_valid(&self) -> bool {
         is_name(&self.mirror.name, MIRROR_NAME_BYTES_MAX)
             && is_name(&self.peer, MIRROR_NAME_BYTES_MAX)
-            && self.last.is_none_or(|last| check_size(last.size_bytes).is_ok())
+            && self
+                .last
+                .iter()
+                .chain(&self.fallback)
+                .all(|it| check_size(it.size_bytes).is_ok())
     }
 }
 
 impl Volume {
-    /// Gives the snapshot of a follower's last point what the devices don't know of it, and ends any round.
+    /// Gives the snapshots of a follower's points what the devices don't know of them, and ends any round.
     fn restore_follower(&mut self) {
         // No guest can hold the volume, so there is no client to wait for.
         self.unclaimed = false;
         self.revoke_round();
-        let Some(last) = self.last_point() else { return };
-        let name = self.history.free_name(&point_name(last.id));
-        let size_bytes = last.size_bytes.min(self.extent_bytes());
-        if let Some(snapshot) = self.history.snapshots.get_mut(&last.layer).filter(|it| !it.is_point()) {
-            snapshot.name = name;
-            snapshot.schedule = POINT_SCHEDULE.to_string();
-            snapshot.size_bytes = size_bytes;
-            snapshot.taken_ms = last.taken_ms;
+        for point in Vec::from_iter(self.kept_points()) {
+            let name = self.history.free_name(&point_name(point.id));
+            let size_bytes = point.size_bytes.min(self.extent_bytes());
+            if let Some(snapshot) = self.history.snapshots.get_mut(&point.layer).filter(|it| !it.is_point()) {
+                snapshot.name = name;
+                snapshot.schedule = POINT_SCHEDULE.to_string();
+                snapshot.size_bytes = size_bytes;
+                snapshot.taken_ms = point.taken_ms;
+            }
         }
     }
 }
@@ -80,12 +85,14 @@ impl State {
         if member.is_follower {
             volume.restore_follower();
         }
-        if let Some(last) = volume.membership_mut().last.as_mut().filter(|_| has_loss) {
-            last.id = 0;
+        if has_loss {
+            let Membership { last, fallback, .. } = volume.membership_mut();
+            last.iter_mut().chain(fallback).for_each(|it| it.id = 0);
         }
         mirror.members.insert(member.key, id);
         mirror.peer = member.peer;
         self.mark_recovered(&mut mirror);
+        self.choose_recovered_point(&mirror);
         mirror.points = Vec::from_iter(self.complete_point(&mirror).ok());
         mirror.replicated = mirror.points.last().map(|it| (it.id, it.taken_ms));
         if !is_from_backup {

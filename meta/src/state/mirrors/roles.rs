@@ -102,6 +102,7 @@ impl State {
             return Err(Refusal::new(Code::SwitchoverRefused, message));
         }
         if mirror.ticket.is_none() {
+            mirror.churn = Default::default();
             // Every later round knows the ticket, so any point that it begins is the peer's offer.
             self.fence_round(mirror);
             mirror.ticket = Some(Ticket {
@@ -157,7 +158,9 @@ impl State {
                 self.release_member(time_ms, mirror, id)?;
             } else {
                 self.return_to_last_point(time_ms, mirror, id)?;
-                self.member_mut(id).membership_mut().last = None;
+                let member = self.member_mut(id).membership_mut();
+                member.last = None;
+                member.fallback = None;
             }
         }
         self.set_role(mirror, MirrorRole::Primary);

@@ -73,7 +73,7 @@ record! {
 }
 
 record! {
-    /// Command that takes the snapshots of the incoming point, and drops all older points (MR3, MR5).
+    /// Command that takes the snapshots of the incoming point, and drops the older points (MR3, MR5, MR17).
     pub struct CommitPoint {
         pub round: RoundRef,
         pub point: u64,
@@ -150,6 +150,7 @@ impl State {
                 )));
             }
             mirror.sync = Some((mirror.generation, time_ms));
+            mirror.churn = Default::default();
             Ok(())
         })
     }
@@ -165,6 +166,7 @@ impl State {
             if mirror.claim.as_ref().is_none_or(|it| it.client != client) {
                 state.check_round(mirror, &command.round)?;
                 state.fence_round(mirror);
+                state.release_fallback(mirror);
                 mirror.claim = Some(RoundClaim {
                     client,
                     is_writing: false,
@@ -183,7 +185,10 @@ impl State {
             if command.point == 0 || command.volumes.is_empty() || is_known {
                 return Err(peer_invalid("point"));
             }
+            mirror.check_churn(time_ms)?;
+            let last_event = state.last_event;
             state.provide_volumes(time_ms, mirror, &command.volumes, &command.silent)?;
+            mirror.churn.add(time_ms, state.last_event - last_event);
             state.keep_unreplicated(mirror);
             mirror.epoch += u64::from(mirror.offer.take().is_some());
             mirror.ticket.iter_mut().for_each(|ticket| ticket.has_offer = true);
@@ -354,6 +359,7 @@ impl State {
             }
             let incoming = mirror.incoming_mut(command.point)?.clone();
             mirror.set_writing(false)?;
+            let last_event = state.last_event;
             let copied = BTreeMap::from_iter(incoming.sizes.keys().map(|key| (*key, mirror.members[key])));
             for (key, id) in &mirror.members {
                 state.finish_copy(time_ms, mirror, *id, incoming.sizes.get(key).copied());
@@ -365,7 +371,10 @@ impl State {
             };
             state.take_last_point(&mut point, &copied, false)?;
             copied.values().for_each(|id| state.member_mut(*id).revoke_round());
-            state.reassign_names(time_ms, mirror, &incoming.names)?;
+            if !state.planted.is(Planted::MirrorNamesKept) {
+                state.reassign_names(time_ms, mirror, &incoming.names)?;
+            }
+            mirror.churn.add(time_ms, state.last_event - last_event);
             mirror.sync.take_if(|(generation, since_ms)| {
                 let was_clock_set_back = time_ms < *since_ms;
                 incoming.generation > *generation && (incoming.taken_ms >= *since_ms || was_clock_set_back)
@@ -379,6 +388,9 @@ impl State {
 
     /// Gives member `id` its size in the new point (MR4), or retires it if the point lacks it (MR11).
     fn finish_copy(&mut self, time_ms: u64, mirror: &Mirror, id: VolumeId, size_bytes: Option<u64>) {
+        if size_bytes.is_none() && self.planted.is(Planted::MirrorRetiredDropped) {
+            self.member_mut(id).membership_mut().last = None;
+        }
         let volume = self.member_mut(id);
         let was_retired = std::mem::replace(&mut volume.membership_mut().is_retired, size_bytes.is_none());
         match size_bytes {
@@ -389,6 +401,7 @@ impl State {
                 self.reindex_volume(id);
             }
             None if !was_retired => {
+                volume.membership_mut().fallback = None;
                 volume.revise_urgently();
                 self.log_volume_event(
                     id,

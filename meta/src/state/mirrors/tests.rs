@@ -4,7 +4,7 @@ use cairn_api::limits::MIRROR_POINTS_MAX;
 use cairn_trust::Role;
 
 use super::*;
-use crate::limits::{MIRROR_TICKET_MS, UNDONE_KEPT_MS};
+use crate::limits::{MIRROR_CHURN_EVENTS_MAX, MIRROR_CHURN_PACE_MS, MIRROR_TICKET_MS, UNDONE_KEPT_MS};
 use crate::state::access_tests::{caller, principal};
 use crate::state::command::{Attach, Command, CreateSnapshots, DeleteVolume, GrowVolume, NoteFound, VolumeRef};
 use crate::state::history::SnapshotKind;
@@ -234,7 +234,11 @@ fn a_round_replaces_the_point_without_events_and_a_drill_keeps_its_own_hidden() 
     assert_eq!(site.0.last_event, last_event);
     assert_eq!(
         site.snapshot_names(),
-        ["mirror-0000000000000001", "mirror-0000000000000003"]
+        [
+            "mirror-0000000000000001",
+            "mirror-0000000000000002",
+            "mirror-0000000000000003"
+        ]
     );
     assert_eq!(site.history().snapshots[&Layer(0)].kind, SnapshotKind::Hidden);
     site.apply(attach("w-drill", 7, false)).unwrap();
@@ -438,6 +442,7 @@ fn a_former_primary_keeps_its_state_unless_the_peer_has_taken_it() {
         let mut site = primary();
         step_down(&mut site);
         site.copy_point(1, &["v", "w"]);
+        site.copy_point(2, &["v", "w"]);
         let kept = site.history().snapshots[&Layer(0)].clone();
         site.apply(delete(Layer(0))).unwrap();
         (kept.name, kept.expires_ms)
@@ -533,6 +538,8 @@ fn a_recovered_follower_takes_no_guests_and_is_promoted_only_to_a_complete_point
     let early = follower();
     let mut old = follower();
     old.copy_point(2, &["v", "w"]);
+    let mut later = Fixture(old.0.clone());
+    later.copy_point(3, &["v", "w"]);
     old.begin_copy(3, &["v", "w"]);
     for backup in [&early.0, &State::default()] {
         let mut site = recovered(backup, [&old, &old], &[]);
@@ -545,7 +552,7 @@ fn a_recovered_follower_takes_no_guests_and_is_promoted_only_to_a_complete_point
         );
 
         for mut site in [
-            recovered(backup, [&old, &early], &[]),
+            recovered(backup, [&later, &early], &[]),
             recovered(backup, [&old, &old], &[W]),
         ] {
             assert_eq!(site.refused(site.promotion(true)), Code::SwitchoverRefused);
@@ -583,4 +590,51 @@ fn a_recovered_primary_takes_guests_even_if_the_backup_shows_a_follower() {
         site.apply(site.promotion(true)).unwrap();
         assert!(site.0.volumes[&V].is_held_for_guest() && !site.is_rolled_back(V));
     }
+}
+
+#[test]
+fn a_recovery_returns_to_the_previous_point_unless_all_devices_know_the_last_one() {
+    let before = follower();
+    let mut after = follower();
+    after.copy_point(2, &["v", "w"]);
+    for (told_by, point) in [
+        ([&after, &before], &before),
+        ([&before, &after], &before),
+        ([&after, &after], &after),
+    ] {
+        let mut site = recovered(&State::default(), told_by, &[]);
+        site.apply(site.promotion(true)).unwrap();
+        for id in [V, W] {
+            let rollback = site.0.volumes[&id].history.rollback.as_ref().unwrap();
+            assert_eq!(rollback.snapshot, point.0.volumes[&id].last_point().unwrap().layer);
+        }
+    }
+}
+
+#[test]
+fn the_previous_point_stays_until_the_devices_of_all_members_know_the_last_one() {
+    let mut site = follower();
+    site.copy_point(2, &["v", "w"]);
+    for (client, delivered, kept) in [(3, V, 2), (4, W, 1)] {
+        site.0.member_mut(delivered).history.table_applied = true;
+        site.claim_round(client, &[]);
+        assert_eq!(site.snapshot_names().len(), kept);
+    }
+}
+
+#[test]
+fn a_peer_that_keeps_replacing_members_is_delayed_until_an_operator_agrees() {
+    let mut site = follower();
+    let mut replace = |point: u8| {
+        let begin = site.claim_round(point, &["v", "w", ["x", "y"][usize::from(point % 2)]]);
+        site.apply(begin).err()
+    };
+    assert_eq!((2..u8::MAX).find_map(&mut replace).unwrap().code, Code::TooMany);
+    assert!(site.0.last_event.abs_diff(MIRROR_CHURN_EVENTS_MAX) < 32);
+    assert_eq!(site.mirror().check_churn(4 * MIRROR_CHURN_PACE_MS), Ok(()));
+    site.apply(SyncMirror {
+        mirror: site.mirror().to_ref(),
+    })
+    .unwrap();
+    site.copy_point(u8::MAX, &["v", "w"]);
 }

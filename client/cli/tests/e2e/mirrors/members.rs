@@ -76,8 +76,8 @@ fn old_data_does_not_return_after_a_rollback(a: &Dev, b: &Dev, link: &PeerLink, 
     }
     assert_eq!(
         snapshot_names(b, "db").len(),
-        1,
-        "the user's snapshots are not mirrored"
+        2,
+        "the follower has two points, and none of the user's snapshots"
     );
 }
 

@@ -71,7 +71,11 @@ fn drill(follower: &Dev, disks: &mut [Model; 2]) {
         sync_and_compare(follower, disk);
         clone.assert_is(&clone.name);
         ask(follower, &format!("volume delete {} --now --yes", clone.name));
-        assert_eq!(snapshot_names(follower, &disk.name).len(), 1);
+        assert_eq!(
+            snapshot_names(follower, &disk.name).len(),
+            2,
+            "the last point and its fallback"
+        );
     }
 }
 
@@ -104,4 +108,36 @@ fn an_interrupted_switchover_is_withdrawn_or_completes() {
     link.heal();
     await_mirror(&b, |it| it["role"] == "primary");
     assert_primary(&b, &a, &mut disks);
+}
+
+#[test]
+fn a_follower_that_lacks_a_name_or_a_key_refuses_before_the_primary_hands_over() {
+    let (a, mut b, _link) = sites(1);
+    let mut db = filled(&a, "db", MIB);
+    ask(&a, "mirror create shop db --peer b --every 1d");
+    ask(&b, "key create keys/second.kek");
+    ask(&b, "mirror follow shop --peer a --kek second");
+    let mut assert_refused = |follower: &Dev, status, reason| {
+        says(follower, status, "mirror promote shop", reason);
+        assert_eq!(show(&a)["role"], "primary");
+        assert_ne!(show(follower)["switchover"], "requested");
+        db.write(0, BLOCK);
+    };
+
+    for dev in [&a, &b] {
+        ask(dev, "volume create log 1M");
+    }
+    ask(&a, "mirror add shop log");
+    assert_refused(&b, 4, "already exists");
+    ask(&b, "volume delete log --now --yes");
+
+    let key = b.path().join("keys/second.kek");
+    let hidden = b.path().join("hidden");
+    std::fs::rename(&key, &hidden).unwrap();
+    let line = b.kill("mover");
+    b.restart("mover", &line);
+    assert_refused(&b, 6, "second");
+    std::fs::rename(&hidden, &key).unwrap();
+    ask(&b, "mirror promote shop");
+    assert_primary(&b, &a, &mut [db]);
 }

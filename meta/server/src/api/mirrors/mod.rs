@@ -115,7 +115,19 @@ impl MirrorCall {
             );
             return Err(refusal_status(Refusal::new(Code::NotPrimary, message)));
         }
+        if matches!(command, Command::PromoteMirror(_)) && !has_offer {
+            self.check_can_follow(MirrorSource::of(&peer).map_err(refusal_status)?)
+                .await?;
+        }
         self.change(command).await
+    }
+
+    /// Refuses a switchover that would fail here only after the peer has stopped taking guests.
+    async fn check_can_follow(&self, source: MirrorSource) -> Result<(), Status> {
+        let name = self.name.clone();
+        self.call
+            .read(move |cluster, _| cluster.check_can_follow(&name, &source))
+            .await
     }
 }
 

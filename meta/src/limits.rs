@@ -104,6 +104,8 @@ pub const BALANCE_REPLICAS_MAX: usize = 32;
 pub const BALANCE_SOURCES_MAX: usize = 4;
 /// Time for which a device must have been up before it takes part in balancing.
 pub const BALANCE_STEADY_MS: u64 = 10_000;
+/// Time for which balancing expects a moved replica to become as compressed as it was on its old device.
+pub const MOVED_SAVING_MS: u64 = 3_600_000;
 /// Number of devices whose fill levels balancing compares per second. A large cluster therefore pauses longer between
 /// rounds.
 pub const BALANCE_DEVICES_PER_SECOND: u32 = 4000;

@@ -234,11 +234,28 @@ fn grown_volumes_fill_unequal_devices_as_far_as_status_says() {
     wait(&dev, || ends(&dev, 0, "status").contains("pool-full"));
 }
 
+/// Copies are compressed within seconds, and the guest's writes only after an hour (rule L3).
+#[test]
+fn the_moves_of_compressible_data_come_to_an_end() {
+    let options = DevOptions::new(cairn()).volumes(&["v:128M"]).device_size("768M");
+    let dev = start_with(options.args(&["--metas", "1"]));
+    ends(&dev, 0, "volume resize v 1536M");
+    let mut guest = Connection::open(&dev.socket(), "v").unwrap();
+    (0..448).for_each(|mib| guest.write(mib * MIB, &vec![1; MIB as usize]));
+    wait(&dev, || levels(&dev).iter().all(|level| *level > 55.0));
+    grow(&dev, 6, "768M");
+    wait_balanced(&dev);
+    let replicas = 3 * 24;
+    assert!(moves(&dev) <= 2 * replicas, "{} moves", moves(&dev));
+}
+
 #[test]
 fn a_writer_that_never_pauses_fills_new_nodes_with_a_thin_volume() {
     let options = DevOptions::new(cairn()).volumes(&["v:128M"]).device_size("768M");
     let dev = start_with(options.args(&["--metas", "1"]));
     ends(&dev, 0, "volume resize v 1536M");
+    // Compressed, this data would fill no device.
+    ends(&dev, 0, "volume set v --compression off");
     let mut guest = Connection::open(&dev.socket(), "v").unwrap();
     let mut write = |mib: u64| {
         let result = guest.try_write(mib * MIB, &vec![mib as u8 | 1; MIB as usize]).unwrap();

@@ -15,6 +15,7 @@
 mod domains;
 mod policy;
 mod purge;
+mod savings;
 mod schedule;
 #[cfg(test)]
 mod tests;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use cairn_proto::ids::{DeviceId, GroupId, Layer, VolumeId};
 use cairn_proto::time::Time;
 
+use super::savings::ReplicaSavings;
 use crate::limits::{GROWTH_HALF_LIFE_MS, LEAVING_REPLICAS_MAX};
 use crate::state::State;
 use crate::state::space::Fullness;
@@ -53,6 +54,8 @@ pub struct Usage {
     growth: BTreeMap<GroupId, Growth>,
     /// The bytes that compression saves in a replica, for the groups in which it saves any.
     saved: BTreeMap<GroupId, u64>,
+    /// Like `saved`, but for each replica.
+    replica_savings: BTreeMap<GroupId, ReplicaSavings>,
     /// Devices that have started a full usage report of all their replicas. The value is true once the report is
     /// complete.
     devices: BTreeMap<DeviceId, bool>,
@@ -71,6 +74,7 @@ impl Usage {
                 self.groups.remove(&id);
                 self.growth.remove(&id);
                 self.saved.remove(&id);
+                self.replica_savings.remove(&id);
             }
         }
     }
@@ -93,6 +97,14 @@ impl Usage {
         let stored_bytes = stored_bytes.unwrap_or(raw_bytes);
         if !is_in_sync || group.moving.as_ref().is_some_and(|moving| moving.from == *device) {
             self.record_leaving(*device, id, stored_bytes);
+        }
+        if is_in_sync {
+            let is_closed = state.devices()[device].fullness() >= Fullness::Closed;
+            let mut savings = self.replica_savings.remove(&id).unwrap_or_default();
+            savings.record_report(group, *device, raw_bytes.saturating_sub(stored_bytes), is_closed, now);
+            if !savings.is_empty() {
+                self.replica_savings.insert(id, savings);
+            }
         }
         let is_short = self.is_short_of_writes(state, device, id, &views);
         if is_in_sync && !is_short && views.len() <= state.volumes()[&id.volume].history.table.views().len() + 1 {
@@ -134,6 +146,16 @@ impl Usage {
                 .map(|(layer, _)| layer)
                 .eq(views.iter().map(|(layer, _)| layer))
             && total(views) < total(known)
+    }
+
+    /// Records that balancing starts to move the replica of group `id` between two devices.
+    pub(crate) fn record_move(&mut self, state: &State, id: GroupId, from: DeviceId, to: DeviceId) {
+        self.record_leaving(from, id, self.replica_bytes(id, &from).unwrap_or(0));
+        if let Some(savings) = self.replica_savings.get_mut(&id)
+            && state.may_compress(&state.volumes()[&id.volume])
+        {
+            savings.record_move(&state.groups()[&id], &from, to);
+        }
     }
 
     /// Records that the replica of group `id`, of `bytes` bytes, may be moving off `device`, so that its space there
@@ -203,6 +225,14 @@ impl Usage {
     /// Like [`of_group`](Self::of_group), but after compression: the room that a replica needs (rule CA2).
     pub(crate) fn stored_bytes(&self, id: GroupId) -> Option<u64> {
         Some(self.of_group(id)? - self.saved.get(&id).unwrap_or(&0))
+    }
+
+    /// Like [`stored_bytes`](Self::stored_bytes), but for the replica on `device`. A move does not increase this size.
+    pub(crate) fn replica_bytes(&self, id: GroupId, device: &DeviceId) -> Option<u64> {
+        let raw_bytes = self.of_group(id)?;
+        let saved = self.replica_savings.get(&id).map(|it| it.of(device));
+        // The saving may predate a discard that another device has reported.
+        Some(raw_bytes - saved.filter(|saved| *saved < raw_bytes).unwrap_or(0))
     }
 
     /// Like [`of_volume`](Self::of_volume), but after compression.
@@ -281,10 +311,13 @@ impl Usage {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use cairn_proto::ids::GroupIndex;
 
     use super::*;
     use crate::leader::testing::Rig;
+    use crate::limits::MOVED_SAVING_MS;
     use crate::state::tests::{Fixture, GIB, create, device};
 
     #[test]
@@ -306,6 +339,41 @@ mod tests {
         assert_eq!(report(2, 100), Some(100));
         assert_eq!(report(1, 60), Some(100));
         assert_eq!(report(2, 40), Some(40), "a discard counts");
+    }
+
+    #[test]
+    fn a_replica_has_its_own_size_and_keeps_it_through_a_move() {
+        let mut fixture = Fixture::new(3);
+        fixture.apply(create("v", GIB)).unwrap();
+        let state = &fixture.0;
+        let id = GroupId {
+            volume: VolumeId(1),
+            index: GroupIndex(0),
+        };
+        let report = |usage: &mut Usage, number, stored_bytes, ms| {
+            let views = vec![(Layer(0), ViewBytes { new: 100, exclusive: 0 })];
+            usage.record(
+                state,
+                &device(number),
+                id,
+                views,
+                stored_bytes,
+                Time::ZERO + Duration::from_millis(ms),
+            );
+            [1, 2, 3].map(|number| usage.replica_bytes(id, &device(number)).unwrap())
+        };
+        let usage = &mut Usage::default();
+        assert_eq!(report(usage, 1, Some(30), 0), [30, 100, 100]);
+        assert_eq!(report(usage, 2, None, 0), [30, 100, 100]);
+        usage.record_move(state, id, device(1), device(3));
+        assert_eq!(report(usage, 3, None, MOVED_SAVING_MS), [30, 100, 30]);
+        assert_eq!(report(usage, 3, Some(80), 2 * MOVED_SAVING_MS - 1), [30, 100, 30]);
+        assert_eq!(report(usage, 3, Some(80), 2 * MOVED_SAVING_MS), [30, 100, 80]);
+        assert_eq!(
+            report(usage, 1, None, 2 * MOVED_SAVING_MS),
+            [100, 100, 80],
+            "overwrites undo compression"
+        );
     }
 
     #[test]

@@ -202,7 +202,7 @@ impl<'a> Pool<'a> {
             self.shift(
                 moved.from,
                 moved.to,
-                round.observations.usage.stored_bytes(id).unwrap_or(0),
+                round.observations.usage.replica_bytes(id, &moved.from).unwrap_or(0),
             );
         }
         let (low, high) = self.planned_extremes();
@@ -437,7 +437,7 @@ fn planned_bytes(round: &Round<'_>, device: &DeviceId) -> Option<u64> {
     let usage = &round.observations.usage;
     let has_reported = usage.has_full_report(device);
     planned_replicas(round.state, device).try_fold(0u64, |sum, id| {
-        Some(sum.saturating_add(usage.stored_bytes(id).or(has_reported.then_some(0))?))
+        Some(sum.saturating_add(usage.replica_bytes(id, device).or(has_reported.then_some(0))?))
     })
 }
 

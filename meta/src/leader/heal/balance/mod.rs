@@ -177,12 +177,14 @@ pub(super) fn balance(
     drop(round);
     view.balancing = memory;
     for &MoveMember {
-        volume, index, from, ..
+        volume,
+        index,
+        from,
+        to,
+        ..
     } in &begun
     {
-        let id = GroupId { volume, index };
-        view.usage
-            .record_leaving(from, id, view.usage.stored_bytes(id).unwrap_or(0));
+        view.usage.record_move(state, GroupId { volume, index }, from, to);
     }
     begun.into_iter().map(Command::from).collect()
 }
@@ -232,7 +234,7 @@ impl<'a> Round<'a> {
     fn vacancy(&self, id: GroupId, from: DeviceId) -> Vacancy<'a> {
         self.spares
             .vacancy(id, from)
-            .of_size(self.observations.usage.stored_bytes(id))
+            .of_size(self.observations.usage.replica_bytes(id, &from))
     }
 
     fn begin(&mut self, id: GroupId, (from, to): (DeviceId, DeviceId), purpose: MovePurpose, cause: String) {

@@ -66,11 +66,14 @@ struct Replica {
 }
 
 impl Replica {
-    fn of(round: &Round<'_>, id: GroupId) -> Option<Replica> {
-        let used = round.observations.usage.known_bytes(round.state, id)?;
+    fn of(round: &Round<'_>, id: GroupId, device: &DeviceId) -> Option<Replica> {
+        let usage = &round.observations.usage;
+        let used = usage
+            .replica_bytes(id, device)
+            .or_else(|| usage.known_bytes(round.state, id))?;
         let size = round.state.volumes()[&id.volume].group_bytes(id.index);
         let unwritten = size.saturating_sub(used);
-        let raw = round.observations.usage.of_group(id).unwrap_or(0);
+        let raw = usage.of_group(id).unwrap_or(0);
         Some(Replica {
             id,
             used,
@@ -165,7 +168,7 @@ fn planned_load<'a>(round: &Round<'a>, member: PoolDevice<'a>) -> Option<Load<'a
         unwritten: 0,
     };
     for id in planned_replicas(round.state, &member.id) {
-        let replica = Replica::of(round, id)?;
+        let replica = Replica::of(round, id, &member.id)?;
         load.member.bytes = load.member.bytes.saturating_add(replica.used);
         load.unwritten += u128::from(replica.unwritten);
     }
@@ -174,7 +177,7 @@ fn planned_load<'a>(round: &Round<'a>, member: PoolDevice<'a>) -> Option<Load<'a
             volume: moved.volume,
             index: moved.index,
         };
-        shift(&mut load, Replica::of(round, id)?, (moved.from, moved.to));
+        shift(&mut load, Replica::of(round, id, &moved.from)?, (moved.from, moved.to));
     }
     Some(load)
 }
@@ -194,7 +197,7 @@ fn shift(load: &mut Load<'_>, replica: Replica, (from, to): (DeviceId, DeviceId)
 fn best_move<'a>(round: &Round<'a>, from: &Load<'a>, loads: &[Load<'a>]) -> Option<(Replica, Load<'a>)> {
     let source = from.member.id;
     let replicas = round.state.groups_on(&source).iter();
-    let replicas = replicas.filter_map(|id| Replica::of(round, *id));
+    let replicas = replicas.filter_map(|id| Replica::of(round, *id, &source));
     let replicas = Vec::from_iter(replicas.filter(|it| it.is_nearly_empty() && !round.changing.contains(&it.id)));
     let offers = sample(replicas.into_iter(), BALANCE_REPLICAS_MAX, round.number)
         .filter(|it| round.state.groups()[&it.id].in_sync.contains(&source) && round.may_move(it.id, &source))

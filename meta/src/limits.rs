@@ -1088,6 +1088,9 @@ pub const GUEST_SILENCE_MS: u64 = 22_000;
 /// Time from a new guest's first claim until a sign of life proves that the old guest is alive. If the old guest had
 /// just ended, its export reports that within this time.
 pub const GUEST_CONFIRM_MS: u64 = 4000;
+/// Time for which the target of a VM's next migration waits until the previous target has taken the volume from the
+/// source that has left (D8). An idle follower claims once a second.
+pub const FOLLOWER_CLAIM_WAIT_MS: u64 = 10_000;
 /// Time for which an export's report that a guest is gone stays valid. A guest with an ID may reconnect.
 pub const GUEST_GONE_VALID_MS: u64 = 2000;
 /// Time without a claim after which the leader forgets that a new guest is waiting for a volume.

@@ -15,7 +15,10 @@ use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use super::observations::Observations;
-use crate::limits::{CONTENDER_SILENCE_MS, CONTENDERS_MAX, GUEST_CONFIRM_MS, GUEST_GONE_VALID_MS, GUEST_SILENCE_MS};
+use crate::limits::{
+    CONTENDER_SILENCE_MS, CONTENDERS_MAX, FOLLOWER_CLAIM_WAIT_MS, GUEST_CONFIRM_MS, GUEST_GONE_VALID_MS,
+    GUEST_SILENCE_MS,
+};
 use crate::state::guests::Liveness;
 use crate::state::model::{State, Volume};
 
@@ -138,8 +141,16 @@ impl Observations {
         let is_recent = |at: Time| now.saturating_since(at) < GUEST_SILENCE;
         let sign_of_life = export.reported_at.max(self.holder_seen_at(id, volume));
         let is_dead = match claim.kind {
-            // D7 has its own time, and refuses at once. A guest that has no holder may still have a process.
-            ClaimKind::Plug if self.dead_guest(id, state, now).is_none() => return Liveness::Alive,
+            // D7 has its own time. A guest that has no holder may still have a process.
+            ClaimKind::Plug if self.dead_guest(id, state, now).is_none() => {
+                let awaits_follower = volume.guests.is_passing_to_kin(claim)
+                    && now < self.contests.enter(id, claim, now) + Duration::from_millis(FOLLOWER_CLAIM_WAIT_MS);
+                return if awaits_follower {
+                    Liveness::Unknown
+                } else {
+                    Liveness::Alive
+                };
+            }
             ClaimKind::Plug => !export.reported_at.is_some_and(is_recent),
             _ if self.planted.is(Planted::GuestTakesAtOnce) => true,
             // A command such as `volume export` yields to any guest.

@@ -39,6 +39,13 @@ impl Guests {
         self.lost.iter().any(|loser| loser.follows)
     }
 
+    /// Returns whether the volume is about to pass to a follower of the claiming device's family. That device can
+    /// follow it only afterwards, because the grant ends all other followers.
+    pub(crate) fn is_passing_to_kin(&self, claim: &Claim) -> bool {
+        let family = claim.guest.family;
+        self.guest.is_none() && self.has_follower() && family.is_some() && family == self.last_family
+    }
+
     pub(super) fn decide_device_claim(&mut self, time_ms: u64, claim: &Claim, is_dead: bool) -> Verdict {
         let name = claim.guest.name;
         match self.lost.iter().find(|loser| loser.name == name) {

@@ -179,8 +179,8 @@ impl State {
         Ok(())
     }
 
-    /// Tries on a copy of the state whether the follower `mirror` can begin a point with the volumes of `source`, at the
-    /// Unix time `time_ms`, without the `silent` devices.
+    /// Tries on a copy of the state whether the follower `mirror` can begin a point with the volumes of `source`, at
+    /// the Unix time `time_ms`, without the `silent` devices.
     ///
     /// # Errors
     /// The refusal that the round would get, for example for lack of space, or for a name that is taken.

@@ -412,13 +412,23 @@ d8_a_device_follows_its_family() {
   put "$target" three
   refused 'Input/output' put "$source" zombie
   detach d8
-  # On the way back, the goodbye hands the disk over.
+  # On the way back, the clean disconnect hands the disk over.
   back=$(attach d8 --family vm)
   is "$back" following
   dir=/run/second detach d8
   await is "$back" serving
   has "$back" three
+  # The next migration begins before an idle target has noticed that its source has left.
+  target=$(dir=/run/second attach d8 --family vm)
+  kill -STOP "$(</run/second.pid)"
   detach d8
+  { sleep 2 && kill -CONT "$(</run/second.pid)"; } &
+  back=$(attach d8 --family vm)
+  is "$back" following
+  put "$target" four
+  has "$back" four
+  detach d8
+  dir=/run/second detach d8
   kill_export /run/second
 }
 

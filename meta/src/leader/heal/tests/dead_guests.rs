@@ -1,6 +1,7 @@
 //! Tests of the conditions under which a guest counts as dead (D7, D10).
 
 use cairn_proto::guests::{Claim, ClaimKind, Guest};
+use cairn_proto::ids::Family;
 
 use super::*;
 use crate::leader::heal::liveness::ExportEvidence;
@@ -77,7 +78,7 @@ fn a_guest_without_a_holder_counts_from_the_release_and_the_election_whoever_pro
 impl Story {
     /// Lets a new VM claim the volume once a second, after `each_second` has run. Returns the first certain finding,
     /// and the seconds that it took.
-    fn contest(&mut self, mut each_second: impl FnMut(&mut Story) -> ExportEvidence) -> (Liveness, u64) {
+    fn contest(&mut self, each_second: impl FnMut(&mut Story) -> ExportEvidence) -> (Liveness, u64) {
         let claim = Claim {
             run: ClientId([2; 16]),
             number: ClaimNumber(1),
@@ -92,11 +93,19 @@ impl Story {
             rings: None,
             may_wait: false,
         };
+        self.contest_with(&claim, each_second)
+    }
+
+    fn contest_with(
+        &mut self,
+        claim: &Claim,
+        mut each_second: impl FnMut(&mut Story) -> ExportEvidence,
+    ) -> (Liveness, u64) {
         for seconds in 0..DEAD_AFTER_S {
             let export = each_second(self);
             match self
                 .view
-                .guest_liveness(&self.fixture.0, VolumeId(1), &claim, export, self.now)
+                .guest_liveness(&self.fixture.0, VolumeId(1), claim, export, self.now)
             {
                 Liveness::Unknown => self.pass(1),
                 certain => return (certain, seconds),
@@ -181,4 +190,43 @@ fn no_guest_dies_while_its_devices_are_cut_off_from_the_leader() {
     story.alive = vec![3, 4, 5];
     story.settings.rebuild_after *= 10;
     assert_eq!(story.contest(|_| ExportEvidence::default()).0, Liveness::Unknown);
+}
+
+/// The source of a migration has left, and its target never claims the volume.
+#[test]
+fn only_the_next_migration_waits_for_a_follower_and_not_forever() {
+    let mut story = Story::new();
+    let claim = |device: u8, family: u8, kind, turn| Claim {
+        run: ClientId([device; 16]),
+        number: ClaimNumber(1),
+        guest: Guest {
+            name: GuestName([device; 16]),
+            family: Some(Family([family; 16])),
+            ..Guest::default()
+        },
+        kind,
+        turn: GuestTurn(turn),
+        holds: false,
+        known_since: ClaimNumber(1),
+        rings: None,
+        may_wait: false,
+    };
+    for (device, kind, turn) in [
+        (1, ClaimKind::Plug, 0),
+        (2, ClaimKind::Plug, 1),
+        (1, ClaimKind::Exited, 1),
+    ] {
+        let command = ClaimVolume {
+            volume: by_name("v"),
+            claim: claim(device, 1, kind, turn),
+            dead: None,
+        };
+        story.fixture.apply(command).unwrap();
+    }
+    let mut contest = |claim| story.contest_with(&claim, |_| ExportEvidence::default());
+    assert_eq!(contest(claim(3, 2, ClaimKind::Plug, 1)), (Liveness::Alive, 0));
+    assert_eq!(
+        contest(claim(4, 1, ClaimKind::Plug, 1)),
+        (Liveness::Alive, FOLLOWER_CLAIM_WAIT_MS / 1000)
+    );
 }

@@ -2,7 +2,7 @@
 //! rounds on a guest.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -13,6 +13,9 @@ use cairn_testkit::nbd::Connection;
 use cairn_testkit::peer_link::PeerLink;
 use cairn_testkit::rng::Rng;
 use cairn_testkit::stamped::BLOCK;
+use rustix::io::Errno;
+use rustix::process::{Pid, setpriority_process};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::store::stats::Spread;
 use crate::targets::{build_cairn, check_room, device_size, run_cairn};
@@ -21,6 +24,8 @@ const TRAFFIC_AIM: f64 = 1.05;
 const SWITCHOVER_AIM: f64 = 10.0;
 const GUEST_AIM: f64 = 0.8;
 const IDLE_VOLUMES: usize = 8;
+/// The `Nice` of `cairn-mover.service`.
+const MOVER_NICE: i32 = 10;
 const FIO_BOUND: Duration = Duration::from_secs(1800);
 /// The guest writes only so much, so that points need little space.
 const GUEST_BYTES: u64 = 32 << 20;
@@ -107,9 +112,15 @@ impl Sites<'_> {
         let cluster = DevOptions::new(options.cairn.clone().map_or_else(build_cairn, Ok)?)
             .volumes(&["local:1M"])
             .device_size(&device.to_string());
-        let a = Dev::start(cluster.clone(), DevDir::new(&dir)?)?;
-        let b = Dev::start(cluster, DevDir::new(&dir)?)?;
+        // Real sites share no CPUs. Processes and threads inherit this thread's affinity, so the link runs on the
+        // follower's CPUs, and the guest on the primary's.
+        let [primary_cpus, follower_cpus] = split_cpus()?;
+        sched_setaffinity(None, &primary_cpus)?;
+        let a = start_site(cluster.clone(), &dir)?;
+        sched_setaffinity(None, &follower_cpus)?;
+        let b = start_site(cluster, &dir)?;
         let link = PeerLink::pair(&a, &b);
+        sched_setaffinity(None, &primary_cpus)?;
         let sites = Sites { options, a, b, link };
         command(&sites.a, &format!("volume create db {}", options.size.0))?;
         sites.fill()?;
@@ -203,6 +214,33 @@ impl Sites<'_> {
         let report = guest.finish(FIO_BOUND)?;
         Ok(report.read.iops + report.write.iops)
     }
+}
+
+/// Divides the CPUs of this thread into two halves. A single CPU is in both.
+fn split_cpus() -> anyhow::Result<[CpuSet; 2]> {
+    let allowed = sched_getaffinity(None)?;
+    let cpus = Vec::from_iter((0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)));
+    let middle = cpus.len() / 2;
+    Ok([&cpus[..middle.max(1)], &cpus[middle..]].map(|half| {
+        let mut set = CpuSet::new();
+        half.iter().for_each(|cpu| set.set(*cpu));
+        set
+    }))
+}
+
+/// Starts a cluster whose mover has the CPU priority that the package gives it.
+fn start_site(options: DevOptions, dir: &Path) -> anyhow::Result<Dev> {
+    let site = Dev::start(options, DevDir::new(dir)?)?;
+    // Linux keeps a priority for each thread.
+    for thread in std::fs::read_dir(format!("/proc/{}/task", site.pid("mover")))? {
+        let id = Pid::from_raw(thread?.file_name().to_string_lossy().parse()?);
+        match setpriority_process(id, MOVER_NICE) {
+            // The thread has ended, or already has a lower priority.
+            Err(Errno::SRCH | Errno::ACCESS) => {}
+            result => result?,
+        }
+    }
+    Ok(site)
 }
 
 /// Runs a command, and returns its duration in seconds.

@@ -25,6 +25,11 @@ fn the_model_of_remote_hosts_keeps_its_promises_unless_a_rule_is_left_out() {
 }
 
 #[test]
+fn a_restarted_export_keeps_its_volume_before_its_first_report() {
+    run_kept(90_604_481);
+}
+
+#[test]
 fn a_seed_with_remote_hosts_runs_the_same_twice() {
     assert_eq!(run(Options::with_initiators(1), Keep::All).0.hash, run_kept(1).hash);
 }

@@ -127,7 +127,8 @@ impl State {
     ) -> Ruling {
         let export = self.export_of_claim(by, claim).cloned();
         let held = self.volumes[&id].generation_held_by(claim.run, by);
-        let was_vacant = self.volumes[&id].guests.guest.is_none();
+        let owner = self.volumes[&id].guests.guest.as_ref();
+        let is_new_run = owner.is_none_or(|owner| owner.last.run != claim.run);
         let ruling = self.change_target(time_ms, id, |target, volume| {
             let route = match &export {
                 Some(name) if target.paths.contains(name) => Route::Path,
@@ -146,7 +147,7 @@ impl State {
             return Target::default().arbitrate(guests, claim, Route::Other, held, liveness);
         };
         match (&mut ruling.verdict, export) {
-            (Verdict::Granted, Some(export)) => self.note_serving(time_ms, id, export, was_vacant),
+            (Verdict::Granted, Some(export)) => self.note_serving(time_ms, id, export, is_new_run),
             (Verdict::Busy(text), _) if claim.kind != ClaimKind::Path => {
                 let owner = std::mem::replace(text, self.targets[&id].describe_use(&self.volumes[&id].name));
                 self.log_refusal(time_ms, id, claim, owner);
@@ -156,10 +157,12 @@ impl State {
         ruling
     }
 
-    fn note_serving(&mut self, time_ms: u64, id: VolumeId, export: String, was_vacant: bool) {
+    /// Records a grant to `export`. Its stay also begins again after a restart, because the leader would take a process
+    /// that has not reported yet for dead.
+    fn note_serving(&mut self, time_ms: u64, id: VolumeId, export: String, is_new_run: bool) {
         let target = self.targets.get_mut(&id).expect("a grant needs an initiator");
         let previous = std::mem::replace(&mut target.served_by, export.clone());
-        if was_vacant || previous != export {
+        if is_new_run || previous != export {
             target.served_since_ms = time_ms;
         }
         if !previous.is_empty() && previous != export {

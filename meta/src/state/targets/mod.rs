@@ -40,7 +40,7 @@ record! {
         pub paths: Vec<String>,
         /// The name of the export that was last granted the volume; empty if there is none.
         pub served_by: String,
-        /// The Unix time in milliseconds at which that export got the volume.
+        /// The Unix time in milliseconds at which the serving process of that export got the volume.
         pub served_since_ms: u64,
     }
 }

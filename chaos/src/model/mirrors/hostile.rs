@@ -186,7 +186,7 @@ impl World {
         let unused = format!("forged-{}", self.next_number());
         let name = self
             .rng
-            .pick(&[&unused, &unused, FOREIGN, UNMIRRORED, "tenant/db", "db@x", ""])
+            .pick::<&str>(&[&unused, &unused, FOREIGN, UNMIRRORED, "tenant/db", "db@x", ""])
             .to_string();
         let key = self.guess(target.members.keys().copied().chain([1, 2]));
         match self.rng.below(8) {

@@ -14,9 +14,10 @@ pub fn find(program: &str) -> Option<PathBuf> {
     places.map(|place| place.join(program)).find(|file| file.is_file())
 }
 
-/// Runs a program to its end; what it printed.
+/// Runs a program and returns its standard output. It uses [`find`], so it can run whatever [`available`] accepts.
 pub fn run(program: &str, args: &[&str]) -> Result<String, String> {
-    let output = Command::new(program).args(args).stdin(Stdio::null()).output();
+    let path = find(program).unwrap_or_else(|| program.into());
+    let output = Command::new(path).args(args).stdin(Stdio::null()).output();
     let output = output.map_err(|error| format!("{program} can't be run: {error}"))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_string());

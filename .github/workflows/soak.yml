@@ -13,8 +13,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [advisories, arm, backups, benches, e2e, flakes, fuzz, hosts, libfuzzer, live, machines, models, msrv,
-               planted, platforms, power, release, seeds, size, size-meta, upgrade]
+        part: [advisories, arm, backups, benches, compression, e2e, flakes, fuzz, hosts, libfuzzer, live, machines,
+               models, msrv, planted, platforms, power, release, seeds, size, size-meta, upgrade]
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:

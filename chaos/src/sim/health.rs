@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cairn_api::ProblemCode;
 use cairn_api::admin::ClusterStatus;
-use cairn_meta::state::model::State;
+use cairn_meta::state::model::{State, Volume};
 
 use super::actors::Actor;
 use super::process::Process;
@@ -74,9 +74,15 @@ impl World {
         status.ok_or_else(|| "there is no leader".to_string())
     }
 
-    /// Counts the groups that have fewer replicas in sync, on running nodes with working disks, than their volume
-    /// wants.
+    /// Counts the groups that have fewer working replicas than their volume wants. As in the API, these include the
+    /// unavailable groups.
     fn degraded_groups(&self, state: &State) -> u64 {
+        self.groups_below(state, |volume, _| usize::from(volume.replicas))
+    }
+
+    /// Counts the groups that have fewer replicas in sync, on running nodes with working disks, than `required` returns
+    /// for their volume and the size of their in-sync set.
+    fn groups_below(&self, state: &State, required: fn(&Volume, usize) -> usize) -> u64 {
         let is_working = |node: &u8| match &self
             .slots
             .get(&Process::Node(*node))
@@ -87,7 +93,7 @@ impl World {
         };
         let groups = state.groups().iter().filter(|(id, group)| {
             let nodes = group.in_sync.iter().filter_map(|device| self.setup.node_of(device));
-            nodes.filter(is_working).count() < usize::from(state.volumes()[&id.volume].replicas)
+            nodes.filter(is_working).count() < required(&state.volumes()[&id.volume], group.in_sync.len())
         });
         groups.count() as u64
     }
@@ -97,11 +103,12 @@ impl World {
             Ok(found) => found,
             Err(message) => return Some(message),
         };
-        let expected = self.degraded_groups(state);
-        let reported = status.groups_degraded + status.groups_unavailable;
+        let unavailable = self.groups_below(state, |volume, in_sync| volume.quorums().write(in_sync));
+        let expected = (self.degraded_groups(state), unavailable);
+        let reported = (status.groups_degraded, status.groups_unavailable);
         (reported != expected).then(|| {
             format!(
-                "{expected} groups lack a replica, and the status counts {reported}: {:?}",
+                "{expected:?} groups are (degraded, unavailable), and the status counts {reported:?}: {:?}",
                 status.unhealthy
             )
         })

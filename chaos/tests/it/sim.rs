@@ -817,6 +817,15 @@ fn a_wait_for_the_attachment_stays_reported_while_the_guest_waits_for_replicas()
     assert_kept(&run_seed_with(90_105_357, given, Keep::Hash).0);
 }
 
+#[test]
+fn a_group_that_stays_unavailable_counts_as_degraded_too() {
+    let given = Given {
+        upgrade: Mixing::Sometimes,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(90_608_430, given, Keep::Hash).0);
+}
+
 /// Runs a seed as `chaos sim --compression` does.
 fn run_compressing(seed: u64) -> Report {
     let given = Given {

@@ -101,6 +101,7 @@ const HIDDEN: &[Planted] = &[
     Planted::LeftRefusing,
     Planted::FoundStaysLost,
     Planted::OnlyCopySwapped,
+    Planted::LossForgotten,
     Planted::OpenWriteNotCompared,
     Planted::OldWatermarkTrusted,
     Planted::ConfirmedUncopied,

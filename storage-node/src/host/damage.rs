@@ -39,9 +39,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .collect()
     }
 
-    /// Returns up to `DAMAGED_VOLUMES_MAX` volumes that have known damaged blocks on this device.
+    /// Returns up to `DAMAGED_VOLUMES_MAX` volumes that have known damaged or lost blocks on this device.
     pub(super) fn damaged_volumes(&self) -> Vec<VolumeId> {
-        let volumes: BTreeSet<VolumeId> = self.store.damage().map(|(group, ..)| group.volume).collect();
+        let damaged = self.store.damage().map(|(group, ..)| group.volume);
+        let volumes = BTreeSet::from_iter(damaged.chain(self.store.volumes_with_lost_blocks()));
         volumes.into_iter().take(DAMAGED_VOLUMES_MAX).collect()
     }
 

@@ -102,6 +102,10 @@ pub trait ReplicaStore {
     fn repaired_blocks(&self) -> u64;
     /// Iterates over a bounded number of damaged block ranges, sorted by group.
     fn damage(&self) -> impl Iterator<Item = (GroupId, Layer, BlockRange)> + '_;
+    /// Iterates over the volumes with blocks that are marked as lost, also if nothing has read them since a restart.
+    fn volumes_with_lost_blocks(&self) -> impl Iterator<Item = VolumeId> {
+        std::iter::empty()
+    }
     /// Whether `block` is still known to be damaged.
     fn is_damaged(&self, block: &DamagedBlock) -> bool;
     /// Records the write sequence number up to which all in-sync replicas of a group have every write, so that later
@@ -387,6 +391,10 @@ impl ReplicaStore for Store {
 
     fn damage(&self) -> impl Iterator<Item = (GroupId, Layer, BlockRange)> + '_ {
         Store::damage(self)
+    }
+
+    fn volumes_with_lost_blocks(&self) -> impl Iterator<Item = VolumeId> {
+        Store::volumes_with_lost_blocks(self)
     }
 
     fn is_damaged(&self, block: &DamagedBlock) -> bool {

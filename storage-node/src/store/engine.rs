@@ -24,6 +24,7 @@ use crate::store::context::Context;
 use crate::store::format::record::Target;
 use crate::store::format::superblock::{COMPRESSION_LEVEL, GROWTH_LEVEL};
 use crate::store::index::load::{EVICTION_LOOKS_MAX, EVICTION_LOOKS_PER_LOAD, LoadKey, RequestKind};
+use crate::store::index::loss_markers;
 use crate::store::io::{Origin, Purpose};
 use crate::store::limits::{DEVICE_BLOCKS_MAX, GROWTH_BLOCKS_MIN, MemoryShare, REQUEST_BLOCKS_MAX, SHRINK_PAUSE};
 use crate::store::profile::Benchmark;
@@ -136,6 +137,7 @@ impl Engine {
     /// that recovery did not choose, if any.
     pub(crate) fn open(&mut self, now: Time, erase: Option<u64>) {
         self.cx.io.start_sharing(now, self.cx.limits.slices);
+        self.cx.index.recover_loss_markers();
         self.compaction.compression.backlog.scan_containers(now, &self.cx.index);
         if self.cx.limits.preallocates && !self.cx.space.limit_to_preallocated() {
             self.opening = OpenStage::Preallocate(erase);
@@ -268,7 +270,7 @@ impl Engine {
         match purpose {
             Purpose::Read(read, piece) => self.reads.piece_read(cx, read, piece, done.result),
             Purpose::ReadBlock(read, piece, block) => self.reads.block_read(cx, read, piece, block, done.result),
-            Purpose::Load(load) => self.index_loaded(load, done),
+            Purpose::Load(load) => self.index_loaded(now, load, done),
             Purpose::Walk(Walker::Scrub, piece) => self.scrub.read_done(cx, checkpoints, piece, done.result),
             Purpose::Walk(Walker::Compaction, piece) => {
                 self.compaction.read_done(cx, checkpoints, piece, done.result);
@@ -417,13 +419,14 @@ impl Engine {
     }
 
     /// Handles a completed read of an index page or leaf, and retries everything that may be waiting for it.
-    fn index_loaded(&mut self, load: LoadKey, done: DiskCompletion) {
+    fn index_loaded(&mut self, now: Time, load: LoadKey, done: DiskCompletion) {
         let cx = &mut self.cx;
         let effects = cx.index.loaded(load, done.result, &mut cx.space);
         cx.apply_effects(effects);
         self.reads.index_loaded(cx);
         self.scrub.index_loaded(cx, &self.checkpoints);
         self.compaction.index_loaded(cx, &mut self.checkpoints);
+        loss_markers::check_pages(now, cx);
         cx.index.clear_load_errors(RequestKind::Read);
         if self.log.in_flight().is_some() {
             self.evict(EVICTION_LOOKS_PER_LOAD);
@@ -603,6 +606,7 @@ impl Engine {
             return;
         }
         self.checkpoints.schedule_for_stables(now, &self.cx);
+        loss_markers::check_pages(now, &mut self.cx);
         self.benchmark.take_if(|benchmark| benchmark.advance(&mut self.cx));
         self.finish_growth();
         self.balance_map();

@@ -471,6 +471,14 @@ impl Store {
         })
     }
 
+    /// Iterates over the volumes with blocks that are marked as lost (rule 37), possibly with duplicates. Unlike
+    /// [`Store::damage`], this needs no read of the blocks, and survives a restart. Just after opening it also includes
+    /// the volumes that had damage at some time, until their index pages have been checked.
+    pub fn volumes_with_lost_blocks(&self) -> impl Iterator<Item = VolumeId> {
+        let engine = self.engine().into_iter();
+        engine.flat_map(|engine| engine.cx.index.loss_markers.volumes())
+    }
+
     /// Whether the block reported in `found` is still recorded as damaged.
     pub fn is_damaged(&self, found: &api::DamagedBlock) -> bool {
         let key = index::chunk::ChunkKey {

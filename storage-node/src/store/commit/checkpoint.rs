@@ -408,6 +408,8 @@ impl Checkpoints {
         writer.index(&cx.index);
         if spare_blocks.is_some() {
             writer.recent(cx.index.recent());
+        } else {
+            writer.loss_markers(&cx.index);
         }
         cx.index.freeze(page_blocks, page_places);
         cx.space.add_stale(std::mem::take(&mut self.directory));

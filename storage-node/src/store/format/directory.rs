@@ -132,6 +132,14 @@ impl DirectoryWriter {
         }
     }
 
+    /// Adds the index pages with loss markers to a checkpoint that omits the list of recent changes, which would
+    /// otherwise name them.
+    pub(crate) fn loss_markers(&mut self, index: &Index) {
+        for entry in index.loss_markers.reserved_entries() {
+            self.add(entry.number(), |out| entry.encode(out));
+        }
+    }
+
     /// Adds the directory entry of the index leaf that starts at `key`. Panics if `listed` is `Frozen`, because such a
     /// leaf has not been written yet and has no device location.
     pub(crate) fn leaf(&mut self, key: ChunkKey, listed: LeafRef, size: LeafSize) {
@@ -376,6 +384,7 @@ pub(crate) fn blocks_max(index: &Index, map_blocks: usize) -> u64 {
         + index.tables().root_bytes()
         + index.pending_deletes().len() * (HEAD_BYTES + GROUP_BYTES)
         + index.leaves().len() * LEAF_ENTRY_BYTES
+        + index.loss_markers.reserved_entries().len() * (HEAD_BYTES + KEY_BYTES + 8)
         + map_blocks * MAP_ENTRY_BYTES
         + HEAD_BYTES
         + ScrubState::BYTES

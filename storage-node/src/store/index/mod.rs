@@ -20,6 +20,7 @@ pub(crate) mod visible;
 pub(crate) mod freeze;
 pub(crate) mod leaf;
 pub(crate) mod load;
+pub(crate) mod loss_markers;
 mod notes;
 mod page_table;
 mod pending_delete;
@@ -44,6 +45,7 @@ use crate::store::index::damage::Damage;
 use crate::store::index::freeze::FrozenIndex;
 use crate::store::index::leaf::{LEAF_CAPACITY, LEAF_MEMORY, Leaf, LeafSize, LeafState};
 use crate::store::index::load::Loads;
+use crate::store::index::loss_markers::LossMarkers;
 use crate::store::index::put::Put;
 use crate::store::index::recent::RecentChanges;
 use crate::store::index::resident::ResidentPage;
@@ -155,6 +157,7 @@ pub(crate) struct Index {
     planted: Planted,
     /// Blocks that the index lists as data but that were found damaged on the device.
     damage: Damage,
+    pub(crate) loss_markers: LossMarkers,
     /// Page and leaf loads in flight, and the pages pinned in memory.
     loads: Loads,
     /// Pages, in layer 0, of the stacks in which the removal of deleted snapshots has freed data since the last
@@ -294,6 +297,7 @@ impl Index {
             leaf_bytes_max: limits.leaf_bytes_max.min(LEAF_CAPACITY),
             planted: limits.planted,
             damage: Damage::default(),
+            loss_markers: LossMarkers::default(),
             loads: Loads::default(),
             vacated: Vec::new(),
         }

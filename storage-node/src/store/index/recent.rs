@@ -373,6 +373,16 @@ impl Iterator for ChangedChunks<'_> {
 }
 
 impl Index {
+    /// Schedules a check for loss markers in every index page that had damage before the device was opened.
+    pub(crate) fn recover_loss_markers(&mut self) {
+        if self.planted.is(Planted::LossForgotten) {
+            return;
+        }
+        for (key, pages) in &self.recent.damaged {
+            self.loss_markers.suspect(*key, *pages);
+        }
+    }
+
     /// Adds the block range and highest version of `record` to the list of recent changes. Must be called before the
     /// record is applied.
     pub(super) fn note_recent(&mut self, record: &Record) {
@@ -384,6 +394,7 @@ impl Index {
             Record::Copy { at, entries } => {
                 if entries.iter().any(Entry::is_damaged) {
                     self.recent.note_damage(at.key(), pages_mask(at.range));
+                    self.loss_markers.suspect(at.key(), pages_mask(at.range));
                 }
                 let newest = entries.iter().map(Entry::version).max();
                 (*at, ChangeKind::Lookup, newest.unwrap_or_default())
@@ -399,6 +410,7 @@ impl Index {
             }
             Record::DropReplica { group } => {
                 self.recent.remove_group(*group);
+                self.loss_markers.remove_group(*group);
                 self.drops += 1;
                 return;
             }
@@ -416,6 +428,7 @@ impl Index {
             | Record::Marker { .. }
             | Record::Scrub(_) => return,
         };
+        self.loss_markers.note_write(at.key(), pages_mask(at.range));
         if let Some(replica) = self.replicas.get_mut(&at.group) {
             (replica.newest, replica.top) = (replica.newest.max(version), replica.top.max(at.layer));
         }

@@ -243,6 +243,7 @@ impl Index {
                 self.tables.removals.insert(group, removal);
                 self.merge_counts(group, new, &merged);
                 self.recent.merge(group, |layer| new.view_of_layer(layer));
+                self.loss_markers.merge(group, |layer| new.view_of_layer(layer));
             }
         }
         self.restore_damage(damage);

@@ -19,6 +19,7 @@ mod homes;
 mod index;
 mod large;
 mod layers;
+mod loss_markers;
 mod model;
 mod notes;
 mod opening;

@@ -65,7 +65,7 @@ impl Rig {
     }
 
     /// The store with nothing of its index in memory.
-    fn cold(mut self) -> Rig {
+    pub(crate) fn cold(mut self) -> Rig {
         for _ in 0..2 {
             self = self.reopen(true);
             self.settle();

@@ -1,0 +1,125 @@
+//! A store reports the volumes with lost blocks for exactly as long as it has their markers (rule 74).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use cairn_proto::block::{ApplyMode, BlockState, Content};
+use cairn_proto::disk::DiskOp;
+use cairn_proto::ids::{Epoch, Layer};
+use cairn_proto::limits::BLOCKS_PER_CHUNK;
+use cairn_proto::planted::{BUILT_IN, Planted};
+
+use super::rig::*;
+use crate::store::StoreLimits;
+use crate::store::api::{StoreRequest, WriteContent};
+use crate::testing::Fault;
+
+/// Device sizes in blocks. The small device has no room for the list of recent changes in its checkpoints.
+const SMALL: u64 = 1024;
+const LARGE: u64 = 8192;
+
+/// Returns a store in which blocks 255 and 256, which are on different index pages, are lost in version 5.
+fn with_markers(blocks: u64, planted: Planted) -> Rig {
+    let mut rig = Rig::new(
+        blocks,
+        StoreLimits {
+            planted,
+            ..page_by_page()
+        },
+        1,
+    );
+    rig.create();
+    rig.put(250, 10, 1);
+    assert!(!reports_loss(&mut rig));
+    let marker = BlockState {
+        content: Content::Damaged,
+        version: version(5),
+    };
+    rig.call(StoreRequest::Copy {
+        group: GROUP,
+        layer: Layer(0),
+        range: range(0, 255, 2),
+        blocks: vec![marker; 2],
+        bytes: Bytes::new(),
+        apply: ApplyMode::IfNewer,
+    });
+    rig
+}
+
+fn reports_loss(rig: &mut Rig) -> bool {
+    rig.settle();
+    rig.store
+        .volumes_with_lost_blocks()
+        .any(|volume| volume == GROUP.volume)
+}
+
+#[test]
+fn a_loss_is_reported_without_a_read_and_after_restarts() {
+    for blocks in [SMALL, LARGE] {
+        let mut rig = with_markers(blocks, Planted::Nothing);
+        assert!(reports_loss(&mut rig));
+        rig = rig.reopen(true);
+        assert!(reports_loss(&mut rig), "from the log");
+        assert!(reports_loss(&mut rig.cold()), "from a checkpoint");
+        assert_eq!(
+            reports_loss(&mut with_markers(blocks, Planted::LossForgotten).cold()),
+            !BUILT_IN
+        );
+    }
+}
+
+#[test]
+fn the_report_ends_with_the_last_marker() {
+    let requests = [
+        copy_request(0, 256, 1, 5),
+        write_request(0, 256, 1, 7),
+        hole_request(0, 256, 1, 7, WriteContent::Discard),
+        hole_request(0, 0, BLOCKS_PER_CHUNK, 7, WriteContent::Discard),
+        StoreRequest::DropReplica {
+            group: GROUP,
+            epoch: Epoch(1),
+        },
+    ];
+    for (case, request) in requests.into_iter().enumerate() {
+        let mut rig = with_markers(LARGE, Planted::Nothing).cold();
+        rig.put(255, 1, 6);
+        rig.put(257, 1, 6);
+        assert!(reports_loss(&mut rig));
+        rig.call(request);
+        assert!(!reports_loss(&mut rig), "case {case}");
+        assert!(!reports_loss(&mut rig.cold()), "case {case}, after a restart");
+    }
+}
+
+#[test]
+fn a_marker_in_a_snapshot_is_reported_until_no_view_has_it() {
+    let mut rig = with_markers(LARGE, Planted::Nothing);
+    rig.snapshot(1);
+    rig.snapshot(2);
+    rig.put(255, 2, 2001);
+    rig.delete(0);
+    assert!(reports_loss(&mut rig), "snapshot 1 has inherited the markers");
+    rig = rig.cold();
+    assert!(reports_loss(&mut rig));
+    rig.delete(1);
+    assert!(!reports_loss(&mut rig));
+}
+
+#[test]
+fn an_unreadable_index_page_counts_as_having_markers_until_a_retry_succeeds() {
+    // The writes leave the index pages on the device's list of former damage.
+    let mut rig = with_markers(LARGE, Planted::Nothing);
+    rig.put(255, 2, 6);
+    rig = rig.cold();
+    let cx = &mut rig.engine().cx;
+    cx.index.evict_to_limit(usize::MAX, 0, None, &mut cx.io.counters);
+    cx.index.recover_loss_markers();
+    rig.store.handle_timeout(rig.now);
+    rig.take_actions();
+    while rig.step_with(|op| matches!(op, DiskOp::Read { .. }).then(Fault::default)) {}
+    assert!(reports_loss(&mut rig));
+    rig.now += Duration::from_secs(2);
+    rig.store.handle_timeout(rig.now);
+    rig.take_actions();
+    assert!(!reports_loss(&mut rig));
+}

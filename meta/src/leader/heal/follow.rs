@@ -99,6 +99,7 @@ impl Observations {
             if new.is_none() {
                 self.devices.remove(id);
                 self.left.remove(id);
+                self.awaiting_heartbeat.remove(id);
                 self.removal_counts.remove(id);
             } else if old.map(|it| &it.principal) != new.map(|it| &it.principal) {
                 rekeyed.push(id);

@@ -1,4 +1,4 @@
-//! Handles late replicas: replicas on devices that return after other devices have replaced them.
+//! Handles late replicas: replicas on devices that return after other devices have replaced them (rule 74).
 //!
 //! A late replica is needed only if the group has lost blocks in the meantime, because it may have the last good
 //! copies. It then replaces a member once, and the holder compares it with the others. Until then it is never dropped,
@@ -57,11 +57,13 @@ impl Observations {
             || up_to_date.count() >= usize::from(volume.write_quorum)
     }
 
-    /// Whether blocks of group `id` may be damaged on all its members. A new leader cannot rule that out until it has a
-    /// heartbeat for each member.
+    /// Whether blocks of group `id` may be damaged on all its members. Ruling that out takes a recent heartbeat for
+    /// each member, because a single member may have the only durable record of the loss.
     fn may_have_lost(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
         let mut members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
-        self.is_damage_reported(state, id, device) || members.any(|device| self.is_unknown(device, now))
+        let is_unreported =
+            |member: &DeviceId| self.served_for(member, now).is_none() || self.awaiting_heartbeat.contains(member);
+        self.is_damage_reported(state, id, device) || members.any(is_unreported)
     }
 
     /// Whether a node has reported the group's volume as damaged, or has sent a list of damaged volumes that may be
@@ -102,7 +104,7 @@ impl Observations {
     ///
     /// In the remaining groups, marks the in-sync devices as already compared, so that they are not brought back if
     /// they are replaced later. Otherwise two devices would replace each other forever when a block is permanently
-    /// lost.
+    /// lost. A device that is down or unreachable loses this mark, because the others may lose more blocks meanwhile.
     pub(super) fn follow_late(&mut self, state: &State, now: Time) {
         let mut late = std::mem::take(&mut self.late);
         late.retain(|(id, device), _| state.groups().contains_key(id) && self.may_have_lost(state, *id, device, now));
@@ -111,6 +113,7 @@ impl Observations {
             let members = state.groups()[&id].in_sync.iter();
             late.extend(members.map(|device| ((id, *device), false)));
         }
+        late.retain(|key, waits| *waits || (self.is_served(&key.1, now) && !self.paths.overdue.contains(key)));
         self.late = late;
     }
 }

@@ -167,6 +167,8 @@ pub struct Observations {
     /// Devices that their node stopped serving when it restarted or shut down. An entry stays until a heartbeat lists
     /// the device again.
     pub(super) left: BTreeSet<DeviceId>,
+    /// Devices that their node has registered, but not yet listed in a heartbeat. Only heartbeats report damage.
+    pub(super) awaiting_heartbeat: BTreeSet<DeviceId>,
     pub(super) nodes: BTreeMap<NodeId, Time>,
     /// Nodes that have sent a shutdown notice, each with the id of the process that sent it. A node gets a new such id
     /// at each start, so a restarted node can be told from delayed messages of the old process.
@@ -280,6 +282,7 @@ impl Observations {
         }
         times.last = now;
         self.waited.remove(&device);
+        self.awaiting_heartbeat.remove(&device);
     }
 
     /// Records that `node` has started and serves the devices in `served`. Its other devices count as down immediately.
@@ -287,6 +290,7 @@ impl Observations {
         for device in served {
             self.record_device(*device, now);
         }
+        self.awaiting_heartbeat.extend(served);
         let devices = state.devices_of(node);
         self.left
             .extend(devices.map(|(id, _)| *id).filter(|id| !served.contains(id)));

@@ -183,3 +183,36 @@ fn a_replaced_copy_stays_until_a_quorum_has_the_configuration_without_it() {
         );
     }
 }
+
+#[test]
+fn a_late_replica_is_kept_until_each_member_has_sent_a_heartbeat() {
+    let mut story = with_one_back();
+    story.dies(4);
+    story.view.reset(story.now);
+    story.pass_with(None, 8);
+    assert!(!drops(&mut story, 3), "member 4 is down, and may have loss markers");
+    let state = &story.fixture.0;
+    let node = state.devices()[&device(4)].node;
+    story.view.handle_start(node, &[device(4)].into(), state, story.now);
+    assert!(!drops(&mut story, 3), "a registration does not report damage");
+    story.alive.push(4);
+    story.pass_with(None, 1);
+    assert!(drops(&mut story, 3));
+}
+
+#[test]
+fn a_member_that_was_compared_once_is_compared_again_after_its_own_outage() {
+    let mut story = with_one_back();
+    damage(&mut story, true);
+    assert!(!drops(&mut story, 3));
+    story.pass_with(None, 2);
+    story.configure(&[1, 2, 4], &[3]);
+    story.dies(2);
+    story.pass_with(None, 8);
+    story.configure(&[1, 3, 4], &[]);
+    story.pass_with(None, 5);
+    assert!(story.group().stale.is_empty());
+    story.alive.push(2);
+    story.pass_with(None, 1);
+    assert!(!drops(&mut story, 2), "the others may have lost more blocks meanwhile");
+}

@@ -258,6 +258,10 @@ impl World {
 
     /// An operation ended with an error: was that allowed?
     fn refused(&mut self, index: usize, number: OpNumber, error: VolumeError) -> Result<(), Broken> {
+        if error == VolumeError::Damaged && self.awaits_late_replica(number) && !self.may_be_damaged(number) {
+            self.count_error_until_return();
+            return Ok(());
+        }
         let kind = format!("{error:?}");
         let kind = kind.split('(').next().unwrap_or_default().to_string();
         *self.errors.entry(kind).or_default() += 1;

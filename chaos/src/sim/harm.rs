@@ -169,6 +169,15 @@ impl World {
         })
     }
 
+    /// Whether the corrupting device has damaged what may be the newest content of one of these blocks.
+    pub(super) fn is_newest_corrupted(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
+        let is_newest = |content: &Content| {
+            let is_current = |writer: &OpNumber| !self.history.is_replaced(*writer, volume, content.block);
+            content.volume == volume && blocks.contains(&content.block) && content.writers.iter().any(is_current)
+        };
+        self.options.rot && self.disks[usize::from(self.victim())].harmed.iter().any(is_newest)
+    }
+
     /// Whether a volume for which one replica is enough, or all that it has, has a group with no more than one in sync,
     /// on a device that fails or lies, among those of these blocks.
     fn has_one_bad_copy(&self, of: VolumeId, blocks: &Range<u64>) -> bool {
@@ -179,12 +188,7 @@ impl World {
             return false;
         }
         // What was harmed may have been copied elsewhere since, as damaged as it was, until it is written anew.
-        let harmed = &self.disks[usize::from(self.victim())].harmed;
-        let was_harmed = |content: &Content| {
-            let is_newest = |writer: &OpNumber| !self.history.is_replaced(*writer, of, content.block);
-            content.volume == of && blocks.contains(&content.block) && content.writers.iter().any(is_newest)
-        };
-        if self.options.rot && harmed.iter().any(was_harmed) {
+        if self.is_newest_corrupted(of, blocks) {
             return true;
         }
         let is_bad = |node: u8| {

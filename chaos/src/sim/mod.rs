@@ -25,6 +25,7 @@ mod health;
 mod initiators;
 pub mod inspect;
 pub mod keys;
+mod late_replica;
 mod loss;
 pub mod model_store;
 pub mod msg;

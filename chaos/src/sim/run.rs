@@ -376,7 +376,7 @@ impl World {
         }
     }
 
-    fn set_up(&mut self) -> Result<(), Broken> {
+    pub(super) fn set_up(&mut self) -> Result<(), Broken> {
         for node in 0..self.options.nodes {
             self.setup.format(node, &mut self.disks[usize::from(node)]);
         }
@@ -401,7 +401,7 @@ impl World {
         Ok(())
     }
 
-    fn load(&mut self) -> Result<(), Broken> {
+    pub(super) fn load(&mut self) -> Result<(), Broken> {
         if self.options.size {
             return self.load_at_size();
         }

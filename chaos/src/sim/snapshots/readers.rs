@@ -173,7 +173,9 @@ impl World {
                 for extent in extents {
                     let end = blocks.start + extent.length / BYTES;
                     // What no replica can list counts as changed.
-                    if !(extent.data && self.may_inherit_damage(taken.volume, &(blocks.start..end))) {
+                    let may_be_lost = self.may_inherit_damage(taken.volume, &(blocks.start..end))
+                        || self.snapshot_awaits_late_replica(taken.volume, &(blocks.start..end));
+                    if !(extent.data && may_be_lost) {
                         let images = (self.users.taken[from].image, taken.image);
                         self.history.listed(images, blocks.start..end, extent.data);
                     }
@@ -190,6 +192,9 @@ impl World {
             }
             (Err(VolumeError::Damaged), _) if self.may_inherit_damage(taken.volume, &blocks) => {
                 *self.errors.entry("Damaged".to_string()).or_default() += 1;
+            }
+            (Err(VolumeError::Damaged), _) if self.snapshot_awaits_late_replica(taken.volume, &blocks) => {
+                self.count_error_until_return();
             }
             (Err(error), _) if taken.may_vanish && error != VolumeError::Damaged => {
                 self.users.count("deleted-under-reader")

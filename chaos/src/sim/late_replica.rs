@@ -1,0 +1,180 @@
+//! The double fault in which the only good copy of a block is on a device that a rebuild has replaced. Reads of the
+//! block fail while the device is away (rule 38), and its return must repair the block (rule 74).
+
+use std::ops::Range;
+
+use cairn_meta::state::events::EventDetails;
+use cairn_proto::ids::VolumeId;
+
+use super::world::World;
+use crate::checker::history::OpNumber;
+
+impl World {
+    /// Whether operation `number` needs a block whose newest content is corrupted on one of two replicas, while a
+    /// rebuild has replaced the other one.
+    pub(super) fn awaits_late_replica(&self, number: OpNumber) -> bool {
+        let op = self.history.op(number);
+        op.blocks().any(|block| {
+            self.is_newest_corrupted(op.volume, &(block..block + 1))
+                && self.has_replaced_intact_replica(op.volume, block)
+        })
+    }
+
+    /// Like [`awaits_late_replica`](Self::awaits_late_replica), for `blocks` of a snapshot of `volume`. A snapshot may
+    /// have any earlier content of a block.
+    pub(super) fn snapshot_awaits_late_replica(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
+        let mut corrupted = self.disks[usize::from(self.victim())].harmed.iter();
+        corrupted.any(|content| {
+            content.volume == volume
+                && blocks.contains(&content.block)
+                && self.has_replaced_intact_replica(volume, content.block)
+        })
+    }
+
+    /// Counts a failed read of a block that a replaced device still has. Unlike an error of the kind `Damaged`, it does
+    /// not allow any damage to remain at the end of the seed.
+    pub(super) fn count_error_until_return(&mut self) {
+        *self.errors.entry("DamagedUntilReturn".to_string()).or_default() += 1;
+    }
+
+    /// Whether `volume` has two replicas, and meta has moved one of `block` off a device that was down and is not the
+    /// corrupting one.
+    fn has_replaced_intact_replica(&self, volume: VolumeId, block: u64) -> bool {
+        let position = self.index_of(volume);
+        if self.volumes[position].created.volume.replicas != 2 {
+            return false;
+        }
+        let group = self.group_at(position, block);
+        let Some(state) = self.newest_state() else { return false };
+        let corrupting = self.setup.device(self.victim()).uuid;
+        state.events().any(|(_, event)| match &event.details {
+            EventDetails::Moving { group: index, from, .. } => {
+                (event.volume, *index) == (Some(group.volume), group.index)
+                    && from.uuid != corrupting
+                    && event.cause().starts_with("the device was down")
+            }
+            _ => false,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use cairn_proto::disk::DeviceBlock;
+    use cairn_proto::ids::GroupId;
+    use cairn_proto::planted::Planted;
+
+    use super::*;
+    use crate::checker::history::Broken;
+    use crate::checker::pattern::content_of;
+    use crate::sim::ending::Goal;
+    use crate::sim::nemesis::FaultKind;
+    use crate::sim::network::NetworkOptions;
+    use crate::sim::options::{Ending, Options};
+    use crate::sim::process::Process;
+    use crate::sim::trace::{Keep, Trace};
+
+    /// Returns a cluster with one spare node, in which a volume was written without faults and then released.
+    fn written_cluster(replicas: u8, planted: Planted) -> Result<World, Broken> {
+        let mut options = Options {
+            metas: 1,
+            nodes: replicas + 1,
+            late_nodes: 0,
+            clients: 1,
+            racks: 0,
+            lonely: false,
+            rot: false,
+            loss: false,
+            model_store: false,
+            faulty: Duration::from_secs(2),
+            rebuild_after: Duration::from_secs(6),
+            ending: Ending::Released,
+            network: NetworkOptions::calm(Duration::from_micros(100)),
+            planted,
+            ..Options::of_seed(1)
+        };
+        options.volumes.truncate(1);
+        options.set_copies(replicas);
+        options.volumes[0].allow_single_replica = false;
+        options.faults.weights = FaultKind::ALL.map(|_| 0);
+        let mut world = World::new(options, Trace::new(Keep::Hash));
+        world.set_up()?;
+        world.load()?;
+        world.heal()?;
+        // `heal` schedules a start of every process, which would undo an early kill.
+        world.pass(Duration::from_secs(1))?;
+        world.complete()?;
+        world.end_sessions()?;
+        world.reach(Goal::Settled)?;
+        Ok(world)
+    }
+
+    /// Flips a bit in each block of `group` on the device of `node`.
+    fn corrupt(world: &mut World, node: u8, group: GroupId) {
+        let node = usize::from(node);
+        for at in (0..world.disks[node].device.geometry().blocks).map(DeviceBlock) {
+            let content = content_of(world.disks[node].device.peek(at));
+            if content.is_some_and(|content| world.group_at(0, content.block) == group) {
+                world.disks[node].device.flip_bit(at, 0);
+            }
+        }
+    }
+
+    /// One member goes down, the replicas of all others are corrupted, and a spare replaces it. Then the cluster loses
+    /// power twice. The replaced device returns `head_start` before the others, and the whole volume is read.
+    fn return_after_power_cuts(replicas: u8, head_start: Duration, planted: Planted) -> Result<(), Broken> {
+        let mut world = written_cluster(replicas, planted)?;
+        let group = world.group_at(0, world.options.volumes[0].regions[0].0);
+        let mut members = world.in_sync_nodes(group).unwrap();
+        let replaced = members.pop().unwrap();
+        world.kill(Process::Node(replaced), true);
+        members.into_iter().for_each(|node| corrupt(&mut world, node, group));
+        world.pass(Duration::from_secs(120))?;
+        let members = world.in_sync_nodes(group).unwrap();
+        assert!(
+            members.len() == usize::from(replicas) && !members.contains(&replaced),
+            "{members:?}"
+        );
+
+        // The first restart writes a checkpoint, so the second one finds no loss marker in the log.
+        for &node in &members {
+            world.kill(Process::Node(node), true);
+            world.start(Process::Node(node))?;
+        }
+        world.pass(Duration::from_secs(30))?;
+        members.iter().for_each(|node| world.kill(Process::Node(*node), true));
+        world.kill(Process::Meta(0), true);
+        world.start(Process::Meta(0))?;
+        world.start(Process::Node(replaced))?;
+        world.pass(head_start)?;
+        members.iter().try_for_each(|node| world.start(Process::Node(*node)))?;
+        world.pass(Duration::from_secs(120))?;
+        world.read_everything()?;
+        world.come_to_rest()?;
+        world
+            .history
+            .check(&|_, block| world.group_at(0, block).index.0)
+            .map(drop)
+    }
+
+    #[test]
+    fn a_replaced_device_repairs_lost_blocks_after_the_cluster_has_lost_power() {
+        for (replicas, head_start_s) in [(2, 0), (2, 60), (3, 0), (3, 60)] {
+            let result = return_after_power_cuts(replicas, Duration::from_secs(head_start_s), Planted::Nothing);
+            assert!(
+                result.is_ok(),
+                "{replicas} replicas, {head_start_s} s ahead: {result:?}"
+            );
+        }
+    }
+
+    #[test]
+    #[cfg(feature = "canary")]
+    fn the_last_good_copy_is_deleted_if_the_stores_forget_the_loss() {
+        let result = return_after_power_cuts(2, Duration::ZERO, Planted::LossForgotten);
+        let promise = result.err().map(|broken| broken.promise);
+        assert_eq!(promise, Some("no error without a cause"));
+    }
+}

@@ -896,6 +896,8 @@ pub const EVENTS_MAX: usize = 1024 + LOOKS_MAX + READS_MAX + PROPOSALS_MAX;
 pub const TURN_MS: u64 = 5;
 /// Upper bound on that time. On a slow disk it grows with the time of a flush.
 pub const REQUESTS_TURN_MS_MAX: u64 = 50;
+/// Upper bound on the time for which the leader's periodic duties yield to requests after they have run (rule PA5).
+pub const DUTIES_YIELD_MS_MAX: u64 = 1000;
 /// Duration from which on an iteration of the driver thread's event loop is logged.
 pub const SLOW_TURN_MS: u64 = 100;
 /// Time after such a log line in which only a much longer iteration is logged.

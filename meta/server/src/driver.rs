@@ -11,7 +11,7 @@
 //! 2. Handles queued events for a bounded time, so that they share one flush. Raft messages go first; callers' requests
 //!    wait in `FairQueue`, which gives each key equal time.
 //! 3. Ticks Raft, and publishes metrics.
-//! 4. Ticks the `Leader` and drives the Raft node until both are idle, and carries out their actions.
+//! 4. Drives the Raft node, ticks the `Leader` at most once, and carries out their actions until both are idle.
 //!
 //! Example, a request that changes the state:
 //! 1. A gRPC handler calls `Handle::propose`, which enqueues `Event::Propose` and waits.
@@ -625,27 +625,44 @@ impl Driver {
         Ticket(self.last_ticket)
     }
 
-    /// Runs the leader and the Raft node until both are idle. The leader goes first, so that the tasks of a snapshot do
-    /// not wait for a log flush.
+    /// Runs the leader and the Raft node until both are idle. Snapshot jobs go first, so that their tasks do not wait
+    /// for a log flush. The periodic duties run at most once, after Raft's heartbeats have been sent (rule PA5).
     fn work(&mut self) -> Result<(), NodeError> {
-        self.run_leader();
+        self.run_snapshot_jobs();
         self.pump()?;
-        while self.run_leader() {
+        let mut has_proposed = match self.turns.may_run_duties(self.now()) {
+            true => self.tick_leader(),
+            false => self.run_snapshot_jobs(),
+        };
+        while has_proposed {
             self.pump()?;
+            has_proposed = self.run_snapshot_jobs();
         }
         Ok(())
     }
 
+    /// Advances the leader's snapshot jobs and carries out their actions. Returns whether they proposed a command.
+    fn run_snapshot_jobs(&mut self) -> bool {
+        let cx = Context::of(&self.node, self.now(), unix_ms());
+        self.leader.run_snapshot_jobs(&cx);
+        self.process_leader_actions()
+    }
+
     /// Ticks the leader and carries out its actions. Returns whether it proposed a command.
-    fn run_leader(&mut self) -> bool {
+    fn tick_leader(&mut self) -> bool {
         let began = Instant::now();
         let cx = Context::of(&self.node, self.now(), unix_ms());
         let tick = self.leader.tick(&cx);
         let duration = began.elapsed();
-        self.turns.record_duties(tick, duration);
+        self.turns.record_duties(tick, duration, self.now());
         if tick.ran_healing {
             self.heal_seconds.record(duration);
         }
+        self.process_leader_actions()
+    }
+
+    /// Returns whether one of the actions was a proposal.
+    fn process_leader_actions(&mut self) -> bool {
         let mut has_proposed = false;
         while let Some(action) = self.leader.poll_action() {
             match action {

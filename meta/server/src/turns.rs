@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use cairn_meta::leader::Tick;
-use cairn_meta::limits::{REQUESTS_TURN_MS_MAX, SLOW_TURN_LOG_INTERVAL_MS, SLOW_TURN_MS, TURN_MS};
+use cairn_meta::limits::{DUTIES_YIELD_MS_MAX, REQUESTS_TURN_MS_MAX, SLOW_TURN_LOG_INTERVAL_MS, SLOW_TURN_MS, TURN_MS};
 use cairn_proto::time::Time;
 use cairn_wire::histogram::DurationHistogram;
 use rustix::time::{ClockId, clock_gettime};
@@ -31,6 +31,8 @@ pub(crate) struct TurnMeter {
     cpu_before: Duration,
     /// Wall time of the leader's duties in the current turn.
     duties: Duration,
+    /// Time before which the leader's duties do not run again.
+    duties_yield_until: Time,
     /// Names of the long duties that the current turn has run.
     long_duties: Vec<&'static str>,
     /// Time that the previous turn has spent on everything but requests.
@@ -47,6 +49,7 @@ impl TurnMeter {
             flush_seconds: DurationHistogram::new("cairn_meta_turn_flush_seconds", Vec::new()),
             cpu_before: Duration::ZERO,
             duties: Duration::ZERO,
+            duties_yield_until: Time::ZERO,
             long_duties: Vec::new(),
             own_work: Duration::ZERO,
             logged: (Time::ZERO, Duration::ZERO),
@@ -65,9 +68,15 @@ impl TurnMeter {
         self.own_work.clamp(shortest, longest)
     }
 
-    /// Adds one tick of the leader, which took `duration`, to the current turn.
-    pub(crate) fn record_duties(&mut self, tick: Tick, duration: Duration) {
-        self.duties += duration;
+    /// Whether the leader's duties may run. They yield to requests for as long as their last run took (rule PA5).
+    pub(crate) fn may_run_duties(&self, now: Time) -> bool {
+        now >= self.duties_yield_until
+    }
+
+    /// Records the leader's tick of the current turn, which took `duration` and has ended at `now`.
+    pub(crate) fn record_duties(&mut self, tick: Tick, duration: Duration, now: Time) {
+        self.duties = duration;
+        self.duties_yield_until = now + duration.min(Duration::from_millis(DUTIES_YIELD_MS_MAX));
         self.long_duties.extend(tick.ran_gauges.then_some("gauges"));
         self.long_duties.extend(tick.ran_review.then_some("problems"));
         self.long_duties.extend(tick.ran_healing.then_some("healing"));
@@ -135,6 +144,18 @@ mod tests {
         for (total_ms, budget_ms) in [(1, TURN_MS), (20, 20), (900, REQUESTS_TURN_MS_MAX)] {
             meter.finish(flushing(total_ms), Time::ZERO);
             assert_eq!(meter.request_budget(), Duration::from_millis(budget_ms));
+        }
+    }
+
+    #[test]
+    fn duties_yield_for_as_long_as_they_ran_but_not_for_a_whole_process_stall() {
+        let at = |ms| Time::ZERO + Duration::from_millis(ms);
+        for (ran_ms, yield_ms) in [(300, 300), (60_000, DUTIES_YIELD_MS_MAX)] {
+            let mut meter = TurnMeter::new();
+            assert!(meter.may_run_duties(at(0)));
+            meter.record_duties(Tick::default(), Duration::from_millis(ran_ms), at(ran_ms));
+            assert!(!meter.may_run_duties(at(ran_ms + yield_ms - 1)));
+            assert!(meter.may_run_duties(at(ran_ms + yield_ms)));
         }
     }
 

@@ -135,9 +135,7 @@ impl Leader {
                 self.propose(cx, Proposer::Denials, None, command.into());
             }
         }
-        if cx.is_leader {
-            self.run_snapshot_jobs(cx);
-        }
+        self.run_snapshot_jobs(cx);
         tick
     }
 
@@ -318,7 +316,12 @@ impl Leader {
         (!devices.is_empty()).then(|| ReportDevices { devices }.into())
     }
 
-    fn run_snapshot_jobs(&mut self, cx: &Context<'_>) {
+    /// Advances the snapshots and rollbacks in progress, if this server is the leader. This is the part of
+    /// [`tick`](Self::tick) that guests wait for, so the owner may also call it between ticks.
+    pub fn run_snapshot_jobs(&mut self, cx: &Context<'_>) {
+        if !cx.is_leader {
+            return;
+        }
         for action in self.snapshot_jobs.step(cx.state, &mut self.observations, cx.now) {
             match action {
                 snapshot_jobs::Action::Propose { proposal, by, command } => {

@@ -103,7 +103,14 @@ struct State {
     incarnation: Option<IncarnationCard>,
     /// Feature level of the cluster (the version of the formats that it uses), from the most recent response.
     level: Level,
-    channels: BTreeMap<String, ((Fingerprint, RootStep), Channel)>,
+    channels: BTreeMap<String, CachedChannel>,
+}
+
+struct CachedChannel {
+    channel: Channel,
+    /// The key with which the channel authenticates.
+    key: (Fingerprint, RootStep),
+    created_at: Instant,
 }
 
 impl fmt::Debug for MetaClient {
@@ -355,6 +362,7 @@ impl MetaClient {
             Err(error) => return Attempt::TryNextServer(error, None),
         };
         let request = self.request(message.clone());
+        let sent_at = Instant::now();
         match tokio::time::timeout(timeout, send(channel, request)).await {
             Ok(Ok(response)) => {
                 if let Some(level) = level_from_metadata(response.metadata()) {
@@ -372,8 +380,7 @@ impl MetaClient {
                 classify(&status, address)
             }
             Err(_) => {
-                // Drop the connection: it may be discarding requests, for example after a network partition.
-                lock(&self.shared.state).channels.remove(address);
+                self.drop_channel(address, sent_at);
                 Attempt::Unknown(no_response(address))
             }
         }
@@ -410,14 +417,24 @@ impl MetaClient {
         }
     }
 
+    /// Drops the channel on which a request that was sent at `sent_at` has timed out: its connection may be discarding
+    /// requests, for example after a network partition. A newer channel stays. Otherwise each of many concurrent
+    /// timeouts would open another connection, and their handshakes would cause the next timeouts.
+    fn drop_channel(&self, address: &str, sent_at: Instant) {
+        let channels = &mut lock(&self.shared.state).channels;
+        if channels.get(address).is_some_and(|cached| cached.created_at <= sent_at) {
+            channels.remove(address);
+        }
+    }
+
     fn channel(&self, address: &str, key: &LocalKey) -> Result<Channel, ClientError> {
         let mut state = lock(&self.shared.state);
-        if let Some((_, channel)) = state
+        if let Some(cached) = state
             .channels
             .get(address)
-            .filter(|(shown, _)| *shown == (key.fingerprint, key.step))
+            .filter(|cached| cached.key == (key.fingerprint, key.step))
         {
-            return Ok(channel.clone());
+            return Ok(cached.channel.clone());
         }
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|_| ClientError {
             code: Code::InvalidArgument,
@@ -428,9 +445,12 @@ impl MetaClient {
         if state.channels.len() >= CHANNELS_MAX {
             state.channels.clear();
         }
-        state
-            .channels
-            .insert(address.to_string(), ((key.fingerprint, key.step), channel.clone()));
+        let cached = CachedChannel {
+            channel: channel.clone(),
+            key: (key.fingerprint, key.step),
+            created_at: Instant::now(),
+        };
+        state.channels.insert(address.to_string(), cached);
         Ok(channel)
     }
 }
@@ -612,6 +632,22 @@ mod tests {
         let client = client_of(vec!["no address".into()]).with_deadline(Duration::from_millis(10));
         let error = client.list_nodes(ListNodesRequest::default()).await.unwrap_err();
         assert_eq!(error.code, Code::InvalidArgument, "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_timeout_drops_its_own_channel_but_not_the_replacement() {
+        let address = "127.0.0.1:1";
+        let client = client_of(vec![address.into()]);
+        let is_cached = || lock(&client.shared.state).channels.contains_key(address);
+        let unanswered = |_: Channel, _: Request<()>| std::future::pending::<Result<Response<()>, Status>>();
+        let time_out = |ms| client.attempt(address, Duration::from_millis(ms), &(), &unanswered);
+        let reconnect = async {
+            time_out(10).await;
+            assert!(!is_cached());
+            client.channel(address, &client.identity().key()).unwrap();
+        };
+        tokio::join!(time_out(200), reconnect);
+        assert!(is_cached());
     }
 
     /// So the reads in flight are answered when the log of the leader fails. Another member leads a moment later, and a

@@ -287,6 +287,7 @@ impl MetaClient {
         loop {
             let mut queue = self.order();
             let mut pointed = 0;
+            let mut busy_errors = BTreeMap::<String, ClientError>::new();
             let mut only_unauthenticated_peers = !queue.is_empty();
             while let Some(address) = queue.pop() {
                 let left = end.saturating_duration_since(Instant::now());
@@ -309,8 +310,18 @@ impl MetaClient {
                         lock(&self.shared.state).leader = Some(address);
                         return Err(error);
                     }
+                    // The busy server is the leader, so only a backoff helps. Following the redirects of all followers
+                    // would multiply its load (rule PA6).
+                    Attempt::TryNextServer(_, Some(leader)) if busy_errors.contains_key(&leader) => {
+                        last_error = busy_errors[&leader].clone();
+                        lock(&self.shared.state).leader = Some(leader);
+                        break;
+                    }
                     Attempt::TryNextServer(error, leader) => {
                         self.forget_leader(&address);
+                        if error.code == Code::Busy {
+                            busy_errors.insert(address.clone(), error.clone());
+                        }
                         // Follow a redirect immediately, but limit the count to avoid a loop.
                         if let Some(leader) = leader.filter(|leader| *leader != address && pointed < 3) {
                             pointed += 1;
@@ -589,6 +600,8 @@ fn no_endpoints() -> ClientError {
 
 #[cfg(test)]
 mod tests {
+    use std::task::{Context, Poll, Waker};
+
     use cairn_trust::tokio_rustls::TlsAcceptor;
     use cairn_trust::{Authority, Claims, Role};
     use tokio::io::AsyncWriteExt as _;
@@ -648,6 +661,36 @@ mod tests {
         };
         tokio::join!(time_out(200), reconnect);
         assert!(is_cached());
+    }
+
+    /// Runs a call to three servers up to its first backoff. Its attempts get the `errors` in order, each with a
+    /// redirect to `leader`, and further attempts succeed. Returns the result and the client's cached leader.
+    fn call_until_backoff(errors: &[Code], leader: &str) -> (Poll<Result<(), ClientError>>, Option<String>) {
+        let client = client_of(["a:1", "b:1", "c:1"].map(String::from).into());
+        let errors = Mutex::new(errors.iter());
+        let send = |_: Channel, _: Request<()>| {
+            let status = lock(&errors).next().map(|code| {
+                let mut status = Status::new(code.grpc(), "");
+                status.metadata_mut().insert(CODE_KEY, code.as_str().parse().unwrap());
+                status.metadata_mut().insert(LEADER_KEY, leader.parse().unwrap());
+                status
+            });
+            std::future::ready(status.map_or(Ok(Response::new(())), Err))
+        };
+        let result = std::pin::pin!(client.call(true, (), send)).poll(&mut Context::from_waker(Waker::noop()));
+        (result, lock(&client.shared.state).leader.clone())
+    }
+
+    #[tokio::test]
+    async fn a_redirect_to_a_busy_leader_is_followed_only_after_a_backoff() {
+        let outcome = call_until_backoff(&[Code::Busy, Code::NotLeader], "a:1");
+        assert_eq!(outcome, (Poll::Pending, Some("a:1".into())));
+        let outcome = call_until_backoff(&[Code::Busy, Code::NotLeader], "c:1");
+        assert_eq!(
+            outcome,
+            (Poll::Ready(Ok(())), Some("c:1".into())),
+            "a busy follower causes no backoff"
+        );
     }
 
     /// So the reads in flight are answered when the log of the leader fails. Another member leads a moment later, and a

@@ -406,6 +406,8 @@ pub const TROUBLED_MAX: usize = 1024;
 pub const SURVEY_VOLUMES_MAX: usize = 256;
 /// Delay between two steps of the incremental scan that computes cluster health when very many volumes are unhealthy.
 pub const SURVEY_INTERVAL_MS: u64 = 50;
+/// Number of unhealthy devices that lengthen the delay between two steps of the health scan by [`SURVEY_INTERVAL_MS`].
+pub const SURVEY_DEVICES_PER_INTERVAL: usize = 1024;
 /// Ratio of the cluster-wide limit on concurrent volume repair tasks to the per-node limit for tasks of the same
 /// priority.
 pub const TASKS_PER_PLACE_MAX: usize = 128;

@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_api::admin::{DeviceCompression, DeviceMemory, DevicePerformance, DeviceScrub, WriteCache};
+use cairn_api::internal::DeviceHeartbeat;
 use cairn_proto::ids::{DeviceId, NodeId};
 use cairn_proto::time::Time;
 
+use crate::convert::single_line;
 use crate::leader::Leader;
 use crate::leader::heal::Observations;
 use crate::leader::heal::cursor::Cursor;
 use crate::limits::{
     EAGER_DEVICES_MAX, LISTED_AHEAD_MS, LISTED_PER_SECOND_MAX, NODE_HEARTBEAT_MS, RELEASE_INTERVAL_MS,
-    REPORT_INTERVAL_MS, REPORTS_MAX,
+    REPORT_INTERVAL_MS, REPORTS_MAX, TEXT_BYTES_MAX,
 };
 use crate::state::Refusal;
 use crate::state::command::DeviceReport;
@@ -153,18 +155,18 @@ impl Leader {
         (was.digest, was.deletions) != (stamp.digest, stamp.deletions) || (was != stamp && is_old)
     }
 
-    /// Records the write cache mode that a known device reports.
-    pub(crate) fn record_write_cache(&mut self, device: &DeviceId, write_cache: WriteCache) {
-        if let Some(device) = self.devices.all.get_mut(device) {
-            device.write_cache = write_cache;
+    /// Records the write cache mode, the I/O engine and the statistics from the heartbeat of a known device.
+    pub(crate) fn record_details(&mut self, device: &DeviceId, heartbeat: &DeviceHeartbeat) {
+        let Some(device) = self.devices.all.get_mut(device) else {
+            return;
+        };
+        device.write_cache = heartbeat.write_cache();
+        if device.io_engine != heartbeat.io_engine {
+            device.io_engine = single_line(&heartbeat.io_engine, TEXT_BYTES_MAX);
         }
-    }
-
-    /// Records the I/O engine that a known device reports.
-    pub(crate) fn record_io_engine(&mut self, device: &DeviceId, io_engine: String) {
-        if let Some(device) = self.devices.all.get_mut(device) {
-            device.io_engine = io_engine;
-        }
+        device.memory = heartbeat.memory;
+        device.performance = heartbeat.performance;
+        device.compression = heartbeat.compression;
     }
 
     /// The name of a device's I/O engine, if it has reported one to this leader.
@@ -172,35 +174,14 @@ impl Leader {
         Some(self.devices.all.get(device)?.io_engine.as_str()).filter(|name| !name.is_empty())
     }
 
-    /// Records the performance that a known device reports.
-    pub(crate) fn record_performance(&mut self, device: &DeviceId, performance: Option<DevicePerformance>) {
-        if let Some(device) = self.devices.all.get_mut(device) {
-            device.performance = performance;
-        }
-    }
-
     /// Returns the performance that `device` last reported.
     pub(crate) fn performance(&self, device: &DeviceId) -> Option<DevicePerformance> {
         self.devices.all.get(device)?.performance
     }
 
-    /// Records the state of compression that a known device reports.
-    pub(crate) fn record_compression(&mut self, device: &DeviceId, compression: Option<DeviceCompression>) {
-        if let Some(device) = self.devices.all.get_mut(device) {
-            device.compression = compression;
-        }
-    }
-
     /// Returns the state of compression that `device` last reported.
     pub(crate) fn device_compression(&self, device: &DeviceId) -> Option<DeviceCompression> {
         self.devices.all.get(device)?.compression
-    }
-
-    /// Records the memory usage that a known device reports.
-    pub(crate) fn record_memory(&mut self, device: &DeviceId, memory: Option<DeviceMemory>) {
-        if let Some(device) = self.devices.all.get_mut(device) {
-            device.memory = memory;
-        }
     }
 
     /// Returns the memory usage that `device` last reported.

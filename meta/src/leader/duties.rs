@@ -13,7 +13,7 @@ use crate::leader::heal::HealSettings;
 use crate::leader::retention::{PlanInputs, Queues};
 use crate::leader::snapshot_jobs::Proposal;
 use crate::leader::{Context, Leader, heal, snapshot_jobs};
-use crate::limits::{CONDITION_INTERVAL_MS, EAGER_DEVICES_MAX, HEAL_INTERVAL_MS, SURVEY_INTERVAL_MS};
+use crate::limits::{CONDITION_INTERVAL_MS, EAGER_DEVICES_MAX, HEAL_INTERVAL_MS};
 use crate::queries::tenants::is_usage_known;
 use crate::state::access::Caller;
 use crate::state::command::{Command, Logged, ReportDevices};
@@ -215,17 +215,12 @@ impl Leader {
     /// many.
     fn advance_survey(&mut self, cx: &Context<'_>) {
         let settings = HealSettings::of(cx.state);
-        let has_backlog = self
+        let delay = self
             .observations
             .advance_survey(cx.state, cx.now, &settings, |observations, volume| {
                 rebuild_estimate::estimate(observations, cx.now, volume)
             });
-        let pause_ms = if has_backlog {
-            SURVEY_INTERVAL_MS
-        } else {
-            HEAL_INTERVAL_MS
-        };
-        self.duties.survey_at = cx.now + Duration::from_millis(pause_ms);
+        self.duties.survey_at = cx.now + delay.unwrap_or(Duration::from_millis(HEAL_INTERVAL_MS));
     }
 
     /// Runs the once-a-second round: healing, snapshot schedules and expiry, tenants' quotas, backups and hosts.

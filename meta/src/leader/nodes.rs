@@ -14,7 +14,7 @@ use cairn_proto::limits::PINGING_CLIENTS_MAX;
 use cairn_proto::time::Time;
 use cairn_proto::volume_report::VolumeReport;
 
-use crate::convert::{self, device_id, device_report, group_index, invalid, revoked_list, run_id, single_line};
+use crate::convert::{self, device_id, device_report, group_index, invalid, revoked_list, run_id};
 use crate::leader::devices::InventoryStamp;
 use crate::leader::retention::ViewBytes;
 use crate::leader::{ClusterView, Context, Leader};
@@ -174,11 +174,7 @@ impl Leader {
             self.disks.record_hardware(state, id, device.hardware.as_ref());
             self.disks.record_health(id, &device.disks);
             self.evidence.record_last_volume(state, id, device.last_volume_id);
-            self.record_write_cache(&id, device.write_cache());
-            self.record_io_engine(&id, single_line(&device.io_engine, crate::limits::TEXT_BYTES_MAX));
-            self.record_memory(&id, device.memory);
-            self.record_performance(&id, device.performance);
-            self.record_compression(&id, device.compression);
+            self.record_details(&id, device);
             response
                 .send_found
                 .extend(state.awaits_replica_report(&id).then(|| id.into()));

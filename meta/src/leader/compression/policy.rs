@@ -97,7 +97,8 @@ impl CompressionPolicies {
     }
 
     fn devices_of<'a>(&'a self, state: &'a State, node: NodeId) -> impl Iterator<Item = &'a DevicePolicy> {
-        state.devices_of(node).filter_map(|(id, _)| self.devices.get(id))
+        let ids = state.lookup().devices_by_node.of(node);
+        ids.filter_map(|id| self.devices.get(id))
     }
 
     /// Updates the policies by a bounded step. Changed volumes come before the scan.

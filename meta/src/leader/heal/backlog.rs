@@ -7,6 +7,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
+use std::time::Duration;
 
 use cairn_proto::ids::{GroupId, GroupIndex, VolumeId};
 use cairn_proto::time::Time;
@@ -14,7 +15,10 @@ use cairn_proto::time::Time;
 use super::condition::{HealthEvaluator, Survey, VolumeCondition};
 use super::decide::{AvailabilityMap, HealSettings, urgency};
 use super::observations::Observations;
-use crate::limits::{SPARE_SEARCHES_MAX, SURVEY_VOLUMES_MAX, TROUBLED_MAX};
+use crate::limits::{
+    HEAL_INTERVAL_MS, SPARE_SEARCHES_MAX, SURVEY_DEVICES_PER_INTERVAL, SURVEY_INTERVAL_MS, SURVEY_VOLUMES_MAX,
+    TROUBLED_MAX,
+};
 use crate::state::State;
 use crate::state::watchlist::SweepCursor;
 
@@ -146,14 +150,15 @@ impl Observations {
     }
 
     /// Advances the incremental scan that computes the cluster's health totals by up to `SURVEY_VOLUMES_MAX` volumes.
-    /// Returns false if so few volumes are unhealthy that they can be inspected in one pass instead.
+    /// Returns the delay before the next step, or `None` if so few volumes are unhealthy that they can be inspected in
+    /// one pass instead.
     pub fn advance_survey(
         &mut self,
         state: &State,
         now: Time,
         settings: &HealSettings,
         complete: impl Fn(&Observations, &mut VolumeCondition),
-    ) -> bool {
+    ) -> Option<Duration> {
         let (from, searches, mut survey) =
             self.backlog
                 .open
@@ -163,7 +168,7 @@ impl Observations {
         if !conditions.availability.has_backlog(state, self) {
             drop(conditions);
             self.backlog.survey = None;
-            return false;
+            return None;
         }
         conditions.spare_searches = searches;
         let mut volumes = Vec::from_iter(
@@ -191,6 +196,24 @@ impl Observations {
             Some(next) => self.backlog.open = Some((next, spare_searches, survey)),
             None => self.backlog.survey = Some(survey),
         }
-        true
+        Some(survey_delay(standings.unhealthy.len()))
+    }
+}
+
+/// Returns the delay between two steps of the survey. A step searches the groups of every unhealthy device, so the
+/// delay grows with their number (rule PA7).
+fn survey_delay(unhealthy_devices: usize) -> Duration {
+    let intervals = unhealthy_devices.div_ceil(SURVEY_DEVICES_PER_INTERVAL).max(1) as u64;
+    Duration::from_millis((intervals * SURVEY_INTERVAL_MS).min(HEAL_INTERVAL_MS))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_survey_slows_down_only_if_very_many_devices_are_down_and_never_stops() {
+        let delays_ms = [0, 1024, 1025, 10_000, 1_000_000].map(|devices| survey_delay(devices).as_millis());
+        assert_eq!(delays_ms, [50, 50, 100, 500, 1000]);
     }
 }

@@ -269,6 +269,7 @@ fn much_trouble_is_visited_in_parts_and_the_worst_group_comes_first() {
                 story
                     .view
                     .advance_survey(&story.fixture.0, story.now, &story.settings, |_, _| ())
+                    .is_some()
             )
         };
         assert!(story.visits(step) <= SURVEY_VOLUMES_MAX);

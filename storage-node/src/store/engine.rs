@@ -492,6 +492,7 @@ impl Engine {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
+        let marker_check_at = self.cx.index.loss_markers.poll_timeout();
         self.log
             .next_batch_at()
             .filter(|_| self.may_write())
@@ -505,6 +506,7 @@ impl Engine {
                     .filter(|_| self.cx.io.failed().is_none()),
             )
             .chain(self.shrinking.map(|(at, _)| at))
+            .chain(marker_check_at.filter(|_| self.is_open() && self.cx.io.failed().is_none()))
             .min()
     }
 

@@ -405,11 +405,11 @@ impl Checkpoints {
         cx.space.mark_index(places);
         cx.space.map_mut().freeze();
         let mut writer = DirectoryWriter::default();
-        writer.index(&cx.index);
-        if spare_blocks.is_some() {
-            writer.recent(cx.index.recent());
-        } else {
-            writer.loss_markers(&cx.index);
+        let changes = spare_blocks.is_some().then(|| cx.index.recent());
+        writer.index(&cx.index, &cx.index.loss_markers.checkpoint_flags(cx.level, changes));
+        match changes {
+            Some(changes) => writer.recent(changes),
+            None => writer.loss_markers(&cx.index),
         }
         cx.index.freeze(page_blocks, page_places);
         cx.space.add_stale(std::mem::take(&mut self.directory));

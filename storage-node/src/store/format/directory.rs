@@ -1,7 +1,7 @@
 //! The root of a checkpoint: a linked chain of blocks that lists seals, replicas, index leaves and other metadata. No
 //! entry crosses a block boundary. The layout is in DESIGN.md, "Root of the directory".
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
@@ -39,7 +39,8 @@ const HEAD_BYTES: usize = 4;
 #[derive(Clone, Debug)]
 pub(crate) enum DirectoryEntry {
     Seal(VolumeId, Generation),
-    Replica(GroupId, Replica),
+    /// A replica, and whether it may have loss markers on pages that the checkpoint does not list.
+    Replica(GroupId, Replica, bool),
     /// An opaque metadata blob, such as a volume's descriptor or a group's configuration. Stored after the directory
     /// entry of the volume or replica that it describes.
     Note(NoteSubject, Note),
@@ -69,7 +70,8 @@ pub(crate) struct DirectoryWriter {
 }
 
 impl DirectoryWriter {
-    pub(crate) fn index(&mut self, index: &Index) {
+    /// Adds the entries of `index`, except for its leaves. The replicas in `flagged` may have unlisted loss markers.
+    pub(crate) fn index(&mut self, index: &Index, flagged: &BTreeSet<GroupId>) {
         for (volume, generation) in index.seals() {
             self.add(1, |out| {
                 out.put_u64(volume.0);
@@ -80,7 +82,8 @@ impl DirectoryWriter {
             self.add(2, |out| {
                 put_group(out, *group);
                 out.put_u8(replica.role);
-                out.put_bytes(&[0; 3]);
+                out.put_u8(flagged.contains(group).into());
+                out.put_bytes(&[0; 2]);
                 out.put_u64(replica.epoch.0);
                 out.put_u64(replica.blocks);
                 out.put_u64(replica.newest.to_bits());
@@ -340,7 +343,12 @@ pub(crate) fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<Director
 fn decode_replica(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> {
     let group = get_group(body)?;
     let role = body.u8()?;
-    body.zeroes(3)?;
+    let is_flagged = match body.u8()? {
+        0 => false,
+        1 => true,
+        _ => return Err(DecodeError::Invalid("replica flag")),
+    };
+    body.zeroes(2)?;
     let replica = Replica {
         role,
         epoch: Epoch(body.u64()?),
@@ -348,7 +356,7 @@ fn decode_replica(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> 
         newest: Version::from_bits(body.u64()?),
         top: Layer(body.u32()?),
     };
-    Ok(DirectoryEntry::Replica(group, replica))
+    Ok(DirectoryEntry::Replica(group, replica, is_flagged))
 }
 
 fn decode_counts(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> {
@@ -470,7 +478,7 @@ mod tests {
             newest: Version::from_bits(99),
             top: Layer(3),
         };
-        restore(DirectoryEntry::Replica(group(1), replica));
+        restore(DirectoryEntry::Replica(group(1), replica, false));
         restore(DirectoryEntry::Layer(
             group(1),
             Layer(3),
@@ -514,7 +522,7 @@ mod tests {
 
     fn blocks(index: &Index) -> Vec<Bytes> {
         let mut writer = DirectoryWriter::default();
-        writer.index(index);
+        writer.index(index, &BTreeSet::new());
         for (key, leaf) in index.leaves() {
             writer.leaf(*key, LeafRef::of(leaf), leaf.size);
         }

@@ -308,7 +308,12 @@ impl Index {
     pub(crate) fn restore(&mut self, entry: DirectoryEntry) -> bool {
         match entry {
             DirectoryEntry::Seal(volume, generation) => self.seals.insert(volume, generation).is_none(),
-            DirectoryEntry::Replica(group, replica) => self.replicas.insert(group, replica).is_none(),
+            DirectoryEntry::Replica(group, replica, is_flagged) => {
+                if is_flagged && !self.planted.is(Planted::LossForgotten) {
+                    self.loss_markers.flag(group, ChunkKey::MIN.chunk);
+                }
+                self.replicas.insert(group, replica).is_none()
+            }
             DirectoryEntry::Note(subject, note) => self.put_note(subject, &note),
             DirectoryEntry::Leaf(key, state, size) => {
                 self.list_leaf(key, Leaf::listed(state, size));

@@ -291,8 +291,13 @@ impl RecentChanges {
     pub(crate) fn damaged_pages(&self, key: ChunkKey) -> u64 {
         match self.floor(key.group) {
             Version::MAX => u64::MAX,
-            _ => self.damaged.get(&key).copied().unwrap_or(0),
+            _ => self.listed_damage(key),
         }
+    }
+
+    /// Returns the bitmask of the index pages of chunk `key` that a checkpoint of this list records as damaged.
+    pub(crate) fn listed_damage(&self, key: ChunkKey) -> u64 {
+        self.damaged.get(&key).copied().unwrap_or(0)
     }
 
     /// Iterates over those `chunks` of group `id` that have damage or changes above version `above`. `chunks` must not

@@ -1,17 +1,17 @@
 //! A store reports the volumes with lost blocks for exactly as long as it has their markers (rule 74).
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use cairn_proto::block::{ApplyMode, BlockState, Content};
 use cairn_proto::disk::DiskOp;
 use cairn_proto::ids::{Epoch, Layer};
+use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use cairn_proto::planted::{BUILT_IN, Planted};
 
 use super::rig::*;
 use crate::store::StoreLimits;
 use crate::store::api::{StoreRequest, WriteContent};
+use crate::store::limits::DAMAGED_KNOWN_MAX;
 use crate::testing::Fault;
 
 /// Device sizes in blocks. The small device has no room for the list of recent changes in its checkpoints.
@@ -31,19 +31,24 @@ fn with_markers(blocks: u64, planted: Planted) -> Rig {
     rig.create();
     rig.put(250, 10, 1);
     assert!(!reports_loss(&mut rig));
+    mark_lost(&mut rig, 0, 255);
+    rig
+}
+
+/// Marks two blocks from `start` on as lost in version 5.
+fn mark_lost(rig: &mut Rig, chunk: u32, start: u32) {
     let marker = BlockState {
         content: Content::Damaged,
         version: version(5),
     };
-    rig.call(StoreRequest::Copy {
+    rig.commit(StoreRequest::Copy {
         group: GROUP,
         layer: Layer(0),
-        range: range(0, 255, 2),
+        range: range(chunk, start, 2),
         blocks: vec![marker; 2],
         bytes: Bytes::new(),
         apply: ApplyMode::IfNewer,
     });
-    rig
 }
 
 fn reports_loss(rig: &mut Rig) -> bool {
@@ -118,8 +123,50 @@ fn an_unreadable_index_page_counts_as_having_markers_until_a_retry_succeeds() {
     rig.take_actions();
     while rig.step_with(|op| matches!(op, DiskOp::Read { .. }).then(Fault::default)) {}
     assert!(reports_loss(&mut rig));
-    rig.now += Duration::from_secs(2);
-    rig.store.handle_timeout(rig.now);
-    rig.take_actions();
-    assert!(!reports_loss(&mut rig));
+    assert!(!reports_loss_when_idle(&mut rig));
+}
+
+/// Runs the store's timers until it has none left, and returns whether it then reports a loss.
+fn reports_loss_when_idle(rig: &mut Rig) -> bool {
+    for _ in 0..4 * DAMAGED_KNOWN_MAX {
+        rig.settle();
+        let Some(at) = rig.store.poll_timeout() else {
+            return reports_loss(rig);
+        };
+        rig.now = rig.now.max(at);
+        rig.store.handle_timeout(rig.now);
+        rig.take_actions();
+    }
+    panic!("the store does not become idle")
+}
+
+#[test]
+fn markers_beyond_the_bounded_lists_are_reported_until_the_last_is_repaired() {
+    for (blocks, chunks) in [(SMALL, 125), (4 * LARGE, DAMAGED_KNOWN_MAX as u32 + 5)] {
+        let mut rig = Rig::new(blocks, page_by_page(), 1);
+        rig.store.raise_level(rig.now, FEATURE_LEVEL);
+        rig.create();
+        (0..chunks).for_each(|chunk| mark_lost(&mut rig, chunk, 0));
+        rig = rig.cold();
+        for chunk in 0..chunks - 1 {
+            rig.commit(copy_request(chunk, 0, 2, 5));
+        }
+        assert!(reports_loss(&mut rig), "{chunks} chunks, before the scan");
+        assert!(reports_loss_when_idle(&mut rig), "{chunks} chunks, after the scan");
+        rig = rig.cold();
+        assert!(reports_loss_when_idle(&mut rig), "{chunks} chunks, after a restart");
+        rig.commit(copy_request(chunks - 1, 0, 2, 5));
+        assert!(!reports_loss_when_idle(&mut rig), "{chunks} chunks, repaired");
+        assert!(!reports_loss_when_idle(&mut rig.cold()));
+    }
+}
+
+#[test]
+fn a_checkpoint_flags_no_replica_while_older_programs_must_be_able_to_read_it() {
+    let mut rig = Rig::new(SMALL, page_by_page(), 1);
+    rig.create();
+    (0..125).for_each(|chunk| mark_lost(&mut rig, chunk, 0));
+    let markers = &rig.engine().cx.index.loss_markers;
+    assert_eq!(markers.checkpoint_flags(Level::FIRST, None), [].into());
+    assert_eq!(markers.checkpoint_flags(FEATURE_LEVEL, None), [GROUP].into());
 }

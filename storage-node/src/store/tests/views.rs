@@ -20,7 +20,7 @@ impl Rig {
     }
 
     #[track_caller]
-    fn commit(&mut self, request: StoreRequest) {
+    pub(crate) fn commit(&mut self, request: StoreRequest) {
         let reply = self.call(request);
         assert!(matches!(reply, StoreReply::Durable { .. }), "{reply:?}");
     }

@@ -263,10 +263,12 @@ my sub is_linked {
     return (readlink($disk->{link}) // '') eq $device->{path};
 }
 
-# Attaches the disk, or repeats the attach of an existing device, which grows it and restores its link.
-my sub attach {
+# Attaches the disk, or repeats the attach of an existing device, which grows it and restores its link. Returns the
+# device, or the command's error as a second value.
+my sub try_attach {
     my ($disk, $volume, @options) = @_;
-    my $device = or_die(retry_at_boot(sub { try_on_node('attach', $disk->{source}, '--block', @options) }));
+    my ($device, $error) = retry_at_boot(sub { try_on_node('attach', $disk->{source}, '--block', @options) });
+    return (undef, $error) if $error;
     my $problem;
     if ($device->{volume} != $volume->{id}) {
         $problem = "cairn-block serves another cluster than the storage's credential: replace the credential";
@@ -277,6 +279,8 @@ my sub attach {
     try_detach($device) if $device->{is_new};
     die "$problem\n";
 }
+
+my sub attach { return or_die(try_attach(@_)) }
 
 my sub reattach {
     my ($disk, $volume, $device) = @_;
@@ -337,7 +341,13 @@ my sub activate_writable {
         attach($disk, $volume, defined($saved_family) ? "--family=$saved_family" : ());
     } else {
         $family = new_family();
-        attach($disk, $volume, "--family=$family");
+        my (undef, $failure) = try_attach($disk, $volume, "--family=$family");
+        if ($failure) {
+            # A volume shows no guest while it passes from a migration's source to its target, but it is not free.
+            die $failure->{line} if $failure->{kind} ne 'refused' || !defined($saved_family);
+            $family = $saved_family;
+            attach($disk, $volume, "--family=$family");
+        }
     }
     if (defined($family) && $family ne ($saved_family // '')) {
         on_cluster($scfg, 'volume', 'set', $disk->{volume}, "--label=$FAMILY_LABEL=$family");

@@ -24,7 +24,7 @@ use Time::HiRes qw(sleep);
 our @EXPORT = qw(
     $cfg $driver $here $plugin $scratch $tenant
     admin await case commands_of configure devices error_of get links on place put read_file run run_cases spawn
-    storage with_cluster_frozen with_export_frozen with_export_stopped write_file
+    storage thaw_export_at with_cluster_frozen with_export_frozen with_export_stopped write_file
 );
 
 sub untainted { return $_[0] =~ /\A(.*)\z/s ? $1 : undef }
@@ -189,6 +189,15 @@ sub with_export_frozen {
     my $error = eval { $code->(); 1 } ? undef : $@;
     kill('CONT', $exports{$name});
     die $error if $error;
+    return;
+}
+
+# Lets the frozen export of a node continue as soon as the plugin starts a command that contains `$text`.
+sub thaw_export_at {
+    my ($name, $text) = @_;
+    write_file($ENV{COMMAND_LOG}, '');
+    my $script = 'until grep -qF -- "$1" "$COMMAND_LOG"; do sleep 0.1; done; kill -CONT "$2"';
+    spawn("$scratch/thaw.log", 'sh', '-c', $script, 'sh', untainted($text), $exports{$name});
     return;
 }
 

@@ -179,6 +179,30 @@ case pv3_a_migration_target_follows => sub {
     is(content($volid), 'three');
 };
 
+case pv3_a_second_migration_begins_before_the_first_target_has_the_disk => sub {
+    my $volid = alloc(100);
+    put(activate($volid), 'one');
+    my $family = only_device()->{family};
+    on('b');
+    my $path = activate($volid);
+    place(100, 'b');
+
+    on('a');
+    with_export_frozen('b', sub {
+        deactivate($volid);
+        await('the source has disconnected', sub { !volume($volid)->{guest} });
+        thaw_export_at('b', "--family=$family");
+        activate($volid);
+    });
+    is(only_device()->{state}, 'following');
+    is(volume($volid)->{labels}->{'pve/family'}, $family, 'the family stays');
+    on('b');
+    ok(put($path, 'two'), 'the first target writes');
+    deactivate($volid);
+    on('a');
+    is(content($volid), 'two');
+};
+
 case pv3_the_owner_takes_the_disk => sub {
     my $volid = alloc(100);
     my $path = activate($volid);

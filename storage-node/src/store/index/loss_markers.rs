@@ -31,8 +31,17 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 const RESERVED_CHUNKS_MAX: usize = 120;
 /// Delay between two chunks of a scan. Without it, the scan of a large cached index would stall the device's requests.
 const SCAN_INTERVAL: Duration = Duration::from_millis(10);
-/// Feature level from which a checkpoint flags replicas. Older programs reject the flag.
+/// Feature level from which a checkpoint flags single replicas. Older programs reject that flag.
 const FLAG_LEVEL: Level = Level(2);
+
+/// The replicas that may have loss markers on pages that a checkpoint does not list.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum FlaggedReplicas {
+    /// These replicas, each of which has a flag in its directory entry.
+    Listed(BTreeSet<GroupId>),
+    /// Any replica of the device. The format of feature level 1 cannot be more precise.
+    All,
+}
 
 /// The index pages that have loss markers, or may have some. Pages are given as a non-zero bitmask per chunk.
 #[derive(Debug, Default)]
@@ -127,12 +136,15 @@ impl LossMarkers {
         chunks.map(|(key, pages)| RecentEntry::Damaged(*key, *pages))
     }
 
+    /// Returns the number of checkpoint entries to reserve space for: the [reserved entries](Self::reserved_entries),
+    /// and the one that encodes [`FlaggedReplicas::All`].
+    pub(crate) fn entries_max(&self) -> usize {
+        self.reserved_entries().len() + usize::from(self.volumes().next().is_some())
+    }
+
     /// Returns the replicas that a checkpoint at `level` must flag, because it does not list all of their suspected
     /// pages. The checkpoint has the list `recent`, or else the [reserved entries](Self::reserved_entries).
-    pub(crate) fn checkpoint_flags(&self, level: Level, recent: Option<&RecentChanges>) -> BTreeSet<GroupId> {
-        if level < FLAG_LEVEL {
-            return BTreeSet::new();
-        }
+    pub(crate) fn checkpoint_flags(&self, level: Level, recent: Option<&RecentChanges>) -> FlaggedReplicas {
         let mut groups = BTreeSet::from_iter(self.flagged.keys().copied());
         for (position, (key, pages)) in self.suspected.iter().enumerate() {
             let is_listed = match recent {
@@ -143,7 +155,10 @@ impl LossMarkers {
                 groups.insert(key.group);
             }
         }
-        groups
+        if level < FLAG_LEVEL && !groups.is_empty() {
+            return FlaggedReplicas::All;
+        }
+        FlaggedReplicas::Listed(groups)
     }
 
     /// Returns the time at which [`check_pages`] has a retry or a step of a scan to run.

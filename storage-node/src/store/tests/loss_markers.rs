@@ -11,6 +11,7 @@ use cairn_proto::planted::{BUILT_IN, Planted};
 use super::rig::*;
 use crate::store::StoreLimits;
 use crate::store::api::{StoreRequest, WriteContent};
+use crate::store::index::loss_markers::FlaggedReplicas;
 use crate::store::limits::DAMAGED_KNOWN_MAX;
 use crate::testing::Fault;
 
@@ -142,9 +143,18 @@ fn reports_loss_when_idle(rig: &mut Rig) -> bool {
 
 #[test]
 fn markers_beyond_the_bounded_lists_are_reported_until_the_last_is_repaired() {
+    check_markers_beyond_the_bounded_lists(FEATURE_LEVEL);
+}
+
+#[test]
+fn markers_beyond_the_bounded_lists_are_reported_at_feature_level_1() {
+    check_markers_beyond_the_bounded_lists(Level::FIRST);
+}
+
+fn check_markers_beyond_the_bounded_lists(level: Level) {
     for (blocks, chunks) in [(SMALL, 125), (4 * LARGE, DAMAGED_KNOWN_MAX as u32 + 5)] {
         let mut rig = Rig::new(blocks, page_by_page(), 1);
-        rig.store.raise_level(rig.now, FEATURE_LEVEL);
+        rig.store.raise_level(rig.now, level);
         rig.create();
         (0..chunks).for_each(|chunk| mark_lost(&mut rig, chunk, 0));
         rig = rig.cold();
@@ -162,11 +172,14 @@ fn markers_beyond_the_bounded_lists_are_reported_until_the_last_is_repaired() {
 }
 
 #[test]
-fn a_checkpoint_flags_no_replica_while_older_programs_must_be_able_to_read_it() {
+fn a_checkpoint_flags_no_single_replica_while_older_programs_must_be_able_to_read_it() {
     let mut rig = Rig::new(SMALL, page_by_page(), 1);
     rig.create();
     (0..125).for_each(|chunk| mark_lost(&mut rig, chunk, 0));
     let markers = &rig.engine().cx.index.loss_markers;
-    assert_eq!(markers.checkpoint_flags(Level::FIRST, None), [].into());
-    assert_eq!(markers.checkpoint_flags(FEATURE_LEVEL, None), [GROUP].into());
+    assert_eq!(markers.checkpoint_flags(Level::FIRST, None), FlaggedReplicas::All);
+    assert_eq!(
+        markers.checkpoint_flags(FEATURE_LEVEL, None),
+        FlaggedReplicas::Listed([GROUP].into())
+    );
 }

@@ -33,8 +33,8 @@ pub(super) struct Load {
     /// repair and scrub. `guests` splits the guest cost by volume.
     classes: [u64; 3],
     guests: Map<VolumeId, u64>,
-    /// Sum over all completed requests of scheduling cost (estimated device time, in blocks) times latency in
-    /// microseconds. Divided by the sample's duration, it gives the mean amount of outstanding work.
+    /// Sum over completed guest and repair requests of scheduling cost (estimated device time, in blocks) times latency
+    /// in microseconds. Divided by the sample's duration, it gives the mean amount of outstanding work.
     cost_us: u64,
 }
 
@@ -66,7 +66,10 @@ impl Load {
         let stay_us = us_since(arrived);
         let cost = permit.size.cost;
         self.classes[class as usize] += cost;
-        self.cost_us = self.cost_us.saturating_add(cost * u64::from(stay_us));
+        // A background step has the cost of its largest possible size, so one alone would make a device look congested.
+        if class != Class::Scrub {
+            self.cost_us = self.cost_us.saturating_add(cost * u64::from(stay_us));
+        }
         if class == Class::Guest && (self.guests.len() < LOAD_VOLUMES_MAX || self.guests.contains_key(&volume)) {
             *self.guests.entry(volume).or_default() += cost;
         }

@@ -153,11 +153,13 @@ fn device_cause(sample: &VolumeSample, path: &PathSample, device: &DeviceSample)
     if path.waited_percent == 0 || !is_significant(path.node_us.into(), latency_us(sample)) {
         return None;
     }
+    // Scrub and compaction fill the gaps between requests. Their share must not hide whose requests congest the device.
+    let foreground_percent = 100u32.saturating_sub(device.scrub_percent).max(1);
+    let of_foreground = |percent: u32| percent.min(foreground_percent) * 100 / foreground_percent;
     let crowds = |percent: u32| u64::from(device.backlog) * u64::from(percent) >= CROWDED_BACKLOG * 100;
     let own = device.volumes.iter().find(|share| share.volume_id == sample.volume_id);
-    let others = device
-        .guest_percent
-        .saturating_sub(own.map_or(0, |share| share.percent));
+    let own_percent = own.map_or(0, |share| share.percent);
+    let others = of_foreground(device.guest_percent.saturating_sub(own_percent));
     let loudest = device.volumes.iter().find(|share| share.volume_id != sample.volume_id);
     if let Some(loudest) = loudest.filter(|it| own.is_none_or(|own| it.percent / 2 >= own.percent))
         && others >= NEIGHBOURS_PERCENT
@@ -168,7 +170,8 @@ fn device_cause(sample: &VolumeSample, path: &PathSample, device: &DeviceSample)
             percent: loudest.percent,
         });
     }
-    if is_significant(device.repair_percent.into(), 100) && crowds(device.repair_percent) {
+    let repairs = of_foreground(device.repair_percent);
+    if is_significant(repairs.into(), 100) && crowds(repairs) {
         return Some(Cause::Rebuild {
             percent: device.repair_percent,
         });

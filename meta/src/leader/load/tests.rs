@@ -202,6 +202,29 @@ fn others_are_blamed_only_on_a_crowded_device() {
 }
 
 #[test]
+fn background_work_hides_neither_a_neighbour_nor_a_rebuild() {
+    let beside_neighbour = after(|_, device| {
+        device.volumes = vec![share(7, 53), share(1, 1)];
+        device.guest_percent = 54;
+        device.scrub_percent = 46;
+        device.backlog = 14;
+    });
+    let neighbour = Cause::Neighbour {
+        volume: VolumeId(7),
+        percent: 53,
+    };
+    assert_eq!(beside_neighbour, [neighbour]);
+    let beside_rebuild = after(|_, device| {
+        device.volumes = vec![share(1, 5)];
+        device.guest_percent = 5;
+        device.repair_percent = 25;
+        device.scrub_percent = 70;
+        device.backlog = 14;
+    });
+    assert_eq!(beside_rebuild, [Cause::Rebuild { percent: 25 }]);
+}
+
+#[test]
 fn a_cold_index_and_a_limit_that_hardly_delays_are_no_causes() {
     let index =
         |is_full| after(|volume, it| (volume.read, it.index_miss_percent, it.index_full) = (io(1200), 70, is_full));

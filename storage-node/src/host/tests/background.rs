@@ -450,3 +450,15 @@ fn a_step_that_fails_is_tried_again_later() {
     assert!(waited >= RETRY_PAUSE, "{waited:?}");
     assert_eq!(from, ScrubCursor::START);
 }
+
+#[test]
+fn a_background_step_counts_as_load_but_not_as_congestion() {
+    let mut world = world(background(RATE, 0), ScrubState::default());
+    let (_, (ticket, _)) = wait_for(&mut world, DAY, scrub).expect("the first pass begins");
+    world.host.take_load(world.now);
+    world.pass(500);
+    world.store_answers(ticket, scrubbed(256, Some(cursor(256))));
+    let sample = world.host.take_load(world.now);
+    assert_eq!(sample.scrub_percent, 100);
+    assert_eq!(sample.backlog, 0);
+}

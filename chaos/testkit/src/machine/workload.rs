@@ -66,20 +66,13 @@ impl Vm {
         rounds.max().unwrap_or(0)
     }
 
-    /// Waits until the guest has completed four more rounds without an error. [`BOUND`] applies to each round, because
-    /// the speed of an emulated CPU depends on the host's load, and only a guest without progress is stuck.
+    /// Waits until the guest has done more of its work, every file of which was right.
     #[track_caller]
     pub fn expect_work(&mut self) {
-        let completed = self.round();
-        for wanted in completed + 1..=completed + 4 {
-            let is_in_time = wait_until(BOUND, || self.round() >= wanted || self.machine.has_ended());
-            assert!(
-                is_in_time && self.round() >= wanted,
-                "the guest is stuck:\n{}",
-                self.machine.console()
-            );
-        }
+        let wanted = self.round() + 4;
+        let goes_on = wait_until(BOUND, || self.round() >= wanted || self.machine.has_ended());
         let console = self.machine.console();
+        assert!(goes_on && self.round() >= wanted, "the guest is stuck:\n{console}");
         assert!(
             !console.contains("GUEST complaint"),
             "its disk has failed it:\n{console}"

@@ -10,7 +10,7 @@ use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use cairn_testkit::fio::{self, Figures, Target};
 use cairn_testkit::nbd::{Command, Connection};
 use cairn_testkit::tools;
-use cairn_testkit::wait::wait_for;
+use cairn_testkit::wait::{busy_wait_for, wait_for};
 use serde_json::Value;
 
 use crate::targets::build_cairn;
@@ -93,9 +93,9 @@ pub fn run(options: &RebuildOptions) -> anyhow::Result<()> {
     let node = wait_for(BOUND, || host_of(&dev, VOLUME)).context("the volume is on no node")?;
     dev.kill(&node);
     line("node lost", write(&target, options)?);
-    let begun = wait_for(BOUND, || repair(&dev).map(|_| Instant::now())).context("no replica is made anew")?;
+    let begun = busy_wait_for(BOUND, || repair(&dev).map(|_| Instant::now())).context("no replica is made anew")?;
     let mut rounds = 0;
-    let ended = wait_for(REBUILD_BOUND, || {
+    let ended = busy_wait_for(REBUILD_BOUND, || {
         if !options.idle && repair(&dev).is_some_and(|(_, left)| left > options.size.0 / 16) {
             match write(&target, options) {
                 Ok(figures) => line("while it is rebuilt", figures),
@@ -137,7 +137,7 @@ fn balance(dev: &Dev, target: &Target, options: &RebuildOptions) -> anyhow::Resu
         "the cluster does not grow"
     );
     let is_moving = || json(dev, &["balance", "status"]).is_some_and(|it| it["pools"][0]["balance"] == "moving");
-    let begun = wait_for(BOUND, || is_moving().then(Instant::now)).context("nothing moves")?;
+    let begun = busy_wait_for(BOUND, || is_moving().then(Instant::now)).context("nothing moves")?;
     let mut rates = Vec::new();
     while is_moving() {
         anyhow::ensure!(begun.elapsed() < REBUILD_BOUND, "balancing does not end");

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde_json::Value;
 
-use super::{ASK_INTERVAL, Cluster, ClusterError, Part, READY_BOUND};
+use super::{Cluster, ClusterError, Part, READY_BOUND};
 use crate::wait::wait_until;
 
 const NVME_PORT: u16 = 4420;
@@ -32,7 +32,6 @@ impl Cluster {
             if output.json["paths"].as_array().is_some_and(|it| it.len() == paths) {
                 return true;
             }
-            std::thread::sleep(ASK_INTERVAL);
             output = self.ask(&args);
             false
         });

@@ -17,8 +17,6 @@ use crate::support::{cairn, noise, start_with};
 const MIB: u64 = 1 << 20;
 const ENOSPC: u32 = 28;
 const BALANCE_BOUND: Duration = Duration::from_secs(400);
-/// Each question starts a process.
-const ASK_PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) fn grow(dev: &Dev, nodes: u8, size: &str) {
     ends(
@@ -31,13 +29,6 @@ pub(crate) fn grow(dev: &Dev, nodes: u8, size: &str) {
     );
 }
 
-fn holds_within(bound: Duration, mut holds: impl FnMut() -> bool) -> bool {
-    wait_until(bound, || {
-        thread::sleep(ASK_PAUSE);
-        holds()
-    })
-}
-
 #[track_caller]
 fn wait(dev: &Dev, holds: impl FnMut() -> bool) {
     let report = || {
@@ -45,7 +36,7 @@ fn wait(dev: &Dev, holds: impl FnMut() -> bool) {
             .map(|line| ends(dev, 0, line))
             .join("\n")
     };
-    assert!(holds_within(BALANCE_BOUND, holds), "{}", report());
+    assert!(wait_until(BALANCE_BOUND, holds), "{}", report());
 }
 
 fn pool(dev: &Dev) -> Value {
@@ -145,7 +136,7 @@ fn new_nodes_fill_up_with_few_moves_and_a_drain_is_the_way_back() {
         (0.9..=1.2).contains(&(moved / least)),
         "{moved} bytes have moved, and {least} had to"
     );
-    assert!(!holds_within(Duration::from_secs(15), || moves(&dev) > count));
+    assert!(!wait_until(Duration::from_secs(15), || moves(&dev) > count));
     println!(
         "{count} moves, {:.2} times the least bytes, levels {:?}",
         moved / least,
@@ -211,12 +202,8 @@ fn grown_volumes_fill_unequal_devices_as_far_as_status_says() {
                     .unwrap_or(0)
             };
             wait(&dev, || reported("a") + reported("b") >= written * MIB);
-            let works = || {
-                ["moving", "waiting", "freeing"]
-                    .iter()
-                    .any(|state| pool(&dev)["balance"] == *state)
-            };
-            wait(&dev, || !holds_within(Duration::from_secs(4), works));
+            let works = || matches!(pool(&dev)["balance"].as_str(), Some("moving" | "waiting" | "freeing"));
+            wait(&dev, || !wait_until(Duration::from_secs(4), works));
             promises.extend((written < 1000).then(|| (written, writable())));
         }
     };
@@ -283,7 +270,7 @@ fn a_write_to_a_full_device_waits_for_the_move_that_makes_room() {
     let full_at = (0..).find(|mib| write(*mib).is_err()).unwrap();
     grow(&dev, 2, "256M");
     // The new device takes no replica in its first seconds.
-    assert!(holds_within(BALANCE_BOUND, || levels(&dev).len() == 2));
+    assert!(wait_until(BALANCE_BOUND, || levels(&dev).len() == 2));
     (full_at..384).for_each(|mib| assert_eq!(write(mib), Ok(()), "after {mib} MiB"));
 }
 

@@ -1,7 +1,7 @@
 //! The window that the loud volumes of an export share beside a quiet one. `cairn-benches model` measures the rates.
 
 use cairn_testkit::nbd::Connection;
-use cairn_testkit::wait::wait_until;
+use cairn_testkit::wait::{busy_wait_until, wait_until};
 
 use crate::support::cluster::{WHOLE_BOUND, metric};
 use crate::support::start;
@@ -27,7 +27,7 @@ fn a_loud_volume_waits_for_the_window_only_beside_a_quiet_one_of_another_thread(
 
     quiet.write(0, &[2; 4096]);
     let mut round = 0;
-    let has_waited = wait_until(WHOLE_BOUND, || {
+    let has_waited = busy_wait_until(WHOLE_BOUND, || {
         round += 1;
         let data = pattern(round);
         assert_eq!(quiet.read(0, 4096), [2; 4096]);

@@ -5,7 +5,7 @@ use cairn_testkit::fio::{self, Target};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::run;
 use cairn_testkit::stamped::Stamped;
-use cairn_testkit::wait::{wait_for, wait_until};
+use cairn_testkit::wait::{busy_wait_for, busy_wait_until};
 use cairn_testkit::{process, tools};
 
 use crate::support::cluster::{WHOLE_BOUND, is_healthy, wait_healthy};
@@ -13,7 +13,7 @@ use crate::support::start;
 
 /// The part that leads the metadata servers: `meta-2`.
 fn meta_leader(dev: &Dev) -> String {
-    let leader = wait_for(WHOLE_BOUND, || {
+    let leader = busy_wait_for(WHOLE_BOUND, || {
         let ran = run(&mut dev.cairn(&["status", "--json"]));
         let status: serde_json::Value = serde_json::from_str(&ran.out).ok()?;
         status["leader_id"].as_u64()
@@ -71,12 +71,15 @@ fn fio_verifies_all_it_wrote_while_a_node_and_the_meta_leader_die() {
         running.iter_mut().all(fio::Running::is_running),
         "fio runs when the node dies"
     );
-    assert!(wait_until(WHOLE_BOUND, || !is_healthy(&dev)), "the death is noticed");
+    assert!(
+        busy_wait_until(WHOLE_BOUND, || !is_healthy(&dev)),
+        "the death is noticed"
+    );
     dev.restart("node-2", &line);
     // The node still catches up when the leader dies.
     let leader = meta_leader(&dev);
     let line = dev.kill(&leader);
-    assert!(wait_until(WHOLE_BOUND, || meta_leader(&dev) != leader));
+    assert!(busy_wait_until(WHOLE_BOUND, || meta_leader(&dev) != leader));
     dev.restart(&leader, &line);
     assert!(running[0].is_running(), "fio runs until after the leader died");
     for run in running {

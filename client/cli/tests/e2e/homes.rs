@@ -4,7 +4,7 @@ use cairn_testkit::dev::DevOptions;
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::rng::Rng;
 use cairn_testkit::stamped::BLOCK;
-use cairn_testkit::wait::wait_until;
+use cairn_testkit::wait::{busy_wait_until, wait_until};
 
 use crate::support::cluster::{WHOLE_BOUND, held_on, metric, wait_healthy};
 use crate::support::{cairn, start_with};
@@ -23,7 +23,7 @@ fn overwritten_blocks_return_to_their_places_and_survive_a_kill() {
     }
     wait_healthy(&dev);
     // The writes go on until blocks move: a replica that lags on a loaded machine may receive them as long copies.
-    let has_moved = wait_until(WHOLE_BOUND, || {
+    let has_moved = busy_wait_until(WHOLE_BOUND, || {
         for offset in (0..expected.len()).step_by(8 * BLOCK as usize) {
             let block = &mut expected[offset..][..BLOCK as usize];
             rng.fill(block);

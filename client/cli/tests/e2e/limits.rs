@@ -2,7 +2,7 @@
 
 use cairn_testkit::dev::DevOptions;
 use cairn_testkit::nbd::{Command, Connection};
-use cairn_testkit::wait::wait_until;
+use cairn_testkit::wait::busy_wait_until;
 
 use crate::support::cluster::{WHOLE_BOUND, ends, json, metric, says};
 use crate::support::{cairn, start_with};
@@ -19,7 +19,7 @@ fn limits_reach_a_running_guest_and_floors_are_admitted_by_the_device() {
     ends(dev, 0, "profile create slow --replicas 1 --weight 50");
     ends(dev, 0, "volume set v --profile slow");
     says(dev, 0, "volume limit v --iops 1", "1 IOPS, weight 50");
-    assert!(wait_until(WHOLE_BOUND, || guest.read(0, 4096) == [7; 4096] && throttled() > 0.0));
+    assert!(busy_wait_until(WHOLE_BOUND, || guest.read(0, 4096) == [7; 4096] && throttled() > 0.0));
     // At this limit the second read would wait for two minutes.
     for _ in 0..2 {
         guest.submit(Command::Read, 0, 32 << 20, &[]).unwrap();

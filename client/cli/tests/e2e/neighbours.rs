@@ -7,7 +7,7 @@ use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::run;
 use cairn_testkit::scrape;
-use cairn_testkit::wait::wait_until;
+use cairn_testkit::wait::{busy_wait_until, wait_until};
 
 use crate::support::cluster::{WHOLE_BOUND, json, says};
 use crate::support::{cairn, start_with};
@@ -35,7 +35,7 @@ fn long_writes_go_in_slices_beside_a_quiet_guest_and_survive_a_crash() {
     let is_done = AtomicBool::new(false);
     let imported = std::thread::scope(|scope| {
         scope.spawn(|| {
-            let ended = wait_until(WHOLE_BOUND, || {
+            let ended = busy_wait_until(WHOLE_BOUND, || {
                 for byte in 1..20 {
                     quiet.write(0, &[byte; 4096]);
                     assert_eq!(quiet.read(0, 4096), [byte; 4096]);

@@ -25,7 +25,6 @@ fn cluster() -> Dev {
 fn wait_impaired(dev: &Dev, expected: &[(&str, &[&str])]) {
     let mut found = BTreeMap::new();
     let is_reported = wait_until(WHOLE_BOUND, || {
-        std::thread::sleep(std::time::Duration::from_millis(300));
         let status = json(dev, &["status"]);
         let problems = status["problems"].as_array().into_iter().flatten();
         found = BTreeMap::from_iter(problems.filter(|it| it["code"] == "service-impaired").map(|it| {

@@ -16,7 +16,6 @@ use crate::support::runbook::Runbook;
 use crate::support::{cairn, cluster_dir};
 
 const BOUND: Duration = Duration::from_secs(120);
-const POLL_PAUSE: Duration = Duration::from_millis(500);
 const EXPORT: Part = Part::Export(1);
 static DATA: [u8; 64 << 10] = [7; 64 << 10];
 
@@ -30,14 +29,6 @@ struct Network {
 /// Whether this machine can filter packets in namespaces. Otherwise the test is skipped.
 pub(crate) fn can_filter() -> bool {
     available(&[("iptables", "iptables"), ("nsenter", "util-linux")]) && netns::available()
-}
-
-/// Polls `condition` at a pace that leaves the CPU to the cluster.
-fn eventually<T>(mut condition: impl FnMut() -> Option<T>) -> Option<T> {
-    wait_for(BOUND, || {
-        std::thread::sleep(POLL_PAUSE);
-        condition()
-    })
 }
 
 impl Network {
@@ -60,7 +51,7 @@ impl Network {
         cluster.begin().unwrap();
         cluster.create_volume("v", "8MiB").unwrap();
         cluster.start(EXPORT).unwrap();
-        let mut guest = eventually(|| Connection::open(&cluster.socket(1), "v").ok()).expect("the export serves");
+        let mut guest = wait_for(BOUND, || Connection::open(&cluster.socket(1), "v").ok()).expect("the export serves");
         guest.write(0, &DATA);
         Some(Network {
             cluster,
@@ -92,7 +83,7 @@ impl Network {
     /// Waits for the problem `path-failing` about `subject` whose message has all of `texts`.
     #[track_caller]
     fn await_problem(&self, subject: &str, texts: &[&str]) {
-        let found = eventually(|| {
+        let found = wait_for(BOUND, || {
             let status = self.cluster.ask(&["status"]).json;
             let mut problems = status["problems"].as_array()?.iter();
             let problem = problems.find(|it| it["code"] == "path-failing" && it["subject"] == subject)?;
@@ -108,7 +99,7 @@ impl Network {
     /// Waits until `node` has no replica, and every group has all its replicas elsewhere.
     #[track_caller]
     fn await_move_off(&self, node: Part) {
-        let moved = eventually(|| {
+        let moved = wait_for(BOUND, || {
             let is_healthy = self.cluster.ask(&["status"]).json["volumes_unhealthy"] == 0;
             let holders = self.cluster.holders();
             (is_healthy && holders.len() >= 3 && !holders.contains(&node)).then_some(())
@@ -124,7 +115,10 @@ impl Network {
         }
         self.cluster.start(node).unwrap();
         let count = self.cluster.nodes().count();
-        eventually(|| (self.cluster.ask(&["status"]).json["devices_up"] == count).then_some(())).unwrap();
+        wait_for(BOUND, || {
+            (self.cluster.ask(&["status"]).json["devices_up"] == count).then_some(())
+        })
+        .unwrap();
         node
     }
 

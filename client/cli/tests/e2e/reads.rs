@@ -3,7 +3,7 @@
 use cairn_testkit::dev::Dev;
 use cairn_testkit::nbd::{ANSWER_BOUND, Command, Connection};
 use cairn_testkit::scrape;
-use cairn_testkit::wait::wait_until;
+use cairn_testkit::wait::busy_wait_until;
 
 use crate::support;
 
@@ -29,7 +29,7 @@ fn blocks_read(dev: &Dev) -> [usize; 3] {
 #[test]
 fn small_reads_keep_reaching_every_replica() {
     let (dev, mut guest) = start();
-    let is_measured = wait_until(ANSWER_BOUND, || {
+    let is_measured = busy_wait_until(ANSWER_BOUND, || {
         (0..100).for_each(|_| assert_eq!(guest.read(BLOCK as u64, BLOCK as u32), [1; BLOCK]));
         blocks_read(&dev).iter().all(|blocks| *blocks >= 20)
     });

@@ -10,7 +10,7 @@ use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::{CommandLine, run};
 use cairn_testkit::rng::Rng;
 use cairn_testkit::stamped::{BLOCK, SPAN_MAX, Stamped};
-use cairn_testkit::wait::{wait_for, wait_until};
+use cairn_testkit::wait::{busy_wait_for, busy_wait_until, wait_for, wait_until};
 
 use crate::support::cluster::{
     WHOLE_BOUND, assert_on_device, events, held_on, is_held, json, log_of, metric, settled_hosts, wait_healthy,
@@ -321,7 +321,7 @@ fn a_node_that_is_added_takes_over_all_of_one_that_is_drained_under_load_and_no_
             dev.restart(meta, line);
         }
         let state = |dev: &Dev| json(dev, &["status"])["drains"][0]["state"].clone();
-        let empty = wait_until(WHOLE_BOUND, || {
+        let empty = busy_wait_until(WHOLE_BOUND, || {
             let is_empty = state(dev) == "empty";
             assert!(in_sync_replicas(dev) >= 3, "a copy is missing");
             is_empty
@@ -384,7 +384,7 @@ fn a_rebuild_goes_on_from_where_it_was_when_the_export_is_started_again() {
     let ((before, after), connections) = std::thread::scope(|scope| {
         let load = scope.spawn(|| step_over_reconnects(&socket, &mut region, &over));
         let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            let begun = wait_for(WHOLE_BOUND, || {
+            let begun = busy_wait_for(WHOLE_BOUND, || {
                 Some(Copied::to(&dev, &spare)).filter(|copied| copied.all() > filled / 4.0)
             });
             let begun = begun.expect("the rebuild begins");
@@ -498,7 +498,7 @@ fn a_resync_moves_what_differs_and_no_more() {
     let line = dev.kill("node-2");
     let mut place = 2000;
     let mut trims = 0;
-    let ejected = wait_until(WHOLE_BOUND, || {
+    let ejected = busy_wait_until(WHOLE_BOUND, || {
         for _ in 0..100 {
             if place < 6000 {
                 volume.write(place);
@@ -517,7 +517,7 @@ fn a_resync_moves_what_differs_and_no_more() {
     dev.restart("node-2", &line);
     // Writes that go on meanwhile are the joiner's from the first moment on: they are no part of the resync.
     let mut live = 0;
-    let admitted = wait_until(WHOLE_BOUND, || {
+    let admitted = busy_wait_until(WHOLE_BOUND, || {
         volume.write(8000 + live % 200);
         live += 1;
         events(&dev).contains_key("admitted")

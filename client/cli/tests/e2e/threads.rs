@@ -6,7 +6,7 @@ use cairn_testkit::nbd::{ANSWER_BOUND, Connection};
 use cairn_testkit::process::run;
 use cairn_testkit::scrape;
 use cairn_testkit::vhost::{Client, Request};
-use cairn_testkit::wait::wait_until;
+use cairn_testkit::wait::{busy_wait_until, wait_until};
 
 use crate::support::cluster::json;
 use crate::support::start;
@@ -21,7 +21,7 @@ fn metrics_say_how_much_was_read_ahead_and_used() {
         scrape::sum(&dev.metrics("export").unwrap(), &name, "")
     };
     assert_eq!((total("bytes"), total("used_bytes")), (0.0, 0.0));
-    let has_scanned = wait_until(ANSWER_BOUND, || {
+    let has_scanned = busy_wait_until(ANSWER_BOUND, || {
         (0..32).for_each(|piece| assert_eq!(guest.read(piece << 17, 1 << 17), [1; 1 << 17]));
         total("used_bytes") > 0.0
     });

@@ -19,7 +19,6 @@ fn cluster(metas: &str, nodes: &str) -> Dev {
 fn wait_for_output(dev: &Dev, line: &str, text: &str) -> String {
     let mut output = String::new();
     let has_printed = wait_until(WHOLE_BOUND, || {
-        std::thread::sleep(std::time::Duration::from_millis(300));
         let ran = run(&mut dev.cairn(&Vec::from_iter(line.split(' '))));
         output = ran.out + &ran.err;
         output.contains(text)

@@ -26,13 +26,7 @@ fn backups_expire_and_are_verified_as_their_schedule_says() {
 
 #[track_caller]
 fn eventually(sh: &Shell, condition: impl Fn() -> bool) {
-    let has_happened = wait_until(SCHEDULE_BOUND, || {
-        // Each look starts processes.
-        condition() || {
-            std::thread::sleep(Duration::from_secs(2));
-            false
-        }
-    });
+    let has_happened = wait_until(SCHEDULE_BOUND, condition);
     assert!(
         has_happened,
         "{}",

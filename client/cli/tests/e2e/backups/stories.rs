@@ -155,8 +155,6 @@ fn the_leader_keeps_time(sh: &Shell) {
     );
     let becomes = |key: &str, value: serde_json::Value| {
         let has_come = wait_until(PROGRAM_BOUND, || {
-            // Each look starts two processes.
-            std::thread::sleep(std::time::Duration::from_millis(300));
             sh.json("snapshot list s")["snapshots"][0][key] == value
         });
         assert!(has_come, "{key}: {}", sh.ok("cairn snapshot list s"));

@@ -53,11 +53,9 @@ impl Cluster {
     }
 
     fn wait_until_up(&self) {
-        let end = Instant::now() + BOUND;
-        while self.cairn(&["status"]).status.code() != Some(0) {
-            let log = fs::read_to_string(self.path("meta.log")).unwrap_or_default();
-            assert!(Instant::now() < end, "the metadata server does not come up:\n{log}");
-        }
+        let is_up = cairn_testkit::wait::wait_until(BOUND, || self.cairn(&["status"]).status.success());
+        let log = fs::read_to_string(self.path("meta.log")).unwrap_or_default();
+        assert!(is_up, "the metadata server does not come up:\n{log}");
     }
 
     fn cairn(&self, args: &[&str]) -> Output {

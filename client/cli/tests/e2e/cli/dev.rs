@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
@@ -40,12 +40,9 @@ fn processes_of(dir: &Path) -> Vec<String> {
         .collect()
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + BOUND;
-    while !condition() {
-        assert!(Instant::now() < end, "{what} did not happen within {BOUND:?}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+fn wait_until(what: &str, condition: impl FnMut() -> bool) {
+    let has_happened = cairn_testkit::wait::wait_until(BOUND, condition);
+    assert!(has_happened, "{what} did not happen within {BOUND:?}");
 }
 
 /// A child that does not outlive the test.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cairn_testkit::dev::Dev;
 use cairn_testkit::nbd::{Command, Connection};
-use cairn_testkit::wait::wait_until;
+use cairn_testkit::wait::{busy_wait_until, wait_until};
 
 use super::{MIB, half, number, start};
 use crate::balance::grow;
@@ -54,7 +54,7 @@ impl Overwriter<'_> {
 
     #[track_caller]
     fn write_until_full(&mut self) {
-        let is_stopped = wait_until(WHOLE_BOUND, || match self.step() {
+        let is_stopped = busy_wait_until(WHOLE_BOUND, || match self.step() {
             Some(error) => error == ENOSPC,
             None => self.waits && ask(self.dev, "status")["waits"][0]["reason"] == "space",
         });
@@ -64,7 +64,7 @@ impl Overwriter<'_> {
 
     #[track_caller]
     fn write_up_to(&mut self, mib: usize) {
-        let has_arrived = wait_until(WHOLE_BOUND, || self.step() == Some(0) && self.next == mib);
+        let has_arrived = busy_wait_until(WHOLE_BOUND, || self.step() == Some(0) && self.next == mib);
         assert!(has_arrived, "at MiB {}: {}", self.next, ends(self.dev, 0, "status"));
     }
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 use cairn_testkit::dev::Dev;
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::{self, PROGRAM_BOUND};
-use cairn_testkit::wait::wait_until;
+use cairn_testkit::wait::busy_wait_until;
 
 use super::browser::{Browser, ENTER, TAB};
 use super::{has_tools, word_after};
@@ -87,7 +87,7 @@ fn manage_volumes(dev: &Dev, browser: &Browser) {
 
 fn watch_a_guest(dev: &Dev, browser: &Browser) {
     let mut guest = Connection::open(&dev.socket(), "vm1").unwrap();
-    let is_drawn = wait_until(PROGRAM_BOUND, || {
+    let is_drawn = busy_wait_until(PROGRAM_BOUND, || {
         guest.write(0, &[7; 4096]);
         browser.text(".stages").contains("Writes")
             && browser.text(".chart .figure").parse().is_ok_and(|iops: u64| iops > 0)

@@ -6,6 +6,8 @@ use std::time::Duration;
 use cairn_testkit::{process, tools};
 use rustix::process::Signal;
 
+use cairn_testkit::wait::busy_wait_until;
+
 use super::*;
 use crate::nbd_clients::{GUEST_WITHOUT_GOODBYE, python_with_libnbd};
 
@@ -47,7 +49,7 @@ fn interrupt(dev: &Dev, source: &str, target: &str) -> u64 {
     let before = progress(dev, target);
     let (mut copy, log) = start_copy(dev, source, target);
     let said = || fs::read_to_string(&log).unwrap();
-    let has_moved = wait_until(WHOLE_BOUND, || {
+    let has_moved = busy_wait_until(WHOLE_BOUND, || {
         process::resume(copy.pid());
         std::thread::sleep(Duration::from_millis(25));
         assert!(copy.child().try_wait().unwrap().is_none(), "{}", said());

@@ -24,8 +24,6 @@ use crate::support::model::{MIB, Model};
 use crate::support::{cairn, cluster_dir};
 
 const BOUND: Duration = Duration::from_secs(150);
-/// Each poll starts a process.
-const POLL_PAUSE: Duration = Duration::from_millis(300);
 const BLOCK: usize = 4096;
 
 /// Starts two paired clusters with `metas` metadata servers each.
@@ -108,7 +106,6 @@ fn sync_and_compare(follower: &Dev, model: &Model) {
 fn await_mirror(dev: &Dev, condition: impl Fn(&Value) -> bool) -> Value {
     let mut mirror = Value::Null;
     let holds = wait_until(BOUND, || {
-        std::thread::sleep(POLL_PAUSE);
         mirror = json(dev, &["mirror", "show", "shop"]);
         condition(&mirror)
     });
@@ -125,10 +122,7 @@ fn stall_round(follower: &Dev, link: &PeerLink, command: &str) {
     let point = show(follower)["last_point"]["id"].take();
     link.set(Fault::Bandwidth { bytes_per_s: 256 << 10 });
     ask(follower, &format!("mirror {command} shop --no-wait"));
-    let has_data = wait_until(BOUND, || {
-        std::thread::sleep(POLL_PAUSE);
-        received() >= wanted
-    });
+    let has_data = wait_until(BOUND, || received() >= wanted);
     assert!(has_data, "{:#}", show(follower));
     // A silent link would end the round with a timeout.
     link.set(Fault::Bandwidth { bytes_per_s: 4 << 10 });

@@ -3,7 +3,7 @@
 use cairn_testkit::dev::Dev;
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::{is_running, signal};
-use cairn_testkit::wait::wait_until;
+use cairn_testkit::wait::{busy_wait_until, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -123,7 +123,7 @@ fn a_new_leader_never_says_that_all_is_well(dev: &mut Dev) {
     let leader = leader(dev);
     let line = dev.kill(&leader);
     dev.restart(&leader, &line);
-    assert!(wait_until(WHOLE_BOUND, || {
+    assert!(busy_wait_until(WHOLE_BOUND, || {
         let status = json(dev, &["status"]);
         assert_ne!(status["state"], "healthy", "{status}");
         status["problems"].to_string().contains("export-down")

@@ -10,7 +10,7 @@ use cairn_testkit::cluster::{Cluster, ClusterOptions, Part};
 use cairn_testkit::process::{freeze, resume};
 use cairn_testkit::rng::Rng;
 use cairn_testkit::scrape;
-use cairn_testkit::wait::{wait_for, wait_until};
+use cairn_testkit::wait::{busy_wait_until, wait_for, wait_until};
 use serde_json::Value;
 
 use super::{MIB, Model};
@@ -54,7 +54,8 @@ fn run_job(cluster: &Cluster, line: &str) {
 #[track_caller]
 fn await_jobs(cluster: &Cluster, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
     let mut jobs = Value::Null;
-    let are_so = wait_until(BOUND, || {
+    // The faults must strike while the jobs still run.
+    let are_so = busy_wait_until(BOUND, || {
         std::thread::sleep(Duration::from_millis(300));
         jobs = cluster.ask(&["backup", "jobs", "--all"]).json["jobs"].take();
         let Some(own) = jobs.as_array_mut() else { return false };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::process::{self, CommandLine, Guarded, run};
-use cairn_testkit::wait::{wait_for, wait_until};
+use cairn_testkit::wait::{busy_wait_for, busy_wait_until, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -47,7 +47,8 @@ pub(super) fn queue(dev: &Dev, line: &str) -> u64 {
 /// Waits until the job fulfils `condition`, and returns it. Panics if the job ends before.
 #[track_caller]
 pub(super) fn await_job(dev: &Dev, id: u64, condition: impl Fn(&Value) -> bool) -> Value {
-    let found = wait_for(JOB_BOUND, || {
+    // Callers act while the job still runs, which may be for a few seconds only.
+    let found = busy_wait_for(JOB_BOUND, || {
         std::thread::sleep(Duration::from_millis(200));
         let all = json(dev, &["backup", "jobs", "--all"]);
         let job = all["jobs"].as_array()?.iter().find(|job| job["id"] == id)?;
@@ -172,7 +173,7 @@ fn kill_and_repeat(dev: &Dev, line: &str, has_checkpoint: impl Fn() -> bool) -> 
     let mut command = dev.cairn(&Vec::from_iter(line.split(' ')));
     let mut child = Guarded::new(command.stdout(Stdio::null()).spawn().unwrap());
     let pid = child.pid();
-    let is_reached = wait_until(JOB_BOUND, || {
+    let is_reached = busy_wait_until(JOB_BOUND, || {
         process::resume(pid);
         std::thread::sleep(Duration::from_millis(40));
         assert!(process::is_running(pid), "`{line}` has ended without a checkpoint");

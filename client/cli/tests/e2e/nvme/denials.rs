@@ -7,7 +7,7 @@ use std::thread;
 use cairn_testkit::nvme::limits::{COMMAND_TIMEOUT, LINUX_KEEP_ALIVE};
 use cairn_testkit::nvme::{Command, Error, Response, Status};
 use cairn_testkit::process::{self, Guarded};
-use cairn_testkit::wait::wait_for;
+use cairn_testkit::wait::busy_wait_for;
 
 use super::{AT, BLOCK, Rig, eventually, nqn};
 
@@ -23,7 +23,7 @@ pub(super) fn a_running_export_fences_one_host_and_serves_the_other(rig: &Rig) {
     let writes = AtomicU64::new(0);
     thread::scope(|scope| {
         let writer = scope.spawn(|| {
-            wait_for(COMMAND_TIMEOUT, || {
+            busy_wait_for(COMMAND_TIMEOUT, || {
                 writes.fetch_add(1, SeqCst);
                 denied.write(AT, &[1; BLOCK]).err()
             })

@@ -17,8 +17,6 @@ use crate::support::runbook::Runbook;
 use crate::support::{cairn, cluster_dir};
 
 pub(super) const SIZE: u64 = 16 << 20;
-/// The pause between two commands that poll the cluster.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Rig {
     pub(super) cluster: Cluster,
@@ -95,10 +93,7 @@ impl Rig {
     #[track_caller]
     pub(super) fn wait_for(&self, line: &str, mut condition: impl FnMut(&Value) -> bool) {
         let args = Vec::from_iter(line.split(' '));
-        eventually(|| {
-            std::thread::sleep(POLL_INTERVAL);
-            condition(&self.cluster.ask(&args).json)
-        });
+        eventually(|| condition(&self.cluster.ask(&args).json));
     }
 
     /// Waits until meta knows of this many pairs of a host and an export that are connected.

@@ -21,6 +21,8 @@ use cairn_trust::Identity;
 use cairn_trust::rustls::ClientConnection;
 use cairn_trust::tls::{ServerIdentity, client_config, server_name};
 
+use cairn_testkit::wait::busy_wait_until;
+
 use super::*;
 use crate::support::cluster::metric;
 
@@ -128,7 +130,7 @@ fn frames_that_trickle_hold_only_their_keys_share_and_the_log_names_it() {
     let write = mallory.write_of_a_mib();
     streams.iter_mut().for_each(|stream| send_head(stream, write.clone()));
     let mut has_written = false;
-    let is_named = wait_until(BOUND, || {
+    let is_named = busy_wait_until(BOUND, || {
         streams.retain_mut(|stream| stream.write_all(&[0]).is_ok());
         let held = metric(&dev, "node-1", "cairn_node_receive_buffer_bytes") as u64 / MIB;
         assert!(held <= 33, "one key holds {held} of 64 MiB");

@@ -13,7 +13,6 @@ use super::cairn;
 
 /// How long a problem may take to come or go. `meta-slow` may stay for 2 minutes.
 const BOUND: Duration = Duration::from_secs(150);
-const ASK_PAUSE: Duration = Duration::from_millis(200);
 
 /// An operator of one cluster.
 #[derive(Clone)]
@@ -61,7 +60,6 @@ impl Runbook {
         let mut all = Vec::new();
         let mut last = None;
         let has_held = wait_until(BOUND, || {
-            std::thread::sleep(ASK_PAUSE);
             let ran = last.insert(run(self.command(cairn()).args(["health", "list", "--json"])));
             let said: Value = serde_json::from_str(&ran.out).unwrap_or_default();
             all = ["problems", "notices"]

@@ -40,6 +40,13 @@ pub(crate) const VERSION: &str = if cairn_client::planted::BUILT_IN {
     env!("CAIRN_VERSION")
 };
 
+/// The warning of a development build, which has debug assertions and little optimisation. `None` in a release build.
+pub(crate) const BUILD_WARNING: Option<&str> = if cfg!(debug_assertions) {
+    Some("this is a slow development build, not for measurements or production; use `cargo build --release`")
+} else {
+    None
+};
+
 fn main() -> ExitCode {
     // On a usage error, `parse` exits with code 2. The result is leaked because servers need their flags again on every
     // SIGHUP.

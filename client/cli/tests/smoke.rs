@@ -11,6 +11,8 @@ use cairn_testkit::stamped::Stamped;
 fn what_a_guest_wrote_survives_the_death_of_a_node_and_then_of_everything() {
     let dir = DevDir::new(Path::new(env!("CARGO_TARGET_TMPDIR"))).unwrap();
     let mut dev = Dev::start(DevOptions::new(env!("CARGO_BIN_EXE_cairn")), dir).unwrap();
+    let warnings = dev.output().matches("not for measurements").count();
+    assert_eq!(warnings, usize::from(cfg!(debug_assertions)));
     let mut blocks = Stamped::new(0, 256, 1);
     let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     blocks.write_all(&mut guest).unwrap();

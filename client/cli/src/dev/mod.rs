@@ -123,6 +123,9 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     check_tcp_addresses(args)?;
     write_configs(&layout, &memory, &memory.parts(), &settings)?;
     ChildProcesses::remove_pid_files(&layout, &memory.parts());
+    if let Some(warning) = crate::BUILD_WARNING {
+        say!("{warning}");
+    }
     // Everything runs on this thread, because the child processes are killed when the thread that spawned them exits.
     block_on(async {
         let signals = StopSignals::listen()?;

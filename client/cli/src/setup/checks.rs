@@ -35,6 +35,8 @@ pub(super) fn failed_check(what: impl Into<String>, cure: impl Into<String>) -> 
 pub(super) struct Check {
     name: &'static str,
     ok: bool,
+    /// True if the check has passed, but the operator should read its message.
+    warning: bool,
     message: String,
     advice: Option<String>,
 }
@@ -52,8 +54,19 @@ impl Report {
         self.checks.push(Check {
             name,
             ok,
+            warning: false,
             message,
             advice,
+        });
+    }
+
+    fn warn(&mut self, name: &'static str, message: &str) {
+        self.checks.push(Check {
+            name,
+            ok: true,
+            warning: true,
+            message: message.to_string(),
+            advice: None,
         });
     }
 
@@ -64,11 +77,12 @@ impl Report {
                 .message
                 .lines()
                 .chain(check.advice.iter().flat_map(|advice| advice.lines()));
-            table.row([
-                if check.ok { "ok" } else { "FAIL" },
-                check.name,
-                lines.next().unwrap_or_default(),
-            ]);
+            let result = match (check.ok, check.warning) {
+                (false, _) => "FAIL",
+                (true, true) => "WARN",
+                (true, false) => "ok",
+            };
+            table.row([result, check.name, lines.next().unwrap_or_default()]);
             lines.for_each(|line| table.row(["", "", line.trim()]));
         }
         table.render()
@@ -93,6 +107,9 @@ impl Report {
 /// failure too.
 pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> Report {
     let mut report = Report::default();
+    if let Some(warning) = crate::BUILD_WARNING {
+        report.warn("build", warning);
+    }
     if plan.host.has_systemd {
         plan.services()
             .for_each(|service| report.add("unit", unit(plan, service, should_run)));

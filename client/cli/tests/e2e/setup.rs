@@ -349,6 +349,7 @@ fn three_hosts(network: &Loopback) -> [Host; 3] {
         host.eventually("doctor --prefix . --skip space");
         let report = host.cairn("doctor --prefix . --skip space");
         assert!(report.out.contains("the running node uses io_uring"), "{report:?}");
+        assert_eq!(report.out.contains("WARN  build"), cfg!(debug_assertions), "{report:?}");
         assert!(
             Credential::load(host.path("etc/cairn/node.cairn"))
                 .unwrap()

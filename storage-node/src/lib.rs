@@ -8,5 +8,5 @@ pub mod host;
 pub mod process;
 pub mod smart;
 pub mod store;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(test, debug_assertions, feature = "testing"))]
 pub mod testing;

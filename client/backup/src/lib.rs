@@ -24,7 +24,7 @@ mod snapshot;
 mod space;
 mod store;
 mod sweep;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(test, debug_assertions, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;

@@ -15,7 +15,7 @@
 pub mod library;
 pub mod limits;
 pub mod socket;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(test, debug_assertions, feature = "testing"))]
 pub mod testing;
 
 mod channels;
@@ -50,7 +50,7 @@ pub use host::{QemuProcess, has_ended, has_guest_ended, qemu_options};
 pub(crate) use mailbox::RepairOutcome;
 pub use meta::OpenError;
 pub(crate) use meta::describe_id;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(test, debug_assertions, feature = "testing"))]
 pub(crate) use running::spawn;
 pub use running::{DriverHandle, Settings, StartError, ThreadDied};
 pub use stalls::StalledVolumes;

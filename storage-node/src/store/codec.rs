@@ -135,7 +135,7 @@ pub struct CodecResult {
     pub(crate) output: CodecOutput,
 }
 
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(test, debug_assertions, feature = "testing"))]
 impl CodecResult {
     /// Flips one bit of a compressed frame, chosen by `noise`, as a faulty codec might. Leaves other results unchanged.
     pub fn corrupt(&mut self, noise: u64) {

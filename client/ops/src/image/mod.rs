@@ -6,7 +6,7 @@
 
 mod blocks;
 mod digest;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(test, debug_assertions, feature = "testing"))]
 pub mod fuzz;
 mod header;
 mod input;

@@ -5,6 +5,8 @@ mod guest_io;
 mod recovery;
 pub(crate) mod snapshots;
 mod tasks;
+#[cfg(any(test, feature = "testing"))]
+pub(super) mod testing;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -26,6 +26,7 @@ use tokio::sync::mpsc;
 
 use super::mailbox::{Command, Mailbox};
 use super::meta::Job;
+pub use super::meta::testing::{MetaCaller, QueuedCall};
 use super::{Core, DeviceLoad, DriverHandle, OpenError, Settings, ShutdownSummary, ThreadDied, spawn};
 use crate::core::api::{Action, ConnId, Event, MetaError, VolumeDescription, VolumeHandle};
 use crate::frontend::Frontend;

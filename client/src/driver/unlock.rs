@@ -57,7 +57,12 @@ impl Unlocker<'_> {
 
     /// Obtains the volume's encryption key after write access was granted under `generation`. Gives up that access if
     /// the key is unavailable.
-    async fn granted(&self, id: VolumeId, draft: Arc<Draft>, generation: Generation) -> Result<VolumeKey, MetaError> {
+    pub(super) async fn granted(
+        &self,
+        id: VolumeId,
+        draft: Arc<Draft>,
+        generation: Generation,
+    ) -> Result<VolumeKey, MetaError> {
         let key = self.commit(id, draft, generation).await;
         if matches!(key, Err(MetaError::KeyUnavailable(_) | MetaError::Refused(_))) {
             self.release(id, generation).await;
@@ -139,7 +144,7 @@ impl Unlocker<'_> {
         let _ = self.meta.detach(request).await;
     }
 
-    fn key_wrapper<'a>(&'a self, volume: VolumeId, name: &'a str) -> KeyWrapper<'a> {
+    pub(super) fn key_wrapper<'a>(&'a self, volume: VolumeId, name: &'a str) -> KeyWrapper<'a> {
         let cluster = self.cluster;
         self.keys.key_wrapper(KeyOwner { cluster, volume }, name)
     }
@@ -152,4 +157,4 @@ fn unavailable(error: ClientError) -> MetaError {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+mod tests;

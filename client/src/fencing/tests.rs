@@ -60,12 +60,18 @@ impl Bench {
     }
 
     fn submit(&mut self, id: u64, need: RequiredAccess, op: u32) -> &mut Bench {
-        let at_once = self.gate.submit(Time::ZERO, SessionId(id), need, op);
-        self.gate
-            .effects
-            .extend(at_once.map(|op| Effect::Start(SessionId(id), need, op)));
+        if let Some(op) = self.gate.submit(Time::ZERO, SessionId(id), need, op) {
+            self.start(SessionId(id), need, op);
+        }
         self.handle_command();
         self
+    }
+
+    fn start(&mut self, id: SessionId, need: RequiredAccess, op: u32) {
+        self.started.push(op);
+        if need == RequiredAccess::Write {
+            self.gate.written(id);
+        }
     }
 
     /// Meta answers the claim in flight.
@@ -80,12 +86,7 @@ impl Bench {
     fn handle_command(&mut self) {
         while let Some(effect) = self.gate.poll_effect() {
             match effect {
-                Effect::Start(id, need, op) => {
-                    self.started.push(op);
-                    if need == RequiredAccess::Write {
-                        self.gate.written(id);
-                    }
-                }
+                Effect::Start(id, need, op) => self.start(id, need, op),
                 Effect::Fail(op, _) => self.failed.push(op),
                 Effect::Attach { .. } => {
                     self.gate.attached();

@@ -181,6 +181,7 @@ mod tests {
     use crate::core::api::CoreConfig;
     use crate::core::limits::CoreLimits;
     use crate::driver::spawn;
+    use crate::driver::testing::HOST;
 
     #[tokio::test]
     async fn a_node_that_ends_does_not_wait_for_metadata_servers_that_say_nothing() {
@@ -190,19 +191,10 @@ mod tests {
             client: ClientId([2; 16]),
             limits: CoreLimits::DEFAULT,
         });
-        let mut bootstrap =
-            cairn_meta_server::Bootstrap::new(1, &unresponsive.local_addr().unwrap().to_string()).unwrap();
-        let credential = bootstrap.principal("n", &[cairn_trust::Role::Node], &[]).unwrap();
-        let (running, _endpoints) = spawn(
-            vec![core],
-            cairn_trust::Identity::new(&credential),
-            &Settings::default(),
-            Vec::new(),
-        )
-        .unwrap();
+        let (running, _endpoints) = spawn(vec![core], HOST.clone(), &Settings::default(), Vec::new()).unwrap();
         let running = Arc::new(running);
         let mut repair_worker = RepairWorker {
-            meta: MetaClient::of(&credential),
+            meta: MetaClient::new(vec![unresponsive.local_addr().unwrap().to_string()], HOST.clone()),
             description: String::new(),
             tasks: watch::channel(Tasks::default()).1,
             began: tokio::time::Instant::now(),

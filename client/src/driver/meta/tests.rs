@@ -6,9 +6,7 @@ use cairn_proto::ids::Epoch;
 use cairn_proto::quorum::Quorums;
 
 use super::*;
-use crate::core::api::{MetaRequestId, VolumeHandle};
-use crate::driver::unlock::tests::Cluster;
-use crate::driver::volumes::Volumes;
+use crate::driver::testing::{HOST, MetaCaller};
 
 fn volume() -> admin::Volume {
     admin::Volume {
@@ -76,48 +74,6 @@ fn who_asks_for_no_more_than_is_free_is_kept_off_by_guests_alone() {
     assert_eq!(may(MetaCall::Attach), [true; 4]);
     assert_eq!(may(MetaCall::AttachFree), [true, false, true, true]);
     assert_eq!(may(MetaCall::Renew), [true, false, false, false]);
-}
-
-#[tokio::test]
-async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_closed() {
-    let cluster = Cluster::start().await;
-    let meta = &cluster.hosts[0];
-    let id = VolumeId(1);
-    let identity = Identity {
-        process_name: String::new(),
-        is_command: false,
-        cluster: meta.identity().cluster(),
-        client: ClientId([1; 16]),
-        description: String::new(),
-        node_id: 0,
-        keys: Keks::default(),
-        is_wrong_cluster: Arc::default(),
-    };
-    let mut volumes = Volumes::new(Arc::new(crate::driver::directory::Directory::new(1)));
-    let described = describe_id(meta, id).await.unwrap();
-    volumes.enter(0, &described, |_| false).unwrap();
-    let questions = [
-        MetaCall::AttachFree,
-        MetaCall::AttachFor(described.turn),
-        MetaCall::Refresh,
-    ];
-    let [probe, guest, _] = questions.map(|question| {
-        let request = MetaRequest {
-            request: MetaRequestId(1),
-            volume: VolumeHandle(1),
-            id,
-            call: question,
-        };
-        (volumes.cancel_token(&request), request)
-    });
-    let is_granted = async |(wanted, request): &(CancelToken, MetaRequest)| {
-        execute_call(meta, &identity, request, true, wanted).await.is_ok()
-    };
-    assert!(is_granted(&guest).await);
-    assert!(!is_granted(&probe).await);
-    volumes.leave(0);
-    assert!(!is_granted(&guest).await);
-    assert_eq!(crate::keys::get_volume(meta, id).await.unwrap().generation, 1);
 }
 
 #[test]
@@ -206,18 +162,8 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
 fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
     // It takes connections and never says a word.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut bootstrap = cairn_meta_server::Bootstrap::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
-    let client = MetaClient::of(&bootstrap.principal("h", &[cairn_trust::Role::Hypervisor], &[]).unwrap());
-    let identity = Identity {
-        process_name: String::new(),
-        is_command: false,
-        cluster: ClusterId([9; 16]),
-        client: ClientId([1; 16]),
-        description: String::new(),
-        node_id: 0,
-        keys: Keks::default(),
-        is_wrong_cluster: Arc::default(),
-    };
+    let client = MetaClient::new(vec![silent.local_addr().unwrap().to_string()], HOST.clone());
+    let identity = MetaCaller::new(&client, ClientId([1; 16]), Keks::default()).identity;
     let poll = mio::Poll::new().unwrap();
     let waker = mio::Waker::new(poll.registry(), mio::Token(0)).unwrap();
     let mailbox = Arc::new(Mailbox::new(waker));

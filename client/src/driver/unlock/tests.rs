@@ -6,19 +6,21 @@ use cairn_trust::Role::{Hypervisor, Meta, Node, Operator};
 use tokio::net::TcpListener;
 
 use super::*;
+use crate::core::api::MetaCall;
+use crate::driver::testing::MetaCaller;
 use crate::keys::{Kek, KekSource};
 
 const ID: VolumeId = VolumeId(1);
 
 /// One encrypted volume without a key, and two hosts with credentials of their own.
-pub(in crate::driver) struct Cluster {
-    pub(in crate::driver) hosts: [MetaClient; 2],
+struct Cluster {
+    hosts: [MetaClient; 2],
     keys: Keks,
     _dir: tempfile::TempDir,
 }
 
 impl Cluster {
-    pub(in crate::driver) async fn start() -> Cluster {
+    async fn start() -> Cluster {
         let dir = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let listen = listener.local_addr().unwrap();
@@ -68,27 +70,22 @@ impl Cluster {
     }
 
     /// A host that has opened the volume.
-    async fn host(&self, number: u8) -> (Unlocker<'_>, Arc<Draft>) {
+    async fn host(&self, number: u8) -> (MetaCaller, Arc<Draft>) {
         let meta = &self.hosts[usize::from(number)];
-        let host = Unlocker {
-            meta,
-            keys: &self.keys,
-            cluster: meta.identity().cluster(),
-            client: ClientId([number; 16]),
-        };
-        let draft = host.key_wrapper(ID, "v").draft("a").await.unwrap();
-        (host, Arc::new(draft))
+        let host = MetaCaller::new(meta, ClientId([number; 16]), self.keys.clone());
+        let draft = host.draft(ID, "v", "a").await;
+        (host, draft)
     }
 }
 
-async fn attach(host: &Unlocker<'_>) -> Generation {
+async fn attach(host: &MetaCaller) -> Generation {
     let request = internal::AttachRequest {
         volume: by_id(ID),
-        client_id: host.client.0.to_vec(),
+        client_id: host.client().0.to_vec(),
         force: true,
         ..Default::default()
     };
-    Generation::new(host.meta.attach(request).await.unwrap().generation).unwrap()
+    Generation::new(host.meta().attach(request).await.unwrap().generation).unwrap()
 }
 
 /// Equal for equal keys.
@@ -131,11 +128,26 @@ async fn a_holder_that_is_overtaken_before_its_key_is_stored_gets_none() {
     assert_eq!(sample(&key), sample(&fast_draft.key));
 
     // A holder that has lost its KEK gives the volume back.
-    let keyless = Unlocker {
-        keys: &Keks::default(),
-        ..slow
-    };
+    let keyless = MetaCaller::new(slow.meta(), slow.client(), Keks::default());
     let refused = keyless.granted(ID, slow_draft, attach(&keyless).await).await;
     assert!(matches!(refused, Err(MetaError::KeyUnavailable(_))), "{refused:?}");
-    assert_eq!(get_volume(fast.meta, ID).await.unwrap().attachment, None);
+    assert_eq!(get_volume(fast.meta(), ID).await.unwrap().attachment, None);
+}
+
+#[tokio::test]
+async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_closed() {
+    let cluster = Cluster::start().await;
+    let mut host = MetaCaller::new(&cluster.hosts[0], ClientId([1; 16]), Keks::default());
+    let described = host.open(ID).await;
+    let questions = [
+        MetaCall::AttachFree,
+        MetaCall::AttachFor(described.turn),
+        MetaCall::Refresh,
+    ];
+    let [probe, guest, _] = questions.map(|question| host.queue(ID, question));
+    assert!(host.execute(&guest).await);
+    assert!(!host.execute(&probe).await);
+    host.close();
+    assert!(!host.execute(&guest).await);
+    assert_eq!(get_volume(host.meta(), ID).await.unwrap().generation, 1);
 }

@@ -8,6 +8,8 @@ pub mod memory;
 mod opener;
 mod reload;
 mod size;
+#[cfg(any(test, feature = "testing"))]
+pub(crate) mod stepped;
 mod swap;
 
 use std::future::Future;

@@ -429,7 +429,8 @@ mod tests {
 
     use super::super::reader::DeviceReader;
     use super::*;
-    use crate::driver::{IoEngineSetting, for_each_engine};
+    use crate::driver::IoEngineSetting;
+    use crate::for_each_engine;
     use crate::store::inspect::BlockReader as _;
     use crate::testing::MemoryDevice;
     use crate::testing::store::content::params;

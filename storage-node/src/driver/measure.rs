@@ -75,7 +75,8 @@ fn run(engine: &mut Engine, file: &Arc<OwnedFd>, ops: impl IntoIterator<Item = D
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::{IoEngineSetting, for_each_engine};
+    use crate::driver::IoEngineSetting;
+    use crate::for_each_engine;
 
     for_each_engine!(the_writes_spare_the_marks_and_files_are_left_alone);
 

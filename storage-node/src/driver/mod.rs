@@ -36,10 +36,8 @@ mod thread;
 
 pub use bare::BareDevice;
 pub use device::{DeviceError, DeviceFile, DevicePath, WriteCache, peek_identity};
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 pub(crate) use engine::replace_file;
-#[cfg(test)]
-pub(crate) use engine::tests::{for_each_engine, has_io_uring};
 pub use engine::{EngineChoice, EngineError, IoEngine, IoEngineSetting, IoUringUnavailable};
 pub use format::format;
 pub use limits::DriverLimits;

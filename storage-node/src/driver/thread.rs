@@ -224,7 +224,7 @@ impl DeviceThread {
     }
 
     /// Makes the thread panic, to simulate a bug.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn panic(&self) {
         assert!(self.control.push(ControlMessage::Panic));
     }

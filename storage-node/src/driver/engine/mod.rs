@@ -9,7 +9,7 @@ mod ring;
 mod setting;
 mod sync_queue;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod threads;
 
 use std::io;
@@ -27,7 +27,7 @@ use cairn_wire::clock;
 use cairn_wire::file_lock::DeviceLock;
 
 use self::ring::Ring;
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 pub(crate) use self::ring::replace_file;
 pub use self::setting::{EngineChoice, EngineError, IoEngine, IoEngineSetting, IoUringUnavailable};
 use self::sync_queue::{Submission, SyncQueue};

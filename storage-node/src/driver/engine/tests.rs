@@ -15,40 +15,7 @@ use rustix::io::Errno;
 use super::*;
 use crate::driver::connection::Inbox;
 use crate::driver::limits::RING_ENTRIES;
-
-/// Declares two tests for each function, one for each engine. The functions take an [`IoEngineSetting`].
-macro_rules! for_each_engine {
-    (async: $($name:ident),+ $(,)?) => {
-        $(crate::driver::for_each_engine!(@module $name, [#[tokio::test(flavor = "multi_thread")] async], [.await]);)+
-    };
-    (@module $name:ident, [$($head:tt)*], [$($tail:tt)*]) => {
-        mod $name {
-            use crate::driver::IoEngineSetting;
-
-            $($head)* fn io_uring() {
-                if crate::driver::has_io_uring() {
-                    super::$name(IoEngineSetting::IoUring)$($tail)*;
-                }
-            }
-
-            $($head)* fn threads() {
-                super::$name(IoEngineSetting::Threads)$($tail)*;
-            }
-        }
-    };
-    ($($name:ident),+ $(,)?) => {
-        $(crate::driver::for_each_engine!(@module $name, [#[test]], []);)+
-    };
-}
-pub(crate) use for_each_engine;
-
-/// Whether this process may use io_uring. If not, the calling test is reported as skipped.
-pub(crate) fn has_io_uring() -> bool {
-    match IoEngineSetting::Auto.probe().unwrap().fallback {
-        None => true,
-        Some(reason) => cairn_testkit::tools::skip(&format!("tests the ring, and {reason}")),
-    }
-}
+use crate::for_each_engine;
 
 for_each_engine!(
     written_blocks_are_read_back_and_reading_past_the_end_fails,

@@ -151,12 +151,10 @@ async fn a_disk_that_does_not_answer_keeps_no_other_away_and_is_served_when_it_d
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_that_appears_late_is_not_served() {
     let dir = tempfile::tempdir().unwrap();
-    let meta = Meta::start(dir.path()).await;
-    let served = Served::start(config(dir.path(), &meta.address)).await;
-    until_served(&meta, 1).await;
-    served.running.stop().await;
+    let mut config = config(dir.path(), "127.0.0.1:1");
+    // A first run formats the device.
+    SteppedNode::start(config.clone()).await.stop().await;
 
-    let mut config = config(dir.path(), &meta.address);
     let path = config.devices[0].path.clone();
     let copy = dir.path().join("copy");
     config.devices.push(DeviceConfig::new(&copy));
@@ -167,5 +165,4 @@ async fn a_copy_that_appears_late_is_not_served() {
     devices[0].start(&config, &port);
     let error = device::check_unique_uuids(&devices).unwrap_err();
     assert!(error.to_string().contains("one is a copy of the other"), "{error}");
-    meta.running.stop().await;
 }

@@ -1,7 +1,7 @@
 //! Who gets past the handshake, and what unauthenticated peers can hold.
 
 use cairn_trust::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_PER_ADDRESS_MAX};
-use cairn_trust::{Authority, Claims, Role};
+use cairn_trust::{Authority, Claims};
 
 use super::*;
 
@@ -27,7 +27,7 @@ async fn wrong_certificates_stolen_capabilities_and_revoked_keys_are_refused_in_
     let config = config_with(engine, dir.path(), &meta.address);
     let node = config.meta.identity().clone();
     let served = Served::start(config).await;
-    let whom = Whom::of(&meta).await;
+    let whom = meta.whom().await;
     let mut holder = Client::attached(served.address, whom, 1);
 
     let claims = Claims::new("h", &[Role::Hypervisor]);
@@ -74,7 +74,7 @@ async fn unauthenticated_peers_get_few_places_few_bytes_and_little_time(engine: 
     let address = node.address();
     let metrics = node.metrics_address().unwrap();
     let running = Running::spawn(|stopped| node.run(until(stopped)));
-    let whom = Whom::of(&meta).await;
+    let whom = meta.whom().await;
     let mut plain = Client::without_tls(address);
     let mut endless = Client::without_tls(address);
     plain.send(Message::Ping(Empty));

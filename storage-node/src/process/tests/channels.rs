@@ -12,22 +12,6 @@ for_each_engine!(
     a_thread_that_hangs_or_dies_holds_up_no_other_device_and_gets_only_a_window,
 );
 
-impl Client {
-    fn on(&mut self, channel: u32) -> &mut Client {
-        self.channel = ChannelId(channel);
-        self
-    }
-}
-
-/// Attached to each device, on the channel with its index.
-fn shared(address: SocketAddr, whom: &[Whom]) -> Client {
-    let mut client = Client::connect(address);
-    client.features = features::CHANNELS;
-    let mut client = client.attach(whom[0], 1);
-    client.on(1);
-    client.attach(whom[1], 1)
-}
-
 fn fails(answer: &Message, kind: FailureKind) -> bool {
     matches!(answer, Message::Failed(failed) if failed.kind == kind)
 }
@@ -106,7 +90,7 @@ async fn the_only_device_of_a_node_serves_the_connection_itself(engine: IoEngine
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let served = Served::start(config_with(engine, dir.path(), &meta.address)).await;
-    let whom = Whom::of(&meta).await;
+    let whom = meta.whom().await;
     let mut client = Client::connect(served.address);
     client.send(hello(whom, features::CHANNELS));
     assert!(

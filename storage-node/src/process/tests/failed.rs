@@ -1,13 +1,11 @@
 //! Devices that fail while they are served.
 
 use std::fs::File;
-use std::os::fd::RawFd;
 use std::os::unix::fs::OpenOptionsExt;
 
 use rustix::fs::OFlags;
 
 use super::*;
-use crate::driver::replace_file;
 
 for_each_engine!(
     async:
@@ -15,16 +13,6 @@ for_each_engine!(
     a_device_whose_thread_has_ended_by_a_bug_is_opened_anew_at_its_port,
     a_node_outlasts_the_refusal_of_its_only_device_and_tries_it_again,
 );
-
-/// Puts another file in the place of each descriptor that the node has of this one.
-fn replace_open(path: &Path, with: &File) {
-    let open = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
-    let is_it = |entry: &std::fs::DirEntry| std::fs::read_link(entry.path()).is_ok_and(|file| file == path);
-    let number = |entry: std::fs::DirEntry| entry.file_name().to_str().unwrap().parse().unwrap();
-    let open: Vec<RawFd> = open.filter(is_it).map(number).collect();
-    assert!(!open.is_empty(), "it is open");
-    open.into_iter().for_each(|fd| replace_file(fd, with));
-}
 
 fn disk(path: &Path, takes_writes: bool) -> File {
     let mut options = File::options();
@@ -63,7 +51,7 @@ async fn a_device_that_fails_writes_is_read_from_until_it_takes_them_and_is_open
         .canonicalize()
         .unwrap_or(config.devices[0].path.clone());
     let served = Served::start(config).await;
-    let whom = Whom::of(&meta).await;
+    let whom = meta.whom().await;
     let mut client = Client::attached(served.address, whom, 1);
     assert!(matches!(client.write(1, 1, range(0, 1), 7), Message::Durable(_)));
 
@@ -88,19 +76,6 @@ async fn a_device_that_fails_writes_is_read_from_until_it_takes_them_and_is_open
     meta.running.stop().await;
 }
 
-/// Lets the node serve until it is so far.
-async fn serve_until(node: &mut Node, is_so_far: impl Fn(&Device) -> bool) {
-    let mut reporter = Reporter::new(&node.config, 1, node.meta.clone(), node.repair_tasks.clone());
-    for _ in 0..60 {
-        let ended = tokio::time::timeout(Duration::from_millis(300), node.serve(&mut reporter)).await;
-        assert!(ended.is_err(), "{ended:?}");
-        if matches!(&node.devices[..], [device] if device.is_running() && is_so_far(device)) {
-            return;
-        }
-    }
-    panic!("it never is: {:?}", node.devices);
-}
-
 async fn a_device_whose_thread_has_ended_by_a_bug_is_opened_anew_at_its_port(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
@@ -108,16 +83,12 @@ async fn a_device_whose_thread_has_ended_by_a_bug_is_opened_anew_at_its_port(eng
     config.limits.retry_interval = Duration::from_millis(50);
     config.listen = cairn_testkit::addresses::unused();
     let listen = config.listen;
-    let mut node = Node::start(config).await.unwrap();
-    serve_until(&mut node, |_| true).await;
-    let identity = node.devices[0].identity;
+    let mut node = SteppedNode::start(config).await;
+    let identity = node.identity();
     for failures in 1..3 {
-        let Phase::Running(thread) = &node.devices[0].phase else {
-            panic!("it is served")
-        };
-        thread.panic();
-        serve_until(&mut node, |device| device.failures == failures).await;
-        assert_eq!((node.address(), node.devices[0].identity), (listen, identity));
+        node.panic_device_thread();
+        node.serve_until(|count| count == failures).await;
+        assert_eq!((node.address(), node.identity()), (listen, identity));
     }
     node.stop().await;
     meta.running.stop().await;
@@ -128,10 +99,9 @@ async fn a_node_outlasts_the_refusal_of_its_only_device_and_tries_it_again(engin
     let meta = Meta::start(dir.path()).await;
     let mut config = config_with(engine, dir.path(), &meta.address);
     config.limits.retry_interval = Duration::from_millis(50);
-    let mut node = Node::start(config).await.unwrap();
-    serve_until(&mut node, |_| true).await;
-    node.devices[0].refuse("it is served elsewhere".to_string());
-    serve_until(&mut node, |device| device.failures == 1).await;
+    let mut node = SteppedNode::start(config).await;
+    node.refuse_device("it is served elsewhere");
+    node.serve_until(|failures| failures == 1).await;
     node.stop().await;
     meta.running.stop().await;
 }

@@ -34,7 +34,7 @@ impl Pair {
         let node = Node::start(config).await.unwrap();
         let address = node.address();
         let running = Running::spawn(|stopped| node.run(until(stopped)));
-        let cluster = Whom::of(&meta).await.cluster;
+        let cluster = meta.whom().await.cluster;
         let devices = wait_devices(&meta, 2).await;
         let whom = devices.iter().map(|id| {
             assert_eq!(id.addresses, [address.to_string()]);

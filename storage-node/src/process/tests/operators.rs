@@ -28,7 +28,7 @@ async fn an_operator_has_a_device_verified_and_learns_of_its_damage() {
     let config = config(dir.path(), &meta.address);
     let path = config.devices[0].path.clone();
     let served = Served::start(config).await;
-    let whom = Whom::of(&meta).await;
+    let whom = meta.whom().await;
     let mut client = Client::attached(served.address, whom, 1);
     let answer = client.write(1, 1, range(10, 200), 0x5a);
     assert!(matches!(answer, Message::Durable(_)), "{answer:?}");
@@ -80,7 +80,7 @@ async fn the_space_of_a_deleted_volume_comes_back() {
     let node = Node::start(config).await.unwrap();
     let address = node.address();
     let running = Running::spawn(|stopped| node.run(until(stopped)));
-    let whom = Whom::of(&meta).await;
+    let whom = meta.whom().await;
     let control = meta.client();
     let create = admin::CreateVolumeRequest {
         name: "short-lived".to_string(),

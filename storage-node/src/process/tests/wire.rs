@@ -16,7 +16,7 @@ async fn a_node_stores_what_it_acknowledges_and_has_it_after_a_restart_without_m
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let served = Served::start(config_with(engine, dir.path(), &meta.address)).await;
-    let whom = Whom::of(&meta).await;
+    let whom = meta.whom().await;
     let device = meta.device().await;
     assert_eq!(device.addresses, [served.address.to_string()]);
     assert!(device.capacity_bytes > 200 << 20, "{}", device.capacity_bytes);
@@ -58,7 +58,7 @@ async fn whoever_sends_nonsense_loses_its_connection_and_nobody_else_notices(eng
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let served = Served::start(config_with(engine, dir.path(), &meta.address)).await;
-    let whom = Whom::of(&meta).await;
+    let whom = meta.whom().await;
     let mut client = Client::attached(served.address, whom, 1);
 
     let mut garbage = Client::connect(served.address);
@@ -146,7 +146,7 @@ async fn who_is_slow_on_purpose_is_cut_off(engine: IoEngineSetting) {
     config.limits.driver.frame_timeout = short;
     config.limits.driver.send_timeout = short;
     let served = Served::start(config).await;
-    let whom = Whom::of(&meta).await;
+    let whom = meta.whom().await;
 
     let mut says_nothing = Client::connect(served.address);
     let mut never_ends_a_head = Client::connect(served.address);
@@ -192,7 +192,7 @@ async fn who_stalls_in_the_middle_of_a_write_keeps_no_memory_from_others(engine:
     config.limits.driver.receive_bytes = 1 << 20;
     config.limits.driver.stall_timeout = Duration::from_millis(300);
     let served = Served::start(config).await;
-    let whom = Whom::of(&meta).await;
+    let whom = meta.whom().await;
     let mut stalls = Client::attached(served.address, whom, 1);
     stalls.begin_write(1, range(0, 256));
     let mut other = Client::attached(served.address, whom, 2);
@@ -206,7 +206,7 @@ async fn a_newer_holder_fences_the_older_one(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let served = Served::start(config_with(engine, dir.path(), &meta.address)).await;
-    let whom = Whom::of(&meta).await;
+    let whom = meta.whom().await;
     let mut old = Client::attached(served.address, whom, 1);
     assert!(matches!(old.write(1, 1, range(0, 1), 1), Message::Durable(_)));
     let mut new = Client::attached(served.address, whom, 2);
@@ -230,7 +230,7 @@ async fn many_requests_at_once_are_all_answered_and_counted(engine: IoEngineSett
     let metrics = node.metrics_address().unwrap();
     let running = Running::spawn(|stopped| node.run(until(stopped)));
     let served = Served { address, running };
-    let whom = Whom::of(&meta).await;
+    let whom = meta.whom().await;
     let mut client = Client::attached(served.address, whom, 1);
     let bytes = BlockBuf::copied_from(&[7; 64 * BLOCK_BYTES]).freeze();
     let count = 200u64;
@@ -292,14 +292,14 @@ async fn many_requests_at_once_are_all_answered_and_counted(engine: IoEngineSett
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_written_with_one_engine_is_read_with_the_other() {
-    if !crate::driver::has_io_uring() {
+    if !crate::testing::has_io_uring(cairn_testkit::tools::skip) {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let start = |engine| Served::start(config_with(engine, dir.path(), &meta.address));
     let mut served = start(IoEngineSetting::Threads).await;
-    let whom = Whom::of(&meta).await;
+    let whom = meta.whom().await;
     for (fill, reader) in [(1, IoEngineSetting::IoUring), (2, IoEngineSetting::Threads)] {
         let blocks = range(u32::from(fill) * 300, 256);
         let response = Client::attached(served.address, whom, 1).write(1, fill.into(), blocks, fill);

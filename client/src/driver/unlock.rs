@@ -155,6 +155,3 @@ fn unavailable(error: ClientError) -> MetaError {
     tracing::warn!("{error}");
     MetaError::KeyUnavailable(error.message)
 }
-
-#[cfg(test)]
-mod tests;

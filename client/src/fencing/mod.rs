@@ -17,8 +17,6 @@ mod devices;
 mod initiators;
 pub mod limits;
 mod takeover;
-#[cfg(test)]
-mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,155 +1,182 @@
-//! A real node over loopback, with a real metadata server or none.
+//! A real node without a metadata server. The tests that need one are in `meta/server/tests/peers/node/`.
 
-mod absent;
-mod auth;
-mod channels;
-mod failed;
-mod fetch;
-mod operators;
-mod refusals;
-mod wire;
-
-use std::future::Future;
-use std::io::{Read, Write as _};
-use std::net::{SocketAddr, TcpStream};
-use std::os::unix::fs::FileExt;
-use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 
-use cairn_api::admin;
-use cairn_meta_server::Bootstrap;
-use cairn_meta_server::config::MetaConfig;
-use cairn_proto::buffer::BlockBuf;
-use cairn_proto::capability::{ClusterKey, Grant, Rights};
-use cairn_proto::checksum::range_checksums;
-use cairn_proto::frame::FrameHeader;
-use cairn_proto::ids::*;
-use cairn_proto::limits::{BLOCK_BYTES, FRAME_HEADER_BYTES};
-use cairn_proto::message::*;
-use cairn_proto::units::{BlockRange, ByteSize};
-use cairn_trust::rustls::StreamOwned;
-use cairn_trust::{Identity, Role};
-use cairn_wire::local::socket_names;
-use tokio::sync::oneshot;
+use cairn_proto::message::{Empty, Message};
 
 use super::*;
 use crate::config::DeviceConfig;
-use crate::driver::{DeviceError, IoEngineSetting};
+use crate::driver::IoEngineSetting;
 use crate::for_each_engine;
-use crate::store::OpenError;
-use crate::testing::node::{
-    CLUSTER, Client, HOST, KEY, SteppedNode, VOLUME, Whom, config, config_with, first_config, hello, holder, host_key,
-    range, replace_open, shared, write,
-};
+use crate::testing::node::{CLUSTER, SteppedNode, Whom, config, config_with, range, refusal, shared, write};
 
-/// Something that runs until it is told to stop.
-struct Running<E> {
-    stop: oneshot::Sender<()>,
-    task: tokio::task::JoinHandle<Result<(), E>>,
-}
-
-impl<E: std::error::Error + Send + 'static> Running<E> {
-    fn spawn<F: Future<Output = Result<(), E>> + Send + 'static>(
-        run: impl FnOnce(oneshot::Receiver<()>) -> F,
-    ) -> Running<E> {
-        let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(run(stopped));
-        Running { stop, task }
-    }
-
-    async fn stop(self) {
-        let _ = self.stop.send(());
-        self.task.await.unwrap().unwrap();
+/// Opens devices, the first one only when the sender is dropped.
+fn first_hangs(
+    answered: std::sync::mpsc::Receiver<()>,
+) -> impl Fn(&NodeConfig, usize, Duration) -> Result<Device, NodeError> + Clone + Send + 'static {
+    let answered = Arc::new(Mutex::new(answered));
+    move |config, index, timeout| {
+        if index == 0 {
+            let _ = answered.lock().unwrap().recv();
+        }
+        Device::prepare(config, index, timeout)
     }
 }
 
-async fn until(stopped: oneshot::Receiver<()>) {
-    let _ = stopped.await;
+#[tokio::test]
+async fn where_one_device_can_not_be_used_and_the_other_does_not_answer_the_node_says_why_it_ends() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path(), "127.0.0.1:1");
+    let missing = DeviceConfig {
+        path: dir.path().join("missing"),
+        create_size: None,
+        ..config.devices[0].clone()
+    };
+    config.devices.push(missing);
+    let (answers, answered) = std::sync::mpsc::channel();
+    let prepare = first_hangs(answered);
+    let started = opener::prepare_each(&config, Duration::from_millis(50), prepare);
+    let started = tokio::time::timeout(Duration::from_secs(20), started).await;
+    let error = started
+        .expect("it does not wait for ever")
+        .err()
+        .expect("none can be used");
+    assert!(error.to_string().contains("missing"), "{error}");
+    drop(answers);
 }
 
-struct Meta {
-    address: String,
-    client: MetaClient,
-    running: Running<cairn_meta_server::MetaError>,
+#[tokio::test]
+async fn a_disk_that_does_not_answer_keeps_no_other_away_and_is_served_when_it_does() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path(), "127.0.0.1:1");
+    config.devices.push(DeviceConfig {
+        path: dir.path().join("second"),
+        ..config.devices[0].clone()
+    });
+    let (answers, answered) = std::sync::mpsc::channel();
+    let prepare = first_hangs(answered);
+    let in_time = Duration::from_secs(20);
+    let started = opener::prepare_each(&config, Duration::from_millis(50), prepare);
+    let started = tokio::time::timeout(in_time, started).await;
+    let PreparedDevices {
+        devices,
+        late_devices: mut late,
+        ..
+    } = started.expect("it does not wait for ever").unwrap();
+    let paths: Vec<&Path> = devices.iter().map(|device| device.path.as_path()).collect();
+    assert_eq!(paths, [config.devices[1].path.as_path()]);
+    drop(answers);
+    let device = tokio::time::timeout(in_time, late.recv()).await.unwrap();
+    assert_eq!(device.expect("it can be used now").path, config.devices[0].path);
 }
 
-impl Meta {
-    async fn start(dir: &Path) -> Meta {
-        Meta::start_of(CLUSTER, dir).await
-    }
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_appears_late_is_not_served() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path(), "127.0.0.1:1");
+    // A first run formats the device.
+    SteppedNode::start(config.clone()).await.stop().await;
 
-    async fn start_of(cluster: ClusterId, dir: &Path) -> Meta {
-        let listener = tokio::net::TcpListener::bind(cairn_testkit::addresses::unused())
-            .await
-            .unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let mut bootstrap = Bootstrap::with_key(cluster, KEY, 1, &address).unwrap();
-        let roles = [Role::Operator, Role::Node, Role::Meta];
-        let credential = bootstrap.principal_with_key(host_key(), "host", &roles, &[]).unwrap();
-        bootstrap.store(&dir.join("meta")).unwrap();
-        let client = MetaClient::of(&credential);
-        let config = MetaConfig {
-            id: None,
-            dir: dir.join("meta"),
-            listen: listener.local_addr().unwrap(),
-            advertise: String::new(),
-            join: None,
-            credential,
-            audit_log: None,
-            backup_to: None,
-            planted: Default::default(),
-            metrics_listen: None,
+    let path = config.devices[0].path.clone();
+    let copy = dir.path().join("copy");
+    config.devices.push(DeviceConfig::new(&copy));
+    let PreparedDevices { mut devices, .. } = opener::prepare_all(&config).await.unwrap();
+    std::fs::copy(&path, &copy).unwrap();
+    devices.push(Device::prepare(&config, 1, Duration::ZERO).unwrap());
+    let port = device::bind_port(&config).unwrap();
+    devices[0].start(&config, &port);
+    let error = device::check_unique_uuids(&devices).unwrap_err();
+    assert!(error.to_string().contains("one is a copy of the other"), "{error}");
+}
+
+for_each_engine!(async: a_thread_that_hangs_or_dies_holds_up_no_other_device_and_gets_only_a_window);
+
+async fn a_thread_that_hangs_or_dies_holds_up_no_other_device_and_gets_only_a_window(engine: IoEngineSetting) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config_with(engine, dir.path(), "127.0.0.1:1");
+    config.limits.driver.receive_bytes = 1 << 20;
+    config.devices.push(DeviceConfig {
+        path: dir.path().join("second"),
+        ..config.devices[0].clone()
+    });
+    let mut node = Node::start(config).await.unwrap();
+    let mut whom = Vec::new();
+    let mut threads = Vec::new();
+    for mut device in std::mem::take(&mut node.devices) {
+        device.start(&node.config, &node.port);
+        let Phase::Opening(thread, opened) = device.phase else {
+            panic!("it has no thread")
         };
-        let running = Running::spawn(|stopped| cairn_meta_server::run_on(listener, config, until(stopped)));
-        Meta {
-            address,
-            client,
-            running,
-        }
+        whom.push(Whom {
+            cluster: CLUSTER,
+            device: opened.await.unwrap().identity.device,
+        });
+        threads.push(thread);
     }
+    node.port.serve(2);
+    let [mut client, mut flooder] = [(); 2].map(|()| shared(node.address(), &whom));
 
-    fn client(&self) -> MetaClient {
-        self.client.clone()
-    }
+    let hold = threads[0].hang();
+    (1..=3).for_each(|seq| flooder.on(0).send(write(1, seq, range(256, 256), 6)));
+    assert!(flooder.is_closed());
+    (4..=5).for_each(|seq| client.on(0).send(write(1, seq, range(0, 256), 7)));
+    assert!((1..=8).all(|seq| matches!(client.on(1).write(1, seq, range(0, 256), 8), Message::Durable(_))));
+    drop(hold);
+    assert!((4..=5).all(|_| matches!(client.on(0).receive().message, Message::Durable(_))));
 
-    /// The ids of the first device and its cluster.
-    async fn whom(&self) -> Whom {
-        let id = self.device().await;
-        let status = self.client().status().await.unwrap();
-        Whom {
-            cluster: status.cluster_id().parse().unwrap(),
-            device: DeviceId {
-                uuid: id.uuid.parse().unwrap(),
-                incarnation: Incarnation(id.incarnation),
+    threads[0].panic();
+    assert_eq!(client.receive().message, Message::Close(Empty));
+    assert_eq!(client.on(1).read(1, range(0, 1)), [8]);
+}
+
+#[tokio::test]
+async fn configurations_that_make_no_sense_are_refused_with_message() {
+    let dir = tempfile::tempdir().unwrap();
+    let good = config(dir.path(), "127.0.0.1:1");
+    let cases = [
+        (
+            NodeConfig {
+                name: "a b".to_string(),
+                ..good.clone()
             },
-        }
+            "not a valid node name",
+        ),
+        (
+            NodeConfig {
+                devices: Vec::new(),
+                ..good.clone()
+            },
+            "1 to 64 devices",
+        ),
+        (
+            NodeConfig {
+                meta: MetaClient::new(Vec::new(), config(dir.path(), "a:1").meta.identity().clone()),
+                ..good.clone()
+            },
+            "no metadata server",
+        ),
+        (
+            NodeConfig {
+                listen: "0.0.0.0:0".parse().unwrap(),
+                ..good.clone()
+            },
+            "wildcard address",
+        ),
+        (
+            NodeConfig {
+                advertise: "host".to_string(),
+                ..good.clone()
+            },
+            "host:port",
+        ),
+    ];
+    for (config, expected) in cases {
+        let error = refusal(config).await;
+        assert!(error.to_string().contains(expected), "{error}");
     }
-
-    /// The first device, as soon as it is registered and heard of.
-    async fn device(&self) -> admin::Device {
-        for _ in 0..200 {
-            if let Ok(answer) = self.client().list_devices(admin::ListDevicesRequest::default()).await
-                && let Some(device) = answer.devices.into_iter().next()
-                && device.state() == cairn_api::admin::State::Up
-            {
-                return device;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        panic!("no device was registered within ten seconds");
-    }
-}
-
-struct Served {
-    address: SocketAddr,
-    running: Running<NodeError>,
-}
-
-impl Served {
-    async fn start(config: NodeConfig) -> Served {
-        let node = Node::start(config).await.unwrap();
-        let address = node.address();
-        let running = Running::spawn(|stopped| node.run(until(stopped)));
-        Served { address, running }
-    }
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let listen = taken.local_addr().unwrap();
+    let error = refusal(NodeConfig { listen, ..good }).await;
+    assert!(matches!(error, NodeError::Listen { .. }), "{error}");
 }

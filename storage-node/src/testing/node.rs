@@ -35,6 +35,7 @@ use crate::config::{DeviceConfig, FailureDomain, NodeConfig, NodeLimits};
 use crate::driver::{IoEngineSetting, replace_file};
 use crate::host::BackgroundConfig;
 pub use crate::process::stepped::SteppedNode;
+use crate::process::{Node, NodeError};
 
 pub const KEY: ClusterKey = ClusterKey([5; 32]);
 pub const VOLUME: VolumeId = VolumeId(7);
@@ -85,6 +86,14 @@ pub fn config_with(engine: IoEngineSetting, dir: &Path, meta: &str) -> NodeConfi
     let mut config = config(dir, meta);
     config.limits.driver.io_engine = engine;
     config
+}
+
+/// Returns the error with which a node refuses to start.
+pub async fn refusal(config: NodeConfig) -> NodeError {
+    match Node::start(config).await {
+        Ok(_) => panic!("it started"),
+        Err(error) => error,
+    }
 }
 
 /// Puts another file in the place of each descriptor that the node has of this one.

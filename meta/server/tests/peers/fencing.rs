@@ -1,11 +1,14 @@
 //! What the model in `cairn-chaos` does not judge: who waits, shared volumes, and guests without a name.
 
+use cairn_client::core::api::MetaError;
+use cairn_client::fencing::api::{
+    Arrival, Challenge, ClaimMode, Effect, GuestAction, GuestEvent, RequiredAccess, SessionId,
+};
+use cairn_client::fencing::{Gate, api, limits};
 use cairn_meta::state::guests::Guests;
-use cairn_proto::guests::{Claim, Guest, Ruling, Verdict};
-use cairn_proto::ids::Generation;
-
-use super::*;
-use crate::core::api::MetaError;
+use cairn_proto::guests::{Claim, ClaimKind, Guest, Ruling, Verdict};
+use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName, GuestTurn};
+use cairn_proto::time::Time;
 
 /// A gate and meta's record. Operations are numbers, and end as soon as they start.
 struct Bench {

@@ -292,7 +292,7 @@ async fn many_requests_at_once_are_all_answered_and_counted(engine: IoEngineSett
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_written_with_one_engine_is_read_with_the_other() {
-    if !crate::testing::has_io_uring(cairn_testkit::tools::skip) {
+    if !cairn_storage_node::testing::has_io_uring(cairn_testkit::tools::skip) {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

@@ -1,16 +1,21 @@
-//! The moments between a grant and its key, step by step, against a real metadata server.
+//! A client's grants of write access, and the moments between a grant and its key, step by step.
 
-use cairn_meta_server::config::MetaConfig;
+use std::sync::Arc;
+
+use cairn_api::{MetaClient, admin, internal};
+use cairn_client::core::api::{MetaCall, MetaError};
+use cairn_client::driver::testing::MetaCaller;
+use cairn_client::keys::{Kek, KekSource, Keks, VolumeKey};
+use cairn_client::volume::crypt::Draft;
+use cairn_proto::ids::{ClientId, Generation, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_trust::Role::{Hypervisor, Meta, Node, Operator};
 use tokio::net::TcpListener;
 
-use super::*;
-use crate::core::api::MetaCall;
-use crate::driver::testing::MetaCaller;
-use crate::keys::{Kek, KekSource};
-
 const ID: VolumeId = VolumeId(1);
+const SELECTOR: Option<admin::VolumeSelector> = Some(admin::VolumeSelector {
+    by: Some(admin::volume_selector::By::Id(ID.0)),
+});
 
 /// One encrypted volume without a key, and two hosts with credentials of their own.
 struct Cluster {
@@ -28,18 +33,7 @@ impl Cluster {
         let credential = bootstrap.principal("h0", &[Meta, Node, Operator], &[]).unwrap();
         let hosts = [&credential, &bootstrap.principal("h1", &[Hypervisor], &[]).unwrap()].map(MetaClient::of);
         bootstrap.store(&dir.path().join("meta")).unwrap();
-        let config = MetaConfig {
-            id: None,
-            dir: dir.path().join("meta"),
-            listen,
-            advertise: String::new(),
-            join: None,
-            credential,
-            audit_log: None,
-            backup_to: None,
-            planted: Default::default(),
-            metrics_listen: None,
-        };
+        let config = crate::meta_config(dir.path(), listen, credential);
         tokio::spawn(cairn_meta_server::run_on(listener, config, std::future::pending()));
         let node = internal::RegisterNodeRequest {
             name: "h0".to_string(),
@@ -80,7 +74,7 @@ impl Cluster {
 
 async fn attach(host: &MetaCaller) -> Generation {
     let request = internal::AttachRequest {
-        volume: by_id(ID),
+        volume: SELECTOR,
         client_id: host.client().0.to_vec(),
         force: true,
         ..Default::default()
@@ -131,7 +125,7 @@ async fn a_holder_that_is_overtaken_before_its_key_is_stored_gets_none() {
     let keyless = MetaCaller::new(slow.meta(), slow.client(), Keks::default());
     let refused = keyless.granted(ID, slow_draft, attach(&keyless).await).await;
     assert!(matches!(refused, Err(MetaError::KeyUnavailable(_))), "{refused:?}");
-    assert_eq!(get_volume(fast.meta(), ID).await.unwrap().attachment, None);
+    assert_eq!(fast.meta().get_volume(SELECTOR.into()).await.unwrap().attachment, None);
 }
 
 #[tokio::test]
@@ -149,5 +143,5 @@ async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_clos
     assert!(!host.execute(&probe).await);
     host.close();
     assert!(!host.execute(&guest).await);
-    assert_eq!(get_volume(host.meta(), ID).await.unwrap().generation, 1);
+    assert_eq!(host.meta().get_volume(SELECTOR.into()).await.unwrap().generation, 1);
 }

@@ -2,13 +2,6 @@
 
 use super::*;
 
-async fn refusal(config: NodeConfig) -> NodeError {
-    match Node::start(config).await {
-        Ok(_) => panic!("it started"),
-        Err(error) => error,
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn devices_that_cannot_be_used_are_refused_with_message() {
     let dir = tempfile::tempdir().unwrap();
@@ -87,55 +80,4 @@ async fn a_device_of_another_cluster_is_not_served() {
     );
     assert!(!error.contains("format"), "{error}");
     meta.running.stop().await;
-}
-
-#[tokio::test]
-async fn configurations_that_make_no_sense_are_refused_with_message() {
-    let dir = tempfile::tempdir().unwrap();
-    let good = config(dir.path(), "127.0.0.1:1");
-    let cases = [
-        (
-            NodeConfig {
-                name: "a b".to_string(),
-                ..good.clone()
-            },
-            "not a valid node name",
-        ),
-        (
-            NodeConfig {
-                devices: Vec::new(),
-                ..good.clone()
-            },
-            "1 to 64 devices",
-        ),
-        (
-            NodeConfig {
-                meta: MetaClient::new(Vec::new(), config(dir.path(), "a:1").meta.identity().clone()),
-                ..good.clone()
-            },
-            "no metadata server",
-        ),
-        (
-            NodeConfig {
-                listen: "0.0.0.0:0".parse().unwrap(),
-                ..good.clone()
-            },
-            "wildcard address",
-        ),
-        (
-            NodeConfig {
-                advertise: "host".to_string(),
-                ..good.clone()
-            },
-            "host:port",
-        ),
-    ];
-    for (config, expected) in cases {
-        let error = refusal(config).await;
-        assert!(error.to_string().contains(expected), "{error}");
-    }
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let listen = taken.local_addr().unwrap();
-    let error = refusal(NodeConfig { listen, ..good }).await;
-    assert!(matches!(error, NodeError::Listen { .. }), "{error}");
 }

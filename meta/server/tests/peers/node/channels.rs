@@ -9,7 +9,6 @@ for_each_engine!(
     a_full_backlog_ends_only_the_channel_that_adds_to_it,
     requests_that_wait_for_memory_or_for_their_reader_are_all_answered,
     the_only_device_of_a_node_serves_the_connection_itself,
-    a_thread_that_hangs_or_dies_holds_up_no_other_device_and_gets_only_a_window,
 );
 
 fn fails(answer: &Message, kind: FailureKind) -> bool {
@@ -101,42 +100,4 @@ async fn the_only_device_of_a_node_serves_the_connection_itself(engine: IoEngine
     assert!(client.is_closed());
     served.running.stop().await;
     meta.running.stop().await;
-}
-
-async fn a_thread_that_hangs_or_dies_holds_up_no_other_device_and_gets_only_a_window(engine: IoEngineSetting) {
-    let dir = tempfile::tempdir().unwrap();
-    let mut config = config_with(engine, dir.path(), "127.0.0.1:1");
-    config.limits.driver.receive_bytes = 1 << 20;
-    config.devices.push(DeviceConfig {
-        path: dir.path().join("second"),
-        ..config.devices[0].clone()
-    });
-    let mut node = Node::start(config).await.unwrap();
-    let mut whom = Vec::new();
-    let mut threads = Vec::new();
-    for mut device in std::mem::take(&mut node.devices) {
-        device.start(&node.config, &node.port);
-        let Phase::Opening(thread, opened) = device.phase else {
-            panic!("it has no thread")
-        };
-        whom.push(Whom {
-            cluster: CLUSTER,
-            device: opened.await.unwrap().identity.device,
-        });
-        threads.push(thread);
-    }
-    node.port.serve(2);
-    let [mut client, mut flooder] = [(); 2].map(|()| shared(node.address(), &whom));
-
-    let hold = threads[0].hang();
-    (1..=3).for_each(|seq| flooder.on(0).send(write(1, seq, range(256, 256), 6)));
-    assert!(flooder.is_closed());
-    (4..=5).for_each(|seq| client.on(0).send(write(1, seq, range(0, 256), 7)));
-    assert!((1..=8).all(|seq| matches!(client.on(1).write(1, seq, range(0, 256), 8), Message::Durable(_))));
-    drop(hold);
-    assert!((4..=5).all(|_| matches!(client.on(0).receive().message, Message::Durable(_))));
-
-    threads[0].panic();
-    assert_eq!(client.receive().message, Message::Close(Empty));
-    assert_eq!(client.on(1).read(1, range(0, 1)), [8]);
 }

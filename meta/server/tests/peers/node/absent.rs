@@ -1,7 +1,5 @@
 //! Devices that can't be used when a node starts.
 
-use std::sync::{Arc, Mutex};
-
 use super::*;
 
 /// Waits until meta has heard of exactly so many devices that are served.
@@ -23,41 +21,6 @@ async fn until_served(meta: &Meta, count: usize) {
     };
     let outcome = tokio::time::timeout(Duration::from_secs(20), served).await;
     outcome.unwrap_or_else(|_| panic!("there are never {count} devices that are served"));
-}
-
-/// Opens devices, the first one only when the sender is dropped.
-fn first_hangs(
-    answered: std::sync::mpsc::Receiver<()>,
-) -> impl Fn(&NodeConfig, usize, Duration) -> Result<Device, NodeError> + Clone + Send + 'static {
-    let answered = Arc::new(Mutex::new(answered));
-    move |config, index, timeout| {
-        if index == 0 {
-            let _ = answered.lock().unwrap().recv();
-        }
-        Device::prepare(config, index, timeout)
-    }
-}
-
-#[tokio::test]
-async fn where_one_device_can_not_be_used_and_the_other_does_not_answer_the_node_says_why_it_ends() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut config = config(dir.path(), "127.0.0.1:1");
-    let missing = DeviceConfig {
-        path: dir.path().join("missing"),
-        create_size: None,
-        ..config.devices[0].clone()
-    };
-    config.devices.push(missing);
-    let (answers, answered) = std::sync::mpsc::channel();
-    let prepare = first_hangs(answered);
-    let started = opener::prepare_each(&config, Duration::from_millis(50), prepare);
-    let started = tokio::time::timeout(Duration::from_secs(20), started).await;
-    let error = started
-        .expect("it does not wait for ever")
-        .err()
-        .expect("none can be used");
-    assert!(error.to_string().contains("missing"), "{error}");
-    drop(answers);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -121,48 +84,4 @@ async fn a_device_that_could_not_be_opened_is_tried_again_while_the_others_are_s
     until_served(&meta, 2).await;
     served.running.stop().await;
     meta.running.stop().await;
-}
-
-#[tokio::test]
-async fn a_disk_that_does_not_answer_keeps_no_other_away_and_is_served_when_it_does() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut config = config(dir.path(), "127.0.0.1:1");
-    config.devices.push(DeviceConfig {
-        path: dir.path().join("second"),
-        ..config.devices[0].clone()
-    });
-    let (answers, answered) = std::sync::mpsc::channel();
-    let prepare = first_hangs(answered);
-    let in_time = Duration::from_secs(20);
-    let started = opener::prepare_each(&config, Duration::from_millis(50), prepare);
-    let started = tokio::time::timeout(in_time, started).await;
-    let PreparedDevices {
-        devices,
-        late_devices: mut late,
-        ..
-    } = started.expect("it does not wait for ever").unwrap();
-    let paths: Vec<&Path> = devices.iter().map(|device| device.path.as_path()).collect();
-    assert_eq!(paths, [config.devices[1].path.as_path()]);
-    drop(answers);
-    let device = tokio::time::timeout(in_time, late.recv()).await.unwrap();
-    assert_eq!(device.expect("it can be used now").path, config.devices[0].path);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_copy_that_appears_late_is_not_served() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut config = config(dir.path(), "127.0.0.1:1");
-    // A first run formats the device.
-    SteppedNode::start(config.clone()).await.stop().await;
-
-    let path = config.devices[0].path.clone();
-    let copy = dir.path().join("copy");
-    config.devices.push(DeviceConfig::new(&copy));
-    let PreparedDevices { mut devices, .. } = opener::prepare_all(&config).await.unwrap();
-    std::fs::copy(&path, &copy).unwrap();
-    devices.push(Device::prepare(&config, 1, Duration::ZERO).unwrap());
-    let port = device::bind_port(&config).unwrap();
-    devices[0].start(&config, &port);
-    let error = device::check_unique_uuids(&devices).unwrap_err();
-    assert!(error.to_string().contains("one is a copy of the other"), "{error}");
 }

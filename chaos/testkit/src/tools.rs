@@ -41,8 +41,17 @@ pub fn available(needed: &[(&str, &str)]) -> bool {
 pub fn skip(why: &str) -> bool {
     let required = std::env::var_os(REQUIRE_TOOLS).is_some_and(|value| value == "1");
     assert!(!required, "{REQUIRE_TOOLS}=1, and this test can't run: it {why}");
+    announce("SKIPPED", why);
+    false
+}
+
+/// Says that a test leaves out a part, and why. It never panics, so use it for what a machine may legitimately lack.
+pub fn skip_part(why: &str) {
+    announce("SKIPPED in part,", why);
+}
+
+fn announce(prefix: &str, why: &str) {
     let thread = std::thread::current();
     // Past the capture of a passing test's output: a person must see what was not tested.
-    let _ = writeln!(std::io::stderr(), "SKIPPED {}: {why}", thread.name().unwrap_or("test"));
-    false
+    let _ = writeln!(std::io::stderr(), "{prefix} {}: {why}", thread.name().unwrap_or("test"));
 }

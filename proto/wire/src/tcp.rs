@@ -94,7 +94,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         if set_tcp_congestion(&socket, "bbr").is_err() {
-            println!("SKIPPED in part: this machine has no BBR to be replaced");
+            cairn_testkit::tools::skip_part("this machine has no BBR to be replaced");
         }
         disable_send_delay(&socket).unwrap();
         assert!(socket.nodelay().unwrap());

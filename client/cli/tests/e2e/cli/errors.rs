@@ -93,7 +93,7 @@ fn failures_are_json_for_programs() {
 fn without_a_cluster_named_the_ways_to_name_one_are_told() {
     let dir = tempfile::tempdir().unwrap();
     if Path::new("/etc/cairn").exists() {
-        println!("SKIPPED: this machine has a configuration in /etc/cairn");
+        cairn_testkit::tools::skip("needs a machine without a configuration in /etc/cairn");
         return;
     }
     let output = cairn(dir.path(), &["status"]);

@@ -384,5 +384,7 @@ fn a_service_worker_that_is_planted_between_two_runs_gets_no_request() {
                 .word_after("can't serve the console on port ")
                 .starts_with(&port.to_string())
         );
+    } else {
+        cairn_testkit::tools::skip_part("needs the IPv6 loopback address");
     }
 }

@@ -85,7 +85,7 @@ fn memory_without_a_page_ends_only_its_connection() {
     let is_empty = |file: &OwnedFd| fallocate(file, FallocateFlags::empty(), 0, 2 * MIB).is_err();
     match memory(2 * MIB, MemfdFlags::HUGETLB).ok().filter(is_empty) {
         Some(huge) => attack(&huge, &|| fcntl_add_seals(&huge, SealFlags::SHRINK).unwrap()),
-        None => println!("SKIPPED in part: needs a kernel with huge pages, of which none is free"),
+        None => cairn_testkit::tools::skip_part("needs a kernel with huge pages, of which none is free"),
     }
     let small = memory(MIB, MemfdFlags::empty()).unwrap();
     attack(&small, &|| ftruncate(&small, 0).unwrap());

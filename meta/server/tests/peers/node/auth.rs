@@ -99,7 +99,7 @@ async fn unauthenticated_peers_get_few_places_few_bytes_and_little_time(engine: 
         as_nobody.join().unwrap();
         expected.push(("other-user", 1));
     } else {
-        println!("SKIPPED in part: only root can connect as another user");
+        cairn_testkit::tools::skip_part("only root can connect as another user");
     }
     let mut scrape = TcpStream::connect(metrics).unwrap();
     let mut text = String::new();

@@ -16,11 +16,10 @@ for_each_engine!(
 
 fn disk(path: &Path, takes_writes: bool) -> File {
     let mut options = File::options();
-    options
-        .read(true)
-        .write(takes_writes)
-        .custom_flags(OFlags::DIRECT.bits() as i32);
-    options.open(path).unwrap()
+    options.read(true).write(takes_writes);
+    let direct = options.clone().custom_flags(OFlags::DIRECT.bits() as i32).open(path);
+    // Like the node, use the page cache on a file system without direct I/O.
+    direct.or_else(|_| options.open(path)).unwrap()
 }
 
 /// Waits until the node serves the device again.

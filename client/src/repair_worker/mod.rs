@@ -181,7 +181,7 @@ mod tests {
     use crate::core::api::CoreConfig;
     use crate::core::limits::CoreLimits;
     use crate::driver::spawn;
-    use crate::driver::testing::HOST;
+    use crate::driver::testing::{BOUND, HOST};
 
     #[tokio::test]
     async fn a_node_that_ends_does_not_wait_for_metadata_servers_that_say_nothing() {
@@ -194,7 +194,8 @@ mod tests {
         let (running, _endpoints) = spawn(vec![core], HOST.clone(), &Settings::default(), Vec::new()).unwrap();
         let running = Arc::new(running);
         let mut repair_worker = RepairWorker {
-            meta: MetaClient::new(vec![unresponsive.local_addr().unwrap().to_string()], HOST.clone()),
+            meta: MetaClient::new(vec![unresponsive.local_addr().unwrap().to_string()], HOST.clone())
+                .with_deadline(Duration::from_secs(3600)),
             description: String::new(),
             tasks: watch::channel(Tasks::default()).1,
             began: tokio::time::Instant::now(),
@@ -207,7 +208,7 @@ mod tests {
         };
         repair_worker.begin(VolumeId(1)).await;
         running.stop();
-        let ended = tokio::time::timeout(Duration::from_secs(5), repair_worker.work.join_next()).await;
+        let ended = tokio::time::timeout(BOUND, repair_worker.work.join_next()).await;
         let ended = ended.expect("it waits for them").unwrap().unwrap();
         assert_eq!(ended, (VolumeId(1), RepairOutcome { granted: None }));
     }

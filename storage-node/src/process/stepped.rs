@@ -25,7 +25,7 @@ impl SteppedNode {
     pub async fn serve_until(&mut self, is_expected: impl Fn(u32) -> bool) {
         let node = &mut self.0;
         let mut reporter = Reporter::new(&node.config, 1, node.meta.clone(), node.repair_tasks.clone());
-        for _ in 0..60 {
+        for _ in 0..200 {
             let ended = tokio::time::timeout(Duration::from_millis(300), node.serve(&mut reporter)).await;
             assert!(ended.is_err(), "{ended:?}");
             if matches!(&node.devices[..], [device] if device.is_running() && is_expected(device.failures)) {

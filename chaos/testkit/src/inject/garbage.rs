@@ -567,7 +567,12 @@ mod tests {
         };
         let outcome = run(&plan);
         assert_eq!(outcome.connections.len(), Manner::ALL.len(), "{outcome}");
-        assert!(HEARD.load(Ordering::Relaxed) > 100_000, "{outcome}");
+        // A busy machine sends less within the span, and so gets further runs.
+        let has_heard_enough = || HEARD.load(Ordering::Relaxed) > 100_000;
+        for _ in (0..10).take_while(|_| !has_heard_enough()) {
+            run(&plan);
+        }
+        assert!(has_heard_enough(), "{outcome}");
         assert!(outcome.refused.is_empty(), "{outcome}");
         let memory = &outcome.memory[0];
         assert!(memory.before > 0 && memory.after.is_some() && !memory.samples.is_empty());

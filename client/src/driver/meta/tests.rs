@@ -6,7 +6,7 @@ use cairn_proto::ids::Epoch;
 use cairn_proto::quorum::Quorums;
 
 use super::*;
-use crate::driver::testing::{HOST, MetaCaller};
+use crate::driver::testing::{BOUND, HOST, MetaCaller};
 
 fn volume() -> admin::Volume {
     admin::Volume {
@@ -162,7 +162,8 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
 fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
     // It takes connections and never says a word.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let client = MetaClient::new(vec![silent.local_addr().unwrap().to_string()], HOST.clone());
+    let client = MetaClient::new(vec![silent.local_addr().unwrap().to_string()], HOST.clone())
+        .with_deadline(Duration::from_secs(3600));
     let identity = MetaCaller::new(&client, ClientId([1; 16]), Keks::default()).identity;
     let poll = mio::Poll::new().unwrap();
     let waker = mio::Waker::new(poll.registry(), mio::Token(0)).unwrap();
@@ -186,10 +187,7 @@ fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let timeout = Duration::from_secs(5);
-        tokio::time::timeout(timeout, found)
-            .await
-            .expect("it waits for them too");
+        tokio::time::timeout(BOUND, found).await.expect("it waits for them too");
     });
 }
 

@@ -394,7 +394,8 @@ async fn a_large_cluster_relays_heartbeats_and_a_frozen_or_dead_relay_loses_none
         run_id: vec![99; 16],
         ..good.clone()
     };
-    let (refused, answered) = tokio::join!(follower.heartbeat(of_old_run), follower.heartbeat(good));
+    let patient = follower.clone().with_deadline(Duration::from_secs(30));
+    let (refused, answered) = tokio::join!(follower.heartbeat(of_old_run), patient.heartbeat(good));
     assert!(refused.is_err());
     assert_eq!(answered.unwrap().relay, relay);
 

@@ -626,7 +626,8 @@ mod tests {
     #[tokio::test]
     async fn call_without_servers_fails_at_its_deadline() {
         let address = cairn_testkit::addresses::unused().to_string();
-        let client = client_of(vec![address.clone()]).with_deadline(Duration::from_millis(300));
+        // The last attempt begins after 750 ms, and must see its connection refused before the deadline.
+        let client = client_of(vec![address.clone()]).with_deadline(Duration::from_millis(1500));
         let error = client.create_volume(CreateVolumeRequest::default()).await.unwrap_err();
         assert_eq!(
             (error.code, error.outcome_unknown),
@@ -642,7 +643,7 @@ mod tests {
             .await
             .unwrap_err();
         assert!(error.to_string().contains("specify at least one address"), "{error}");
-        let client = client_of(vec!["no address".into()]).with_deadline(Duration::from_millis(10));
+        let client = client_of(vec!["no address".into()]).with_deadline(Duration::from_secs(1));
         let error = client.list_nodes(ListNodesRequest::default()).await.unwrap_err();
         assert_eq!(error.code, Code::InvalidArgument, "{error}");
     }

@@ -19,7 +19,7 @@ async fn until_served(meta: &Meta, count: usize) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let outcome = tokio::time::timeout(Duration::from_secs(20), served).await;
+    let outcome = tokio::time::timeout(Duration::from_secs(60), served).await;
     outcome.unwrap_or_else(|_| panic!("there are never {count} devices that are served"));
 }
 

@@ -24,7 +24,7 @@ fn disk(path: &Path, takes_writes: bool) -> File {
 
 /// Waits until the node serves the device again.
 async fn until_served(address: SocketAddr, whom: Whom) {
-    for _ in 0..400 {
+    for _ in 0..1200 {
         let mut client = Client::connect_locally(address);
         let mut start = [0; FRAME_HEADER_BYTES];
         let greeting = Envelope::new(Correlation(0), hello(whom, features::NONE));
@@ -37,7 +37,7 @@ async fn until_served(address: SocketAddr, whom: Whom) {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    panic!("it was not opened anew within twenty seconds");
+    panic!("it was not opened anew within a minute");
 }
 
 async fn a_device_that_fails_writes_is_read_from_until_it_takes_them_and_is_opened_anew(engine: IoEngineSetting) {

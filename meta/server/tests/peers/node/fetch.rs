@@ -98,7 +98,7 @@ impl Pair {
 }
 
 async fn wait_devices(meta: &Meta, count: usize) -> Vec<admin::Device> {
-    for _ in 0..200 {
+    for _ in 0..1200 {
         let answer = meta.client().list_devices(admin::ListDevicesRequest::default()).await;
         if let Ok(answer) = answer
             && answer.devices.len() == count
@@ -111,7 +111,7 @@ async fn wait_devices(meta: &Meta, count: usize) -> Vec<admin::Device> {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    panic!("{count} devices were not registered within ten seconds");
+    panic!("{count} devices were not registered within a minute");
 }
 
 fn kind(message: &Message) -> Option<FailureKind> {

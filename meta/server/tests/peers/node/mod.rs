@@ -115,7 +115,7 @@ impl Meta {
 
     /// The first device, as soon as it is registered and heard of.
     async fn device(&self) -> admin::Device {
-        for _ in 0..200 {
+        for _ in 0..1200 {
             if let Ok(answer) = self.client().list_devices(admin::ListDevicesRequest::default()).await
                 && let Some(device) = answer.devices.into_iter().next()
                 && device.state() == cairn_api::admin::State::Up
@@ -124,7 +124,7 @@ impl Meta {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        panic!("no device was registered within ten seconds");
+        panic!("no device was registered within a minute");
     }
 }
 

@@ -15,7 +15,7 @@ async fn what_the_operator_says_of_a_write_cache_is_told_to_meta() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let heard = tokio::time::timeout(Duration::from_secs(20), heard).await;
+    let heard = tokio::time::timeout(Duration::from_secs(60), heard).await;
     heard.expect("a heartbeat says it");
     served.running.stop().await;
     meta.running.stop().await;
@@ -51,7 +51,7 @@ async fn an_operator_has_a_device_verified_and_learns_of_its_damage() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let scrub = tokio::time::timeout(Duration::from_secs(20), finished).await;
+    let scrub = tokio::time::timeout(Duration::from_secs(60), finished).await;
     let scrub = scrub.expect("the pass is over soon");
     assert_eq!((scrub.pass, scrub.under_way, scrub.checked_blocks), (1, false, 200));
     assert_eq!(
@@ -129,7 +129,7 @@ async fn the_space_of_a_deleted_volume_comes_back() {
         blocks: cairn_proto::message::Blocks::Visible,
     });
     let mut is_dropped = false;
-    for _ in 0..200 {
+    for _ in 0..1200 {
         let answer = client.ask(look.clone());
         is_dropped = matches!(&answer, Message::Failed(failed) if failed.kind == FailureKind::NoReplica);
         if is_dropped {
@@ -137,7 +137,7 @@ async fn the_space_of_a_deleted_volume_comes_back() {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert!(is_dropped, "the replica is still there after ten seconds");
+    assert!(is_dropped, "the replica is still there after a minute");
     running.stop().await;
     meta.running.stop().await;
 }

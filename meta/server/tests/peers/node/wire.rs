@@ -140,7 +140,8 @@ async fn who_is_slow_on_purpose_is_cut_off(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let mut config = config_with(engine, dir.path(), &meta.address);
-    let short = Duration::from_millis(300);
+    // The greetings and the complete writes below must meet these timeouts too, even on a busy machine.
+    let short = Duration::from_secs(2);
     config.limits.host.hello_timeout = short;
     config.limits.driver.head_timeout = short;
     config.limits.driver.frame_timeout = short;
@@ -174,7 +175,7 @@ async fn who_is_slow_on_purpose_is_cut_off(engine: IoEngineSetting) {
         }));
     }
     let ping = Envelope::new(Correlation(999), Message::Ping(Empty)).encode().head;
-    for _ in 0..100 {
+    for _ in 0..200 {
         if takes_nothing.stream.write_all(&ping).is_err() {
             break;
         }

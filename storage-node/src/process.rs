@@ -8,7 +8,7 @@ pub mod memory;
 mod opener;
 mod reload;
 mod size;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(test, debug_assertions, feature = "testing"))]
 pub(crate) mod stepped;
 mod swap;
 

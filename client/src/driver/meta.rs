@@ -5,7 +5,7 @@ mod guest_io;
 mod recovery;
 pub(crate) mod snapshots;
 mod tasks;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(test, debug_assertions, feature = "testing"))]
 pub(super) mod testing;
 
 use std::net::SocketAddr;

@@ -66,7 +66,7 @@ pub(super) enum ControlMessage {
     /// snapshot, and a digest of that data. The device sends its responses back through the channel.
     Marks(Vec<Mark>, oneshot::Sender<Vec<Mark>>),
     /// Makes the thread panic, to simulate a bug.
-    #[cfg(any(test, feature = "testing"))]
+    #[cfg(any(test, debug_assertions, feature = "testing"))]
     Panic,
     /// Blocks the thread until the sender is dropped, to simulate a hang.
     #[cfg(test)]

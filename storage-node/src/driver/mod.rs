@@ -36,7 +36,7 @@ mod thread;
 
 pub use bare::BareDevice;
 pub use device::{DeviceError, DeviceFile, DevicePath, WriteCache, peek_identity};
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(test, debug_assertions, feature = "testing"))]
 pub(crate) use engine::replace_file;
 pub use engine::{EngineChoice, EngineError, IoEngine, IoEngineSetting, IoUringUnavailable};
 pub use format::format;

@@ -326,7 +326,7 @@ impl DeviceLoop {
                     drop(reply.send(sample));
                 }
                 ControlMessage::Usage(reply) => drop(reply.send(self.host.usage())),
-                #[cfg(any(test, feature = "testing"))]
+                #[cfg(any(test, debug_assertions, feature = "testing"))]
                 ControlMessage::Panic => panic!("a test wants it"),
                 #[cfg(test)]
                 ControlMessage::Hang(until) => until.iter().for_each(drop),

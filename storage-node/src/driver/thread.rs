@@ -224,7 +224,7 @@ impl DeviceThread {
     }
 
     /// Makes the thread panic, to simulate a bug.
-    #[cfg(any(test, feature = "testing"))]
+    #[cfg(any(test, debug_assertions, feature = "testing"))]
     pub(crate) fn panic(&self) {
         assert!(self.control.push(ControlMessage::Panic));
     }

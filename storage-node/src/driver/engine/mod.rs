@@ -27,7 +27,7 @@ use cairn_wire::clock;
 use cairn_wire::file_lock::DeviceLock;
 
 use self::ring::Ring;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(test, debug_assertions, feature = "testing"))]
 pub(crate) use self::ring::replace_file;
 pub use self::setting::{EngineChoice, EngineError, IoEngine, IoEngineSetting, IoUringUnavailable};
 use self::sync_queue::{Submission, SyncQueue};

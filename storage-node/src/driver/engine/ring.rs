@@ -523,7 +523,7 @@ fn into_completion(operation: InFlight, result: Result<usize, i32>) -> Completio
 }
 
 /// Makes the open `descriptor` refer to the file `by`, to simulate a failing disk.
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(test, debug_assertions, feature = "testing"))]
 pub(crate) fn replace_file(descriptor: std::os::fd::RawFd, by: &std::fs::File) {
     use std::os::fd::FromRawFd;
     // SAFETY: the descriptor stays open, and only its owner closes it; `ManuallyDrop` prevents a close here.

@@ -12,13 +12,13 @@ tell() {
 # says PATTERN COMMAND...
 says() {
   local said
-  said=$("${@:2}" 2>&1) && [[ $said =~ $1 ]] || { echo "${*:2}: not '$1' but: $said"; return 1; }
+  if ! said=$("${@:2}" 2>&1) || ! [[ $said =~ $1 ]]; then echo "${*:2}: not '$1' but: $said"; return 1; fi
 }
 
 # refused PATTERN COMMAND...
 refused() {
   local said
-  ! said=$("${@:2}" 2>&1) && [[ $said =~ $1 ]] || { echo "${*:2}: no refusal '$1' but: $said"; return 1; }
+  if said=$("${@:2}" 2>&1) || ! [[ $said =~ $1 ]]; then echo "${*:2}: no refusal '$1' but: $said"; return 1; fi
 }
 
 # $dir names another export.
@@ -470,7 +470,7 @@ start_systemd() {
   printf 'version = 1\n[cluster]\nstate_dir = "/var/lib/cairn"\n[export]\ndir = "/run/cairn"\n' \
     >/etc/cairn/cairn.toml
   printf '[Unit]\nWants=systemd-journald.service systemd-udevd.service net.service\n' >$units/default.target
-  printf '%s\n' [Unit] {Before,Wants}=network.target [Service] Type=oneshot RemainAfterExit=yes \
+  printf '%s\n' '[Unit]' {Before,Wants}=network.target '[Service]' Type=oneshot RemainAfterExit=yes \
     'ExecStart=ip address flush lo' 'ExecStop=ip link set eth0 down' >$units/net.service
   echo 'exec /lib/systemd/systemd' >/run/next-init
   kill -USR1 1
@@ -522,6 +522,7 @@ b7_udev_leaves_the_devices_alone() {
   mdadm --stop --quiet /dev/md9
   udevadm settle
   mdadm --stop --quiet --scan
+  # shellcheck disable=SC2317 # `says` and `refused` call it.
   started() { udevadm test "/sys/class/block/${device#/dev/}$1" 2>&1 | grep -E "Starting '.*(lvm|mdadm)"; }
   says pvscan started p1
   says mdadm started p2
@@ -552,6 +553,7 @@ power_off() {
     mount --mkdir "$device" /mnt/$name
     echo words >/mnt/$name/last
   done
+  # shellcheck disable=SC2217 # The process only holds the file open.
   sleep infinity </mnt/busy/last &
   systemctl --no-block start poweroff.target
 }

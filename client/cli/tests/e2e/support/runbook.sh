@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Stands in for the programs of a host. $PARTS names the processes of `cairn dev` in $DIR that run on it.
 journalctl() { :; }
 timedatectl() { :; }

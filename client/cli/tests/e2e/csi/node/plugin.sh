@@ -3,7 +3,7 @@
 
 # As `await`, for what takes a moment.
 soon() {
-  for _ in {1..50}; do "$@" &>/dev/null && return || sleep 0.02; done
+  for _ in {1..50}; do if "$@" &>/dev/null; then return; else sleep 0.02; fi; done
   await "$@"
 }
 

@@ -1,10 +1,12 @@
+# shellcheck shell=bash
 # Gives the kernel's target one subsystem on a loop device. The test sets $subsystem, $host, $secret and $bytes.
+: "${subsystem:?}" "${host:?}" "${secret:?}" "${bytes:?}"
 ip link set eth1 up
 ip address add 10.0.3.15/24 dev eth1
 modprobe -a configfs nvmet-tcp loop
 mount -t configfs configfs /sys/kernel/config
 truncate -s "$bytes" /run/disk
-cd /sys/kernel/config/nvmet
+cd /sys/kernel/config/nvmet || exit
 
 mkdir "hosts/$host" "subsystems/$subsystem" "subsystems/$subsystem/namespaces/1" ports/1
 echo "$secret" >"hosts/$host/dhchap_key"

@@ -199,7 +199,7 @@ enum Command {
     /// Tries real processes with planted bugs, one by one: each must be found, by a program built with the feature
     /// `canary`
     ///
-    /// Example: chaos planted --program target/canary/cairn --sound target/sim/cairn
+    /// Example: chaos planted --program target/checked/cairn --sound target/release/cairn
     Planted(planted_command::PlantedArgs),
     /// Prints the fault catalogue
     List,

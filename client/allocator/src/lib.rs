@@ -3,8 +3,8 @@
 //! Each I/O makes several small allocations, and other threads free many of them. The system's allocator took a tenth
 //! of an I/O's CPU time for that.
 //!
-//! This is a crate of its own because every allocation passes through code that is compiled here, and a release build
-//! does not optimise the `cairn` binary's own crate.
+//! This is a crate of its own because every allocation passes through code that is compiled here. So a profile can
+//! optimise it without optimising the `cairn` binary's own crate.
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

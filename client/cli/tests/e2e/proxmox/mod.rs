@@ -1,11 +1,11 @@
 //! The storage plugin for Proxmox VE. The tests are scripts in this directory; these functions give them a cluster.
 
+mod guest;
+
 use std::process::Command;
-use std::time::Instant;
 
-use cairn_testkit::{linux, tools};
+use cairn_testkit::tools;
 
-use crate::block::Host;
 use crate::support::{cairn, start};
 
 const HERE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/proxmox");
@@ -34,23 +34,4 @@ fn the_plugin_follows_its_rules_with_api_11() {
 #[test]
 fn the_plugin_follows_its_rules_with_api_15() {
     run_plugin_tests(15);
-}
-
-/// Runs the stories of `stories.sh` on the kernel's NBD devices: those that `CAIRN_PROXMOX_STORIES` names, or else the
-/// script's `default_stories`.
-#[test]
-fn virtual_machines_in_a_guest() {
-    if !linux::available() || !tools::available(&[("perl", "perl")]) {
-        return;
-    }
-    let dev = start(&["demo:1M"]);
-    let host = Host::boot(&dev);
-    let run = |script: &str| host.sh(&format!("proxmox={HERE}; source $proxmox/stories.sh; {script}"));
-    let stories = std::env::var("CAIRN_PROXMOX_STORIES").unwrap_or_else(|_| run("echo $default_stories"));
-    assert!(!stories.trim().is_empty(), "no story is selected");
-    for story in stories.split_whitespace() {
-        let begun = Instant::now();
-        let output = run(&format!("tell {story}"));
-        println!("== {story}: {} s\n{output}", begun.elapsed().as_secs());
-    }
 }

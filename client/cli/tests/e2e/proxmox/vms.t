@@ -1,6 +1,6 @@
 #!/usr/bin/perl -T
 # Runs QEMU on the plugin's disks, with the calls that Proxmox makes to start, migrate, resize and recover a VM. It
-# needs NBD devices, so stories.sh runs it in a guest. Harness.pm explains the arguments.
+# needs NBD devices, so guest.rs runs it in a guest. Harness.pm explains the arguments.
 
 use strict;
 use warnings;

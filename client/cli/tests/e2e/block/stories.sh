@@ -460,8 +460,9 @@ start_systemd() {
   mkdir -p /run/{usr,etc}/{upper,work}
   mount -t overlay -o "lowerdir=$modules/extra/usr:/usr,upperdir=/run/usr/upper,workdir=/run/usr/work" usr /usr
   mount -t overlay -o lowerdir=/etc,upperdir=/run/etc/upper,workdir=/run/etc/work etc /etc
-  # Nothing of the host's own may start.
-  for path in /var /etc/{systemd,cairn} /lib/systemd/system{-generators,/{sysinit,local-fs}.target.wants}; do
+  # Nothing of the host's own may start. /var/tmp stays, because the repository and the programs may be there.
+  for path in /var/{cache,lib,log} /etc/{systemd,cairn} \
+    /lib/systemd/system{-generators,/{sysinit,local-fs}.target.wants}; do
     mount --mkdir -t tmpfs empty "$path"
   done
   install -D -m 644 -t $units "$deploy"/systemd/cairn-{block,unmount}.service

@@ -13,6 +13,8 @@
 //! - [`model`] runs the client, the hosts and the stores in virtual time, over models of devices and of a network.
 //! - [`size`] measures a cluster with a terabyte on each device.
 
+// Without the test support of the product's crates, this crate is empty.
+#![cfg(any(debug_assertions, feature = "testing"))]
 #![allow(clippy::disallowed_methods, reason = "this crate measures real time")]
 
 pub mod aims;

@@ -1,4 +1,6 @@
 #![doc = include_str!("../DESIGN.md")]
+// Without the test support of the product's crates, this crate is empty.
+#![cfg(any(debug_assertions, feature = "testing"))]
 
 pub mod batch;
 pub mod checker;

@@ -1,59 +1,15 @@
-//! The `cairn-path` command. It is a separate binary because valgrind can only track the system allocator.
+//! The entry point of `cairn-path`. The program needs the test support of the product's crates.
 
-use std::process::ExitCode;
+#[cfg(any(debug_assertions, feature = "testing"))]
+mod command;
 
-use cairn_benches::path::{self, PathOptions};
-use clap::Parser;
-
-/// Measures all that a client and three nodes compute for an I/O, in one process and without a kernel. Prints JSON.
-/// Example: cargo run --release -p cairn-benches --bin cairn-path -- --instructions
-#[derive(Parser)]
-#[command(name = "cairn-path")]
-struct Arguments {
-    /// Count instructions and allocations per I/O of a row of cases, with valgrind.
-    #[arg(long)]
-    instructions: bool,
-    /// Write.
-    #[arg(long, required_unless_present_any = ["read", "instructions"])]
-    write: bool,
-    /// Write all of the span once, then read.
-    #[arg(long, conflicts_with = "write")]
-    read: bool,
-    /// Operations in flight.
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=256))]
-    depth: u16,
-    /// Blocks of 4096 bytes of one operation.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
-    blocks: u32,
-    /// How many operations.
-    #[arg(long, default_value_t = 100_000)]
-    count: u64,
-    /// Blocks that they are spread over.
-    #[arg(long, default_value_t = 1 << 16, value_parser = clap::value_parser!(u64).range(256..))]
-    span: u64,
+#[cfg(any(debug_assertions, feature = "testing"))]
+fn main() -> std::process::ExitCode {
+    command::main()
 }
 
-fn main() -> ExitCode {
-    match run(&Arguments::parse()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("error: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let figures = match arguments.instructions {
-        true => path::count::run()?,
-        false => path::run(&PathOptions {
-            write: !arguments.read,
-            depth: arguments.depth.into(),
-            blocks: arguments.blocks,
-            count: arguments.count,
-            span: arguments.span,
-        })?,
-    };
-    println!("{figures:#}");
-    Ok(())
+#[cfg(not(any(debug_assertions, feature = "testing")))]
+fn main() -> std::process::ExitCode {
+    eprintln!("error: a release build of cairn-path needs test support: build it with `--features testing`");
+    std::process::ExitCode::FAILURE
 }

@@ -9,7 +9,7 @@ use cairn_chaos::live::report::{Failure, FailureKind};
 use cairn_proto::planted::Planted;
 use clap::Args;
 
-use crate::live_command::{PlaceArgs, outcome};
+use super::live::{PlaceArgs, outcome};
 
 /// Arguments of `chaos planted`.
 #[derive(Args)]

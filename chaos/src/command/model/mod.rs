@@ -84,7 +84,7 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
             |args: &_, name: &_| walked::MIRRORS.without(args, name),
         ];
         if let Some(is_found) = models.iter().find_map(|without| without(args, name)) {
-            return crate::exit_code(is_found);
+            return super::exit_code(is_found);
         }
         let Some(rule) = Rule::named(name) else {
             eprintln!("there is no rule `{name}`: `chaos model --list` names them");

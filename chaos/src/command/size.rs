@@ -13,7 +13,7 @@ use cairn_testkit::cluster::ClusterOptions;
 use clap::Args;
 use serde_json::json;
 
-use crate::live_command::{PlaceArgs, cluster_options, listen, new_dir};
+use super::live::{PlaceArgs, cluster_options, listen, new_dir};
 
 /// Function that runs one large-scale scenario and records its measurements.
 pub(crate) type Play = fn(&SizeOptions, &mut Figures) -> Result<(), Failure>;

@@ -13,7 +13,7 @@ use cairn_testkit::cluster::ClusterOptions;
 use cairn_testkit::tools;
 use clap::{Args, ValueEnum};
 
-use crate::size_command::{self, Play, SizeArgs};
+use super::size::{Play, SizeArgs};
 
 /// Bytes of each node's device; it takes space only as it is written.
 const DEVICE_BYTES: u64 = 1 << 30;
@@ -286,7 +286,7 @@ pub(crate) fn cluster_options(place: &PlaceArgs, dir: PathBuf) -> Result<Cluster
 
 pub(crate) fn run(args: &LiveArgs) -> ExitCode {
     let code = |result: Result<(), ExitCode>| result.err().unwrap_or(ExitCode::SUCCESS);
-    let at_size = |play: Play| code(size_command::run(play, &args.size, &args.place, args.seed, &args.only));
+    let at_size = |play: Play| code(super::size::run(play, &args.size, &args.place, args.seed, &args.only));
     let scenario = match args.scenario {
         Story::Faults => Scenario::Faults,
         Story::Random => Scenario::Random,

@@ -1,0 +1,656 @@
+//! The `chaos` command, with one subcommand for each of Cairn's fault-injection and verification tools. DESIGN.md
+//! explains when to use which tool.
+
+mod inject;
+mod live;
+mod model;
+mod planted;
+mod size;
+
+use std::io::{IsTerminal as _, Write as _};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use cairn_allocator as _;
+use cairn_chaos::batch::Seeds;
+use cairn_chaos::sim::batch::{Totals, run_batch};
+use cairn_chaos::sim::canary;
+use cairn_chaos::sim::run::{Given, Report, StoreKind, run, run_seed, run_seed_with};
+use cairn_chaos::sim::trace::{Keep, first_difference};
+use cairn_chaos::sim::upgrade::Mixing;
+use cairn_chaos::{faults, store};
+use cairn_proto::planted::{BUILT_IN, Planted};
+use clap::{Parser, Subcommand, ValueEnum};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// Lines of the trace that are shown of a failing seed.
+const TRACE_TAIL: usize = 60;
+
+/// Breaks clusters on purpose, and says whether they kept their promises.
+#[derive(Parser)]
+#[command(version, about, long_version = LONG_VERSION)]
+struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+const LONG_VERSION: &str = if BUILT_IN {
+    concat!(
+        env!("CARGO_PKG_VERSION"),
+        "\nbuilt with the feature `canary`: bugs are planted in it"
+    )
+} else {
+    env!("CARGO_PKG_VERSION")
+};
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Store {
+    /// Production's
+    Production,
+    /// The model of a store
+    Model,
+}
+
+impl From<Store> for StoreKind {
+    fn from(store: Store) -> StoreKind {
+        match store {
+            Store::Production => StoreKind::Production,
+            Store::Model => StoreKind::Model,
+        }
+    }
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Simulates whole clusters, one per seed
+    ///
+    /// Example: chaos sim --seed 1 --seeds 1000
+    Sim {
+        /// The first seed
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+        /// How many seeds, counting up from the first
+        #[arg(long)]
+        seeds: Option<u64>,
+        /// Instead of a number of seeds: as many as fit into so many minutes
+        #[arg(long, conflicts_with = "seeds")]
+        minutes: Option<f64>,
+        /// Threads; as many as there are CPUs if not given
+        #[arg(long)]
+        threads: Option<usize>,
+        /// Nodes run on this store, whatever a seed chooses: what fails on both is the protocol's
+        #[arg(long)]
+        store: Option<Store>,
+        /// All volumes have so many replicas, whatever a seed chooses
+        #[arg(long, value_parser = clap::value_parser!(u8).range(1..=5))]
+        replicas: Option<u8>,
+        /// Each seed loses all metadata, and recovers it
+        #[arg(long)]
+        recover: bool,
+        /// Guests use vhost-user, and are migrated often; not in seeds about split holders or single faults
+        #[arg(long, conflicts_with = "recover")]
+        vhost: bool,
+        /// Whether most guests are block devices; without it, each seed chooses
+        #[arg(long, conflicts_with_all = ["recover", "vhost", "strays", "size"])]
+        devices: Option<bool>,
+        /// Whether users work with snapshots, clones and rollbacks; without it, each seed chooses
+        #[arg(long)]
+        snapshots: Option<bool>,
+        /// Guests also read sequentially, and clients read ahead of them
+        #[arg(long)]
+        scans: bool,
+        /// Volumes grow often, and get new groups
+        #[arg(long, conflicts_with = "size")]
+        grow: bool,
+        /// The operator changes the number of replicas of volumes, as in half of the seeds from 90000001 on
+        #[arg(long, conflicts_with = "size")]
+        change_replicas: bool,
+        /// Each seed is about split holders, whose requests arrive late on connections that have ended
+        #[arg(long, conflicts_with = "vhost")]
+        strays: bool,
+        /// A hostile holder and a hostile node send messages with valid credentials, beside the guests.
+        #[arg(long, conflicts_with = "size")]
+        hostile: bool,
+        /// In each seed devices of unequal size are added, weighted, drained and filled, and must end balanced
+        #[arg(long, conflicts_with = "size")]
+        space: bool,
+        /// Whether nodes compress data of mixed kinds; without it, a third of the seeds from 90200001 on do
+        #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with_all = ["size", "schedules"])]
+        compression: Option<bool>,
+        /// Volumes have limits, floors and weights. In every fifth seed guests saturate one device
+        #[arg(long)]
+        qos: bool,
+        /// Which seeds begin at the previous feature level, and are upgraded under load
+        #[arg(long, value_enum, num_args = 0..=1, default_value = "sometimes", default_missing_value = "always")]
+        upgrade: Mixing,
+        /// Each seed has a volume that is far larger than the devices' memory, and counts what faults cost
+        #[arg(long, conflicts_with_all = ["store", "replicas", "recover", "vhost", "snapshots", "scans", "strays"])]
+        size: bool,
+        /// Each seed runs schedules, the trash, expiry and the backup queue, with wrong clocks and changes of leader
+        #[arg(long, conflicts_with_all = ["size", "store", "replicas", "recover", "vhost", "snapshots", "scans", "strays"])]
+        schedules: bool,
+        /// In each seed remote hosts use a volume over several paths, and are allowed and denied; nothing else is tried
+        #[arg(long)]
+        initiators: bool,
+        /// With a planted bug, in a build with the feature `canary`; prints the trace
+        #[arg(long, value_name = "BUG", value_parser = Planted::named)]
+        planted: Option<Planted>,
+        /// The result as one JSON object
+        #[arg(long)]
+        json: bool,
+        /// Prints the whole trace of one seed
+        #[arg(long, conflicts_with_all = ["seeds", "minutes", "json"])]
+        trace: bool,
+    },
+    /// Runs a seed twice and compares the traces byte for byte
+    ///
+    /// Example: chaos twice --seed 1
+    Twice {
+        /// Which seed
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+        /// How many seeds, counting up from it
+        #[arg(long, default_value_t = 1)]
+        seeds: u64,
+    },
+    /// Cuts power at every operation of the store, and of its recovery
+    ///
+    /// Example: chaos store --seed 1 --seeds 100
+    Store {
+        /// The first seed
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+        /// How many seeds, counting up from the first
+        #[arg(long)]
+        seeds: Option<u64>,
+        /// Instead of a number of seeds: as many as fit into so many minutes
+        #[arg(long, conflicts_with = "seeds")]
+        minutes: Option<f64>,
+        /// Threads; as many as there are CPUs if not given
+        #[arg(long)]
+        threads: Option<usize>,
+        /// With a planted bug, in a build with the feature `canary`
+        #[arg(long, value_name = "BUG", value_parser = Planted::named)]
+        planted: Option<Planted>,
+        /// Only the cut at this moment, as a failure names it
+        #[arg(long)]
+        moment: Option<u64>,
+        /// The result as one JSON object
+        #[arg(long)]
+        json: bool,
+    },
+    /// Searches the model of the replication protocol, walks it at random, and leaves out its rules one by one
+    ///
+    /// Example: chaos model --without 10-copies
+    Model(model::ModelArgs),
+    /// Tries to break a cluster of real processes, and says what guests saw
+    ///
+    /// Exit codes: 0 all promises kept, 10 wrong data, 11 a guest got an error, 12 I/O stalled, 13 the cluster did not
+    /// become well, 14 a process ended by itself, 15 memory grew, 16 an operator's command went wrong, 17 a count is
+    /// out of bounds, 20 it could not be tried, 21 a signal asked it to stop: it has ended all that it had started.
+    ///
+    /// Example: chaos live --seed 1 --scenario power --cuts 200
+    Live(live::LiveArgs),
+    /// A mix of all for a cron job: what operators do, then faults at random, at the end the power of everything is
+    /// cut, and it returns unattended. Exit codes as of `chaos live`
+    ///
+    /// Example: chaos nightly --minutes 60 --seed 20
+    Nightly(live::NightlyArgs),
+    /// Tries real processes with planted bugs, one by one: each must be found, by a program built with the feature
+    /// `canary`
+    ///
+    /// Example: chaos planted --program target/checked/cairn --sound target/release/cairn
+    Planted(planted::PlantedArgs),
+    /// Prints the fault catalogue
+    List,
+    /// Gives broken input to everything that decodes bytes from outside
+    ///
+    /// Example: chaos fuzz --target frame --seed 1 --runs 100000
+    Fuzz {
+        /// Only this target
+        #[arg(long)]
+        target: Option<String>,
+        /// Chooses the inputs
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+        /// How many inputs for each target
+        #[arg(long, default_value_t = 100_000)]
+        runs: u64,
+    },
+    /// Runs a TCP proxy that does what bad networks do
+    Proxy(inject::ProxyArgs),
+    /// Serves a device that loses power, fails, sticks and lies on demand
+    Shim(inject::ShimArgs),
+    /// Sends a command to a running proxy or shim
+    ///
+    /// Example: chaos tell /tmp/proxy.sock one-way to-target
+    Tell(inject::TellArgs),
+    /// Switches planted bugs on, one by one, and runs seeds until each is found; for a build with the feature `canary`
+    ///
+    /// Example: chaos canary --name ack-before-flush
+    Canary {
+        /// Only this one
+        #[arg(long)]
+        name: Option<String>,
+        /// Begin with this seed, and not with one that is known to show the bug
+        #[arg(long)]
+        seed: Option<u64>,
+        /// Seeds to try for each at the most
+        #[arg(long, default_value_t = 1500)]
+        seeds: u64,
+    },
+}
+
+pub(crate) fn main() -> ExitCode {
+    match Args::parse().command {
+        Command::Sim {
+            seed,
+            seeds,
+            minutes,
+            threads,
+            store,
+            replicas,
+            recover,
+            vhost,
+            devices,
+            snapshots,
+            scans,
+            grow,
+            change_replicas,
+            strays,
+            hostile,
+            space,
+            compression,
+            qos,
+            upgrade,
+            size,
+            schedules,
+            initiators,
+            planted,
+            json,
+            trace,
+        } => {
+            if let Some(planted) = planted {
+                return trace_planted(seed, planted);
+            }
+            let store = store.map(StoreKind::from);
+            let given = Given {
+                store,
+                copies: replicas,
+                recover,
+                vhost,
+                devices,
+                snapshots,
+                scans,
+                grow,
+                change_replicas,
+                strays,
+                hostile,
+                space,
+                compression,
+                qos,
+                upgrade,
+                size,
+                schedules,
+                initiators,
+            };
+            if trace {
+                return trace_one(seed, given);
+            }
+            sim(which(seed, seeds, minutes, threads), given, json)
+        }
+        Command::Store {
+            seed,
+            seeds,
+            minutes,
+            threads,
+            planted,
+            moment,
+            json,
+        } => {
+            let prove = || {
+                prove_store(
+                    which(seed, seeds, minutes, threads),
+                    moment,
+                    planted.unwrap_or_default(),
+                    json,
+                )
+            };
+            if planted.is_some() {
+                with_bugs(prove)
+            } else {
+                exit_code(prove())
+            }
+        }
+        Command::Twice { seed, seeds } => twice(seed, seeds),
+        Command::Model(args) => model::run(&args),
+        Command::Live(args) => live::run(&args),
+        Command::Nightly(args) => live::nightly(&args),
+        Command::Planted(args) => planted::run(&args),
+        Command::List => {
+            print!("{}", faults::table());
+            ExitCode::SUCCESS
+        }
+        Command::Fuzz { target, seed, runs } => fuzz(target.as_deref(), seed, runs),
+        Command::Proxy(args) => inject::proxy(&args),
+        Command::Shim(args) => inject::shim(&args),
+        Command::Tell(args) => inject::tell(&args),
+        Command::Canary { name, seed, seeds } => {
+            with_bugs(|| canary::hunt(name.as_deref(), seed, seeds, |line| println!("{line}")))
+        }
+    }
+}
+
+/// The seeds that a command line names.
+fn which(first: u64, seeds: Option<u64>, minutes: Option<f64>, threads: Option<usize>) -> Seeds {
+    let span = minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0));
+    Seeds {
+        first,
+        count: if span.is_some() { None } else { Some(seeds.unwrap_or(1)) },
+        span,
+        threads,
+    }
+}
+
+fn trace_one(seed: u64, given: Given) -> ExitCode {
+    let (report, _) = run_seed_with(seed, given, Keep::Print);
+    print_verdict(&report);
+    exit_code(report.broken.is_none())
+}
+
+fn exit_code(good: bool) -> ExitCode {
+    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn sim(seeds: Seeds, given: Given, json: bool) -> ExitCode {
+    let tell = !json && seeds.count != Some(1);
+    let terminal = std::io::stderr().is_terminal();
+    let totals = run_batch(seeds, given, |totals, took| {
+        if tell {
+            let end = if terminal { "\r" } else { "\n" };
+            let mut err = std::io::stderr();
+            let _ = write!(
+                err,
+                "{} seeds, {} failed, {} operations, {:.0} s{end}",
+                totals.seeds,
+                totals.failed.len(),
+                totals.ops,
+                took.as_secs_f64()
+            );
+            let _ = err.flush();
+        }
+    });
+    if json {
+        println!("{}", as_json(&totals, given));
+    } else {
+        for report in &totals.failed {
+            explain(report, given);
+        }
+        print_totals(&totals);
+    }
+    exit_code(totals.failed.is_empty())
+}
+
+/// Runs a failing seed again, to show what led to it.
+fn explain(report: &Report, given: Given) {
+    let (again, trace) = run_seed_with(report.seed, given, Keep::Last(TRACE_TAIL));
+    println!("seed {} FAILED", report.seed);
+    println!("{}", report.options);
+    println!("last events:");
+    for line in trace.lines() {
+        println!("  {line}");
+    }
+    print_verdict(report);
+    if again.hash != report.hash {
+        println!(
+            "  and it ran otherwise the second time: see `chaos twice --seed {}`",
+            report.seed
+        );
+    }
+    println!("  replay: {}\n", replay(report.seed, given));
+}
+
+/// The command that runs a seed again.
+fn replay(seed: u64, given: Given) -> String {
+    let replicas = given.copies.map(|replicas| format!(" --replicas {replicas}"));
+    let replicas = replicas.unwrap_or_default();
+    let store = match given.store {
+        None => "",
+        Some(StoreKind::Production) => " --store production",
+        Some(StoreKind::Model) => " --store model",
+    };
+    let recover = if given.recover { " --recover" } else { "" };
+    let vhost = if given.vhost { " --vhost" } else { "" };
+    let devices = given
+        .devices
+        .map_or(String::new(), |are_used| format!(" --devices {are_used}"));
+    let compression = given
+        .compression
+        .map_or(String::new(), |is_used| format!(" --compression {is_used}"));
+    let scans = if given.scans { " --scans" } else { "" };
+    let grow = if given.grow { " --grow" } else { "" };
+    let changes = if given.change_replicas {
+        " --change-replicas"
+    } else {
+        ""
+    };
+    let hostile = if given.hostile { " --hostile" } else { "" };
+    let strays = if given.strays { " --strays" } else { "" };
+    let space = if given.space { " --space" } else { "" };
+    let qos = if given.qos { " --qos" } else { "" };
+    let upgrade = match given.upgrade {
+        Mixing::Never => " --upgrade never",
+        Mixing::Sometimes => "",
+        Mixing::Always => " --upgrade",
+    };
+    let schedules = if given.schedules { " --schedules" } else { "" };
+    let initiators = if given.initiators { " --initiators" } else { "" };
+    let size = if given.size { " --size" } else { "" };
+    let snapshots = given
+        .snapshots
+        .map(|are_used| format!(" --snapshots {are_used}"))
+        .unwrap_or_default();
+    format!(
+        "chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{space}{qos}{size}\
+         {schedules}{initiators}{hostile}{changes}{devices}{compression}{upgrade} --trace"
+    )
+}
+
+fn print_verdict(report: &Report) {
+    match &report.broken {
+        None => println!("seed {}: all promises kept, trace {:016x}", report.seed, report.hash),
+        Some(broken) => {
+            println!("broken promise: {}", broken.promise);
+            println!("  at {:?}: {}", broken.at, broken.words);
+            for line in &broken.story {
+                println!("  | {line}");
+            }
+        }
+    }
+}
+
+fn print_totals(totals: &Totals) {
+    let seeds = totals.seeds.max(1);
+    println!(
+        "{} seeds, {} failed; {} operations ({} done) in {} sessions, {} blocks checked ({} undecided), {} \
+         acknowledged writes looked for at once, {} frames, {} copies through coordinators and {} from node to node, \
+         {} events, {} s of virtual time",
+        totals.seeds,
+        totals.failed.len(),
+        totals.ops,
+        totals.done,
+        totals.sessions,
+        totals.blocks,
+        totals.undecided,
+        totals.probes,
+        totals.frames,
+        totals.copies,
+        totals.fetched,
+        totals.events,
+        totals.virtual_ms / 1000,
+    );
+    println!(
+        "CPU time: {:.1} s, {} ms per seed, the dearest ({}) {} ms",
+        totals.cpu_us as f64 / 1e6,
+        totals.cpu_us / seeds / 1000,
+        totals.dearest.1,
+        totals.dearest.0 / 1000
+    );
+    let listed = |counts: Vec<String>| {
+        if counts.is_empty() {
+            "none".to_string()
+        } else {
+            counts.join(", ")
+        }
+    };
+    println!(
+        "faults: {}",
+        listed(totals.faults.iter().map(|(kind, n)| format!("{kind} {n}")).collect())
+    );
+    println!(
+        "snapshots: {}",
+        listed(totals.snapshots.iter().map(|(kind, n)| format!("{kind} {n}")).collect())
+    );
+    println!(
+        "compression: {}",
+        listed(
+            totals
+                .compression
+                .iter()
+                .map(|(kind, n)| format!("{kind} {n}"))
+                .collect()
+        )
+    );
+    println!(
+        "errors that guests got: {}",
+        listed(totals.errors.iter().map(|(kind, n)| format!("{kind} {n}")).collect())
+    );
+}
+
+fn as_json(totals: &Totals, given: Given) -> serde_json::Value {
+    let failed: Vec<serde_json::Value> = totals
+        .failed
+        .iter()
+        .filter_map(|report| {
+            let broken = report.broken.as_ref()?;
+            Some(serde_json::json!({
+                "seed": report.seed,
+                "promise": broken.promise,
+                "words": broken.words,
+                "at_ns": broken.at.as_nanos(),
+                "replay": replay(report.seed, given),
+            }))
+        })
+        .collect();
+    serde_json::json!({
+        "seeds": totals.seeds,
+        "failed": failed,
+        "operations": totals.ops,
+        "operations_done": totals.done,
+        "sessions": totals.sessions,
+        "blocks_checked": totals.blocks,
+        "blocks_undecided": totals.undecided,
+        "probes": totals.probes,
+        "frames": totals.frames,
+        "copies": totals.copies,
+        "fetched": totals.fetched,
+        "events": totals.events,
+        "virtual_ms": totals.virtual_ms,
+        "cpu_us": totals.cpu_us,
+        "dearest": { "seed": totals.dearest.1, "cpu_us": totals.dearest.0 },
+        "faults": totals.faults,
+        "snapshots": totals.snapshots,
+        "compression": totals.compression,
+        "errors": totals.errors,
+    })
+}
+
+fn prove_store(seeds: Seeds, moment: Option<u64>, planted: Planted, json: bool) -> bool {
+    let totals = store::run(seeds, moment, planted, |totals| {
+        if !json {
+            eprintln!("{totals}");
+        }
+    });
+    if json {
+        println!("{}", totals.json());
+    } else {
+        totals.failed.iter().for_each(|failure| println!("{failure}\n"));
+        println!("{totals}");
+    }
+    totals.failed.is_empty()
+}
+
+fn twice(first: u64, seeds: u64) -> ExitCode {
+    for seed in first..first.saturating_add(seeds) {
+        let (one, left) = run_seed(seed, Keep::All);
+        let (two, right) = run_seed(seed, Keep::All);
+        if let Some((line, a, b)) = first_difference(&left, &right) {
+            println!("seed {seed}: the two runs differ at line {line}:");
+            for before in left.lines().take(line).skip(line.saturating_sub(10)) {
+                println!("    {before}");
+            }
+            println!("  1 {a}\n  2 {b}");
+            return ExitCode::FAILURE;
+        }
+        if (one.hash, left.events()) != (two.hash, right.events()) {
+            println!(
+                "seed {seed}: the texts are equal and the hash chains are not: {:016x} {:016x}",
+                one.hash, two.hash
+            );
+            return ExitCode::FAILURE;
+        }
+        println!(
+            "seed {seed}: {} events, twice the same, trace {:016x}",
+            left.events(),
+            one.hash
+        );
+    }
+    ExitCode::SUCCESS
+}
+
+/// Address space while fuzzing: an input that makes a decoder allocate without bounds ends the process with an error.
+const FUZZ_MEMORY_MAX: u64 = 2 << 30;
+
+fn fuzz(target: Option<&str>, seed: u64, runs: u64) -> ExitCode {
+    let limit = Rlimit {
+        current: Some(FUZZ_MEMORY_MAX),
+        maximum: getrlimit(Resource::As).maximum,
+    };
+    if let Err(error) = setrlimit(Resource::As, limit) {
+        println!("memory can't be limited to {FUZZ_MEMORY_MAX} bytes: {error}");
+        return ExitCode::FAILURE;
+    }
+    let chosen = cairn_chaos::fuzz::targets().filter(|candidate| target.is_none_or(|name| candidate.name == name));
+    let mut count = 0;
+    for target in chosen {
+        count += 1;
+        if let Err(failure) = cairn_chaos::fuzz::fuzz(target, seed, runs) {
+            println!("{failure}");
+            return ExitCode::FAILURE;
+        }
+        let inputs = runs.div_ceil(target.cost);
+        println!("{}: {inputs} inputs of seed {seed}: {}", target.name, target.what);
+    }
+    if count == 0 {
+        let names: Vec<&str> = cairn_chaos::fuzz::targets().map(|target| target.name).collect();
+        println!("there is no such target: choose one of {}", names.join(", "));
+    }
+    exit_code(count > 0)
+}
+
+fn trace_planted(seed: u64, planted: Planted) -> ExitCode {
+    with_bugs(|| {
+        let (report, _) = run(canary::options_of(planted, seed), Keep::Print);
+        print_verdict(&report);
+        report.broken.is_none()
+    })
+}
+
+/// Does what needs planted bugs, if this build has them.
+fn with_bugs(good: impl FnOnce() -> bool) -> ExitCode {
+    if !BUILT_IN {
+        eprintln!("this build has no planted bugs: build it with the feature `canary`");
+        return ExitCode::from(2);
+    }
+    exit_code(good())
+}

@@ -1,5 +1,6 @@
 """Runs the tests whose names contain one of the arguments, or all. `.ci/platforms/run cinder` prepares the cluster.
 
+With CAIRN_CINDER_SHARD=K/N it runs every Nth of these tests, from the Kth on.
 Importing Cinder is slow, so this process does it once, and forks for each run of the services.
 """
 
@@ -74,6 +75,8 @@ def cases():
 def main():
     """Stops at the first failure, so that the cluster and the database show its state."""
     selected = [case for case in cases() if any(word in case[0] for word in sys.argv[1:] or [""])]
+    shard, shards = map(int, os.environ.get("CAIRN_CINDER_SHARD", "1/1").split("/"))
+    selected = selected[shard - 1 :: shards]
     assert selected, "no test is selected"
     cloud.prepare()
     guest.start()

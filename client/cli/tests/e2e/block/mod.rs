@@ -43,7 +43,7 @@ impl Deref for Host {
     }
 }
 
-/// Runs functions of `stories.sh`: the short one, or those that `.ci/soak platforms` names.
+/// Runs functions of `stories.sh`: the short one, or those that `.ci/platforms/run` names.
 #[test]
 fn devices_in_a_guest() {
     let needed = [

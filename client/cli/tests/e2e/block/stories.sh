@@ -452,7 +452,7 @@ a_device_of_16_tib() {
   cairn volume delete large --yes --now >/dev/null
 }
 
-# From here on the guest runs systemd and udev with the package's files. `.ci/soak platforms` unpacks their programs.
+# From here on the guest runs systemd and udev with the package's files. `.ci/platforms/run` unpacks their programs.
 start_systemd() {
   local units=/etc/systemd/system
   kill_export

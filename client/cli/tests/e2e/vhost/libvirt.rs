@@ -1,4 +1,4 @@
-//! What an export does for libvirt, with QEMU alone. `.ci/soak hosts` has the real libvirt.
+//! What an export does for libvirt, with QEMU alone. `.ci/hosts/run` has the real libvirt.
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead as _, BufReader, Write as _};

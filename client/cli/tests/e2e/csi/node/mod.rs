@@ -1,4 +1,4 @@
-//! The Node service, with real mounts. `.ci/soak platforms` runs these tests in a guest too, on NBD devices.
+//! The Node service, with real mounts. `.ci/platforms/run` runs these tests in a guest too, on NBD devices.
 
 mod claims;
 mod hazards;

@@ -13,8 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [advisories, arm, backups, benches, compression, e2e, flakes, fuzz, hosts, libfuzzer, live, machines,
-               models, msrv, planted, platforms, power, release, seeds, size, size-meta, upgrade]
+        shard: [1, 2, 3, 4, 5, 6]
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
@@ -28,4 +27,4 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
-      - run: .ci/soak ${{ matrix.part }}
+      - run: .ci/verify --tier release --again --shard ${{ matrix.shard }} ${{ strategy.job-total }}

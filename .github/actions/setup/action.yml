@@ -7,6 +7,8 @@ runs:
       with:
         micromamba-binary-path: /usr/local/bin/micromamba
         init-shell: none
+    - run: apt-get update && apt-get install -y --no-install-recommends iproute2 python3
+      shell: bash
     - run: rustup component add clippy llvm-tools rustfmt
       shell: bash
     - run: rustup target add aarch64-unknown-linux-gnu

@@ -72,7 +72,7 @@ fn with_all_rules_nothing_is_broken_where_a_missing_one_shows() {
     }
 }
 
-/// One small world: `.ci/run` searches larger ones with `chaos model`.
+/// One small world: the commit tier searches larger ones with `chaos model`.
 #[test]
 fn a_take_over_with_an_ejection_keeps_the_promises() {
     let scope = Scope {

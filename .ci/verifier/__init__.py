@@ -1,0 +1,12 @@
+"""The implementation of `.ci/verify`. Reading order: `table`, `tree`, `records`, `cache`, `runner`, `command`.
+
+Invariants:
+1. A job counts as passed only if an intact record says so for this tree, this command and this CPU architecture.
+2. A record is written when its job has ended by itself or timed out, so an interrupted job has none.
+3. A failure stands until the tree or the job's command changes.
+4. No process, mount or file in /dev/shm outlives its job, however the job or the runner ends.
+"""
+
+
+class UsageError(Exception):
+    """Bad input or an unsuitable machine. The message says what to do."""

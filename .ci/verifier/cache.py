@@ -1,0 +1,89 @@
+"""The directory in which builds, tools, base images, logs and records outlive a clone."""
+
+import fcntl
+import os
+import subprocess
+from pathlib import Path
+
+from . import UsageError
+from .tree import git
+
+# .ci/common has the same default. Keep it short: tests put Unix sockets below it, whose paths have at most 107 bytes.
+DEFAULT_PATH = "/var/tmp/cairn-cache"
+DEFAULT_SIZE_GIB = 30
+IMAGE_DIRECTORIES = ("hosts", "platforms")
+TAG = "Signature: 8a477f597d28d172789f06886806bc55\n# The cache of Cairn's .ci/verify.\n"
+
+
+def remove(*paths):
+    subprocess.run(["rm", "-rf", "--one-file-system", "--", *paths], check=True)
+
+
+def disk_usage(path):
+    return int(subprocess.check_output(["du", "-sx", "--block-size=1", path]).split()[0])
+
+
+class Cache:
+    def __init__(self):
+        self.path = Path(os.environ.get("CAIRN_CACHE") or DEFAULT_PATH).resolve()
+        self.source = self.path / "src"
+        self.scratch = self.path / "tmp"
+        self.logs = self.path / "logs"
+        self.records = self.path / "records.jsonl"
+        try:
+            self.size_max = float(os.environ.get("CAIRN_CACHE_GIB", DEFAULT_SIZE_GIB)) * 2**30
+        except ValueError as error:
+            raise UsageError("CAIRN_CACHE_GIB must be a number") from error
+
+    def lock(self):
+        """Creates the cache if necessary, and reserves it until this process ends."""
+        self.path.mkdir(parents=True, exist_ok=True)
+        tag = self.path / "CACHEDIR.TAG"
+        # A run executes programs from the cache, and deletes files in it.
+        is_cache = tag.read_text() in (TAG, "") if tag.exists() else set(os.listdir(self.path)) <= {*IMAGE_DIRECTORIES}
+        if not is_cache or self.path.stat().st_uid != os.geteuid():
+            raise UsageError(f"{self.path} has other files or another owner: set CAIRN_CACHE to a new directory")
+        self.lock_file = tag.open("a")
+        try:
+            fcntl.flock(self.lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            raise UsageError(f"another run uses {self.path}: wait for it, or stop it") from error
+        tag.write_text(TAG)
+
+    def clean(self):
+        """Removes the loop devices and temporary files of earlier runs. Namespaces take care of everything else."""
+        scratch = (self.scratch, self.source / "target/tmp")
+        for backing_file in Path("/sys/block").glob("loop*/loop/backing_file"):
+            try:
+                path = Path(backing_file.read_text().strip())
+            except OSError:
+                continue  # Its owner has just detached it.
+            if any(map(path.is_relative_to, scratch)):
+                subprocess.run(["losetup", "--detach", f"/dev/{backing_file.parts[3]}"], check=False)
+        remove(*scratch)
+        for path in (*scratch, self.logs):
+            path.mkdir(parents=True, exist_ok=True)
+        self.scratch.chmod(0o1777)
+
+    def trim(self):
+        """Deletes whole builds and images, largest first, until the cache is within its bound."""
+        excess = disk_usage(self.path) - self.size_max
+        if excess <= 0:
+            return
+        parts = [*self.source.glob("target/*"), *(self.path / name for name in IMAGE_DIRECTORIES), self.scratch]
+        for size, path in sorted(((disk_usage(path), path) for path in parts if path.exists()), reverse=True):
+            if excess > 0:
+                print(f"the cache exceeds CAIRN_CACHE_GIB: deleting {path}")
+                # Renamed first, so that an interruption leaves no half of a build or an image.
+                remove(path if path == self.scratch else path.rename(self.scratch / f"deleted-{path.name}"))
+                self.scratch.mkdir(exist_ok=True)
+                excess -= size
+
+    def check_out(self, tree):
+        """Copies the tree into the cache. Git rewrites only files that differ, so Cargo rebuilds only their crates."""
+        commit = tree.as_commit()
+        git(self.source, "init", "--quiet")
+        remove(*self.source.glob(".git/*.lock"))
+        git(self.source, "fetch", "--quiet", "--force", "--tags", "--update-shallow", tree.root, commit)
+        git(self.source, "checkout", "--quiet", "--force", "-B", "verified", commit)
+        git(self.source, "clean", "--quiet", "--force", "-d")

@@ -1,0 +1,139 @@
+"""The command line of `.ci/verify`."""
+
+import argparse
+import json
+import math
+import os
+import subprocess
+import sys
+import time
+from collections import Counter
+from dataclasses import asdict
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from . import UsageError
+from .cache import DEFAULT_PATH, DEFAULT_SIZE_GIB, Cache
+from .records import FAILED, PASSED, SKIPPED, Records
+from .runner import JOB_MINUTES, Runner
+from .table import TIERS, load_table, with_artifacts
+from .tree import EXPORT_PATH, Tree
+
+DESCRIPTION = f"""\
+  .ci/verify [JOB…]          runs the jobs that have no verdict on this tree, former failures first; needs root
+  .ci/verify status [JOB…]   lists each job as passed, failed, skipped, stale or never run
+  .ci/verify export          writes the records to {EXPORT_PATH}, so that another machine can continue
+
+The first two exit with 0 only if all selected jobs have passed. Builds, logs and records are in CAIRN_CACHE (default
+{DEFAULT_PATH}), which is trimmed to CAIRN_CACHE_GIB (default {DEFAULT_SIZE_GIB}) before and after a run."""
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(description=DESCRIPTION, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("jobs", nargs="*", metavar="JOB", help="a name, or a pattern such as 'hosts-*', of any tier")
+    parser.add_argument("--tier", choices=TIERS, default="commit", help="with the tiers below it (default commit)")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="stop after this time; the next run continues")
+    parser.add_argument("--again", action="store_true", help="ignore earlier verdicts")
+    parser.add_argument("--shard", type=int, nargs=2, default=(1, 1), metavar=("I", "N"), help="only part I of N")
+    parser.add_argument("--json", action="store_true", help="print the status as JSON")
+    arguments = parser.parse_intermixed_args()
+    arguments.action = arguments.jobs.pop(0) if arguments.jobs[:1] in (["status"], ["export"]) else "run"
+    if not 1 <= arguments.shard[0] <= arguments.shard[1]:
+        parser.error("--shard I N needs 1 <= I <= N")
+    return arguments
+
+
+def select(table, arguments):
+    for pattern in arguments.jobs:
+        if not any(fnmatchcase(name, pattern) for name in table):
+            raise UsageError(f"no job matches `{pattern}`: `.ci/verify status --tier release` lists them")
+    if arguments.jobs:
+        jobs = [job for job in table.values() if any(fnmatchcase(job.name, each) for each in arguments.jobs)]
+    else:
+        jobs = [job for job in table.values() if job.tier in TIERS[: TIERS.index(arguments.tier) + 1]]
+    index, count = arguments.shard
+    return jobs[index - 1 :: count]
+
+
+def describe(job, state, record):
+    """Returns the job's line of the status."""
+    line = f"{job.name:34} {job.tier or 'artifact':8} {state:10}"
+    if not record:
+        return line.rstrip()
+    remarks = [f"last {record.verdict}"] if state != record.verdict else []
+    if record.cpu_s > job.budget * 60:
+        remarks.append(f"over its budget of {job.budget * 60:.0f} s of CPU")
+    if not job.is_artifact and (record.cpu_s / job.cpus if job.background else record.wall_s) > JOB_MINUTES * 60:
+        remarks.append(f"longer than {JOB_MINUTES} minutes")
+    return f"{line} {record.wall_s:5} s {record.cpu_s:5} s  {record.commit:11} {', '.join(remarks)}".rstrip()
+
+
+def print_status(table, jobs, records, as_json):
+    states = {job: records.state(job) for job in table.values()}
+    if as_json:
+        rows = [
+            {"name": job.name, "tier": job.tier, "state": state, "record": record and asdict(record)}
+            for job, (state, record) in states.items()
+            if job in jobs
+        ]
+        print(json.dumps({"key": records.tree.key, "jobs": rows}, indent=2))
+    else:
+        print(f"{'JOB':34} {'TIER':8} {'STATE':10} {'WALL':>7} {'CPU':>7}  COMMIT")
+        for job in jobs:
+            print(describe(job, *states[job]))
+        print(f"\nkey {records.tree.key}")
+        for tier in TIERS:
+            counts = Counter(state for job, (state, _) in states.items() if job.tier == tier)
+            print(f"{tier:8} {', '.join(f'{count} {state}' for state, count in counts.most_common())}")
+    return all(states[job][0] == PASSED for job in jobs)
+
+
+def run(table, jobs, tree, cache, arguments):
+    if os.geteuid() != 0:
+        raise UsageError("jobs install packages and use namespaces: run this as root, on a machine for tests")
+    started = time.monotonic()
+    cache.lock()
+    records = Records(cache.records, tree)
+    verdicts = {job.name: records.state(job)[0] for job in jobs if not arguments.again and not job.is_artifact}
+    missing = [job for job in jobs if verdicts.get(job.name) not in (PASSED, FAILED)]
+    missing.sort(key=lambda job: not records.has_failed_last(job))
+    print(f"key {tree.key}: {len(missing)} of {len(jobs)} jobs to run; logs are in {cache.logs}")
+    if missing:
+        runner = Runner(tree, cache, records, arguments.minutes)
+        cache.clean()
+        cache.trim()
+        cache.check_out(tree)
+        verdicts |= runner.run(with_artifacts(table, missing))
+        cache.trim()
+
+    print(f"\nThe run took {(time.monotonic() - started) / 60:.1f} minutes.")
+    if failed := [name for name, verdict in verdicts.items() if verdict == FAILED]:
+        print(f"Failed: {', '.join(failed)}")
+    counts = Counter(verdicts.get(job.name) for job in jobs)
+    if unfinished := len(jobs) - counts[PASSED] - counts[FAILED] - counts[SKIPPED]:
+        print(f"Jobs that lacked time or an artifact: {unfinished}. The next run continues with them.")
+    print(f"jobs: {counts[PASSED]} passed, {len(failed)} failed, {counts[SKIPPED]} skipped")
+    return counts[PASSED] == len(jobs)
+
+
+def main():
+    sys.stdout.reconfigure(line_buffering=True)
+    arguments = parse_arguments()
+    root = Path(__file__).resolve().parents[2]
+    try:
+        table, tree, cache = load_table(root), Tree(root), Cache()
+        jobs = select(table, arguments)
+        if arguments.action == "run":
+            return 0 if run(table, jobs, tree, cache, arguments) else 1
+        records = Records(cache.records, tree)
+        if arguments.action == "status":
+            return 0 if print_status(table, jobs, records, arguments.json) else 1
+        count = records.export(job for job in table.values() if not job.is_artifact)
+        print(f"{count} records are in {EXPORT_PATH}: commit it")
+        return 0
+    except (UsageError, OSError, subprocess.CalledProcessError) as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 2
+    except KeyboardInterrupt:
+        print("interrupted: the next run continues with the unfinished jobs", file=sys.stderr)
+        return 130

@@ -109,10 +109,7 @@ fn the_tour_shows_what_it_claims() {
     };
     let [start, boot, kill, restart, grow] = steps();
 
-    assert_eq!(
-        start,
-        format!("cargo run --release -- dev --dir {DIRECTORY} {DEVICE_SIZE}")
-    );
+    assert_eq!(start, format!("cargo run -- dev --dir {DIRECTORY} {DEVICE_SIZE}"));
     let mut dev = start_with(DevOptions::new(cairn()).device_size("1GiB"));
     let console = Session::open(&word_after("the web console is at ", || dev.output()));
     console.sees("", "Overview");

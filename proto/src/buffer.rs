@@ -62,6 +62,15 @@ impl BlockBuf {
         buf
     }
 
+    /// Returns a buffer with a copy of each of `blocks`.
+    pub fn from_blocks<'a>(blocks: impl ExactSizeIterator<Item = &'a [u8; BLOCK_BYTES]>) -> BlockBuf {
+        let mut buf = BlockBuf::for_overwrite_unpoisoned(blocks.len());
+        for (page, block) in buf.pages.iter_mut().zip(blocks) {
+            page.0.copy_from_slice(block);
+        }
+        buf
+    }
+
     /// Returns a buffer with arbitrary content and no debug poisoning, for callers in this module that overwrite it
     /// immediately.
     fn for_overwrite_unpoisoned(blocks: usize) -> BlockBuf {

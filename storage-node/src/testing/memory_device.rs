@@ -14,17 +14,21 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use cairn_proto::buffer::{BlockBuf, concat};
+use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskError, DiskGeometry, DiskOp, DiskToken};
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 
 use super::Prng;
+use super::block_map::BlockMap;
 
 const SECTORS_PER_BLOCK: usize = BLOCK_BYTES / SECTOR_BYTES;
 const EIO: i32 = 5;
 
-/// Content of one block. The memory is shared with the buffer that it was written from, and with readers.
-type Block = Bytes;
+/// Content of one block, or `None` for zeroes. The memory is shared with the buffer that it was written from, and with
+/// readers.
+type Block = Option<Bytes>;
+
+static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
 /// A fault to inject into a disk operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,14 +55,20 @@ pub enum PowerCut {
     Torn,
 }
 
-/// Content of a block that has changed since it was last durable.
+/// Earlier contents of a block that has changed since it was last durable. A power failure may bring back any sector of
+/// any of them.
 #[derive(Clone, Debug)]
 struct VolatileBlock {
-    /// Content that reads return.
-    visible: Block,
-    /// All writes to the block since it was last durable, oldest first. Any sector of any of them may survive a power
-    /// failure.
-    writes: Vec<Block>,
+    durable: Block,
+    /// The writes between the durable content and the visible one, oldest first.
+    overwritten: Vec<Block>,
+}
+
+impl VolatileBlock {
+    /// Returns the number of writes that are not durable, including the visible one.
+    fn writes(&self) -> usize {
+        self.overwritten.len() + 1
+    }
 }
 
 /// A sparse device in memory. Cloning it is cheap: blocks are shared until they change.
@@ -67,23 +77,24 @@ pub struct MemoryDevice {
     geometry: DiskGeometry,
     /// Size in blocks that survives any power failure.
     durable_blocks: u64,
-    durable: BTreeMap<u64, Block>,
-    volatile: BTreeMap<u64, VolatileBlock>,
+    /// Content that reads return, without the blocks of zeroes. It is durable unless the block is in `volatile`.
+    visible: BlockMap<Bytes>,
+    volatile: BlockMap<VolatileBlock>,
     in_flight: BTreeMap<DiskToken, InFlight>,
     completed_writes: u64,
     /// For each block, the sequence number of its last write and its content before that write.
-    last_writes: BTreeMap<u64, (u64, Block)>,
+    last_writes: BlockMap<(u64, Block)>,
     writes: u64,
     /// Number of events that may have changed what a power failure would leave behind.
     changes: u64,
-    zero: Block,
+    zero: Bytes,
 }
 
 #[derive(Clone, Debug)]
 struct InFlight {
     op: DiskOp,
     /// Writes that this operation makes durable, if it is a flush: each cached block, with the number of its writes
-    /// that had completed when the flush was submitted.
+    /// that had completed when the flush was submitted. Sorted by block.
     covers: Vec<(u64, usize)>,
     /// Size of the device when the operation was submitted. A flush makes it durable.
     blocks: u64,
@@ -95,11 +106,11 @@ impl MemoryDevice {
         MemoryDevice {
             geometry,
             durable_blocks: geometry.blocks,
-            durable: BTreeMap::new(),
-            volatile: BTreeMap::new(),
+            visible: BlockMap::new(),
+            volatile: BlockMap::new(),
             in_flight: BTreeMap::new(),
             completed_writes: 0,
-            last_writes: BTreeMap::new(),
+            last_writes: BlockMap::new(),
             writes: 0,
             changes: 0,
             zero: BlockBuf::zeroed(1).freeze(),
@@ -136,11 +147,7 @@ impl MemoryDevice {
                 self.destroy_if_discard(&op);
                 Vec::new()
             }
-            DiskOp::Flush { .. } => self
-                .volatile
-                .iter()
-                .map(|(at, block)| (*at, block.writes.len()))
-                .collect(),
+            DiskOp::Flush { .. } => self.volatile.iter().map(|(at, block)| (at, block.writes())).collect(),
         };
         self.changes += u64::from(matches!(op, DiskOp::Write { .. }));
         let blocks = self.geometry.blocks;
@@ -225,19 +232,20 @@ impl MemoryDevice {
     /// Simulates a power failure in which `cut` selects the non-durable writes that survive.
     pub fn power_cut_as(&mut self, cut: PowerCut, prng: &mut Prng) {
         self.put_at_risk();
-        for (i, (at, block)) in std::mem::take(&mut self.volatile).into_iter().enumerate() {
+        let volatile = std::mem::replace(&mut self.volatile, BlockMap::new());
+        for (i, (at, block)) in volatile.iter().enumerate() {
             let kept = match cut {
                 PowerCut::AllLost => false,
                 PowerCut::Blocks(kept) => i < 64 && kept >> i & 1 == 1,
                 PowerCut::AllKept => true,
                 PowerCut::Torn => {
-                    let content = self.torn(at, &block, prng);
-                    self.put_durable(at, content);
+                    let content = self.torn(at, block, prng);
+                    self.set_visible(at, content);
                     continue;
                 }
             };
-            if kept {
-                self.put_durable(at, block.visible);
+            if !kept {
+                self.set_visible(at, block.durable.clone());
             }
         }
         self.cut_size(cut, prng);
@@ -253,7 +261,10 @@ impl MemoryDevice {
             self.durable_blocks = self.geometry.blocks;
         } else {
             self.geometry.blocks = self.durable_blocks;
-            self.durable.split_off(&self.durable_blocks);
+            let beyond = self.visible.range(self.durable_blocks..u64::MAX);
+            for at in beyond.map(|(at, _)| at).collect::<Vec<_>>() {
+                self.visible.remove(at);
+            }
         }
     }
 
@@ -270,7 +281,7 @@ impl MemoryDevice {
     pub fn blocks_at_risk(&self) -> usize {
         let mut device = self.clone();
         device.put_at_risk();
-        device.volatile.len()
+        device.volatile.iter().count()
     }
 
     /// Returns a counter that increases whenever the possible outcomes of a power failure may have changed.
@@ -281,7 +292,7 @@ impl MemoryDevice {
     /// Prepares a power failure by moving the writes in flight into the cache, since their fate is equally uncertain.
     fn put_at_risk(&mut self) {
         if !self.geometry.volatile_cache {
-            self.make_all_durable();
+            self.volatile.clear();
         }
         let in_flight = std::mem::take(&mut self.in_flight);
         for entry in in_flight.values() {
@@ -295,18 +306,25 @@ impl MemoryDevice {
     /// Returns a block's content after a power failure, choosing each sector at random from its old content and its
     /// non-durable writes.
     fn torn(&self, at: u64, block: &VolatileBlock, prng: &mut Prng) -> Block {
-        let mut content = BlockBuf::copied_from(self.durable.get(&at).unwrap_or(&self.zero));
-        let writes = block.writes.len() as u64;
+        let pick = |prng: &mut Prng| match prng.below(block.writes() as u64 + 1) as usize {
+            0 => block.durable.as_ref(),
+            write if write == block.writes() => self.visible.get(at),
+            write => block.overwritten[write - 1].as_ref(),
+        };
         // Leave many blocks untorn: tearing every block would make some states too rare.
-        let intact = prng.chance(1, 2).then(|| prng.below(writes + 1));
-        for sector in 0..SECTORS_PER_BLOCK {
-            let choice = intact.unwrap_or_else(|| prng.below(writes + 1)) as usize;
-            if let Some(write) = choice.checked_sub(1).map(|i| &block.writes[i]) {
-                let bytes = sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES;
-                content[bytes.clone()].copy_from_slice(&write[bytes]);
-            }
+        if prng.chance(1, 2) {
+            return pick(prng).cloned();
         }
-        content.freeze()
+        let sources: [_; SECTORS_PER_BLOCK] = std::array::from_fn(|_| pick(prng));
+        if sources.iter().all(Option::is_none) {
+            return None;
+        }
+        let mut content = BlockBuf::for_overwrite(1);
+        for (sector, source) in sources.into_iter().enumerate() {
+            let bytes = sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES;
+            content[bytes.clone()].copy_from_slice(&as_array(source)[bytes]);
+        }
+        to_block(content)
     }
 
     /// Simulates killing the process while the machine keeps running. Completed writes stay as they are. Each write in
@@ -325,44 +343,49 @@ impl MemoryDevice {
 
     /// Flips one bit of the block `at`, both in the cache and on the medium.
     pub fn flip_bit(&mut self, at: DeviceBlock, bit: usize) {
-        let flip = |block: &Block| {
-            let mut content = BlockBuf::copied_from(block);
+        let flip = |block: Option<&Bytes>| {
+            let mut content = BlockBuf::copied_from(as_array(block));
             content[bit / 8 % BLOCK_BYTES] ^= 1 << (bit % 8);
-            content.freeze()
+            to_block(content)
         };
-        if let Some(block) = self.volatile.get_mut(&at.0) {
-            block.visible = flip(&block.visible);
-            block.writes.iter_mut().for_each(|write| *write = flip(write));
+        if let Some(block) = self.volatile.get_mut(at.0) {
+            for content in block.overwritten.iter_mut().chain([&mut block.durable]) {
+                *content = flip(content.as_ref());
+            }
         }
-        let rotten = flip(self.durable.get(&at.0).unwrap_or(&self.zero));
-        self.durable.insert(at.0, rotten);
+        self.set_visible(at.0, flip(self.visible.get(at.0)));
     }
 
     /// Durably sets every block to zero, as on a wiped device.
     pub fn wipe(&mut self) {
-        self.durable.clear();
+        self.visible.clear();
         self.volatile.clear();
         self.in_flight.clear();
     }
 
     /// Returns the content that a read of the block `at` would return now.
     pub fn peek(&self, at: DeviceBlock) -> &[u8; BLOCK_BYTES] {
-        as_array(self.visible(at.0))
+        as_array(self.visible.get(at.0))
+    }
+
+    /// Returns whether both devices have the same geometry, and every read would return the same from both.
+    pub fn has_same_content(&self, other: &MemoryDevice) -> bool {
+        self.geometry == other.geometry && self.visible == other.visible
     }
 
     /// Overwrites a block directly and durably, for tests that start with a damaged or foreign device.
     pub fn poke(&mut self, at: DeviceBlock, content: &[u8; BLOCK_BYTES]) {
         self.check_within(at, 1);
-        self.volatile.remove(&at.0);
-        self.put_durable(at.0, BlockBuf::copied_from(content).freeze());
+        self.volatile.remove(at.0);
+        self.set_visible(at.0, to_block(BlockBuf::copied_from(content)));
     }
 
     /// Returns the sequence number of the last write to a block, and the block's previous content, which a device that
     /// lost the write would still have. Returns `None` if the block was never written.
     pub fn last_write(&self, at: DeviceBlock) -> Option<(u64, &[u8; BLOCK_BYTES])> {
         self.last_writes
-            .get(&at.0)
-            .map(|(number, before)| (*number, as_array(before)))
+            .get(at.0)
+            .map(|(number, before)| (*number, as_array(before.as_ref())))
     }
 
     /// Returns the total number of blocks written by completed writes.
@@ -394,33 +417,25 @@ impl MemoryDevice {
             return;
         };
         let range = at.0..at.0 + u64::from(*blocks);
-        let mut written: Vec<u64> = self.durable.range(range.clone()).map(|(at, _)| *at).collect();
-        written.extend(self.volatile.range(range.clone()).map(|(at, _)| *at));
-        let content = BlockBuf::copied_from(&[if token.0.is_multiple_of(2) { 0 } else { 0xff }; BLOCK_BYTES]).freeze();
+        let mut written: Vec<u64> = self.visible.range(range.clone()).map(|(at, _)| at).collect();
+        written.extend(self.volatile.range(range.clone()).map(|(at, _)| at));
+        let content = (!token.0.is_multiple_of(2)).then(|| BlockBuf::copied_from(&[0xff; BLOCK_BYTES]).freeze());
         for at in written {
-            self.changes += u64::from(self.volatile.remove(&at).is_some() || *self.visible(at) != content);
-            self.put_durable(at, content.clone());
+            let before = self.set_visible(at, content.clone());
+            self.changes += u64::from(self.volatile.remove(at).is_some() || before != content);
         }
         for flush in self.in_flight.values_mut() {
             flush.covers.retain(|(at, _)| !range.contains(at));
         }
     }
 
-    fn visible(&self, at: u64) -> &Block {
-        match self.volatile.get(&at) {
-            Some(block) => &block.visible,
-            None => self.durable.get(&at).unwrap_or(&self.zero),
-        }
-    }
-
     /// Returns the content that a read of `blocks` blocks from `at` would return now.
     pub(super) fn content(&self, at: DeviceBlock, blocks: u32) -> Bytes {
-        concat(
-            (at.0..)
-                .take(blocks as usize)
-                .map(|at| self.visible(at).clone())
-                .collect::<Vec<_>>(),
-        )
+        if blocks == 1 {
+            return self.visible.get(at.0).unwrap_or(&self.zero).clone();
+        }
+        let contents = (0..blocks).map(|i| as_array(self.visible.get(at.0 + u64::from(i))));
+        BlockBuf::from_blocks(contents).freeze()
     }
 
     fn write(&mut self, at: DeviceBlock, buffers: &[Bytes]) {
@@ -428,35 +443,39 @@ impl MemoryDevice {
         self.writes += 1;
         for (content, at) in blocks_of(buffers).zip(at.0..) {
             self.completed_writes += 1;
-            let before = self.visible(at).clone();
+            let before = self.visible.get(at).cloned();
             self.last_writes.insert(at, (self.writes, before));
             self.write_block(at, content);
         }
     }
 
     fn write_block(&mut self, at: u64, content: Block) {
-        let block = self.volatile.entry(at).or_insert_with(|| VolatileBlock {
-            visible: content.clone(),
-            writes: Vec::new(),
-        });
-        block.visible = content.clone();
-        block.writes.push(content);
+        let before = self.set_visible(at, content);
+        if let Some(block) = self.volatile.get_mut(at) {
+            block.overwritten.push(before);
+        } else {
+            let block = VolatileBlock {
+                durable: before,
+                overwritten: Vec::new(),
+            };
+            self.volatile.insert(at, block);
+        }
     }
 
     /// Applies a random subset of the sectors of a failed write.
     fn write_torn(&mut self, at: DeviceBlock, buffers: &[Bytes], prng: &mut Prng) {
         self.changes += 1;
         for (new, at) in blocks_of(buffers).zip(at.0..) {
-            let mut content = BlockBuf::copied_from(self.visible(at));
+            let mut content = BlockBuf::copied_from(self.peek(DeviceBlock(at)));
             for (old, new) in content
                 .chunks_exact_mut(SECTOR_BYTES)
-                .zip(new.chunks_exact(SECTOR_BYTES))
+                .zip(as_array(new.as_ref()).chunks_exact(SECTOR_BYTES))
             {
                 if prng.chance(1, 2) {
                     old.copy_from_slice(new);
                 }
             }
-            self.write_block(at, content.freeze());
+            self.write_block(at, to_block(content));
         }
     }
 
@@ -467,21 +486,22 @@ impl MemoryDevice {
         for &(at, count) in covers {
             // Another flush may already have made some of these writes durable. Counts start at the block's oldest
             // cached write.
-            let Some(block) = self.volatile.get_mut(&at) else {
+            let Some(block) = self.volatile.get_mut(at) else {
                 continue;
             };
-            let settled = count.min(block.writes.len());
+            let settled = count.min(block.writes());
             if settled == 0 {
                 continue;
             }
-            let durable = block.writes[settled - 1].clone();
-            block.writes.drain(..settled);
-            if block.writes.is_empty() {
-                self.volatile.remove(&at);
+            if settled == block.writes() {
+                self.volatile.remove(at);
+            } else {
+                block.durable = block.overwritten[settled - 1].take();
+                block.overwritten.drain(..settled);
             }
-            self.put_durable(at, durable);
             for other in self.in_flight.values_mut() {
-                for (_, count) in other.covers.iter_mut().filter(|(other, _)| *other == at) {
+                if let Ok(index) = other.covers.binary_search_by_key(&at, |(at, _)| *at) {
+                    let (_, count) = &mut other.covers[index];
                     *count = count.saturating_sub(settled);
                 }
             }
@@ -491,21 +511,15 @@ impl MemoryDevice {
     /// Makes the current content of the given block range durable, without affecting other blocks.
     fn make_range_durable(&mut self, at: DeviceBlock, blocks: u64) {
         let blocks = self.volatile.range(at.0..at.0 + blocks);
-        let covers: Vec<(u64, usize)> = blocks.map(|(at, block)| (*at, block.writes.len())).collect();
+        let covers: Vec<(u64, usize)> = blocks.map(|(at, block)| (at, block.writes())).collect();
         self.apply_flush(&covers);
     }
 
-    fn make_all_durable(&mut self) {
-        for (at, block) in std::mem::take(&mut self.volatile) {
-            self.put_durable(at, block.visible);
-        }
-    }
-
-    fn put_durable(&mut self, at: u64, content: Block) {
-        if content == self.zero {
-            self.durable.remove(&at);
-        } else {
-            self.durable.insert(at, content);
+    /// Sets the content that reads of a block return, and returns the previous one.
+    fn set_visible(&mut self, at: u64, content: Block) -> Block {
+        match content {
+            Some(content) => self.visible.insert(at, content),
+            None => self.visible.remove(at),
         }
     }
 }
@@ -517,14 +531,17 @@ fn write_blocks(buffers: &[Bytes]) -> u64 {
 /// Splits the buffers of a write into blocks.
 fn blocks_of(buffers: &[Bytes]) -> impl Iterator<Item = Block> {
     buffers.iter().flat_map(|buffer| {
-        (0..buffer.len())
-            .step_by(BLOCK_BYTES)
-            .map(|from| buffer.slice(from..from + BLOCK_BYTES))
+        let blocks = buffer.chunks_exact(BLOCK_BYTES);
+        blocks.map(|block| (*block != ZEROES).then(|| buffer.slice_ref(block)))
     })
 }
 
-fn as_array(block: &Block) -> &[u8; BLOCK_BYTES] {
-    block[..].try_into().expect("a whole block")
+fn to_block(content: BlockBuf) -> Block {
+    (*content != ZEROES).then(|| content.freeze())
+}
+
+fn as_array(block: Option<&Bytes>) -> &[u8; BLOCK_BYTES] {
+    block.map_or(&ZEROES, |block| block[..].try_into().expect("a whole block"))
 }
 
 /// The default fault is [`Fault::Error`] with `EIO`.
@@ -611,6 +628,40 @@ mod tests {
         assert_eq!(after_cuts(&device, 3), [7, 8, 9]);
         device.complete(DiskToken(4)).result.unwrap();
         assert_eq!(after_cuts(&device, 3), [8, 9]);
+    }
+
+    #[test]
+    fn power_cut_leaves_the_last_flushed_write_or_any_later_one() {
+        let mut prng = Prng::new(1);
+        let mut device = device(true);
+        // The model: all writes to the block, the index of the last durable one, and the one that each flush covers.
+        let mut writes = vec![0];
+        let mut durable = 0;
+        let mut flushes = Vec::new();
+        for token in 0..200 {
+            match prng.below(4) {
+                0 => {
+                    let byte = prng.below(5) as u8;
+                    let before = device.clone();
+                    write(&mut device, token, 3, byte);
+                    device.complete(DiskToken(token)).result.unwrap();
+                    assert_eq!(device.has_same_content(&before), writes.last() == Some(&byte));
+                    writes.push(byte);
+                }
+                1 => {
+                    flush(&mut device, token);
+                    flushes.push((DiskToken(token), writes.len() - 1));
+                }
+                _ if flushes.is_empty() => continue,
+                _ => {
+                    let (token, covered) = flushes.swap_remove(prng.below(flushes.len() as u64) as usize);
+                    device.complete(token).result.unwrap();
+                    durable = durable.max(covered);
+                }
+            }
+            let possible = Vec::from_iter((0..5).filter(|byte| writes[durable..].contains(byte)));
+            assert_eq!(after_cuts(&device, 3), possible);
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Deterministic fakes and test harnesses, for tests and the simulator. None of this runs in production.
 
+mod block_map;
 mod engines;
 mod memory_device;
 pub mod node;

@@ -3,6 +3,9 @@
 //!
 //! Certificates, credential files and TLS are in the crate `cairn-trust`.
 
+#[cfg(any(test, feature = "canary"))]
+pub mod cache;
+
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -75,8 +78,11 @@ impl SecretKey {
 
     /// Signs a message. The same key and message always give the same signature.
     pub fn sign(&self, message: &[u8]) -> Signature {
-        let signature = key_pair(&self.seed).sign(message);
-        Signature(signature.as_ref().try_into().expect("a signature has 64 bytes"))
+        #[cfg(any(test, feature = "canary"))]
+        if let Some(signature) = cache::sign(self, message) {
+            return signature;
+        }
+        sign_with(&key_pair(&self.seed), message)
     }
 }
 
@@ -94,6 +100,11 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
 
 fn key_pair(seed: &[u8; 32]) -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are a seed")
+}
+
+fn sign_with(pair: &Ed25519KeyPair, message: &[u8]) -> Signature {
+    let signature = pair.sign(message);
+    Signature(signature.as_ref().try_into().expect("a signature has 64 bytes"))
 }
 
 /// An Ed25519 signature.
@@ -122,6 +133,14 @@ impl PublicKey {
 
     /// Returns true if `signature` is this key's valid signature of `message`.
     pub fn has_signed(&self, message: &[u8], signature: &Signature) -> bool {
+        #[cfg(any(test, feature = "canary"))]
+        if let Some(is_valid) = cache::verify(self, message, signature) {
+            return is_valid;
+        }
+        self.verify(message, signature)
+    }
+
+    fn verify(&self, message: &[u8], signature: &Signature) -> bool {
         let key = UnparsedPublicKey::new(&ED25519, &self.0);
         key.verify(message, &signature.0).is_ok()
     }

@@ -252,6 +252,8 @@ pub fn run_seed_with(seed: u64, mut given: Given, keep: Keep) -> (Report, Trace)
 pub fn run(options: Options, keep: Keep) -> (Report, Trace) {
     install_panic_hook();
     let began = cpu_time();
+    #[cfg(feature = "canary")]
+    let _signatures = cairn_proto::keys::cache::SignatureCache::enable();
     let words = options.to_string();
     let seed = options.seed;
     let mut world = World::new(options, Trace::new(keep));

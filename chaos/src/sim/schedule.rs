@@ -7,7 +7,8 @@ use cairn_proto::time::Time;
 struct Entry<E> {
     at: Time,
     order: u64,
-    event: E,
+    /// Boxed, because events are large and the heap moves an entry many times.
+    event: Box<E>,
 }
 
 impl<E> PartialEq for Entry<E> {
@@ -60,7 +61,7 @@ impl<E> Schedule<E> {
         self.heap.push(Entry {
             at: at.max(self.now),
             order: self.order,
-            event,
+            event: Box::new(event),
         });
     }
 
@@ -69,7 +70,7 @@ impl<E> Schedule<E> {
         let entry = self.heap.pop()?;
         assert!(entry.at >= self.now, "time went back");
         self.now = entry.at;
-        Some(entry.event)
+        Some(*entry.event)
     }
 
     /// Time goes on to `at`, if nothing is to happen before.

@@ -2,6 +2,7 @@
 //! is fully determined by the seed.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
 use std::time::Duration;
 
 use cairn_client::core::api::VolumeHandle;
@@ -332,8 +333,8 @@ impl World {
                 );
             }
             Delivery::Message { from, message } => {
-                let (digest, words) = summary(message);
-                let numbers = [2, to.number(), from.number(), digest];
+                let words = Summary(message);
+                let numbers = [2, to.number(), from.number(), digest_of(message)];
                 self.trace
                     .event(now, &numbers, format_args!("{to} gets {words} from {from}"));
             }
@@ -801,14 +802,30 @@ impl World {
     }
 }
 
-/// A message as the trace has it: a digest, and words.
-fn summary(message: &Msg) -> (u64, String) {
+/// Returns the number that stands for a message in the trace's hash chain.
+fn digest_of(message: &Msg) -> u64 {
     match message {
-        Msg::Raft { bytes, .. } => (crc32fast::hash(bytes).into(), format!("Raft of {} bytes", bytes.len())),
-        Msg::Call { id, request } => (mix(*id), format!("call {}", request.name())),
-        Msg::Answer { id, answer } => (mix(mix(*id)), format!("answer {}", answer.name())),
-        Msg::Task(_, task) => (task.volume.0, "a task".to_string()),
-        Msg::TaskAnswer(answer) => (answer.volume.0, format!("{answer:?}")),
-        Msg::WithCard(_, message) => summary(message),
+        Msg::Raft { bytes, .. } => crc32fast::hash(bytes).into(),
+        Msg::Call { id, .. } => mix(*id),
+        Msg::Answer { id, .. } => mix(mix(*id)),
+        Msg::Task(_, task) => task.volume.0,
+        Msg::TaskAnswer(answer) => answer.volume.0,
+        Msg::WithCard(_, message) => digest_of(message),
+    }
+}
+
+/// A message in the text of the trace. It is formatted only if that text is kept.
+struct Summary<'a>(&'a Msg);
+
+impl fmt::Display for Summary<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Msg::Raft { bytes, .. } => write!(f, "Raft of {} bytes", bytes.len()),
+            Msg::Call { request, .. } => write!(f, "call {}", request.name()),
+            Msg::Answer { answer, .. } => write!(f, "answer {}", answer.name()),
+            Msg::Task(..) => f.write_str("a task"),
+            Msg::TaskAnswer(answer) => write!(f, "{answer:?}"),
+            Msg::WithCard(_, message) => Summary(message).fmt(f),
+        }
     }
 }

@@ -480,6 +480,11 @@ impl<L: LogStore> MetaNode<L> {
         self.log
     }
 
+    /// Returns the index of the last applied log entry.
+    pub fn applied(&self) -> u64 {
+        self.applied
+    }
+
     /// Returns this member's Raft status: leader, term, log positions and peer progress.
     pub fn status(&self) -> MetaStatus {
         let raft = &self.raw.raft;

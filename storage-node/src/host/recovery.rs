@@ -59,6 +59,11 @@ impl Cards {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
+    /// Returns the card of the highest cluster incarnation that the device has stored durably.
+    pub fn durable_incarnation(&self) -> Option<&IncarnationCard> {
+        self.cards.durable.as_ref()
+    }
+
     /// Returns the highest cluster incarnation (the counter of metadata disaster recoveries) known to the device, or
     /// zero if none is known.
     pub fn incarnation(&self) -> ClusterIncarnation {

@@ -176,7 +176,7 @@ impl MetaActor {
 
     /// Returns the index of the last applied log entry.
     pub fn applied(&self) -> u64 {
-        self.node.status().applied
+        self.node.applied()
     }
 
     /// Returns the Raft term.

@@ -14,6 +14,7 @@ use cairn_meta::state::recovery::NoteFound;
 use cairn_proto::capability::Capability;
 use cairn_proto::disk::{DiskCompletion, DiskGeometry};
 use cairn_proto::ids::{ClusterId, ClusterIncarnation, Correlation, DeviceId, GroupId, NodeId, Version};
+use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Roots;
 use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::limits::BLOCK_BYTES;
@@ -102,6 +103,7 @@ trait Host: Any {
     fn poll_action(&mut self) -> Option<HostAction>;
     fn poll_timeout(&self) -> Option<Time>;
     fn status(&self) -> HostStatus;
+    fn durable_incarnation(&self) -> Option<&IncarnationCard>;
     fn inventory(&self) -> Vec<HeldReplica>;
     fn frozen(&self, group: GroupId) -> Version;
     fn marks(&mut self, now: Time, questions: &[Mark]) -> Vec<Mark>;
@@ -123,6 +125,9 @@ impl<S: ReplicaStore + 'static> Host for DeviceHost<S> {
     }
     fn status(&self) -> HostStatus {
         DeviceHost::status(self)
+    }
+    fn durable_incarnation(&self) -> Option<&IncarnationCard> {
+        DeviceHost::durable_incarnation(self)
     }
     fn inventory(&self) -> Vec<HeldReplica> {
         DeviceHost::inventory(self)
@@ -870,7 +875,7 @@ impl NodeActor {
     /// The process and its device follow the higher of their incarnations.
     fn spread_incarnation(&mut self, ctx: &mut Ctx<'_>) {
         let Stage::Serving(host) = &mut self.stage else { return };
-        host.status().incarnation.inspect(|card| ctx.following.hear_of(card));
+        host.durable_incarnation().inspect(|card| ctx.following.hear_of(card));
         if let Some(card) = ctx.following.card.as_deref() {
             host.handle(ctx.now, HostEvent::Incarnation(card.clone()));
         }

@@ -7,12 +7,19 @@ use bytes::Bytes;
 use cairn_proto::ids::{ChunkIndex, Generation, GroupId};
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, SECTOR_BYTES};
 use cairn_proto::units::BlockRange;
-use cairn_storage_node::testing::Prng;
+use cairn_storage_node::testing::{MemoryDevice, Prng};
 
 use super::inspect::Inspected;
 use super::world::World;
 use crate::checker::history::{Broken, Op, OpKind, OpNumber};
 use crate::checker::pattern::{SECTORS_PER_BLOCK, ZEROES, writer_of};
+
+/// The copy of a node's device that was probed last.
+pub(super) struct ProbedDevice {
+    /// The copy as the power cut left it, before the store wrote to it.
+    image: MemoryDevice,
+    opened: Inspected,
+}
 
 impl World {
     /// After the first operation of an attachment: enough devices would remember its generation if all power failed
@@ -37,7 +44,7 @@ impl World {
         let quorum = members.fold(quorum - self.replicas_lost(id), usize::min);
         let mut sealed = 0;
         for node in 0..self.options.nodes {
-            let opened = self.after_power_cut(node)?;
+            let opened = self.probed_device(node)?;
             sealed += usize::from(opened.is_some_and(|opened| opened.seal_of(id) >= generation));
         }
         if sealed >= quorum {
@@ -52,8 +59,33 @@ impl World {
 
     /// What a node's device would be after a power cut now; `None` for one that has lied so that it may be refused.
     pub(super) fn after_power_cut(&mut self, node: u8) -> Result<Option<Inspected>, Broken> {
+        let image = self.power_cut_image(node);
+        self.open_image(node, image)
+    }
+
+    /// Like [`after_power_cut`](Self::after_power_cut), but reuses the store of the last probe if the power cut leaves
+    /// the same content. Opening is deterministic, so it would find nothing new.
+    fn probed_device(&mut self, node: u8) -> Result<Option<&mut Inspected>, Broken> {
+        let image = self.power_cut_image(node);
+        let probed = match self.probed_devices.remove(&node) {
+            // The model of a store keeps its state outside the device.
+            Some(last) if matches!(last.opened, Inspected::Device(_)) && last.image.has_same_content(&image) => {
+                Some(last)
+            }
+            _ => self
+                .open_image(node, image.clone())?
+                .map(|opened| ProbedDevice { image, opened }),
+        };
+        Ok(probed.map(|probed| &mut self.probed_devices.entry(node).or_insert(probed).opened))
+    }
+
+    fn power_cut_image(&mut self, node: u8) -> MemoryDevice {
         let mut device = self.disks[usize::from(node)].device.clone();
         device.power_cut(&mut Prng::new(self.probe_rng.word()));
+        device
+    }
+
+    fn open_image(&self, node: u8, device: MemoryDevice) -> Result<Option<Inspected>, Broken> {
         let opened = self.setup.inspect_device(node, device);
         if opened.is_err() && self.disks[usize::from(node)].has_lied() {
             return Ok(None);
@@ -98,7 +130,7 @@ impl World {
         let mut has = 0;
         let mut seen: BTreeMap<u8, String> = BTreeMap::new();
         for node in 0..self.options.nodes {
-            let Some(mut opened) = self.after_power_cut(node)? else {
+            let Some(opened) = self.probed_device(node)? else {
                 continue;
             };
             let Ok((state, content)) = opened.block(group, range) else {

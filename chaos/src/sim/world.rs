@@ -181,6 +181,7 @@ pub struct World {
     pub(super) initiators: super::initiators::Initiators,
     pub(super) rng: Rng,
     pub(super) probe_rng: Rng,
+    pub(super) probed_devices: BTreeMap<u8, super::probe::ProbedDevice>,
     pub(super) probes: u64,
     /// Whether guests begin new operations.
     pub(super) busy: bool,
@@ -227,6 +228,7 @@ impl World {
             initiators: super::initiators::Initiators::new(&options),
             rng: Rng::stream(seed, "world"),
             probe_rng: Rng::stream(seed, "probes"),
+            probed_devices: BTreeMap::new(),
             probes: 0,
             busy: false,
             ops_done: 0,

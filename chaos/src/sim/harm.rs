@@ -197,8 +197,7 @@ impl World {
             let died_hurt = disk.was_hurt && self.slots[&Process::Node(node)].actor.is_none();
             died_hurt || disk.is_hurt() || disk.has_errors() || (self.options.rot && node == self.victim())
         };
-        blocks.clone().any(|block| {
-            let chunk = ChunkIndex((block / u64::from(BLOCKS_PER_CHUNK)) as u32);
+        chunks_of(blocks).any(|chunk| {
             let index = volume.created.volume.layout.group_of(chunk);
             let id = GroupId { volume: of, index };
             let known = self.meta_states().filter_map(|(_, state)| state.groups().get(&id));
@@ -216,4 +215,11 @@ impl World {
             }
         })
     }
+}
+
+/// Iterates over the chunks that contain at least one of `blocks`.
+fn chunks_of(blocks: &Range<u64>) -> impl Iterator<Item = ChunkIndex> {
+    let chunk_of = |block: u64| (block / u64::from(BLOCKS_PER_CHUNK)) as u32;
+    let chunks = (!blocks.is_empty()).then(|| chunk_of(blocks.start)..=chunk_of(blocks.end - 1));
+    chunks.into_iter().flatten().map(ChunkIndex)
 }

@@ -320,18 +320,24 @@ impl Kept {
         };
         let chunks = std::iter::successors(chunk(from.1), move |last| chunk(ChunkIndex(last.0.checked_add(1)?)));
         let blocks = chunks.flat_map(move |chunk| {
-            let mut shown = BTreeMap::new();
-            for layer in self.views(group.volume).path(view) {
-                for (place, (state, _)) in self
-                    .blocks
-                    .range((group, chunk, layer, 0)..(group, chunk, layer, BLOCKS_PER_CHUNK))
-                {
-                    shown.entry((group, chunk, view, place.3)).or_insert(*state);
+            let first = if chunk == from.1 { from.3 } else { 0 };
+            let born_in = |layer| {
+                self.blocks
+                    .range((group, chunk, layer, first)..=(group, chunk, layer, u32::MAX))
+                    .peekable()
+            };
+            let mut layers = Vec::from_iter(self.views(group.volume).path(view).map(born_in));
+            // The merge is lazy, because a listing often wants few of a chunk's blocks. The nearest layer wins.
+            std::iter::from_fn(move || {
+                let heads = layers.iter_mut().filter_map(|layer| layer.peek().copied());
+                let (&(.., block), (state, _)) = heads.min_by_key(|(place, _)| place.3)?;
+                for layer in &mut layers {
+                    layer.next_if(|(place, _)| place.3 == block);
                 }
-            }
-            shown
+                Some(((group, chunk, view, block), *state))
+            })
         });
-        blocks.filter(move |(place, _)| (from..to).contains(place))
+        blocks.take_while(move |(place, _)| *place < to)
     }
 
     fn join(&mut self, group: GroupId, new: Membership, config: Note) {
@@ -642,5 +648,51 @@ impl ReplicaStore for ModelStore {
 
     fn is_damaged(&self, _block: &DamagedBlock) -> bool {
         false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::Seq;
+
+    use super::*;
+
+    #[test]
+    fn listing_of_a_view_agrees_with_a_lookup_of_each_block() {
+        let version = |layer: u32| Version::new(Generation::new(1).unwrap(), Seq::new(u64::from(layer) + 1).unwrap());
+        let group = GroupId {
+            volume: VolumeId(1),
+            index: GroupIndex(0),
+        };
+        let places = |layer| {
+            (0..3).flat_map(move |chunk| (0..8).map(move |block| (group, ChunkIndex(chunk), Layer(layer), block)))
+        };
+        let mut rng = Rng::stream(1, "listing");
+        let mut kept = Kept::default();
+        for layer in 0..3 {
+            let state = BlockState {
+                content: Content::Zero,
+                version: version(layer),
+            };
+            let written = places(layer).filter(|_| rng.permille(400));
+            kept.blocks.extend(written.map(|place| (place, (state, Bytes::new()))));
+            let table = kept
+                .views(group.volume)
+                .snapshot(Layer(layer + 1), state.version)
+                .unwrap();
+            kept.tables.entry(group.volume).or_default().table = table;
+        }
+        for view in 0..4 {
+            let look_up = |place: Place| {
+                let born_in = |layer| kept.blocks.get(&(group, place.1, Layer(layer), place.3));
+                Some((place, (0..=view).rev().find_map(born_in)?.0))
+            };
+            for (from, to) in places(view).flat_map(|from| places(view).map(move |to| (from, to))) {
+                let expected = places(view)
+                    .filter(|place| (from..to).contains(place))
+                    .filter_map(look_up);
+                assert_eq!(Vec::from_iter(kept.shown(from, to)), Vec::from_iter(expected));
+            }
+        }
     }
 }

@@ -44,6 +44,9 @@ pub struct Opened {
 /// content.
 pub type Held = BTreeMap<(u32, Layer, u32), (BlockState, u32)>;
 
+/// An entry of [`Held`].
+type HeldBlock = ((u32, Layer, u32), (BlockState, u32));
+
 impl Inspected {
     /// Opens a device that nobody else uses.
     ///
@@ -208,7 +211,9 @@ impl Inspected {
     /// # Errors
     /// In words, when there is no replica, or it can't be read.
     pub fn held(&mut self, group: GroupId) -> Result<Held, String> {
-        let mut held = Held::new();
+        // Building the map at once is much faster than inserting each block of a long hole.
+        let mut blocks = Vec::new();
+        let mut counts = Held::new();
         let mut from = Some(Cursor::default());
         while let Some(cursor) = from {
             let request = StoreRequest::Collect {
@@ -223,25 +228,28 @@ impl Inspected {
                 return Err("a strange answer".to_string());
             };
             for run in runs {
-                self.add_run(group, &run, &mut held)?;
+                if run.state.version == Version::OF_ORIGIN && run.state.content == Content::Zero {
+                    // A flattened clone has very many of these. One entry behind the chunk's blocks counts them.
+                    let place = (run.range.chunk().0, run.layer, u32::MAX);
+                    counts.entry(place).or_insert((run.state, 0)).1 += run.range.count();
+                } else {
+                    self.add_run(group, &run, &mut blocks)?;
+                }
             }
             assert!(next.is_none_or(|next| next > cursor), "listing goes on");
             from = next;
         }
+        let mut held = Held::from_iter(blocks);
+        held.extend(counts);
         Ok(held)
     }
 
-    fn add_run(&mut self, group: GroupId, run: &Run, held: &mut Held) -> Result<(), String> {
+    fn add_run(&mut self, group: GroupId, run: &Run, blocks: &mut Vec<HeldBlock>) -> Result<(), String> {
         let chunk = run.range.chunk();
         let layer = run.layer;
-        if run.state.version == Version::OF_ORIGIN && run.state.content == Content::Zero {
-            // A flattened clone has very many of these. One entry behind the chunk's blocks counts them.
-            held.entry((chunk.0, layer, u32::MAX)).or_insert((run.state, 0)).1 += run.range.count();
-            return Ok(());
-        }
         if !matches!(run.state.content, Content::Data(_)) {
             for block in run.range.start()..run.range.end() {
-                held.insert((chunk.0, layer, block), (run.state, 0));
+                blocks.push(((chunk.0, layer, block), (run.state, 0)));
             }
             return Ok(());
         }
@@ -250,7 +258,7 @@ impl Inspected {
             let count = (run.range.end() - start).min(FRAME_BLOCKS_MAX);
             let range = BlockRange::new(chunk, start, count).expect("part of a range");
             for ((state, content), block) in self.shown(group, layer, range)?.into_iter().zip(start..) {
-                held.insert((chunk.0, layer, block), (state, crc32fast::hash(&content)));
+                blocks.push(((chunk.0, layer, block), (state, crc32fast::hash(&content))));
             }
             start += count;
         }

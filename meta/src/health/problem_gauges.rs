@@ -10,15 +10,21 @@ use crate::limits::PROBLEM_VOLUMES_MAX;
 /// The current series of the metric, by code, severity and subject. A series with a subject exists only while its
 /// handle is kept here.
 #[derive(Default, Debug)]
-pub(crate) struct ProblemGauges(BTreeMap<[String; 3], metrics::Gauge>);
+pub(crate) struct ProblemGauges {
+    series: BTreeMap<[String; 3], metrics::Gauge>,
+    /// Whether each code has its series without a subject. Those series are permanent, so they are created only once.
+    has_all_codes: bool,
+}
 
 impl ProblemGauges {
     /// Replaces all series by those of `problems`.
     pub(crate) fn publish<'a>(&mut self, problems: impl Iterator<Item = &'a Problem>) {
         const NAME: &str = "cairn_meta_problem";
         let mut counts = count(problems);
-        for code in ProblemCode::ALL {
-            counts.entry((code.as_str(), code.severity().as_str(), "")).or_default();
+        if !std::mem::replace(&mut self.has_all_codes, true) {
+            for code in ProblemCode::ALL {
+                counts.entry((code.as_str(), code.severity().as_str(), "")).or_default();
+            }
         }
         let series = counts.into_iter().map(|((code, severity, subject), count)| {
             let key = [code, severity, subject].map(String::from);
@@ -30,8 +36,8 @@ impl ProblemGauges {
             gauge.set(count);
             (key, gauge)
         });
-        let previous = std::mem::replace(&mut self.0, series.collect());
-        for (_, gauge) in previous.iter().filter(|(key, _)| !self.0.contains_key(*key)) {
+        let previous = std::mem::replace(&mut self.series, series.collect());
+        for (_, gauge) in previous.iter().filter(|(key, _)| !self.series.contains_key(*key)) {
             gauge.set(0);
         }
     }

@@ -253,7 +253,10 @@ impl SnapshotJobs {
     /// Advances all jobs and returns the actions to carry out. The leader calls it after every other method, every
     /// applied command and every tick.
     pub fn step(&mut self, state: &State, view: &mut Observations, now: Time) -> Vec<Action> {
-        self.follow(state);
+        // This runs at every tick, and usually there is nothing to follow.
+        if state.last_event() != self.last_event || !state.mirrors().is_empty() || !self.mirrors.is_empty() {
+            self.follow(state);
+        }
         let busy = self.jobs.values().flat_map(Job::attempted).collect();
         let mut turn = StepContext {
             state,

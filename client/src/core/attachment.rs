@@ -543,8 +543,7 @@ impl ClientCore {
             Phase::Attaching(attaching) if attaching.request.is_some() => {
                 closing.deadline = closing.deadline.min(now + GRANT_TIMEOUT);
                 attaching.held.clear();
-                volume.layer.close(&VolumeError::Shutdown);
-                while self.step(handle) {}
+                self.abort_operations(handle);
             }
             Phase::Detaching { .. } => {}
             Phase::Idle | Phase::Probing(_) | Phase::Attaching(_) | Phase::Fenced | Phase::Gone(_) => {
@@ -591,13 +590,20 @@ impl ClientCore {
         self.enter_phase(handle, Phase::Detaching { request });
     }
 
+    /// Fails all operations of a volume that is being closed. A clone's resolver has its own record of them, and would
+    /// start them when the origins arrive, so it is dropped too.
+    fn abort_operations(&mut self, handle: VolumeHandle) {
+        let volume = self.volumes.get_mut(&handle).expect("the caller has it");
+        volume.layer.close(&VolumeError::Shutdown);
+        self.drop_resolver(handle);
+        while self.step(handle) {}
+    }
+
     /// Finishes closing a volume: fails all remaining operations and removes its state.
     fn finish_close(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let former = std::mem::replace(&mut volume.phase, Phase::Idle);
-        volume.layer.close(&VolumeError::Shutdown);
-        self.drop_resolver(handle);
-        while self.step(handle) {}
+        self.abort_operations(handle);
         self.leave_phase(handle, former);
         let id = self.volumes.remove(&handle).expect("it was there").description.id;
         self.timers.cancel(handle);

@@ -453,3 +453,21 @@ fn a_write_that_waited_for_the_attachment_stays_within_the_size_after_a_rollback
         assert!(bench.replies[&OpId(2)].is_ok());
     }
 }
+
+#[test]
+fn a_clone_that_is_closed_while_attaching_starts_no_operation_when_its_origins_arrive() {
+    let mut bench = Bench::of_kind(DiskKind::Clone);
+    bench.asked.clear();
+    let (volume, op) = (V, OpId(1));
+    let request = VolumeOp::Read { offset: 0, length: 512 };
+    bench.core.handle(bench.now, Event::Submit { volume, op, request });
+    bench.closed = false;
+    bench.tell(Event::CloseVolume { volume });
+    // Meta responds in this order, so the origins arrive while the grant is being returned.
+    assert!(matches!(
+        bench.asked[..],
+        [MetaCall::Attach, MetaCall::Sources { .. }, MetaCall::Detach { .. }]
+    ));
+    assert!(bench.closed && matches!(bench.replies[&op], Err(VolumeError::Shutdown)));
+    assert!(bench.sent.is_empty() && bench.core.poll_timeout().is_none());
+}

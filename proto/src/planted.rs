@@ -174,6 +174,8 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     FoundStaysLost = ("found-stays-lost", "coordinator"),
     /// Planted bug: a replica move ejects the old device even if that leaves the new one with the only replica.
     OnlyCopySwapped = ("only-copy-swapped", "coordinator"),
+    /// Planted bug: a read that overflowed dirty maps keep from the healthy members waits for the faulty one.
+    BlockedReadWaits = ("blocked-read-waits", "coordinator"),
     /// Planted bug: after a restart, the store reports its lost blocks only once they have been read again.
     LossForgotten = ("loss-forgotten", "store"),
     /// Planted bug: blocks once found blank (absent or zero) are still treated as blank after a write.

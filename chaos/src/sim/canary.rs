@@ -101,6 +101,7 @@ const HIDDEN: &[Planted] = &[
     Planted::LeftRefusing,
     Planted::FoundStaysLost,
     Planted::OnlyCopySwapped,
+    Planted::BlockedReadWaits,
     Planted::LossForgotten,
     Planted::OpenWriteNotCompared,
     Planted::OldWatermarkTrusted,

@@ -146,6 +146,9 @@ impl ReplicationLimits {
 /// Interval at which a holder checks whether it can confirm a change of the number of replicas, and repeats that.
 pub(crate) const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Time for which a read waits for copies or for its only known source, before the group is compared again (rule 75).
+pub(super) const BLOCKED_READ_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Maximum number of device slots in a group, for current, former and prospective members.
 pub(super) const SLOTS_MAX: usize = 32;
 
@@ -287,6 +290,7 @@ planted! {
     lost_too_early: LostTooEarly,
     found_stays_lost: FoundStaysLost,
     only_copy_swapped: OnlyCopySwapped,
+    blocked_read_waits: BlockedReadWaits,
     blank_after_write: BlankAfterWrite,
     stable_too_early: StableTooEarly,
     returned_ignored: ReturnedIgnored,

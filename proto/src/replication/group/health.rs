@@ -64,7 +64,7 @@ impl Group {
                 self.recall_skipped(cx);
                 self.skip_unhealthy(cx);
             }
-            Phase::Serving if self.has_starved_read(cx) => self.touch(cx),
+            Phase::Serving if self.has_starved_read(cx) || self.has_blocked_read(cx) => self.touch(cx),
             Phase::Sealing | Phase::Serving | Phase::Fenced => {}
         }
         self.renew_if_returned(cx);

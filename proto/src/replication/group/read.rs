@@ -20,6 +20,7 @@ use crate::message::{Blocks, Collect, Collected, Message, ReadResponse};
 use crate::replication::api::{BlockChange, OpError, OpToken, Operation, Outcome, ReadOutcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
+use crate::replication::limits::BLOCKED_READ_TIMEOUT;
 use crate::time::Time;
 use crate::units::BlockRange;
 
@@ -453,6 +454,33 @@ impl Group {
                 && !blocks_of(state.range).all(is_held)
         };
         self.io.reads_wait && self.io.reads.values().any(is_starved)
+    }
+
+    /// Returns true if a read has waited for `BLOCKED_READ_TIMEOUT`, only because the dirty maps overestimate what the
+    /// reachable members lack (rule 75). Any `S(I)` members have each acknowledged write among them, so exact maps
+    /// never list a block for that many.
+    pub(super) fn has_blocked_read(&self, cx: &Context) -> bool {
+        let is_overestimated = |block: BlockRange| {
+            let is_shown = |layer| cx.inherits(cx.head(), layer);
+            let lacking = self.slots(|replica| replica.joined && !replica.holds_all(block, is_shown));
+            lacking.and(self.in_sync).len() >= cx.settings.quorums.seal(self.in_sync.len()).max(2)
+        };
+        let is_blocked = |state: &ReadState| {
+            // A list can go to any member that has one of its blocks.
+            let needed = if state.status.is_some() { 1 } else { state.range.count() };
+            state.result.is_none()
+                && state.blank.is_none()
+                && blocks_of(state.range).take(needed as usize).any(is_overestimated)
+        };
+        // After damage or lost commits the maps may be right, and a member that is away may have the only good copy.
+        let is_intact = |slot: Slot| {
+            let replica = &self.replicas[slot];
+            !replica.stale && !replica.has_lost_commits && replica.damaged.len() == 0
+        };
+        let is_overdue = |state: &&ReadState| cx.waited(state.submitted_at) >= BLOCKED_READ_TIMEOUT;
+        self.io.reads.values().take_while(is_overdue).any(is_blocked)
+            && self.in_sync.iter().all(is_intact)
+            && !cx.limits.blocked_read_waits()
     }
 
     /// Sends every read that has no request in flight to a member.

@@ -7,6 +7,8 @@ use super::replacement::{check_exchanged, exchange, with_both_needed};
 use super::stories::{attached, is_served, range};
 use super::usual;
 use super::world::{Faults, World};
+use crate::limits::BLOCKS_PER_CHUNK;
+use crate::planted::{BUILT_IN, Planted};
 use crate::replication::{GroupPhase, Notice, ReplicationLimits};
 
 /// What a message takes: how long devices take for writes is measured.
@@ -243,5 +245,58 @@ fn members_that_are_all_busy_with_reads_stay() {
             world.give_answers(0, d, answers);
         }
         assert_eq!(world.meta.configs[0], config);
+    }
+}
+
+/// Returns a group in which the dirty maps of the first `count` members list all of chunk 0. Member 2 hangs. If its map
+/// has overflowed too, it is behind; otherwise it is the only known source of reads and copies.
+fn with_overflowed_maps(count: usize, planted: Planted) -> World {
+    let mut world = attached(ReplicationLimits {
+        lag_ops_max: 1,
+        dirty_runs_max: 1,
+        planted,
+        ..ReplicationLimits::DEFAULT
+    });
+    while world.deliver_any() {}
+    for block in 0..6 {
+        world.submit(0, range(2 * block, 1), true);
+    }
+    (0..3).for_each(|d| while world.deliver_to(0, d) {});
+    // Member `d` responds too late to the writes `2d` and `2d + 1`, which the other two acknowledge.
+    let mut late = Vec::new();
+    let mut answers = [0, 1, 2].map(|d| world.hold_answers(0, d));
+    for (d, answers) in answers.iter_mut().enumerate().take(count) {
+        late.push(answers.drain(2 * d..2 * d + 2).collect());
+    }
+    for write in 0..6 {
+        for d in (0..3).filter(|d| *d >= count || write / 2 != *d) {
+            world.give_answers(0, d, answers[d].drain(..1).collect());
+        }
+    }
+    world.frozen = Some(2);
+    for (d, answers) in late.into_iter().enumerate().take(2) {
+        world.give_answers(0, d, answers);
+    }
+    assert!(world.is_idle(0));
+    for member in &world.status(0)[0].members[..count] {
+        assert!(member.lacking_blocks > u64::from(BLOCKS_PER_CHUNK) / 2, "{member:?}");
+    }
+    world
+}
+
+#[test]
+fn overflowed_dirty_maps_do_not_make_a_read_wait_for_a_member_that_hangs() {
+    for overflowed in [2, 3] {
+        let is_prompt = |planted| {
+            let mut world = with_overflowed_maps(overflowed, planted);
+            let deadline = world.now + Duration::from_secs(3);
+            world.submit(0, range(1, 2), false);
+            world.run_until("read, or too late", |world| world.is_idle(0) || world.now > deadline);
+            world.history.check().unwrap();
+            world.is_idle(0)
+        };
+        let case = format!("{overflowed} maps");
+        assert!(is_prompt(Planted::Nothing), "{case}");
+        assert_eq!(is_prompt(Planted::BlockedReadWaits), !BUILT_IN, "{case}");
     }
 }

@@ -62,9 +62,12 @@ impl Group {
             Phase::Sealing | Phase::Waiting | Phase::Fenced => return,
         }
         // A read with no usable member can only proceed after a new comparison. Don't let throttled copies delay it.
-        let holds_back =
-            self.has_starved_read(cx) && self.may_drain(cx) && self.can_end_drain(cx) && !self.may_be_repaired_soon(cx);
-        let mut stalled = holds_back;
+        let is_blocked = self.has_blocked_read(cx);
+        let holds_back = (is_blocked || self.has_starved_read(cx))
+            && self.may_drain(cx)
+            && self.can_end_drain(cx)
+            && !self.may_be_repaired_soon(cx);
+        let mut stalled = holds_back || is_blocked;
         for target in self.writers().iter() {
             let replica = &self.replicas[target];
             let waits = match (self.phase.comparison(), replica.role) {
@@ -365,7 +368,11 @@ impl Group {
 
     /// Returns true if a new comparison of all replicas must wait for some in-sync member that satisfies `is_busy`.
     fn drain_waits_for(&self, cx: &Context, is_busy: impl Fn(&Replica) -> bool) -> bool {
-        let given_up = self.abandoned_members(cx);
+        // A copy to or from a member that hangs never ends, so a blocked read waits for no member (rule 75).
+        let given_up = match self.has_blocked_read(cx) {
+            true => self.in_sync,
+            false => self.abandoned_members(cx),
+        };
         self.in_sync.and(self.joined()).iter().any(|slot| {
             let replica = &self.replicas[slot];
             // A delayed resync copy could undo the comparison's repairs, so wait even for a member that was given up

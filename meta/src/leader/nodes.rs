@@ -161,7 +161,7 @@ impl Leader {
             let must_free = percent(report.used_bytes, report.capacity_bytes) >= NEARLY_FULL_PERCENT
                 && self.observations.has_space_to_free(state, &id);
             let wants_inventory = self.record_device(report, stamp, now) || must_free;
-            let wants_usage = !self.observations.usage.has_full_report(&id);
+            let wants_usage = self.observations.usage.wants_full_report(&id);
             for (is_wanted, list) in [
                 (wants_inventory, &mut response.send_inventory),
                 (wants_usage, &mut response.send_usage),

@@ -22,6 +22,7 @@ impl Observations {
     /// included the device.
     pub fn is_unneeded(&mut self, state: &State, id: GroupId, device: &DeviceId, last: Epoch, now: Time) -> bool {
         if !state.may_drop_replica(id, device, last) {
+            self.usage.record_listed(state, id, device);
             return state.is_deleted(id.volume);
         }
         let has_config = self.quorum_has_config(state, id);

@@ -240,6 +240,7 @@ pub(super) fn usable<'a>(state: &'a State, view: &'a Observations, now: Time) ->
         |id| view.usage.credible_bytes(state, id),
     )
     .avoiding(move |id, device| view.is_unreachable(state, id, device, now))
+    .reusing(|id| view.usage.kept_replicas(state, id))
 }
 
 fn has_free_slot(load: &CopyCounts, device: &DeviceId) -> bool {

@@ -1,6 +1,6 @@
 //! Tracks the space used by volumes and snapshots, as the nodes have reported it to this leader.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_proto::ids::{DeviceId, GroupId, Layer, VolumeId};
 use cairn_proto::time::Time;
@@ -61,6 +61,10 @@ pub struct Usage {
     devices: BTreeMap<DeviceId, bool>,
     /// For each device, the sizes of replicas that it may still store although their groups no longer need them.
     leaving: BTreeMap<DeviceId, BTreeMap<GroupId, u64>>,
+    /// An index of `leaving` by group.
+    leaving_by_group: BTreeMap<GroupId, BTreeSet<DeviceId>>,
+    /// Devices that keep an old replica of a degraded group, of unknown size.
+    unmeasured: BTreeSet<DeviceId>,
     sweep: SweepCursor<GroupId>,
     pub(crate) tenants: super::policy::TenantMeter,
 }
@@ -164,7 +168,29 @@ impl Usage {
         let replicas = self.leaving.entry(device).or_default();
         if replicas.len() < LEAVING_REPLICAS_MAX {
             replicas.insert(id, bytes);
+            self.leaving_by_group.entry(id).or_default().insert(device);
         }
+    }
+
+    /// Returns the former members that keep their replica of group `id` because the group is degraded, each with the
+    /// size of that replica in bytes.
+    pub(crate) fn kept_replicas(&self, state: &State, id: GroupId) -> BTreeMap<DeviceId, u64> {
+        let devices = self.leaving_by_group.get(&id).into_iter().flatten();
+        let kept = devices.filter(|device| is_kept(state, id, device));
+        kept.map(|device| (*device, self.leaving[device][&id])).collect()
+    }
+
+    /// Records that the inventory of `device` lists a replica of group `id`. Nodes report only changes of usage, so the
+    /// size of a replica that has not changed since it was in sync must be requested.
+    pub(crate) fn record_listed(&mut self, state: &State, id: GroupId, device: &DeviceId) {
+        if is_kept(state, id, device) && !self.leaving.get(device).is_some_and(|it| it.contains_key(&id)) {
+            self.unmeasured.insert(*device);
+        }
+    }
+
+    /// Whether `device` should send a usage report of all its replicas.
+    pub(crate) fn wants_full_report(&self, device: &DeviceId) -> bool {
+        !self.has_full_report(device) || self.unmeasured.contains(device)
     }
 
     /// Returns the total size of the replicas that have moved off `device` and that it has yet to free.
@@ -196,7 +222,14 @@ impl Usage {
     /// Records that `device` has started a full usage report of all its replicas.
     pub fn begin_report(&mut self, device: DeviceId) {
         self.devices.entry(device).or_default();
-        self.leaving.remove(&device);
+        self.unmeasured.remove(&device);
+        for id in self.leaving.remove(&device).unwrap_or_default().into_keys() {
+            let devices = self.leaving_by_group.entry(id).or_default();
+            devices.remove(&device);
+            if devices.is_empty() {
+                self.leaving_by_group.remove(&id);
+            }
+        }
     }
 
     /// Records that `device` has finished a full usage report. Ignored if the report's start went to another leader.
@@ -307,6 +340,15 @@ impl Usage {
             })
             .sum()
     }
+}
+
+/// Whether `device` is outside group `id`, but may not drop a replica of it because too few members are in sync.
+fn is_kept(state: &State, id: GroupId, device: &DeviceId) -> bool {
+    state.groups().get(&id).is_some_and(|group| {
+        group.listed_devices().all(|listed| listed != device)
+            && group.in_sync.len() < state.volumes()[&id.volume].replicas.into()
+            && state.devices().contains_key(device)
+    })
 }
 
 #[cfg(test)]

@@ -12,12 +12,16 @@ use crate::state::space::{Fullness, percent};
 /// A condition on a replica of a group on a device.
 type ReplicaFilter<'a> = dyn Fn(GroupId, &DeviceId) -> bool + 'a;
 
+/// Returns the former members of a group that keep an old replica of it, each with that replica's size in bytes.
+type KeptReplicas<'a> = dyn Fn(GroupId) -> BTreeMap<DeviceId, u64> + 'a;
+
 /// Finds devices that can replace members of groups. A search visits only as many devices as it needs.
 pub(crate) struct SpareSelector<'a> {
     state: &'a State,
     is_down: Box<dyn Fn(&DeviceId) -> bool + 'a>,
     is_unreachable: Box<ReplicaFilter<'a>>,
     reported_bytes: Box<dyn Fn(GroupId) -> Option<u64> + 'a>,
+    kept_replicas: Box<KeptReplicas<'a>>,
     /// Bytes of the replicas that each device is receiving or has just been assigned. The device's reported
     /// `used_bytes` may not include any of them yet.
     incoming: BTreeMap<DeviceId, IncomingBytes>,
@@ -105,6 +109,7 @@ impl<'a> SpareSelector<'a> {
             is_down: Box::new(is_down),
             is_unreachable: Box::new(|_, _| false),
             reported_bytes: Box::new(reported_bytes),
+            kept_replicas: Box::new(|_| BTreeMap::new()),
             incoming,
             failed_searches: BTreeMap::new(),
             shortages: BTreeMap::new(),
@@ -116,6 +121,13 @@ impl<'a> SpareSelector<'a> {
     /// filled. That depends on the group's client, so the cache of failed searches does not cover it.
     pub(crate) fn avoiding(mut self, is_unreachable: impl Fn(GroupId, &DeviceId) -> bool + 'a) -> SpareSelector<'a> {
         self.is_unreachable = Box::new(is_unreachable);
+        self
+    }
+
+    /// Makes the selector count the old replica that a former member keeps as room for the same group's new replica,
+    /// which takes its place. The cache of failed searches is shared between groups, so it does not cover that.
+    pub(crate) fn reusing(mut self, kept: impl Fn(GroupId) -> BTreeMap<DeviceId, u64> + 'a) -> SpareSelector<'a> {
+        self.kept_replicas = Box::new(kept);
         self
     }
 
@@ -155,11 +167,19 @@ impl<'a> SpareSelector<'a> {
     /// function alone defines which devices are eligible.
     pub(crate) fn check_eligible(&self, vacancy: &Vacancy<'a>, id: &DeviceId) -> Result<(), Obstacle> {
         Obstacle::Member.when(!vacancy.is_new(id))?;
-        self.check_device_fit(vacancy, id, &self.state.devices[id])?;
+        let kept_bytes = (self.kept_replicas)(vacancy.group).get(id).copied().unwrap_or(0);
+        self.check_device_fit(vacancy, id, &self.state.devices[id], kept_bytes)?;
         Obstacle::Unreachable.when((self.is_unreachable)(vacancy.group, id))
     }
 
-    fn check_device_fit(&self, vacancy: &Vacancy<'a>, id: &DeviceId, device: &Device) -> Result<(), Obstacle> {
+    /// Checks the requirements of `vacancy` for a device that already stores `kept_bytes` of the replica.
+    fn check_device_fit(
+        &self,
+        vacancy: &Vacancy<'a>,
+        id: &DeviceId,
+        device: &Device,
+        kept_bytes: u64,
+    ) -> Result<(), Obstacle> {
         let state = self.state;
         let site = Site::on(state, device.node, id).ok_or(Obstacle::Unusable)?;
         Obstacle::SameDomain.when(vacancy.taken.contains(&site.domain(vacancy.rule.spread)))?;
@@ -181,8 +201,8 @@ impl<'a> SpareSelector<'a> {
         let incoming = self.incoming.get(id).copied().unwrap_or_default();
         let more = incoming
             .reserved_bytes
-            .saturating_add(vacancy.share_bytes)
-            .max(vacancy.bytes);
+            .saturating_add(vacancy.share_bytes.saturating_sub(kept_bytes))
+            .max(vacancy.bytes.saturating_sub(kept_bytes));
         let after = device
             .used_bytes
             .saturating_add(incoming.filling_bytes)
@@ -219,7 +239,7 @@ impl<'a> SpareSelector<'a> {
     /// refused in an earlier call.
     pub(crate) fn choose(&mut self, vacancy: &Vacancy<'a>, may: impl Fn(&DeviceId) -> bool) -> Option<DeviceId> {
         let found = self.search_once(vacancy, &may);
-        self.reserve_best(vacancy, found)
+        self.reserve_best(vacancy, found, &may)
     }
 
     /// Chooses a replacement device like [`choose`](Self::choose), but bypasses the cache of failed searches. So the
@@ -230,15 +250,14 @@ impl<'a> SpareSelector<'a> {
         may: impl Fn(&DeviceId) -> bool,
     ) -> Option<DeviceId> {
         let found = self.search(vacancy, &may);
-        self.reserve_best(vacancy, found)
+        self.reserve_best(vacancy, found, &may)
     }
 
     /// Returns whether any device can replace the member `lost` of group `id`.
     pub(crate) fn has(&mut self, id: GroupId, lost: DeviceId) -> bool {
         let vacancy = self.vacancy(id, lost);
-        self.search_once(&vacancy, &|_| true)
-            .iter()
-            .any(|id| self.suits_group(&vacancy, id))
+        let found = self.search_once(&vacancy, &|_| true);
+        !self.candidates(&vacancy, found, &|_| true).is_empty()
     }
 
     /// Reserves space on the device `spare` for the replica that it will take over, as described by `vacancy`, so that
@@ -284,7 +303,7 @@ impl<'a> SpareSelector<'a> {
 
     /// Whether an earlier scan, and a look at the devices that it has skipped, show that no device fits `vacancy`.
     fn is_ruled_out(&self, vacancy: &Vacancy<'a>, may: &dyn Fn(&DeviceId) -> bool) -> bool {
-        let fits = |id: &DeviceId| may(id) && self.check_device_fit(vacancy, id, &self.state.devices[id]).is_ok();
+        let fits = |id: &DeviceId| may(id) && self.check_device_fit(vacancy, id, &self.state.devices[id], 0).is_ok();
         self.shortages
             .get(&(vacancy.rule, vacancy.level))
             .is_some_and(|shortage| {
@@ -319,7 +338,7 @@ impl<'a> SpareSelector<'a> {
     fn search(&mut self, vacancy: &Vacancy<'a>, may: &dyn Fn(&DeviceId) -> bool) -> Vec<DeviceId> {
         self.searches += 1;
         let state = self.state;
-        let fitting = |(id, device)| (may(id) && self.check_device_fit(vacancy, id, device).is_ok()).then_some(*id);
+        let fitting = |(id, device)| (may(id) && self.check_device_fit(vacancy, id, device, 0).is_ok()).then_some(*id);
         let all = devices_from_random(state, state.last_event, self.searches);
         let mut found: Vec<DeviceId> = all.filter_map(fitting).take(PLACEMENT_SAMPLE).collect();
         if let Some(member) = vacancy.members.first().filter(|_| found.len() == PLACEMENT_SAMPLE) {
@@ -332,22 +351,40 @@ impl<'a> SpareSelector<'a> {
         found
     }
 
-    fn reserve_best(&mut self, vacancy: &Vacancy<'a>, found: Vec<DeviceId>) -> Option<DeviceId> {
-        let best = found
-            .into_iter()
-            .filter(|id| self.suits_group(vacancy, id))
-            .min_by_key(|id| {
-                let device = &self.state.devices[id];
-                let duties = self.state.device_entry(id);
-                let promised = self.state.promised_bytes(id) + self.incoming.get(id).map_or(0, |it| it.promised_bytes);
-                (
-                    duties.copysets.len() >= COPYSETS_PER_DEVICE && !self.is_known_set(vacancy, id),
-                    Site::on(self.state, device.node, id).map(|site| site.nearest(&vacancy.sites)),
-                    device.fullness(),
-                    load(device, promised),
-                    *id,
-                )
-            })?;
+    /// Returns the devices of `found` that suit the group. If there is none, returns the former members that have room
+    /// thanks to their old replica. They are the last resort, because that replica may consist of other blocks.
+    fn candidates(
+        &self,
+        vacancy: &Vacancy<'a>,
+        mut found: Vec<DeviceId>,
+        may: &dyn Fn(&DeviceId) -> bool,
+    ) -> Vec<DeviceId> {
+        found.retain(|id| self.suits_group(vacancy, id));
+        if found.is_empty() {
+            let former = (self.kept_replicas)(vacancy.group).into_keys();
+            found.extend(former.filter(|id| may(id) && self.check_eligible(vacancy, id).is_ok()));
+        }
+        found
+    }
+
+    fn reserve_best(
+        &mut self,
+        vacancy: &Vacancy<'a>,
+        found: Vec<DeviceId>,
+        may: &dyn Fn(&DeviceId) -> bool,
+    ) -> Option<DeviceId> {
+        let best = self.candidates(vacancy, found, may).into_iter().min_by_key(|id| {
+            let device = &self.state.devices[id];
+            let duties = self.state.device_entry(id);
+            let promised = self.state.promised_bytes(id) + self.incoming.get(id).map_or(0, |it| it.promised_bytes);
+            (
+                duties.copysets.len() >= COPYSETS_PER_DEVICE && !self.is_known_set(vacancy, id),
+                Site::on(self.state, device.node, id).map(|site| site.nearest(&vacancy.sites)),
+                device.fullness(),
+                load(device, promised),
+                *id,
+            )
+        })?;
         self.reserve(vacancy, best);
         Some(best)
     }

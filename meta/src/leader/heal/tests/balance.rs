@@ -44,7 +44,7 @@ impl Story {
         self.alive.push(number);
     }
 
-    fn uses(number: u8, used_bytes: u64) -> ReportDevices {
+    pub(super) fn uses(number: u8, used_bytes: u64) -> ReportDevices {
         let report = DeviceReport {
             id: device(number),
             capacity_bytes: TIB,

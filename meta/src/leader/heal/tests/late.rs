@@ -1,6 +1,7 @@
 //! Devices that come back when their place is taken, and may have what all others have lost.
 
 use super::*;
+use crate::leader::retention::ViewBytes;
 
 const FIRST: GroupId = GroupId {
     volume: VolumeId(1),
@@ -215,4 +216,50 @@ fn a_member_that_was_compared_once_is_compared_again_after_its_own_outage() {
     story.alive.push(2);
     story.pass_with(None, 1);
     assert!(!drops(&mut story, 2), "the others may have lost more blocks meanwhile");
+}
+
+/// Device `number`, of 1024 GiB, reports that it stores `used_gib`, of which the group's replica takes `replica_gib`.
+fn report_usage(story: &mut Story, number: u8, used_gib: u64, replica_gib: Option<u64>) {
+    story.fixture.apply(Story::uses(number, used_gib * GIB)).unwrap();
+    let usage = &mut story.view.usage;
+    usage.begin_report(device(number));
+    if let Some(gib) = replica_gib {
+        let views = vec![(
+            Layer(0),
+            ViewBytes {
+                new: gib * GIB,
+                exclusive: 0,
+            },
+        )];
+        usage.record(&story.fixture.0, &device(number), FIRST, views, None, story.now);
+    }
+    usage.end_report(device(number));
+}
+
+#[test]
+fn a_former_member_is_a_spare_if_its_old_replica_leaves_room_for_the_rest() {
+    for (kept_gib, expected) in [(Some(600), 3), (Some(100), 4), (None, 4)] {
+        let mut story = with_one_back();
+        story.dies(4);
+        story.dies(5);
+        story.configure(&[1, 2], &[]);
+        report_usage(&mut story, 1, 600, Some(600));
+        report_usage(&mut story, 3, 600, Some(600));
+        assert!(!drops(&mut story, 3), "the group is degraded");
+        report_usage(&mut story, 3, 600, kept_gib);
+        story.pass_with(None, 80);
+        assert_eq!(story.group().stale, [device(expected)], "{kept_gib:?} GiB kept");
+    }
+}
+
+#[test]
+fn the_leader_requests_the_size_of_an_old_replica_of_a_degraded_group() {
+    let mut story = with_one_back();
+    report_usage(&mut story, 3, 600, None);
+    story.configure(&[1, 2], &[]);
+    for is_wanted in [true, false] {
+        assert!(!drops(&mut story, 3));
+        assert_eq!(story.view.usage.wants_full_report(&device(3)), is_wanted);
+        report_usage(&mut story, 3, 600, Some(600));
+    }
 }

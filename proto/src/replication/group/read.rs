@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::blank::BlankCheck;
+use super::change::Step;
 use super::copy::damage::{birth_view, blocks_of};
 use super::write::block_of;
 use super::{Group, GroupQuery, LostBlocks, Slot, SlotMask};
@@ -457,8 +458,8 @@ impl Group {
     }
 
     /// Returns true if a read has waited for `BLOCKED_READ_TIMEOUT`, only because the dirty maps overestimate what the
-    /// reachable members lack (rule 75). Any `S(I)` members have each acknowledged write among them, so exact maps
-    /// never list a block for that many.
+    /// reachable members lack (rule 75). Any `S(I)` members have each acknowledged write among them, so if the maps of
+    /// that many list a block, one of them has its newest version all the same.
     pub(super) fn has_blocked_read(&self, cx: &Context) -> bool {
         let is_overestimated = |block: BlockRange| {
             let is_shown = |layer| cx.inherits(cx.head(), layer);
@@ -480,6 +481,8 @@ impl Group {
         let is_overdue = |state: &&ReadState| cx.waited(state.submitted_at) >= BLOCKED_READ_TIMEOUT;
         self.io.reads.values().take_while(is_overdue).any(is_blocked)
             && self.in_sync.iter().all(is_intact)
+            // A comparison waits for the outcome of a proposed change, which would stop all I/O while meta is down.
+            && self.change.is_none_or(|change| change.step == Step::Planned)
             && !cx.limits.blocked_read_waits()
     }
 

@@ -250,13 +250,21 @@ fn members_that_are_all_busy_with_reads_stay() {
 
 /// Returns a group in which the dirty maps of the first `count` members list all of chunk 0. Member 2 hangs. If its map
 /// has overflowed too, it is behind; otherwise it is the only known source of reads and copies.
-fn with_overflowed_maps(count: usize, planted: Planted) -> World {
+fn with_overflowed_maps(count: usize, is_readmitted: bool, planted: Planted) -> World {
     let mut world = attached(ReplicationLimits {
         lag_ops_max: 1,
         dirty_runs_max: 1,
         planted,
         ..ReplicationLimits::DEFAULT
     });
+    if is_readmitted {
+        world.crash(2);
+        world.submit(0, range(0, 1), true);
+        world.run_until("ejected", |world| world.meta.configs[0].in_sync.len() == 2);
+        world.restart(2);
+        world.connect(0, 2);
+        world.run_until("admitted", |world| world.meta.configs[0].in_sync.len() == 3);
+    }
     while world.deliver_any() {}
     for block in 0..6 {
         world.submit(0, range(2 * block, 1), true);
@@ -268,7 +276,11 @@ fn with_overflowed_maps(count: usize, planted: Planted) -> World {
     for (d, answers) in answers.iter_mut().enumerate().take(count) {
         late.push(answers.drain(2 * d..2 * d + 2).collect());
     }
-    for write in 0..6 {
+    // Member 2 is the first to fall behind.
+    answers
+        .iter_mut()
+        .for_each(|answers| answers.make_contiguous().reverse());
+    for write in (0..6).rev() {
         for d in (0..3).filter(|d| *d >= count || write / 2 != *d) {
             world.give_answers(0, d, answers[d].drain(..1).collect());
         }
@@ -286,16 +298,16 @@ fn with_overflowed_maps(count: usize, planted: Planted) -> World {
 
 #[test]
 fn overflowed_dirty_maps_do_not_make_a_read_wait_for_a_member_that_hangs() {
-    for overflowed in [2, 3] {
+    for (overflowed, is_readmitted) in [(2, false), (3, false), (3, true)] {
         let is_prompt = |planted| {
-            let mut world = with_overflowed_maps(overflowed, planted);
+            let mut world = with_overflowed_maps(overflowed, is_readmitted, planted);
             let deadline = world.now + Duration::from_secs(3);
             world.submit(0, range(1, 2), false);
             world.run_until("read, or too late", |world| world.is_idle(0) || world.now > deadline);
             world.history.check().unwrap();
             world.is_idle(0)
         };
-        let case = format!("{overflowed} maps");
+        let case = format!("{overflowed} maps, readmitted: {is_readmitted}");
         assert!(is_prompt(Planted::Nothing), "{case}");
         assert_eq!(is_prompt(Planted::BlockedReadWaits), !BUILT_IN, "{case}");
     }

@@ -369,15 +369,17 @@ impl Group {
     /// Returns true if a new comparison of all replicas must wait for some in-sync member that satisfies `is_busy`.
     fn drain_waits_for(&self, cx: &Context, is_busy: impl Fn(&Replica) -> bool) -> bool {
         // A copy to or from a member that hangs never ends, so a blocked read waits for no member (rule 75).
-        let given_up = match self.has_blocked_read(cx) {
+        let is_blocked = self.has_blocked_read(cx);
+        let given_up = match is_blocked {
             true => self.in_sync,
             false => self.abandoned_members(cx),
         };
         self.in_sync.and(self.joined()).iter().any(|slot| {
             let replica = &self.replicas[slot];
             // A delayed resync copy could undo the comparison's repairs, so wait even for a member that was given up
-            // on.
-            is_busy(replica) && (!given_up.contains(slot) || replica.resync)
+            // on. The flag outlasts the member's admission, so a blocked read waits only if a copy is in flight.
+            let awaits_resync = replica.resync && !(is_blocked && replica.jobs.is_empty());
+            is_busy(replica) && (!given_up.contains(slot) || awaits_resync)
         })
     }
 

@@ -99,7 +99,10 @@ impl Usage {
         let is_in_sync = group.in_sync.contains(device);
         let raw_bytes = views.iter().map(|(_, bytes)| *bytes).sum::<ViewBytes>().new;
         let stored_bytes = stored_bytes.unwrap_or(raw_bytes);
-        if !is_in_sync || group.moving.as_ref().is_some_and(|moving| moving.from == *device) {
+        if is_kept(state, id, device) {
+            // The repair of the group may depend on this size, so only the number of degraded groups bounds these.
+            self.insert_leaving(*device, id, stored_bytes);
+        } else if !is_in_sync || group.moving.as_ref().is_some_and(|moving| moving.from == *device) {
             self.record_leaving(*device, id, stored_bytes);
         }
         if is_in_sync {
@@ -165,11 +168,14 @@ impl Usage {
     /// Records that the replica of group `id`, of `bytes` bytes, may be moving off `device`, so that its space there
     /// can later be counted as about to be freed.
     pub(crate) fn record_leaving(&mut self, device: DeviceId, id: GroupId, bytes: u64) {
-        let replicas = self.leaving.entry(device).or_default();
-        if replicas.len() < LEAVING_REPLICAS_MAX {
-            replicas.insert(id, bytes);
-            self.leaving_by_group.entry(id).or_default().insert(device);
+        if self.leaving.get(&device).map_or(0, BTreeMap::len) < LEAVING_REPLICAS_MAX {
+            self.insert_leaving(device, id, bytes);
         }
+    }
+
+    fn insert_leaving(&mut self, device: DeviceId, id: GroupId, bytes: u64) {
+        self.leaving.entry(device).or_default().insert(id, bytes);
+        self.leaving_by_group.entry(id).or_default().insert(device);
     }
 
     /// Returns the former members that keep their replica of group `id` because the group is degraded, each with the

@@ -223,6 +223,10 @@ fn report_usage(story: &mut Story, number: u8, used_gib: u64, replica_gib: Optio
     story.fixture.apply(Story::uses(number, used_gib * GIB)).unwrap();
     let usage = &mut story.view.usage;
     usage.begin_report(device(number));
+    // Other replicas that leave the device must not crowd out this one.
+    for volume in (100..).map(VolumeId).take(crate::limits::LEAVING_REPLICAS_MAX) {
+        usage.record_leaving(device(number), GroupId { volume, ..FIRST }, 0);
+    }
     if let Some(gib) = replica_gib {
         let views = vec![(
             Layer(0),

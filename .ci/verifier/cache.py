@@ -40,15 +40,17 @@ class Cache:
         self.path.mkdir(parents=True, exist_ok=True)
         tag = self.path / "CACHEDIR.TAG"
         # A run executes programs from the cache, and deletes files in it.
-        is_cache = tag.read_text() in (TAG, "") if tag.exists() else set(os.listdir(self.path)) <= {*IMAGE_DIRECTORIES}
-        if not is_cache or self.path.stat().st_uid != os.geteuid():
+        is_tagged = tag.exists() and tag.read_text() == TAG
+        is_new = set(os.listdir(self.path)) <= {tag.name, *IMAGE_DIRECTORIES}
+        if not (is_tagged or is_new) or self.path.stat().st_uid != os.geteuid():
             raise UsageError(f"{self.path} has other files or another owner: set CAIRN_CACHE to a new directory")
         self.lock_file = tag.open("a")
         try:
             fcntl.flock(self.lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             raise UsageError(f"another run uses {self.path}: wait for it, or stop it") from error
-        tag.write_text(TAG)
+        if not is_tagged:
+            tag.write_text(TAG)
 
     def clean(self):
         """Removes the loop devices and temporary files of earlier runs. Namespaces take care of everything else."""

@@ -17,7 +17,7 @@ from .cache import DEFAULT_PATH, DEFAULT_SIZE_GIB, Cache
 from .records import FAILED, PASSED, SKIPPED, Records
 from .runner import JOB_MINUTES, Runner
 from .table import TIERS, load_table, with_artifacts
-from .tree import EXPORT_PATH, Tree
+from .tree import EXPORT_PATH, Tree, git
 
 DESCRIPTION = f"""\
   .ci/verify [JOB…]          runs the jobs that have no verdict on this tree, former failures first; needs root
@@ -121,6 +121,9 @@ def main():
     arguments = parse_arguments()
     root = Path(__file__).resolve().parents[2]
     try:
+        # Git sets these for hooks. They would redirect the checkout in the cache to the caller's repository.
+        for name in git(root, "rev-parse", "--local-env-vars").split():
+            os.environ.pop(name, None)
         table, tree, cache = load_table(root), Tree(root), Cache()
         jobs = select(table, arguments)
         if arguments.action == "run":

@@ -12,10 +12,12 @@ from .records import FAILED, PASSED, SKIPPED, Record
 
 # A job should last at most this long. `status` lists those that take longer.
 JOB_MINUTES = 15
-# These end a job that hangs. A job in the background may get little CPU time for long.
-TIMEOUT_MINUTES, BACKGROUND_TIMEOUT_MINUTES, ARTIFACT_TIMEOUT_MINUTES = 30, 75, 180
+# These end a job that hangs.
+TIMEOUT_MINUTES, ARTIFACT_TIMEOUT_MINUTES = 30, 180
 PROGRESS_INTERVAL_S = 120
 LOG_TAIL_LINES = 80
+# These variables of the caller would change what a job builds or tests, and its record would not say so.
+OVERRIDES = re.compile(r"CAIRN_(?!BLKTESTS$)|CARGO_PROFILE_|CARGO_TARGET_DIR$|INSTA_|NEXTEST_|PROPTEST_")
 SANDBOX = Path(__file__).with_name("sandbox")
 
 
@@ -33,6 +35,7 @@ class Process:
     def __init__(self, job, command, cache, variables):
         self.job = job
         self.started = time.monotonic()
+        self.restart_timeout()
         self.log = cache.logs / f"{job.name}.log"
         # If the runner dies, the kernel kills `unshare`, then its child, and with that the whole PID namespace.
         arguments = "setpriv --pdeathsig KILL unshare --mount --pid --mount-proc --kill-child".split()
@@ -41,7 +44,7 @@ class Process:
             self.child = subprocess.Popen(
                 [*arguments, "19" if job.background else "0", command],
                 cwd=cache.source,
-                env=os.environ | variables,
+                env={name: value for name, value in os.environ.items() if not OVERRIDES.match(name)} | variables,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -51,14 +54,12 @@ class Process:
     def elapsed_s(self):
         return time.monotonic() - self.started
 
-    def timeout_minutes(self):
-        if self.job.is_artifact:
-            return ARTIFACT_TIMEOUT_MINUTES
-        return BACKGROUND_TIMEOUT_MINUTES if self.job.background else TIMEOUT_MINUTES
+    def restart_timeout(self):
+        self.timeout = time.monotonic() + 60 * (ARTIFACT_TIMEOUT_MINUTES if self.job.is_artifact else TIMEOUT_MINUTES)
 
     def poll(self):
         """Returns the verdict and the CPU time in seconds, or `None` while the job runs."""
-        if self.elapsed_s() > self.timeout_minutes() * 60:
+        if time.monotonic() > self.timeout:
             print(f"{self.job.name} has timed out")
             os.kill(self.child.pid, signal.SIGKILL)
         pid, status, usage = os.wait4(self.child.pid, os.WNOHANG)
@@ -114,7 +115,7 @@ class Runner:
             return False
         if not can_start(job, [process.job for process in self.running], len(os.sched_getaffinity(0))):
             return False
-        # An artifact may be cached, and an interrupted build keeps its progress.
+        # An artifact may be cached, so its budget says nothing about this run.
         expected_minutes = 0 if job.is_artifact else min(job.budget / job.cpus, JOB_MINUTES)
         if time.monotonic() + expected_minutes * 60 > self.deadline:
             return False
@@ -129,6 +130,9 @@ class Runner:
         return True
 
     def try_finish(self, process):
+        # A job in the background may get no CPU time until the foreground is done.
+        if process.job.background and not all(other.job.background for other in self.running):
+            process.restart_timeout()
         if not (result := process.poll()):
             return False
         job, (verdict, cpu_s) = process.job, result

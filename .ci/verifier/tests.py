@@ -105,9 +105,9 @@ class VerifyTest(unittest.TestCase):
     def test_results_become_stale_only_with_their_inputs(self):
         self.table(row("code"), row("links", reads_pages=True), row("edited"))
         self.verify()
-        self.table(row("code", budget=2), row("links", reads_pages=True), row("edited", "true again"))
-        self.assert_states("passed", "passed", "stale")
         (self.clone / "CHANGELOG.md").write_text("news")
+        self.assert_states("passed", "stale", "passed")
+        self.table(row("code", budget=2), row("links", reads_pages=True), row("edited", "true again"))
         self.assert_states("passed", "stale", "stale")
         (self.clone / "lib.rs").write_text("second")
         self.assert_states("stale", "stale", "stale")
@@ -122,6 +122,13 @@ class VerifyTest(unittest.TestCase):
         (self.clone / "lib.rs").write_text("second")
         self.verify()
         self.assert_starts("a flaky b  flaky  flaky a b")
+
+    def test_variables_of_the_caller_change_neither_jobs_nor_the_clone(self):
+        self.environment |= {"CAIRN_SEEDS": "1", "GIT_DIR": str(self.clone / ".git")}
+        self.table(row("a", "[[ ! -v CAIRN_SEEDS ]]"))
+        head = git(self.clone, "rev-parse", "HEAD")
+        self.verify()
+        self.assertEqual(git(self.clone, "rev-parse", "HEAD"), head)
 
     def test_skip_is_no_pass(self):
         self.table(row("a", "echo SKIPPED: a tool is missing"))

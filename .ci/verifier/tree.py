@@ -36,11 +36,11 @@ class Tree:
             self.id = git(root, "write-tree", GIT_INDEX_FILE=index)
         self.is_modified = self.id != git(root, "rev-parse", "HEAD^{tree}")
         entries = {line.split("\t")[1]: line for line in git(root, "ls-tree", "-r", self.id).splitlines()}
-        # A record holds its job's command, so a corrected budget or a new job invalidates no other result.
-        entries.pop(TABLE_PATH, None)
         entries.pop(EXPORT_PATH, None)
-        self.key = short_hash("\n".join(line for path, line in entries.items() if not PAGES.fullmatch(path)))
         self.key_with_pages = short_hash("\n".join(entries.values()))
+        # A record holds its job's command, so a corrected budget or a new job need not invalidate it.
+        entries.pop(TABLE_PATH, None)
+        self.key = short_hash("\n".join(line for path, line in entries.items() if not PAGES.fullmatch(path)))
 
     def key_of(self, job):
         return self.key_with_pages if job.reads_pages else self.key

@@ -27,4 +27,5 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
-      - run: .ci/verify --tier release --again --shard ${{ matrix.shard }} ${{ strategy.job-total }}
+      - run: git clone --depth 1 https://github.com/linux-blktests/blktests /opt/blktests
+      - run: CAIRN_BLKTESTS=/opt/blktests .ci/verify --tier release --again --shard ${{ matrix.shard }} ${{ strategy.job-total }}

@@ -13,7 +13,7 @@ use cairn_benches::path::cluster::Cluster;
 use cairn_benches::store::driven::on_null_device;
 use cairn_benches::store::work::{self, Load, Stop, Target};
 use cairn_storage_node::store::StoreLimits;
-use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
+use criterion::{BenchmarkId, Criterion, Throughput, criterion_group};
 
 /// Blocks that operations are spread over.
 const SPAN: u64 = 1 << 16;
@@ -114,4 +114,11 @@ fn crc(c: &mut Criterion) {
 }
 
 criterion_group!(store, operations, log_and_index, full, crc, replication);
-criterion_main!(store);
+
+fn main() {
+    // `cargo test` runs each bench once, but must first fill its store.
+    if std::env::args().any(|it| it == "--bench") || cairn_testkit::runs_long_tests() {
+        store();
+        Criterion::default().configure_from_args().final_summary();
+    }
+}

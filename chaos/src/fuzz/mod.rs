@@ -121,6 +121,9 @@ mod tests {
 
     #[test]
     fn every_target_survives_a_few_thousand_inputs() {
+        if !cairn_testkit::runs_long_tests() {
+            return;
+        }
         for target in targets() {
             if let Err(failure) = fuzz(target, 1, 4000) {
                 panic!("{failure}");
@@ -130,6 +133,9 @@ mod tests {
 
     #[test]
     fn the_inputs_as_they_are_before_they_are_broken_decode() {
+        if !cairn_testkit::runs_long_tests() {
+            return;
+        }
         for target in targets() {
             let corpus = (target.corpus)();
             assert!(!corpus.is_empty(), "{} has nothing to begin with", target.name);

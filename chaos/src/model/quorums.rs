@@ -486,6 +486,9 @@ mod tests {
 
     #[test]
     fn the_quorums_before_and_after_a_change_intersect_unless_a_rule_is_left_out() {
+        if !cairn_testkit::runs_long_tests() {
+            return;
+        }
         assert_eq!(search(0..10_000, None), None);
         for (rule, name, _) in RULES {
             assert!(search(0..20_000, Some(*rule)).is_some(), "{name} is not missed");

@@ -161,6 +161,9 @@ mod tests {
 
     #[test]
     fn a_replaced_device_repairs_lost_blocks_after_the_cluster_has_lost_power() {
+        if !cairn_testkit::runs_long_tests() {
+            return;
+        }
         for (replicas, head_start_s) in [(2, 0), (2, 60), (3, 0), (3, 60)] {
             let result = return_after_power_cuts(replicas, Duration::from_secs(head_start_s), Planted::Nothing);
             assert!(

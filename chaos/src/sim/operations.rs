@@ -148,6 +148,9 @@ mod tests {
 
     #[test]
     fn an_operator_adds_a_node_and_empties_another_onto_it_while_guests_work() {
+        if !cairn_testkit::runs_long_tests() {
+            return;
+        }
         let mut emptied = 0;
         for seed in 1..=12 {
             let (report, _) = run(with_an_operator(seed), Keep::Hash);

@@ -674,6 +674,9 @@ mod tests {
 
     #[test]
     fn a_full_device_keeps_no_volume_from_being_used_while_the_others_have_room() {
+        if !cairn_testkit::runs_long_tests() {
+            return;
+        }
         let mut full = 0;
         for seed in 1..7 {
             let mut options = Options {
@@ -739,6 +742,9 @@ mod tests {
 
     #[test]
     fn a_node_that_is_lost_is_made_up_for_and_it_is_noticed_when_nobody_does() {
+        if !cairn_testkit::runs_long_tests() {
+            return;
+        }
         let lost = |report: &Report| report.stats.faults.get("node-lost").copied();
         let (report, _) = run(with_a_node_lost(Duration::from_secs(6)), Keep::Hash);
         assert_eq!(lost(&report), Some(1), "one more would be too many");

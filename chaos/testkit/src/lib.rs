@@ -53,3 +53,9 @@ pub fn seeds(quick: u64, full: u64) -> u64 {
         Ok(count) => count.parse().expect("CAIRN_SEEDS is `full` or a number"),
     }
 }
+
+/// Returns whether a test may run that takes too long without optimisation, which is so if `CAIRN_SEEDS` is set.
+/// Otherwise reports the test as skipped. If the test also works with fewer cases, prefer [`seeds`].
+pub fn runs_long_tests() -> bool {
+    seeds(0, 1) > 0 || tools::skip("takes long, and runs in .ci/run or with CAIRN_SEEDS=full")
+}

@@ -254,9 +254,12 @@ mod tests {
 
     /// Checks what a hint may lack too: the names of subcommands and options, but not their values.
     fn check_hint(hint: &str) -> Result<(), String> {
-        let mut root = Cli::command();
-        root.build();
-        let mut command = &root;
+        static ROOT: std::sync::LazyLock<clap::Command> = std::sync::LazyLock::new(|| {
+            let mut root = Cli::command();
+            root.build();
+            root
+        });
+        let mut command = &*ROOT;
         let mut takes_value = false;
         for word in hint.split_whitespace().take_while(|word| !["|", ";"].contains(word)) {
             if let Some(option) = word.strip_prefix("--").filter(|_| !word.contains('{')) {

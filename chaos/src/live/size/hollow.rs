@@ -347,6 +347,9 @@ mod tests {
 
     #[test]
     fn a_hollow_device_takes_little_room_and_reads_back_with_right_checksums() {
+        if !cairn_testkit::runs_long_tests() {
+            return;
+        }
         const CHUNKS: u32 = 512;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("device");

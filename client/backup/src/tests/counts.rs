@@ -28,6 +28,9 @@ fn peak(what: &str, job: impl FnOnce()) -> u64 {
 /// longhorn#7352, longhorn#9817
 #[test]
 fn three_hundred_backups_of_one_percent_each_cost_little() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let blocks = 2 * CHUNK;
     let dice = SeededHost::new(3);
     let mut site = Site::new(blocks);
@@ -79,6 +82,9 @@ fn small_changes_do_not_pile_up_packs() {
 
 #[test]
 fn jobs_on_a_tebibyte_keep_requests_in_flight_and_memory_bounded() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut site = Site::new(TIB_BLOCKS);
     site.volume.write((0..TIB_BLOCKS).step_by(CHUNK as usize), 1);
     site.volume.write(0..4 * CHUNK, Volume::RANDOM);
@@ -128,6 +134,9 @@ fn fragmented_map(pages: &[Page], section: u32, run: RunId) -> Map {
 
 #[test]
 fn a_backup_of_a_full_and_fragmented_tebibyte_to_a_slow_store_has_bounded_memory() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut site = Site::new(TIB_BLOCKS);
     let dice = SeededHost::new(4);
     let run = site.backup().catalog.run;

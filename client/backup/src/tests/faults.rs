@@ -124,8 +124,7 @@ fn an_init_that_fails_at_any_request_leaves_a_store_or_room_for_one() {
 
 #[test]
 fn the_model_holds() {
-    // As `cairn_testkit::seeds`, without which this crate's tests build in seconds.
-    let walks: u64 = std::env::var("CAIRN_SEEDS").map_or(30, |seeds| seeds.parse().unwrap_or(200));
+    let walks = cairn_testkit::seeds(15, 200);
     let walk = |seed| {
         model::walk(seed, Planted::Nothing)
             .unwrap_or_else(|broken| panic!("{}\nseed {seed}: {}", broken.trace.join("\n"), broken.message))

@@ -345,7 +345,7 @@ fn what_comes_when_a_read_has_all_that_it_needs_does_not_spoil_it() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(4000))]
+    #![proptest_config(ProptestConfig::with_cases(cairn_testkit::seeds(400, 4000) as u32))]
 
     #[test]
     fn a_probe_sees_all_earlier_acknowledged_writes_and_ends(choices in prop::collection::vec(any::<u16>(), 0..160)) {

@@ -173,6 +173,9 @@ fn no_entry_is_lost_when_the_disk_is_full_from_any_write_on() {
 
 #[test]
 fn no_entry_is_lost_when_any_single_write_finds_no_space() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     run_out_at_each_write(Shortage::Momentary);
 }
 

@@ -647,6 +647,9 @@ impl Attack {
 
 #[test]
 fn no_random_attack_of_an_operator_reduces_the_replicas_of_a_locked_snapshot() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut moved = 0;
     let mut harmed_without_lock = 0;
     for seed in 0..20 {

@@ -58,6 +58,9 @@ fn extents_of_long_writes(rig: &mut Rig, writes: std::ops::Range<u32>) -> f64 {
 
 #[test]
 fn small_writes_leave_long_runs_and_clearing_regions_brings_back_what_long_writes_use_up() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     // With all of the map in memory, and with a quarter.
     for map_page_blocks in [32_768, 256] {
         let mut rig = aged(map_page_blocks);

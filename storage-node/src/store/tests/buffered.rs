@@ -193,6 +193,9 @@ fn a_page_that_can_not_be_merged_does_not_keep_a_write_to_a_full_device_waiting(
 
 #[test]
 fn a_full_device_takes_overwrites_that_make_each_of_its_pages_grow() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut rig = Rig::new(2048, limits(Planted::Nothing), 1);
     rig.create();
     (0..64).for_each(|page| drop(rig.call(hole_request(0, page * 256, 255, 1, WriteContent::Zero))));
@@ -253,6 +256,9 @@ fn a_volume_that_was_written_in_large_requests_has_a_small_index() {
 
 #[test]
 fn random_writes_beyond_memory_cost_little_more_than_their_data_also_after_a_snapshot() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let limits = scaled_limits(SCALE, 1 << 30);
     let mut dense = DenseStore::filled(BLOCKS, limits.clone());
     let table = ViewTable::first().snapshot(Layer(1), dense.newest()).unwrap();

@@ -310,6 +310,9 @@ pub(super) fn move_limits(seed: u64) -> StoreLimits {
 
 #[test]
 fn a_power_cut_at_any_point_of_a_move_loses_nothing() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let moved: u32 = (0..6)
         .map(|seed| move_run(&move_limits(seed), seed, 350, 0).unwrap())
         .sum();
@@ -318,6 +321,9 @@ fn a_power_cut_at_any_point_of_a_move_loses_nothing() {
 
 #[test]
 fn a_power_cut_at_any_point_of_making_room_loses_nothing() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let moved_for_room: u32 = (0..4)
         .map(|seed| move_run(&move_limits(seed), seed, 200, 380).unwrap())
         .sum();

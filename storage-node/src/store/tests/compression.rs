@@ -344,6 +344,9 @@ fn garbage_and_wear_stay_bounded_under_random_overwrites() {
 
 #[test]
 fn a_device_takes_more_than_its_capacity_and_then_random_overwrites() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut volume = Volume::new(16 << 10);
     let pages = volume.pages_for(130);
     volume.fill(pages, HALF);
@@ -378,6 +381,9 @@ fn a_rebuild_fits_onto_a_device_smaller_than_the_raw_replica() {
 
 #[test]
 fn random_bytes_fill_the_device_leave_room_for_repairs_and_can_be_discarded() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut volume = Volume::new(16 << 10);
     volume.fill(volume.pages_for(130), HALF);
     let refused = (0..)

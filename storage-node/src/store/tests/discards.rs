@@ -292,6 +292,9 @@ pub(super) fn crash_run(seed: u64, planted: Planted) -> CrashRun {
 
 #[test]
 fn discarded_bytes_are_never_needed_after_a_power_cut() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     // The planted bug `discard-by-map` fails this same run, whose free-space map is paged.
     let totals = crash_run(5, Planted::Nothing).run();
     let totals = totals.unwrap_or_else(|failure| panic!("{failure}"));

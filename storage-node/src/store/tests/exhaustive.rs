@@ -19,6 +19,9 @@ fn passes(run: &CrashRun) -> CrashTotals {
 
 #[test]
 fn power_cut_at_any_operation_loses_nothing_and_brings_nothing_back() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let run = short(1);
     assert!(run.volatile_cache);
     let totals = passes(&run);
@@ -30,6 +33,9 @@ fn power_cut_at_any_operation_loses_nothing_and_brings_nothing_back() {
 
 #[test]
 fn the_same_without_a_volatile_cache() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let run = short(2);
     assert!(!run.volatile_cache);
     let totals = passes(&run);
@@ -38,6 +44,9 @@ fn the_same_without_a_volatile_cache() {
 
 #[test]
 fn the_same_on_a_device_that_fills_up_and_whose_log_comes_round() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     // Ageing only overwrites, so it would never fill the device.
     let run = CrashRun {
         is_aged: false,
@@ -63,6 +72,9 @@ fn one_moment_can_be_replayed() {
 
 #[test]
 fn the_same_with_snapshots_deletions_and_rollbacks() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let run = CrashRun {
         requests: 60,
         span: 24,
@@ -75,6 +87,9 @@ fn the_same_with_snapshots_deletions_and_rollbacks() {
 
 #[test]
 fn some_cuts_while_a_faulty_codec_compresses_snapshots() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let run = CrashRun {
         requests: 100,
         cut_every: 31,
@@ -87,6 +102,9 @@ fn some_cuts_while_a_faulty_codec_compresses_snapshots() {
 
 #[test]
 fn some_cuts_while_random_bytes_fill_a_compressed_device() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let totals = passes(&CrashRun {
         requests: 100,
         cut_every: 31,
@@ -98,6 +116,9 @@ fn some_cuts_while_random_bytes_fill_a_compressed_device() {
 /// With the rig's short ages, failed rewrites are retried more than 10,000 times before the write's deadline.
 #[test]
 fn a_write_stops_waiting_while_rewrites_keep_failing() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let totals = passes(&CrashRun {
         only: Some(647),
         ..CrashRun::from_seed(27)

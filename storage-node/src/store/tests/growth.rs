@@ -59,6 +59,9 @@ pub(super) fn crash_run(planted: Planted) -> CrashRun {
 
 #[test]
 fn a_power_cut_at_any_operation_of_a_growth_leaves_either_size_and_all_data() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     for volatile_cache in [true, false] {
         let run = CrashRun {
             volatile_cache,

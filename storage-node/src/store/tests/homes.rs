@@ -127,6 +127,9 @@ impl Volume {
 
 #[test]
 fn random_overwrites_keep_the_order_of_a_nearly_full_device() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     // With all of the free-space map in memory, and with a quarter.
     for map_page_blocks in [32_768, 256] {
         let mut limits = StoreLimits {
@@ -162,6 +165,9 @@ fn order_returns_after_a_burst_that_has_filled_the_homes() {
 
 #[test]
 fn blocks_return_when_the_snapshots_that_held_their_homes_are_deleted() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut volume = Volume::new(8192, 12, limits());
     for number in 1..=6 {
         volume.rig.snapshot(number);

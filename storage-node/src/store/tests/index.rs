@@ -338,6 +338,9 @@ fn leaf_blocks(rig: &Rig) -> Vec<DeviceBlock> {
 
 #[test]
 fn a_rotten_leaf_makes_its_chunks_damaged_until_the_replica_is_dropped_and_no_others() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut in_all = 0;
     for leaf in leaf_blocks(&leaves()) {
         let mut rig = leaves();

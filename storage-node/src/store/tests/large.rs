@@ -56,6 +56,9 @@ fn assert_near_end(store: &Store) {
 
 #[test]
 fn what_is_written_near_the_end_survives_power_cuts() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let limits = StoreLimits {
         checkpoint_log_pages: 4,
         ..StoreLimits::default()
@@ -151,6 +154,9 @@ fn a_sparse_file_is_written_near_its_end_by_the_real_driver_and_read_back() {
 
 #[test]
 fn a_device_with_data_in_every_page_of_its_map_opens_and_writes_at_a_bounded_cost() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let limits = StoreLimits {
         index_memory_max: 1 << 30,
         ..StoreLimits::default()

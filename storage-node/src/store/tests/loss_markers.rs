@@ -143,11 +143,17 @@ fn reports_loss_when_idle(rig: &mut Rig) -> bool {
 
 #[test]
 fn markers_beyond_the_bounded_lists_are_reported_until_the_last_is_repaired() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     check_markers_beyond_the_bounded_lists(FEATURE_LEVEL);
 }
 
 #[test]
 fn markers_beyond_the_bounded_lists_are_reported_at_feature_level_1() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     check_markers_beyond_the_bounded_lists(Level::FIRST);
 }
 

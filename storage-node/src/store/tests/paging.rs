@@ -91,11 +91,17 @@ pub(super) fn churn(limits: StoreLimits) {
 
 #[test]
 fn few_pages_are_in_memory_and_every_block_is_accounted_for() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     churn(limits());
 }
 
 #[test]
 fn all_free_blocks_are_found_however_few_pages_are_in_memory() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let fits = |map_pages_resident| {
         let limits = StoreLimits {
             map_pages_resident,

@@ -354,6 +354,9 @@ fn difference_but_for(broken: &Broken, expected: &Model, found: &Model) -> Optio
 
 #[test]
 fn the_store_does_what_a_plain_map_does() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut done = [0; 7];
     let mut in_part = 0;
     for seed in 0..10 {
@@ -370,6 +373,9 @@ fn the_store_does_what_a_plain_map_does() {
 
 #[test]
 fn a_store_that_compresses_does_what_a_plain_map_does() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut steps_with_containers = 0;
     for seed in 5..5 + cairn_testkit::seeds(6, 6) {
         println!("seed {seed}");

@@ -167,6 +167,9 @@ pub(super) fn story(seed: u64, planted: Planted) -> u32 {
 
 #[test]
 fn the_list_of_recent_changes_says_what_a_walk_says() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let known: u32 = (0..12).map(|seed| story(seed, Planted::Nothing)).sum();
     assert!(known > 2000, "{known} lists came from it");
 }

@@ -57,6 +57,9 @@ fn scattered(rig: &mut Rig, blocks: u32) {
 
 #[test]
 fn room_is_made_where_free_space_is_scattered() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     for (blocks, data, seed) in [(1200, 512, 2), (3000, 1800, 2)] {
         let mut rig = Rig::new(blocks, limits(), seed);
         scattered(&mut rig, data);
@@ -164,6 +167,9 @@ fn what_does_not_pay_is_given_up() {
 /// changes.
 #[test]
 fn power_cuts_while_room_is_made_change_nothing() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut rig = Rig::new(1200, limits(), 2);
     scattered(&mut rig, 512);
     let before = Model::observe(&mut rig).unwrap();

@@ -304,6 +304,9 @@ fn sweep(mut damage: impl FnMut(&Image, &mut dyn FnMut(String, MemoryDevice))) {
 
 #[test]
 fn a_flipped_bit_in_any_block_is_survived_or_reported() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut prng = Prng::new(5);
     sweep(|image, examine| {
         for at in written(&image.device) {
@@ -319,6 +322,9 @@ fn a_flipped_bit_in_any_block_is_survived_or_reported() {
 
 #[test]
 fn a_lost_write_of_any_block_is_survived_or_reported() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     sweep(|image, examine| {
         for at in written(&image.device) {
             let mut device = image.device.clone();
@@ -346,6 +352,9 @@ fn the_loss_of_any_write_as_a_whole_is_survived_or_reported() {
 
 #[test]
 fn a_write_that_lands_on_any_other_block_is_survived_or_reported() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut prng = Prng::new(6);
     sweep(|image, examine| {
         let blocks = written(&image.device);
@@ -372,6 +381,9 @@ fn a_write_that_lands_on_any_other_block_is_survived_or_reported() {
 
 #[test]
 fn a_block_that_can_not_be_read_is_survived_or_reported() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut tally = Tally::default();
     for image in images() {
         for at in written(&image.device) {

@@ -205,6 +205,9 @@ fn the_benchmark_measures_every_figure_and_leaves_data_and_free_space_as_they_we
 
 #[test]
 fn power_may_fail_at_any_slice_of_staged_data() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let mut totals = CrashTotals::default();
     for seed in [7, 10] {
         let run = CrashRun {

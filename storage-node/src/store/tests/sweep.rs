@@ -373,6 +373,9 @@ fn use_for(device: MemoryDevice, seed: u64, operations: u32) -> Option<(Rig, u64
 
 #[test]
 fn power_may_fail_at_any_operation_of_the_opening_that_sweeps_and_after_it() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let whole = device();
     let (leaves, pages) = parts(&whole);
     let mut long = 0;

@@ -209,6 +209,9 @@ pub(super) fn walk_with(seed: u64, data_kind: DataKind, planted: Planted) -> (u3
 
 #[test]
 fn all_views_are_right_while_pages_are_being_removed() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let with_pages_left: u32 = (0..4).map(|seed| walk(seed, Planted::Nothing)).sum();
     assert!(with_pages_left > 20, "{with_pages_left}");
 }
@@ -220,6 +223,9 @@ fn what_replay_loses_shows_no_wrong_block_and_frees_none_twice() {
 
 #[test]
 fn all_views_are_right_while_blocks_are_being_compressed() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
     let walks = (0..cairn_testkit::seeds(4, 8)).inspect(|seed| println!("seed {seed}"));
     let compressed: u64 = walks
         .map(|seed| walk_with(seed, DataKind::Mixed, Planted::Nothing).1)

@@ -9,19 +9,22 @@ use std::path::Path;
 use std::process::Command;
 
 fn main() {
+    println!("cargo::rerun-if-changed=build.rs");
+    // In other builds only `main.rs` depends on the variable. A rerun of this script would compile the package's
+    // library again too, and its dependents.
+    if env::var("PROFILE").as_deref() != Ok("release") {
+        return;
+    }
     println!("cargo::rerun-if-env-changed=CAIRN_COMMIT");
     let named = env::var("CAIRN_COMMIT").ok().filter(|commit| !commit.is_empty());
-    let commit = named.or_else(checked_out).map(|commit| format!(" ({commit:.10})"));
-    println!(
-        "cargo::rustc-env=CAIRN_VERSION={}{}",
-        env!("CARGO_PKG_VERSION"),
-        commit.unwrap_or_default()
-    );
+    if let Some(commit) = named.or_else(checked_out) {
+        println!("cargo::rustc-env=CAIRN_COMMIT={commit}");
+    }
 }
 
 fn checked_out() -> Option<String> {
     // Require our own `.git`: an unpacked source archive may sit inside an unrelated repository.
-    if env::var("PROFILE").ok()? != "release" || !Path::new("../../.git").exists() {
+    if !Path::new("../../.git").exists() {
         return None;
     }
     let branch = git(&["rev-parse", "--symbolic-full-name", "HEAD"])?;

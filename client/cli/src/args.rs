@@ -52,7 +52,7 @@ To start a development cluster on this machine, run `cairn dev`.";
 
 /// Cairn: replicated block storage for virtual machines.
 #[derive(Parser, Debug)]
-#[command(name = "cairn", version = crate::VERSION, after_help = AFTER_HELP)]
+#[command(name = "cairn", version = crate::VERSION.as_str(), after_help = AFTER_HELP)]
 #[command(arg_required_else_help = true)]
 pub(crate) struct Cli {
     #[command(flatten)]

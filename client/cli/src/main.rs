@@ -22,6 +22,7 @@ mod serve;
 mod setup;
 
 use std::process::ExitCode;
+use std::sync::LazyLock;
 
 use args::{Cli, Command};
 use cairn_allocator as _;
@@ -31,14 +32,16 @@ use serve::args::ServeCommand;
 
 /// Version string printed by `--version`. In test builds with deliberately injected bugs, the string contains the
 /// warning `CANARY`, so that such a binary is not mistaken for a release.
-pub(crate) const VERSION: &str = if cairn_client::planted::BUILT_IN {
-    concat!(
-        env!("CAIRN_VERSION"),
-        " CANARY (a test build with deliberately injected bugs: never use it for real data)"
-    )
-} else {
-    env!("CAIRN_VERSION")
-};
+pub(crate) static VERSION: LazyLock<String> = LazyLock::new(|| {
+    let mut version = env!("CARGO_PKG_VERSION").to_string();
+    if let Some(commit) = option_env!("CAIRN_COMMIT").filter(|commit| !commit.is_empty()) {
+        version += &format!(" ({commit:.10})");
+    }
+    if cairn_client::planted::BUILT_IN {
+        version += " CANARY (a test build with deliberately injected bugs: never use it for real data)";
+    }
+    version
+});
 
 /// The warning of a development build, which has debug assertions and little optimisation. `None` in a release build.
 pub(crate) const BUILD_WARNING: Option<&str> = if cfg!(debug_assertions) {
@@ -53,7 +56,7 @@ fn main() -> ExitCode {
     let cli: &'static Cli = Box::leak(Box::new(Cli::parse()));
     disable_core_dumps();
     let program = cairn_api::Program {
-        version: VERSION,
+        version: VERSION.as_str(),
         diagnostics: serve::diagnostics::Diagnostics::collect,
     };
     program.install();

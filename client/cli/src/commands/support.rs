@@ -65,7 +65,7 @@ pub(crate) fn run(global: &Global, args: &SupportBundle) -> Result<(), Failure> 
         archive: tar::Builder::new(GzEncoder::new(draft.as_file(), Compression::default())),
         summary: Summary {
             file,
-            version: crate::VERSION,
+            version: crate::VERSION.as_str(),
             unix_ms: super::since(0),
             ..Summary::default()
         },

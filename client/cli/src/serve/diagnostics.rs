@@ -81,7 +81,7 @@ fn process() -> String {
     let args = Vec::from_iter(std::env::args_os().map(|arg| arg.to_string_lossy().into_owned())).join(" ");
     let mut text = format!(
         "version: {}\nhost: {}\ncommand: {args}\n",
-        crate::VERSION,
+        crate::VERSION.as_str(),
         super::host_name()
     );
     for name in [

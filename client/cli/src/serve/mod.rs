@@ -124,7 +124,7 @@ where
     logging::init(&settings.log, settings.log_file.as_deref())?;
     cairn_api::impairments::log_all();
     descriptors::raise_limit();
-    cairn_http::record_metrics(name, crate::VERSION).map_err(metrics_failure)?;
+    cairn_http::record_metrics(name, crate::VERSION.as_str()).map_err(metrics_failure)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKER_THREADS)
         .thread_name(name)
@@ -139,7 +139,7 @@ where
             .map(pid_file::PidFile::create)
             .transpose()?;
         tracing::info!(
-            version = crate::VERSION,
+            version = crate::VERSION.as_str(),
             process = std::process::id(),
             "cairn {name} starting"
         );

@@ -114,7 +114,7 @@ impl Cluster {
                     ..admin::Location::default()
                 }),
                 devices: vec![device],
-                version: env!("CAIRN_VERSION").to_string(),
+                version: crate::support::version(),
                 feature_level: cairn_proto::level::FEATURE_LEVEL.0,
             };
             let answer = runtime.block_on(client.register_node(request)).unwrap();

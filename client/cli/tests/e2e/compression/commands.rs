@@ -182,7 +182,7 @@ async fn report_lag(meta: MetaClient, lag_ms: Arc<AtomicU64>) {
         name: "slow".into(),
         run_id: vec![7; 16],
         devices: vec![device],
-        version: env!("CAIRN_VERSION").into(),
+        version: crate::support::version(),
         feature_level: cairn_proto::level::FEATURE_LEVEL.0,
         ..Default::default()
     };

@@ -52,3 +52,9 @@ pub(crate) fn start_with_one_group(size: &str, args: &[&str]) -> Dev {
     assert_eq!(created["group_count"], 1, "{created}");
     dev
 }
+
+/// Returns the version that the processes of this build report.
+pub(crate) fn version() -> String {
+    let output = cairn_testkit::tools::run(cairn(), &["--version"]).unwrap();
+    output.trim_start_matches("cairn ").to_string()
+}

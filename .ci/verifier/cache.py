@@ -1,6 +1,8 @@
 """The directory in which builds, tools, base images, logs and records outlive a clone."""
 
+import contextlib
 import fcntl
+import glob
 import os
 import subprocess
 from pathlib import Path
@@ -21,6 +23,23 @@ def remove(*paths):
 
 def disk_usage(path):
     return int(subprocess.check_output(["du", "-sx", "--block-size=1", path]).split()[0])
+
+
+def abort_fuse_mounts(directories):
+    """Aborts the FUSE connections that are mounted below `directories`, in any mount namespace.
+
+    A killed test that is its own FUSE server can wait for its own response for ever. Only an abort ends that process.
+    """
+    connections = set()
+    for table in glob.glob("/proc/[0-9]*/task/*/mountinfo"):
+        with contextlib.suppress(OSError):  # The thread has ended.
+            for line in Path(table).read_text(errors="replace").splitlines():
+                _, _, device, _, mount_point, *_ = line.split()
+                if " - fuse " in line and any(map(Path(mount_point).is_relative_to, directories)):
+                    connections.add(device.split(":")[1])
+    for connection in connections:
+        script = f"mount -t fusectl none /sys/fs/fuse && echo >/sys/fs/fuse/{connection}/abort"
+        subprocess.run(["unshare", "--mount", "sh", "-c", script], check=False)
 
 
 class Cache:
@@ -53,8 +72,9 @@ class Cache:
             tag.write_text(TAG)
 
     def clean(self):
-        """Removes the loop devices and temporary files of earlier runs. Namespaces take care of everything else."""
+        """Removes what namespaces do not: the hung FUSE mounts, loop devices and temporary files of earlier runs."""
         scratch = (self.scratch, self.source / "target/tmp")
+        abort_fuse_mounts(scratch)
         for backing_file in Path("/sys/block").glob("loop*/loop/backing_file"):
             try:
                 path = Path(backing_file.read_text().strip())

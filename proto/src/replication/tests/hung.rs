@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use super::damage::tell_for_a_while;
-use super::replacement::{check_exchanged, exchange, with_both_needed};
+use super::model::Device;
+use super::replacement::{check_exchanged, exchange, knows_configs, with_both_needed};
 use super::stories::{attached, is_served, range};
 use super::usual;
-use super::world::{Faults, World};
+use super::world::{Faults, Link, World};
 use crate::limits::BLOCKS_PER_CHUNK;
 use crate::planted::{BUILT_IN, Planted};
+use crate::replication::limits::BLOCKED_READ_TIMEOUT;
 use crate::replication::{GroupPhase, Notice, ReplicationLimits};
 
 /// What a message takes: how long devices take for writes is measured.
@@ -311,4 +313,34 @@ fn overflowed_dirty_maps_do_not_make_a_read_wait_for_a_member_that_hangs() {
         assert!(is_prompt(Planted::Nothing), "{case}");
         assert_eq!(is_prompt(Planted::BlockedReadWaits), !BUILT_IN, "{case}");
     }
+}
+
+#[test]
+fn blocked_read_does_not_stop_writes_while_the_outcome_of_a_change_is_unknown() {
+    let mut world = with_overflowed_maps(2, false, Planted::Nothing);
+    // No member can be ejected, but the destination of a move can join. Meta fails when that is proposed.
+    world.devices.push(Device::new(4));
+    world.holders[0].links.push(Link::default());
+    world.move_copy(2, 3);
+    world.run_until("looked", |world| knows_configs(world, 0));
+    world.connect(0, 3);
+    world.run_until("proposed", |world| world.status(0)[0].changing);
+    world.meta.down = true;
+
+    let overdue = world.now + BLOCKED_READ_TIMEOUT * 2;
+    world.submit(0, range(1, 2), false);
+    world.run_until("the read is overdue", |world| world.now > overdue);
+    assert!(world.submit(0, range(12, 1), true));
+    while world.deliver_any() {}
+    let group = &world.status(0)[0];
+    assert!(group.changing);
+    assert_eq!(
+        (group.reads, group.writes, group.queued),
+        (1, 0, 0),
+        "only the read waits"
+    );
+
+    world.meta.down = false;
+    world.run_until("read", |world| world.is_idle(0));
+    world.history.check().unwrap();
 }

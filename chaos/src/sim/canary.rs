@@ -101,7 +101,6 @@ const HIDDEN: &[Planted] = &[
     Planted::LeftRefusing,
     Planted::FoundStaysLost,
     Planted::OnlyCopySwapped,
-    Planted::BlockedReadWaits,
     Planted::LossForgotten,
     Planted::OpenWriteNotCompared,
     Planted::OldWatermarkTrusted,
@@ -243,6 +242,7 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         Planted::EarlyReadOfOne => Options::with_plot(seed, Plot::LateWitness),
         Planted::WritesOvertakeSeal => Options::with_plot(seed, Plot::HeldWrite),
         Planted::ReturnedIgnored => Options::with_plot(seed, Plot::LostStandIn),
+        Planted::BlockedReadWaits => Options::with_overflows(seed),
         Planted::NoEarlyIo | Planted::WholeRejoin | Planted::Impatient => Options::at_size(seed),
         Planted::LimitIgnored | Planted::FloorIgnored | Planted::WeightIgnored => Options::saturated(seed),
         Planted::ExpiryByOwnClock

@@ -11,6 +11,7 @@ use super::actors::{Actor, Input, operator};
 use super::disk::DiskErrors;
 use super::nemesis::FaultKind;
 use super::options::Options;
+use super::overflow;
 use super::process::Process;
 use super::split::Play;
 use super::world::{Event, GROWN_BLOCKS, SessionPhase, World};
@@ -157,6 +158,7 @@ impl World {
             return Ok(());
         }
         match strike {
+            Strike::Next if self.awaits_overflow() => self.later(overflow::POLL_INTERVAL, Strike::Next),
             Strike::Next => {
                 self.inject_any()?;
                 let pause = self.faulting.rng.spread(self.faulting.interval);

@@ -34,6 +34,7 @@ pub mod nemesis;
 pub mod network;
 mod operations;
 pub mod options;
+mod overflow;
 mod partitions;
 mod probe;
 pub mod process;

@@ -190,6 +190,8 @@ pub struct Options {
     pub faults: FaultOptions,
     /// Only one node is ever at fault, so that no I/O may wait for long.
     pub lonely: bool,
+    /// Dirty maps overflow easily, and each fault waits until those of two healthy members have.
+    pub overflows: bool,
     /// Devices are lost for good, one after the other: what was on them is made anew elsewhere.
     pub loss: bool,
     /// Of these, whether devices may be lost at any moment, above all while another member is being ejected.
@@ -283,6 +285,17 @@ impl Options {
         options
     }
 
+    /// A seed with three nodes and a sound network, in which only one node is ever at fault.
+    pub(super) fn with_one_faulty_node(seed: u64) -> Options {
+        let rng = &mut Rng::stream(seed, "one-faulty-node");
+        let mut options = Options::of_seed(seed);
+        (options.lonely, options.names) = (true, false);
+        (options.loss, options.race, options.rot) = (false, false, false);
+        (options.nodes, options.late_nodes, options.racks) = (3, 0, 0);
+        (options.network, options.faults) = (network(rng, true), lonely_faults(rng));
+        options
+    }
+
     fn draw(seed: u64, strays: bool, must_rot: bool) -> Options {
         let rng = &mut Rng::stream(seed, "options");
         let calm = !strays && !must_rot && rng.permille(50);
@@ -321,6 +334,7 @@ impl Options {
                 _ => faults(rng, calm),
             },
             lonely,
+            overflows: false,
             loss,
             race: loss && Rng::stream(seed, "race").permille(500),
             names: !calm && !split && !lonely && Rng::stream(seed, "names").permille(if zombies { 600 } else { 400 }),
@@ -843,6 +857,9 @@ impl fmt::Display for Options {
         }
         if let Some(compression) = self.compression {
             writeln!(f, "  {compression:?}")?;
+        }
+        if self.overflows {
+            writeln!(f, "  faults wait for overflowed dirty maps")?;
         }
         if self.strays {
             writeln!(f, "  requests arrive late")?;

@@ -506,6 +506,10 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
         replication.copies_in_flight = rng.within(1, 3) as usize;
         limits.volume.ops_max = rng.within(1, 6) as usize;
     }
+    if options.overflows {
+        (limits.replication.lag_ops_max, limits.replication.dirty_runs_max) = (1, 2);
+        limits.volume.ops_max = CoreLimits::default().volume.ops_max;
+    }
     // Faults last for seconds, so timeouts do too; some seeds keep what production has.
     if rng.permille(800) {
         let replication = &mut limits.replication;

@@ -236,6 +236,17 @@ fn each_plot_keeps_all_promises() {
 }
 
 #[test]
+fn overflowed_dirty_maps_do_not_make_guests_wait_for_a_faulty_node() {
+    let mut with_fault = 0;
+    for seed in SEEDS {
+        let (report, _) = run(Options::with_overflows(seed), Keep::Hash);
+        assert_kept(&report);
+        with_fault += usize::from(report.stats.faults.contains_key(FaultKind::NodeGone.name()));
+    }
+    assert!(with_fault >= 3, "a node failed in only {with_fault} seeds");
+}
+
+#[test]
 fn guests_are_migrated_over_vhost_user_and_the_same_twice() {
     let run = |seed| {
         let given = Given {

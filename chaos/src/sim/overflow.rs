@@ -1,0 +1,47 @@
+//! Seeds in which a node fails while the dirty maps of the other two members have overflowed (rule 75). That state is
+//! short, so faults at random times rarely meet it.
+
+use std::time::Duration;
+
+use cairn_proto::limits::BLOCKS_PER_CHUNK;
+use cairn_proto::replication::{MemberRole, MemberStatus};
+
+use super::options::Options;
+use super::world::World;
+
+/// Interval at which a fault that is due checks the dirty maps.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+impl Options {
+    /// A seed with one faulty node and one volume with three replicas, whose dirty maps overflow.
+    pub fn with_overflows(seed: u64) -> Options {
+        let mut options = Options::with_one_faulty_node(seed);
+        (options.overflows, options.tiny_limits) = (true, true);
+        // A fault must outlast the bound on the time of an operation.
+        (options.faulty, options.faults.span) = (Duration::from_secs(10), Duration::from_secs(20));
+        // A member falls behind if many writes are in flight and its latency varies.
+        options.network.delay = Duration::from_millis(2);
+        options.volumes.truncate(1);
+        options.set_copies(3);
+        let volume = &mut options.volumes[0];
+        (volume.depth, volume.think) = (8, Duration::from_millis(40));
+        (volume.regions, volume.blocks_max) = (vec![(0, 64)], volume.blocks_max.min(3));
+        options
+    }
+}
+
+impl World {
+    /// Whether the next fault must wait, because no group has two healthy members whose dirty maps list a whole chunk.
+    pub(super) fn awaits_overflow(&self) -> bool {
+        let has_overflowed = |member: &&MemberStatus| {
+            member.role == MemberRole::InSync
+                && member.device != self.setup.device(self.victim())
+                && member.lacking_blocks > u64::from(BLOCKS_PER_CHUNK) / 2
+        };
+        let sessions = self.sessions.iter();
+        let mut groups = sessions
+            .filter_map(|session| self.client(session.client)?.status(session.handle))
+            .flat_map(|status| status.groups);
+        self.options.overflows && groups.all(|group| group.members.iter().filter(has_overflowed).count() < 2)
+    }
+}

@@ -109,7 +109,7 @@ impl Group {
     }
 
     /// Returns true if a member is much slower than a quorum of the group: a grey failure.
-    fn is_slow(&self, cx: &Context, slot: Slot) -> bool {
+    pub(super) fn is_slow(&self, cx: &Context, slot: Slot) -> bool {
         let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
         let member = &cx.members[self.replicas[slot].member];
         let lately = |at: Time| cx.now.saturating_since(at) < cx.limits.healthy_after * 2;

@@ -250,6 +250,37 @@ fn members_that_are_all_busy_with_reads_stay() {
     }
 }
 
+/// Crashes member 2, which then misses a write to block 0 and is ejected.
+fn eject_last_member(world: &mut World) {
+    world.crash(2);
+    world.submit(0, range(0, 1), true);
+    world.run_slowly_until("ejected", MESSAGE, |world| world.meta.configs[0].in_sync.len() == 2);
+}
+
+fn readmit_last_member(world: &mut World) {
+    world.restart(2);
+    world.connect(0, 2);
+    world.run_until("admitted", |world| world.meta.configs[0].in_sync.len() == 3);
+}
+
+#[test]
+fn returning_member_does_not_resync_from_a_member_that_hangs() {
+    for hung in 0..2 {
+        let mut world = attached(ReplicationLimits::DEFAULT);
+        eject_last_member(&mut world);
+        while world.deliver_any() {}
+        world.frozen = Some(hung);
+        let began = world.now;
+        // This write has no quorum until the third member is back in sync.
+        world.submit(0, range(8, 1), true);
+        readmit_last_member(&mut world);
+        world.run_until("written", |world| world.is_idle(0));
+        let waited = world.now.saturating_since(began);
+        assert!(waited < Duration::from_secs(3), "member {hung} hangs: {waited:?}");
+        world.history.check().unwrap();
+    }
+}
+
 /// Returns a group in which the dirty maps of the first `count` members list all of chunk 0. Member 2 hangs. If its map
 /// has overflowed too, it is behind; otherwise it is the only known source of reads and copies.
 fn with_overflowed_maps(count: usize, is_readmitted: bool, planted: Planted) -> World {
@@ -260,12 +291,8 @@ fn with_overflowed_maps(count: usize, is_readmitted: bool, planted: Planted) -> 
         ..ReplicationLimits::DEFAULT
     });
     if is_readmitted {
-        world.crash(2);
-        world.submit(0, range(0, 1), true);
-        world.run_until("ejected", |world| world.meta.configs[0].in_sync.len() == 2);
-        world.restart(2);
-        world.connect(0, 2);
-        world.run_until("admitted", |world| world.meta.configs[0].in_sync.len() == 3);
+        eject_last_member(&mut world);
+        readmit_last_member(&mut world);
     }
     while world.deliver_any() {}
     for block in 0..6 {

@@ -180,6 +180,8 @@ impl Group {
                 self.is_refusing(cx, *slot),
                 is_cut,
                 spoilt,
+                // The expected latency does not grow while a member hangs, because it comes from responses.
+                self.is_slow(cx, *slot),
                 member.latency.expected_ns(),
                 *slot,
             )

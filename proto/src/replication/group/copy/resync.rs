@@ -53,8 +53,8 @@ impl Group {
             .compare
             .take_if(|compare| !sources.contains(compare.source));
         if self.replicas[target].compare.is_none() {
-            let willing = sources.minus(refusing);
-            let Some(source) = willing.iter().chain(sources.iter()).next() else {
+            let rank = |slot: &Slot| (refusing.contains(*slot), self.is_slow(cx, *slot));
+            let Some(source) = sources.iter().min_by_key(rank) else {
                 // Not stuck yet: an unresponsive member may recover, or in-flight copies may make a member complete.
                 let copies = self.replicas.values().any(|replica| !replica.jobs.is_empty());
                 return copies || !complete.minus(given_up).is_empty();

@@ -409,11 +409,11 @@ impl Group {
         held
     }
 
-    /// Returns true if no member lacks any block, and every member that was logged as falling behind has since been
-    /// logged as caught up.
+    /// Returns true if no member lacks any block, every resync has been ended, and every member that was logged as
+    /// falling behind has since been logged as caught up.
     fn is_caught_up(&self) -> bool {
         let mut writers = self.writers().iter().map(|slot| &self.replicas[slot]);
-        writers.all(|replica| replica.is_complete() && !replica.behind_logged)
+        writers.all(|replica| replica.is_complete() && !replica.resync && !replica.behind_logged)
     }
 
     /// Returns the connected replicas that will be up to date for `range` once in-flight writes have finished. `layer`

@@ -9,6 +9,7 @@ use super::stories::{attached, is_served, range};
 use super::usual;
 use super::world::{Faults, Link, World};
 use crate::limits::BLOCKS_PER_CHUNK;
+use crate::message::{CopySource, Message};
 use crate::planted::{BUILT_IN, Planted};
 use crate::replication::limits::BLOCKED_READ_TIMEOUT;
 use crate::replication::{GroupPhase, Notice, ReplicationLimits};
@@ -261,6 +262,33 @@ fn readmit_last_member(world: &mut World) {
     world.restart(2);
     world.connect(0, 2);
     world.run_until("admitted", |world| world.meta.configs[0].in_sync.len() == 3);
+}
+
+/// A blocked read waits for resync copies (rule 75), so they must end with the resync.
+#[test]
+fn readmitted_member_that_falls_behind_gets_repair_copies() {
+    let mut world = attached(ReplicationLimits {
+        lag_ops_max: 1,
+        ..ReplicationLimits::DEFAULT
+    });
+    eject_last_member(&mut world);
+    readmit_last_member(&mut world);
+    while world.deliver_any() {}
+    world.frozen = Some(2);
+    for block in 0..4 {
+        world.submit(0, range(block, 1), true);
+        while world.deliver_any() {}
+    }
+    world.frozen = None;
+    let copy_in_flight = |world: &World| {
+        let mut requests = world.holders[0].links[2].to_device.iter();
+        requests.find_map(|(_, request)| match request {
+            Message::Copy(copy) => Some(copy.source),
+            _ => None,
+        })
+    };
+    world.run_until("a copy is in flight", |world| copy_in_flight(world).is_some());
+    assert_eq!(copy_in_flight(&world), Some(CopySource::Repair));
 }
 
 #[test]

@@ -379,7 +379,7 @@ impl Group {
         self.in_sync.and(self.joined()).iter().any(|slot| {
             let replica = &self.replicas[slot];
             // A delayed resync copy could undo the comparison's repairs, so wait even for a member that was given up
-            // on. The flag outlasts the member's admission, so a blocked read waits only if a copy is in flight.
+            // on. A blocked read waits only if such a copy is in flight.
             let awaits_resync = replica.resync && !(is_blocked && replica.jobs.is_empty());
             is_busy(replica) && (!given_up.contains(slot) || awaits_resync)
         })

@@ -196,7 +196,8 @@ fn help_and_version_are_no_failures() {
         text.starts_with(&format!("cairn {}", env!("CARGO_PKG_VERSION"))),
         "{text}"
     );
-    let commit = format!("{:.10}", option_env!("CAIRN_COMMIT").unwrap_or_default());
+    // With `option_env!`, each commit would compile all end-to-end tests again.
+    let commit = format!("{:.10}", std::env::var("CAIRN_COMMIT").unwrap_or_default());
     assert!(text.contains(&commit), "{text}");
     assert_eq!(text.contains("CANARY"), cairn_client::planted::BUILT_IN);
 }

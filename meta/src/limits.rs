@@ -298,7 +298,8 @@ pub const CLOCK_TOLERANCE_MS: u64 = 60_000;
 pub const GROWTH_HALF_LIFE_MS: u64 = 600_000;
 
 /// Maximum number of replicas per device that the leader tracks as moving away, so that it can treat their space as
-/// soon to be free. Further ones count as used space until the device frees them.
+/// soon to be free. Further ones count as used space until the device frees them. Old replicas of degraded groups count
+/// towards this number, but are tracked even beyond it.
 pub const LEAVING_REPLICAS_MAX: usize = 256;
 /// Percentage of free space below which a device counts as full for the setting `purge-when-full`, which makes the
 /// leader delete trashed volumes and scheduled snapshots early.

@@ -28,4 +28,6 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: git clone --depth 1 https://github.com/linux-blktests/blktests /opt/blktests
-      - run: CAIRN_BLKTESTS=/opt/blktests .ci/verify --tier release --again --shard ${{ matrix.shard }} ${{ strategy.job-total }}
+      - run: .ci/verify --tier release --again --shard ${{ matrix.shard }} ${{ strategy.job-total }}
+        env:
+          CAIRN_BLKTESTS: /opt/blktests

@@ -127,7 +127,10 @@ enum Command {
         #[arg(long, conflicts_with_all = ["store", "replicas", "recover", "vhost", "snapshots", "scans", "strays"])]
         size: bool,
         /// Each seed runs schedules, the trash, expiry and the backup queue, with wrong clocks and changes of leader
-        #[arg(long, conflicts_with_all = ["size", "store", "replicas", "recover", "vhost", "snapshots", "scans", "strays"])]
+        #[arg(
+            long,
+            conflicts_with_all = ["size", "store", "replicas", "recover", "vhost", "snapshots", "scans", "strays"]
+        )]
         schedules: bool,
         /// In each seed remote hosts use a volume over several paths, and are allowed and denied; nothing else is tried
         #[arg(long)]

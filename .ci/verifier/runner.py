@@ -17,7 +17,9 @@ TIMEOUT_MINUTES, ARTIFACT_TIMEOUT_MINUTES = 30, 180
 PROGRESS_INTERVAL_S = 120
 LOG_TAIL_LINES = 80
 # These variables of the caller would change what a job builds or tests, and its record would not say so.
-OVERRIDES = re.compile(r"CAIRN_(?!BLKTESTS$)|CARGO_PROFILE_|CARGO_TARGET_DIR$|INSTA_|NEXTEST_|PROPTEST_")
+OVERRIDES = re.compile(
+    r"CAIRN_(?!BLKTESTS$)|CARGO_PROFILE_|CARGO_(BUILD_)?TARGET(_DIR)?$|.*RUST(DOC)?FLAGS$|INSTA_|NEXTEST_|PROPTEST_"
+)
 SANDBOX = Path(__file__).with_name("sandbox")
 
 

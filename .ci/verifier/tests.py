@@ -124,8 +124,8 @@ class VerifyTest(unittest.TestCase):
         self.assert_starts("a flaky b  flaky  flaky a b")
 
     def test_variables_of_the_caller_change_neither_jobs_nor_the_clone(self):
-        self.environment |= {"CAIRN_SEEDS": "1", "GIT_DIR": str(self.clone / ".git")}
-        self.table(row("a", "[[ ! -v CAIRN_SEEDS ]]"))
+        self.environment |= {"CAIRN_SEEDS": "1", "RUSTFLAGS": "-O", "GIT_DIR": str(self.clone / ".git")}
+        self.table(row("a", "[[ ! -v CAIRN_SEEDS && ! -v RUSTFLAGS ]]"))
         head = git(self.clone, "rev-parse", "HEAD")
         self.verify()
         self.assertEqual(git(self.clone, "rev-parse", "HEAD"), head)

@@ -30,7 +30,7 @@ The first two exit with 0 only if all selected jobs have passed. Builds, logs an
 
 def parse_arguments():
     parser = argparse.ArgumentParser(description=DESCRIPTION, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("jobs", nargs="*", metavar="JOB", help="a name, or a pattern such as 'hosts-*', of any tier")
+    parser.add_argument("jobs", nargs="*", metavar="JOB", help="any name, or a pattern such as 'hosts-*' in the tier")
     parser.add_argument("--tier", choices=TIERS, default="commit", help="with the tiers below it (default commit)")
     parser.add_argument("--minutes", type=float, default=math.inf, help="stop after this time; the next run continues")
     parser.add_argument("--again", action="store_true", help="ignore earlier verdicts")
@@ -44,13 +44,18 @@ def parse_arguments():
 
 
 def select(table, arguments):
+    tiers = TIERS[: TIERS.index(arguments.tier) + 1]
+    patterns = arguments.jobs or ["*"]
+
+    def matches(job, pattern):
+        # A wildcard stays within the tiers, because one job of the release tier can start hours of builds.
+        is_in_tiers = job.tier in tiers or (job.is_artifact and bool(arguments.jobs) and tiers == TIERS)
+        return job.name == pattern or (is_in_tiers and fnmatchcase(job.name, pattern))
+
     for pattern in arguments.jobs:
-        if not any(fnmatchcase(name, pattern) for name in table):
-            raise UsageError(f"no job matches `{pattern}`: `.ci/verify status --tier release` lists them")
-    if arguments.jobs:
-        jobs = [job for job in table.values() if any(fnmatchcase(job.name, each) for each in arguments.jobs)]
-    else:
-        jobs = [job for job in table.values() if job.tier in TIERS[: TIERS.index(arguments.tier) + 1]]
+        if not any(matches(job, pattern) for job in table.values()):
+            raise UsageError(f"no job matches `{pattern}` in this tier: `.ci/verify status --tier release` lists all")
+    jobs = [job for job in table.values() if any(matches(job, pattern) for pattern in patterns)]
     index, count = arguments.shard
     return jobs[index - 1 :: count]
 

@@ -130,6 +130,13 @@ class VerifyTest(unittest.TestCase):
         self.verify()
         self.assertEqual(git(self.clone, "rev-parse", "HEAD"), head)
 
+    def test_pattern_selects_only_jobs_of_the_tier(self):
+        self.table(row("hosts-a"), row("hosts-b", section="release"), row("hosts-build", section="artifact"))
+        self.verify("hosts-*")
+        self.assert_starts("hosts-a")
+        self.verify("hosts-b")
+        self.assert_starts("hosts-a hosts-b")
+
     def test_skip_is_no_pass(self):
         self.table(row("a", "echo SKIPPED: a tool is missing"))
         self.verify(code=1)

@@ -12,7 +12,7 @@ use crate::limits::BLOCKS_PER_CHUNK;
 use crate::message::{CopySource, Message};
 use crate::planted::{BUILT_IN, Planted};
 use crate::replication::limits::BLOCKED_READ_TIMEOUT;
-use crate::replication::{GroupPhase, Notice, ReplicationLimits};
+use crate::replication::{GroupPhase, MemberRole, Notice, Pace, ReplicationLimits};
 
 /// What a message takes: how long devices take for writes is measured.
 const MESSAGE: Duration = Duration::from_micros(100);
@@ -264,6 +264,23 @@ fn readmit_last_member(world: &mut World) {
     world.run_until("admitted", |world| world.meta.configs[0].in_sync.len() == 3);
 }
 
+/// Member 2 falls behind while its admission is proposed. Copies are paused, so its resync does not end.
+fn readmit_last_member_while_behind(world: &mut World) {
+    world.restart(2);
+    world.connect(0, 2);
+    world.run_until("the admission is proposed", |world| {
+        let group = &world.status(0)[0];
+        group.changing && group.members[2].role == MemberRole::Joining
+    });
+    world.pace(0, Pace::Paused);
+    for block in 13..16 {
+        world.submit(0, range(block, 1), true);
+        (0..2).for_each(|d| while world.deliver_to(0, d) || world.deliver_back(0, d) {});
+    }
+    world.run_until("admitted", |world| world.meta.configs[0].in_sync.len() == 3);
+    assert!(!world.status(0)[0].members[2].complete);
+}
+
 /// A blocked read waits for resync copies (rule 75), so they must end with the resync.
 #[test]
 fn readmitted_member_that_falls_behind_gets_repair_copies() {
@@ -320,7 +337,7 @@ fn with_overflowed_maps(count: usize, is_readmitted: bool, planted: Planted) -> 
     });
     if is_readmitted {
         eject_last_member(&mut world);
-        readmit_last_member(&mut world);
+        readmit_last_member_while_behind(&mut world);
     }
     while world.deliver_any() {}
     for block in 0..6 {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::browser::Browser;
 use super::stories::act;
-use super::{Server, Session, has_tools, word_after};
+use super::{Server, Session, set_up, word_after};
 use crate::support::cluster::{ends, json};
 use crate::support::{cairn, start_with};
 
@@ -41,7 +41,7 @@ fn back_up(dev: &Dev, volume: &str) -> String {
 
 #[test]
 fn an_operator_finds_volumes_without_a_backup_and_restores_backups() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let mut dev = start();
@@ -105,7 +105,7 @@ fn schedules(dev: &Dev) -> Value {
 
 #[test]
 fn an_edit_of_a_schedule_changes_only_what_the_operator_has_changed() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let mut dev = start();
@@ -163,7 +163,7 @@ fn an_edit_of_a_schedule_changes_only_what_the_operator_has_changed() {
 
 #[test]
 fn a_tenant_sees_and_restores_only_its_own_backups() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let dev = &start();

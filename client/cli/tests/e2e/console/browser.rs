@@ -1,15 +1,18 @@
 //! Headless Chromium, driven over WebDriver.
 
 use std::fs;
+use std::os::fd::AsFd as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use base64::Engine as _;
+use cairn_testkit::inject::netns::Network;
 use cairn_testkit::process::run;
 use cairn_testkit::wait::{wait_for, wait_until};
 use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::{Value, json};
 
 use super::{Server, curl};
@@ -18,6 +21,21 @@ use super::{Server, curl};
 const BOUND: Duration = Duration::from_secs(60);
 pub(super) const TAB: &str = "\u{e004}";
 pub(super) const ENTER: &str = "\u{e007}";
+
+/// Moves the calling thread, and all that it starts from now on, into a network namespace of its own. Chromium aborts
+/// its requests whenever an interface appears or disappears, and the tests of partitions add and remove interfaces.
+pub(super) fn enter_private_network() {
+    // Where no namespace can be created, those tests are skipped.
+    let Ok(mut network) = Network::new() else { return };
+    let Ok(namespace) = network.join() else { return };
+    let file = fs::File::open(Path::new("/var/run/netns").join(network.name(namespace))).unwrap();
+    // Without any other address, getaddrinfo with AI_ADDRCONFIG refuses even 127.0.0.1.
+    let add_address = ["address", "add", "127.0.0.2/8", "dev", "lo"];
+    run(network.command(namespace, "ip").args(add_address)).expect_success();
+    // The open file keeps the namespace, with only its loopback interface.
+    drop(network);
+    move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
+}
 
 pub(super) struct Browser {
     url: String,

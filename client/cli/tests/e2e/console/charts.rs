@@ -8,7 +8,7 @@ use cairn_testkit::wait::wait_until;
 use cairn_trust::Credential;
 
 use super::browser::Browser;
-use super::{has_tools, word_after};
+use super::{set_up, word_after};
 use crate::support::cluster::leader;
 use crate::support::start;
 
@@ -16,7 +16,7 @@ const HOUR_MS: u32 = 3_600_000;
 
 #[test]
 fn the_charts_of_a_week_survive_the_death_of_the_leader() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let mut dev = start(&["demo:8M"]);

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::browser::Browser;
 use super::stories::act;
-use super::{has_tools, word_after};
+use super::{set_up, word_after};
 use crate::support::cluster::{ends, json, wait_healthy};
 use crate::support::{cairn, start_with};
 
@@ -22,7 +22,7 @@ fn start(nodes: &str) -> (Dev, Browser) {
 
 #[test]
 fn an_operator_maintains_and_removes_a_host_and_its_disk() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let (dev, browser) = &start("4");
@@ -84,7 +84,7 @@ fn an_operator_maintains_and_removes_a_host_and_its_disk() {
 
 #[test]
 fn an_operator_changes_the_replicas_of_a_volume_and_of_a_profile() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let (dev, browser) = &start("3");

@@ -13,7 +13,7 @@ use cairn_testkit::wait::wait_until;
 use serde_json::Value;
 
 use super::browser::Browser;
-use super::{Server, Session, curl, fetch, has_tools};
+use super::{Server, Session, curl, fetch, set_up};
 use crate::support::cluster::{ends, says};
 use crate::support::{cairn, start_with};
 
@@ -133,7 +133,7 @@ fn audit_log(dev: &Dev) -> String {
 
 #[test]
 fn two_people_have_their_own_roles_and_their_names_in_the_audit_log() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let dev = start_cluster();
@@ -183,7 +183,7 @@ fn two_people_have_their_own_roles_and_their_names_in_the_audit_log() {
 
 #[test]
 fn a_session_ends_with_its_password_its_key_and_its_console() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let dev = start_cluster();
@@ -249,7 +249,7 @@ fn a_session_ends_with_its_password_its_key_and_its_console() {
 
 #[test]
 fn wrong_passwords_are_slowed_and_logged_and_lock_nobody_out() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let dev = start_cluster();
@@ -283,7 +283,7 @@ fn wrong_passwords_are_slowed_and_logged_and_lock_nobody_out() {
 
 #[test]
 fn a_new_root_waits_for_neither_the_console_nor_its_people() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let dev = start_cluster();
@@ -328,7 +328,7 @@ fn serve_attack(listener: &TcpListener, stop: &AtomicBool) {
 
 #[test]
 fn a_service_worker_that_is_planted_between_two_runs_gets_no_request() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let dev = start_cluster();

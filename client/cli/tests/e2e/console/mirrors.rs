@@ -5,7 +5,7 @@ use cairn_testkit::nbd::Connection;
 
 use super::browser::Browser;
 use super::stories::act;
-use super::{has_tools, word_after};
+use super::{set_up, word_after};
 use crate::support::cluster::{ends, json, says};
 use crate::support::{cairn, start_with};
 
@@ -51,7 +51,7 @@ fn first_byte(dev: &Dev, volume: &str) -> u8 {
 
 #[test]
 fn an_operator_mirrors_a_volume_fails_over_and_returns() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let (a, west) = &start("db:8M");

@@ -21,7 +21,9 @@ use cairn_testkit::tools;
 use cairn_testkit::wait::wait_for;
 use tempfile::NamedTempFile;
 
-fn has_tools() -> bool {
+/// Prepares the calling test, before it starts any process. Returns false if a tool is missing.
+fn set_up() -> bool {
+    browser::enter_private_network();
     tools::available(&[
         ("curl", "curl"),
         ("openssl", "openssl"),

@@ -7,15 +7,15 @@ use cairn_testkit::wait::wait_until;
 use serde_json::json;
 
 use super::browser::Browser;
-use super::has_tools;
 use super::logins::Team;
+use super::set_up;
 use super::stories::act;
 use crate::support::cluster::{ends, is_held, json, says};
 use crate::support::{cairn, start_with};
 
 #[test]
 fn an_operator_manages_tenants_and_settings_and_a_tenant_only_its_snapshots() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let dev = &start_with(DevOptions::new(cairn()).args(&["--metas", "1"]));

@@ -7,7 +7,7 @@ use cairn_testkit::process::run;
 
 use super::browser::Browser;
 use super::logins::{PASSWORD, add_person};
-use super::{Server, Session, curl, fetch, has_tools};
+use super::{Server, Session, curl, fetch, set_up};
 use crate::support::cluster::{ends, says};
 use crate::support::{cairn, start_with};
 
@@ -15,7 +15,7 @@ const CREATE: &str = "what=create&name=forged&size=1M";
 
 #[test]
 fn roles_tokens_hosts_and_origins_are_checked() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let dev = start_with(DevOptions::new(cairn()).args(&["--metas", "1"]));

@@ -5,13 +5,13 @@ use cairn_testkit::nbd::Connection;
 use serde_json::json;
 
 use super::browser::Browser;
-use super::{has_tools, word_after};
+use super::{set_up, word_after};
 use crate::support::cluster::{ends, json};
 use crate::support::{cairn, start_with};
 
 #[test]
 fn an_action_on_several_volumes_changes_exactly_the_selected_ones() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let options = DevOptions::new(cairn()).volumes(&["db:8M", "log:8M", "web:8M"]);

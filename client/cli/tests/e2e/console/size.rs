@@ -9,7 +9,7 @@ use cairn_testkit::process;
 use cairn_trust::Credential;
 use tokio::task::JoinSet;
 
-use super::{Server, Session, fetch, has_tools};
+use super::{Server, Session, fetch, set_up};
 use crate::support::cluster::{ends, json};
 use crate::support::{cairn, start_with};
 
@@ -39,7 +39,7 @@ async fn create_volumes(credential: &Credential) {
 
 #[test]
 fn no_page_is_above_500_kib_with_10_000_volumes() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let mut dev = start_with(DevOptions::new(cairn()).device_size("64G").args(&["--metas", "1"]));

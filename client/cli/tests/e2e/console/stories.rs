@@ -8,7 +8,7 @@ use cairn_testkit::process::{self, PROGRAM_BOUND};
 use cairn_testkit::wait::busy_wait_until;
 
 use super::browser::{Browser, ENTER, TAB};
-use super::{has_tools, word_after};
+use super::{set_up, word_after};
 use crate::support::cluster::{ends, json, says};
 use crate::support::start;
 
@@ -16,7 +16,7 @@ const ALL_WELL: &str = "All volumes are healthy. The cluster can tolerate the fa
 
 #[test]
 fn an_operator_works_and_follows_faults_in_a_browser() {
-    if !has_tools() {
+    if !set_up() {
         return;
     }
     let mut dev = start(&["demo:64M"]);

@@ -65,10 +65,17 @@ function followForm(form) {
   const show = async () => {
     const values = String(new URLSearchParams(new FormData(form)));
     if (values === shown) return;
-    update(form.querySelector("#command"), (await load(`do?typing=1&${values}`)).getElementById("command"));
-    shown = values;
+    const command = form.querySelector("#command");
+    try {
+      update(command, (await load(`do?typing=1&${values}`)).getElementById("command"));
+      shown = values;
+    } catch {
+      // The command for the earlier values is not the one that will run.
+      command.textContent = "Unknown: the console is not responding.";
+      shown = undefined;
+    }
   };
-  form.addEventListener("input", () => (last = last.then(show, show)));
+  form.addEventListener("input", () => (last = last.then(show)));
   // A double click must not grow a volume twice.
   form.addEventListener("submit", () => (form.querySelector("button").disabled = true));
   addEventListener("pageshow", () => (form.querySelector("button").disabled = false));

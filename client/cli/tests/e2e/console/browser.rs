@@ -96,6 +96,12 @@ impl Browser {
         self.devtools("Emulation.setDeviceMetricsOverride", metrics);
     }
 
+    /// Makes all requests fail whose address matches one of `patterns`, until the next call.
+    pub(super) fn block_requests(&self, patterns: &[&str]) {
+        self.devtools("Network.enable", json!({}));
+        self.devtools("Network.setBlockedURLs", json!({ "urls": patterns }));
+    }
+
     pub(super) fn open(&self, url: &str) {
         self.call("/url", json!({ "url": url }));
     }

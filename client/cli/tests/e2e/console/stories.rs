@@ -74,7 +74,11 @@ fn manage_volumes(dev: &Dev, browser: &Browser) {
     browser.click("vm1");
     browser.click("Limit");
     browser.sees("label:focus-within", "IOPS");
-    browser.press(&format!("900{TAB}50"));
+    browser.block_requests(&["*typing=1*"]);
+    browser.press("900");
+    browser.sees("#command", "the console is not responding");
+    browser.block_requests(&[]);
+    browser.press(&format!("{TAB}50"));
     browser.sees("#command", "cairn volume limit vm1 --iops=900 --mib=50");
     browser.press(ENTER);
     browser.sees(".tree li li li", "vm2");

@@ -1024,9 +1024,10 @@ pub const REFUSED_CALLERS_MAX: usize = 1024;
 pub const SNAPSHOTS_MAX: usize = 5_000_000;
 /// Maximum total size in bytes of the keys and values of a snapshot's labels.
 pub const SNAPSHOT_LABEL_BYTES_MAX: usize = 512;
-/// Minimum percentage of free space on each of a volume's devices for taking a snapshot.
-pub const SNAPSHOT_FREE_PERCENT_MIN: u64 = 5;
-/// Minimum percentage of free space on each of a clone's devices for flattening it (copying in its origin's data).
+/// Percentage of free space that each of a volume's devices must exceed for taking a snapshot. On a full device, a
+/// snapshot would make the guest's overwrites fail too.
+pub const SNAPSHOT_FREE_PERCENT_MIN: u64 = 100 - FULL_PERCENT;
+/// Percentage of free space that each of a clone's devices must exceed to flatten it (copy in its origin's data).
 /// Below this level the leader may purge other volumes from the trash to free space.
 pub const FLATTEN_FREE_PERCENT_MIN: u64 = 10;
 /// Maximum number of volumes in one snapshot or rollback request.

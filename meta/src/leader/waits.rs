@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cairn_api::admin::{self, GuestWait, WaitReason};
+use cairn_api::admin::{GuestWait, WaitReason};
 use cairn_api::internal::WaitReport;
 use cairn_proto::ids::VolumeId;
-use cairn_proto::limits::DEVICE_FULL_PERCENT;
 use cairn_proto::time::Time;
 
 use crate::convert::live_devices;
+use crate::health::devices::is_full;
 use crate::leader::guest_errors::{Reporter, is_limited_by_quota};
 use crate::leader::{ClusterView, Context, Leader};
 use crate::limits::{REPORTERS_PER_VOLUME_MAX, WAIT_EVENTS_MAX, WAIT_EVENTS_PAUSE_MS, WAIT_SILENCE_MS};
@@ -128,7 +128,6 @@ fn describe(cluster: &ClusterView<'_>, reporter: Reporter, report: &WaitReport) 
     let id = VolumeId(report.volume_id);
     let record = known_volume(cluster.state, id)?;
     let volume = record.display_name();
-    let is_full = |device: &admin::Device| device.used_bytes >= device.capacity_bytes / 100 * DEVICE_FULL_PERCENT;
     let is_tenant_full = cluster.state.tenants().get(&record.tenant).is_some_and(|it| it.is_full);
     let reason = match report.reason() {
         // A write that only some replicas have refused is resent to them until it has its quorum.

@@ -5,9 +5,10 @@ use cairn_api::internal::{ReportAttachmentsRequest, WaitReport};
 use cairn_proto::level::Level;
 use cairn_trust::Role;
 
-use super::{Case, Cured, with_volume};
+use super::{Case, Cured, all_problems, with_volume};
 use crate::leader::exports::registration;
 use crate::leader::testing::{Rig, VERSION};
+use crate::limits::SNAPSHOT_FREE_PERCENT_MIN;
 use crate::state::access::Caller;
 use crate::state::exports::Export;
 use crate::state::history::tests::V;
@@ -45,24 +46,47 @@ pub(super) fn a_silent_export_with_guests_is_down_until_it_reports_again(case: C
         .cured_by(report)
 }
 
+/// Reports that the guest of volume `v` has waited for 6 s. Without a reason, reports that its I/O has resumed.
+fn report_wait(rig: &mut Rig, hypervisor: &Caller, reason: WaitReason) {
+    let request = ReportAttachmentsRequest {
+        waits: vec![WaitReport {
+            volume_id: V.0,
+            waited_ms: 6000,
+            reason: reason.into(),
+            progress_percent: None,
+        }],
+        ..ReportAttachmentsRequest::default()
+    };
+    rig.call_as(hypervisor, |leader, cx, access| {
+        leader.handle_attachment_reports(cx, access, request)
+    })
+    .unwrap();
+}
+
 pub(super) fn a_guest_waits_until_its_client_reports_that_io_has_resumed(case: Case) -> Cured {
     let (rig, hypervisor) = with_guest();
-    let report = |rig: &mut Rig, reason: WaitReason| {
-        let request = ReportAttachmentsRequest {
-            waits: vec![WaitReport {
-                volume_id: V.0,
-                waited_ms: 6000,
-                reason: reason.into(),
-                progress_percent: None,
-            }],
-            ..ReportAttachmentsRequest::default()
-        };
-        rig.call_as(&hypervisor, |leader, cx, access| {
-            leader.handle_attachment_reports(cx, access, request)
-        })
-        .unwrap();
-    };
     case.given(rig)
-        .caused_by("v", |rig| report(rig, WaitReason::Replicas))
-        .cured_by(|rig| report(rig, WaitReason::Unspecified))
+        .caused_by("v", |rig| report_wait(rig, &hypervisor, WaitReason::Replicas))
+        .cured_by(|rig| report_wait(rig, &hypervisor, WaitReason::Unspecified))
+}
+
+/// A device rejects the write that would take it past 95 %, so its usage stays just below that.
+#[test]
+fn status_waits_and_snapshots_agree_on_whether_a_device_is_full() {
+    for (used_per_mille, is_full) in [(944, false), (946, true), (949, true), (951, true)] {
+        let (mut rig, hypervisor) = with_guest();
+        let disk = rig.disk(1);
+        disk.used_bytes = disk.capacity_bytes / 1000 * used_per_mille;
+        rig.pass(2);
+        report_wait(&mut rig, &hypervisor, WaitReason::Devices);
+
+        let problems = all_problems(&mut rig);
+        let is_reported = |text: &str| problems.iter().any(|problem| problem.message.contains(text));
+        let findings = [
+            is_reported("rejects new data"),
+            is_reported("free space on a full device"),
+            rig.state().check_space(V, SNAPSHOT_FREE_PERCENT_MIN).is_err(),
+        ];
+        assert_eq!(findings, [is_full; 3], "at {used_per_mille} per mille: {problems:?}");
+    }
 }

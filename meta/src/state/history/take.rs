@@ -259,18 +259,15 @@ impl State {
         ))
     }
 
-    /// Fails with `no-space` if a device with an in-sync replica of volume `id` has less than `percent` % free space.
+    /// Fails with `no-space` if a device with an in-sync replica of volume `id` has at most `percent` % free space.
+    /// Usage is rounded as for the health report, because a full device stops a few blocks short of its limit.
     pub fn check_space(&self, id: VolumeId, percent: u64) -> Result<(), Refusal> {
-        let is_full = |id: &&DeviceId| {
-            let device = &self.devices[*id];
-            let free = device.capacity_bytes.saturating_sub(device.used_bytes);
-            free < device.capacity_bytes / 100 * percent
-        };
+        let is_full = |id: &&DeviceId| self.devices[*id].used_percent() >= 100 - percent;
         let Some(full) = self.groups_of(id).flat_map(|(_, group)| &group.in_sync).find(is_full) else {
             return Ok(());
         };
         let message = format!(
-            "{}, which stores a replica of volume `{}`, has less than {percent} % free space: delete snapshots or \
+            "{}, which stores a replica of volume `{}`, has at most {percent} % free space: delete snapshots or \
              volumes first",
             self.describe_device(full),
             self.volumes[&id].name

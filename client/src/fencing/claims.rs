@@ -255,7 +255,7 @@ impl<T> Gate<T> {
     fn handle_command(&mut self, now: Time, pending: &PendingClaim, ruling: Ruling) {
         let claim = &pending.claim;
         let name = pending.claim.guest.name;
-        self.is_shared = ruling.is_shared;
+        (self.is_shared, self.ruled_turn) = (ruling.is_shared, ruling.turn);
         let is_fenced = self.link == AttachState::Attached && ruling.held.is_none();
         if is_fenced && self.device_turn() == Some(ruling.turn) {
             // Re-attach instead of fencing: another session's claim must not fail the requests of a block device that

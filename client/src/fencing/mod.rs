@@ -72,6 +72,8 @@ pub struct Gate<T> {
     link: AttachState,
     /// Highest value of the volume's counter of ownership changes that the metadata servers have reported.
     turn: GuestTurn,
+    /// Value of that counter in the last ruling on a guest's request for the disk.
+    ruled_turn: GuestTurn,
     is_shared: bool,
     /// Whether the metadata servers reported that no VM or tool was using the volume, as of its latest known change of
     /// ownership.
@@ -205,6 +207,7 @@ impl<T> Gate<T> {
             granted_turn: GuestTurn(0),
             link: AttachState::Free,
             turn: GuestTurn(0),
+            ruled_turn: GuestTurn(0),
             is_shared: false,
             is_vacant: false,
             writes_started: 0,
@@ -508,7 +511,8 @@ impl<T> Gate<T> {
             .guests
             .get(&name)
             .is_some_and(|known| known.reader_state == ReaderState::None);
-        is_new && self.link == AttachState::Attached && self.has_other_owner(name) && !self.is_taking(name)
+        let has_owner = self.has_other_owner(name) && !self.may_be_evicted();
+        is_new && self.link == AttachState::Attached && has_owner && !self.is_taking(name)
     }
 
     fn marked(&mut self, name: GuestName) {
@@ -669,10 +673,19 @@ impl<T> Gate<T> {
     /// Returns whether the session may use the disk without first asking the metadata servers, because its guest has
     /// already been granted the disk, or the volume is shared and already in use here.
     fn is_entitled(&self, session: &Session<T>) -> bool {
-        let has_disk =
-            self.owner == Some(session.arrival.guest.name) || (self.is_shared && self.link != AttachState::Free);
+        let name = session.arrival.guest.name;
+        let has_disk = match self.owner == Some(name) {
+            true => name != GuestName::NONE || !self.may_be_evicted(),
+            false => self.is_shared && self.link != AttachState::Free && !self.may_be_evicted(),
+        };
         session.stage == Stage::Granted
             || (has_disk && !matches!(session.arrival.mode, ClaimMode::Remote | ClaimMode::Initiator))
+    }
+
+    /// Returns whether the volume's ownership is known to have changed since the last ruling. That may have been an
+    /// eviction, so a new guest joins the attachment only after asking the metadata servers (D7).
+    fn may_be_evicted(&self) -> bool {
+        self.turn > self.ruled_turn
     }
 
     /// Returns whether the disk may have been written since the first read of the guest `name`.

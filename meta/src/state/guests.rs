@@ -532,8 +532,16 @@ impl State {
         let names = volume.guests.for_descriptor();
         let is_handed_over =
             claim.kind == ClaimKind::Follow || (claim.rings.is_some() && claim.rings == volume.guests.handover);
-        let held = volume.generation_held_by(claim.run, by);
+        // D7: a repair worker is about to fence an evicted guest's attachment, so no other guest may be served through
+        // it. Reporting it as lost makes the export drop its guests, and attach the volume again for the next one.
+        let held = volume
+            .generation_held_by(claim.run, by)
+            .filter(|_| !volume.is_evicted());
         let mut ruling = decide(&mut volume.guests, held);
+        if volume.history.evicted.is_some() && claim.kind.is_leaving() && !volume.guests.is_taken() {
+            // The next guest has left without attaching the volume, so the old attachment must still be fenced.
+            volume.history.evicted = Some(volume.guests.turn);
+        }
         if let Verdict::Busy(text) = &mut ruling.verdict {
             *text = volume.describe_busy(text);
         }

@@ -161,6 +161,37 @@ fn a_reader_becomes_the_guest_when_the_first_one_has_left() {
 }
 
 #[test]
+fn a_guest_that_arrives_after_an_eviction_waits_for_a_new_attachment() {
+    // Guest 0 has no name.
+    for (shared, evicted, next, mode) in [
+        (false, 1, 2, ClaimMode::Local),
+        (false, 0, 2, ClaimMode::Local),
+        (false, 0, 0, ClaimMode::Direct),
+        (true, 1, 2, ClaimMode::Local),
+    ] {
+        let mut bench = Bench::new(shared, &[(evicted, mode)]);
+        bench.submit(0, RequiredAccess::Write, 1).rule();
+        bench.meta.guest = None;
+        bench.meta.turn.0 += 1;
+
+        // The metadata servers are slow, but a marker file does not replace their response.
+        bench.arrive(1, next, mode);
+        bench.submit(1, RequiredAccess::Read, 2);
+        bench.tell(GuestEvent::Marked(GuestName([next; 16])));
+        assert_eq!(bench.started, [1]);
+
+        // They report the evicted guest's attachment as lost.
+        let ruling = bench.meta.decide_claim(1, &bench.claim.take().unwrap(), None, false);
+        bench.tell(GuestEvent::Ruling(Ok(ruling)));
+        bench
+            .rule()
+            .submit(1, RequiredAccess::Write, 3)
+            .submit(0, RequiredAccess::Write, 4);
+        assert_eq!((bench.started, bench.failed), (vec![1, 2, 3], vec![4]));
+    }
+}
+
+#[test]
 fn only_the_goodbye_is_asked_again_for_a_guest_that_has_left() {
     let mut bench = Bench::new(false, &[(1, ClaimMode::Local)]);
     bench.submit(0, RequiredAccess::Write, 1);

@@ -338,6 +338,51 @@ fn an_eviction_outlasts_a_renewal_and_spares_the_next_guest() {
 }
 
 impl Story {
+    /// Returns a cluster in which `guest` has been evicted, and run 1 still holds its attachment.
+    fn after_eviction_of(guest: u8) -> Story {
+        let mut story = Story::new();
+        story.ask(1, guest, ClaimKind::Take);
+        story.fixture.apply(attach("v", 1, true)).unwrap();
+        let evict = EvictVolume {
+            volume: by_name("v"),
+            turn: story.guests().turn,
+        };
+        story.fixture.apply(evict).unwrap();
+        story
+    }
+}
+
+#[test]
+fn no_claim_is_granted_the_attachment_of_an_evicted_guest() {
+    use ClaimKind::{Plug, Read, ReadAlongside, Take, TakeIfUnused};
+    // Guest 0 has no name.
+    for evicted in [0, 1] {
+        for kind in [Plug, Read, ReadAlongside, Take, TakeIfUnused] {
+            let mut story = Story::after_eviction_of(evicted);
+            let mut claim = |kind, holds| {
+                let mut command = story.claim(1, 2, kind);
+                command.claim.holds = holds;
+                match story.fixture.apply(command) {
+                    Ok(Outcome::ClaimDecided(ruling)) => (ruling.verdict, ruling.held),
+                    other => panic!("no ruling: {other:?}"),
+                }
+            };
+            assert_eq!(claim(kind, true), (Verdict::NotGranted, None), "{kind:?}");
+            assert_eq!(claim(Read, false), (Verdict::Granted, None), "{kind:?}");
+        }
+    }
+}
+
+#[test]
+fn an_eviction_is_pending_again_if_the_next_guest_leaves_without_attaching() {
+    let mut story = Story::after_eviction_of(1);
+    for (kind, is_pending) in [(ClaimKind::Read, false), (ClaimKind::Disconnect, true)] {
+        story.ask(1, 2, kind);
+        assert_eq!(story.fixture.0.find(&by_name("v")).unwrap().1.is_evicted(), is_pending);
+    }
+}
+
+impl Story {
     fn arbitrate(&mut self, claim: Claim, terms: ClaimTerms, liveness: Liveness) -> Verdict {
         let wire = internal::ClaimVolumeRequest::of(None, claim.clone(), terms);
         assert_eq!(wire.terms(), terms);

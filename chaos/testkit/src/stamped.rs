@@ -92,24 +92,37 @@ impl Stamped {
 
     /// Reads every block: it must hold what it may hold. What was seen must be seen from then on.
     pub fn check(&mut self, nbd: &mut Connection) {
-        let count = self.blocks.len() as u64;
-        let mut span = Vec::new();
-        for (index, known) in (0..).zip(&mut self.blocks) {
-            let block = self.first + index;
-            let within = (index % SPAN_MAX * BLOCK) as usize;
-            if within == 0 {
-                span = nbd.read(block * BLOCK, (SPAN_MAX.min(count - index) * BLOCK) as u32);
-            }
-            let stamp = stamp_of(block, &span[within..][..BLOCK as usize]);
-            let expected = stamp.is_some_and(|stamp| stamp == known.held || known.possible.contains(&stamp));
-            assert!(
-                expected,
-                "block {block} holds {stamp:x?}; acknowledged is {:x}, unanswered are {:x?}",
-                known.held, known.possible
-            );
-            known.held = stamp.unwrap_or(ZERO);
-            known.possible.clear();
+        if self.first == 0 {
+            // A connection's first reads at offset 0 are probes (rules 45 and 46). They see every acknowledged write,
+            // but do not decide the outcome of an unanswered one. A read at any other offset ends the probes.
+            self.read_span(nbd, 0);
+            nbd.read(BLOCK / 2, BLOCK as u32 / 2);
         }
+        for from in (0..self.blocks.len()).step_by(SPAN_MAX as usize) {
+            let stamps = self.read_span(nbd, from);
+            for (known, stamp) in self.blocks[from..].iter_mut().zip(stamps) {
+                known.held = stamp;
+                known.possible.clear();
+            }
+        }
+    }
+
+    /// Reads up to `SPAN_MAX` blocks from index `from` on, and returns their stamps. Panics if one is not allowed.
+    fn read_span(&self, nbd: &mut Connection, from: usize) -> Vec<u64> {
+        let first = self.first + from as u64;
+        let count = SPAN_MAX.min((self.blocks.len() - from) as u64);
+        let span = nbd.read(first * BLOCK, (count * BLOCK) as u32);
+        let mut stamps = Vec::new();
+        for ((block, data), known) in (first..).zip(span.chunks(BLOCK as usize)).zip(&self.blocks[from..]) {
+            match stamp_of(block, data) {
+                Some(stamp) if stamp == known.held || known.possible.contains(&stamp) => stamps.push(stamp),
+                stamp => panic!(
+                    "block {block} holds {stamp:x?}; acknowledged is {:x}, unanswered are {:x?}",
+                    known.held, known.possible
+                ),
+            }
+        }
+        stamps
     }
 }
 

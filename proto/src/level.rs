@@ -4,7 +4,7 @@
 use std::fmt;
 
 /// Feature level of this program. A change to any shared format raises it, at most once per release.
-pub const FEATURE_LEVEL: Level = Level(2);
+pub const FEATURE_LEVEL: Level = Level(3);
 
 /// A feature level: one version of all shared formats (commands, state, on-device records, messages and backups). The
 /// default, 0, means "not reported".
@@ -12,13 +12,21 @@ pub const FEATURE_LEVEL: Level = Level(2);
 pub struct Level(pub u32);
 
 impl Level {
-    /// The lowest level.
-    pub const FIRST: Level = Level(1);
+    /// The baseline. Lower levels belong to builds before the first release, whose data is refused.
+    pub const FIRST: Level = Level(3);
+
+    /// The level to which tests upgrade, so that upgrades stay tested between releases. It adds one format of each
+    /// kind. No shipped program supports it.
+    pub const TEST_ONLY: Level = FEATURE_LEVEL.next();
 
     /// Returns the oldest level that a program of this level is compatible with.
     #[must_use]
     pub const fn previous(self) -> Level {
-        if self.0 > 1 { Level(self.0 - 1) } else { Level::FIRST }
+        if self.0 > Level::FIRST.0 {
+            Level(self.0 - 1)
+        } else {
+            Level::FIRST
+        }
     }
 
     /// Returns the next higher level.
@@ -69,6 +77,13 @@ impl fmt::Display for LevelError {
             found,
             subject,
         } = self;
+        if *found < Level::FIRST {
+            return write!(
+                f,
+                "{subject} was written by a development build from before the first release, whose formats this \
+                 program can't read. Nothing was changed: use that build to export the data"
+            );
+        }
         write!(
             f,
             "{subject} is at feature level {found}, and this program (level {program}) is too "
@@ -92,20 +107,28 @@ mod tests {
     #[test]
     fn a_program_works_with_its_level_and_the_one_before() {
         let check = |found| {
-            Level(5)
+            Level(6)
                 .check(Level(found), "the cluster")
                 .map_err(|error| error.to_string())
         };
-        assert_eq!((check(4), check(5)), (Ok(()), Ok(())));
+        assert_eq!((check(5), check(6)), (Ok(()), Ok(())));
         assert!(
-            check(6)
+            check(7)
                 .unwrap_err()
-                .contains("too old for it: install a version with level 6")
+                .contains("too old for it: install a version with level 7")
         );
         assert!(
-            check(2)
+            check(3)
                 .unwrap_err()
-                .contains("too new for it: the upgrade would skip level 3")
+                .contains("too new for it: the upgrade would skip level 4")
         );
+    }
+
+    #[test]
+    fn baseline_refuses_the_levels_of_development_builds() {
+        for found in [Level(1), Level(2)] {
+            let error = Level::FIRST.check(found, "the device").unwrap_err();
+            assert!(error.to_string().contains("before the first release"), "{error}");
+        }
     }
 }

@@ -521,8 +521,6 @@ pub const RING_EVENTS_KEPT: usize = 1024;
 pub const CALLER_EVENTS_KEPT: usize = 16;
 /// Number of stored cluster events above which the ring buffers are trimmed to their size.
 pub const EVENTS_STORED_MAX: usize = EVENTS_KEPT + 7 * RING_EVENTS_KEPT;
-/// Maximum number of stored events at feature level 1, which has two ring buffers fewer.
-pub const LEVEL_1_EVENTS_STORED_MAX: usize = EVENTS_KEPT + 5 * RING_EVENTS_KEPT;
 /// Default and minimum time for which a device may be down before its replicas are rebuilt elsewhere. Below the
 /// minimum, a node restart would trigger rebuilds.
 pub const REBUILD_AFTER_MS: (u64, u64) = (600_000, 1000);

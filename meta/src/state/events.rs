@@ -8,7 +8,6 @@
 //! All recent events are kept. Older ones are kept in a *ring* for their category, in which each caller has a share.
 
 mod details;
-mod level1;
 mod render;
 mod severity;
 #[cfg(test)]
@@ -17,29 +16,21 @@ mod variants;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::io;
 use std::ops::Bound;
 
 use cairn_proto::ids::*;
-use cairn_proto::level::Level;
 
 pub use self::details::{ClientName, DeviceName, EventCause, EventDetails, JobName};
 use self::variants::Truncate;
-use crate::limits::{
-    CALLER_EVENTS_KEPT, EVENTS_KEPT, EVENTS_STORED_MAX, LEVEL_1_EVENTS_STORED_MAX, RING_EVENTS_KEPT, TEXT_BYTES_MAX,
-};
+use crate::limits::{CALLER_EVENTS_KEPT, EVENTS_KEPT, EVENTS_STORED_MAX, RING_EVENTS_KEPT, TEXT_BYTES_MAX};
 use crate::state::access::Caller;
 use crate::state::codec::{numbered, record};
 use crate::state::map::Map;
 use crate::state::model::State;
-use crate::state::parts::{PartReader, PartWriter};
 use crate::state::samples::{Sample, SchemaFacts};
 use crate::state::severity::Severity;
-use crate::state::snapshot::StateError;
 use crate::state::{Outcome, Refusal};
 
-/// Lowest feature level at which events are stored as fields instead of rendered text.
-const EVENT_FIELDS_LEVEL: Level = Level(2);
 /// Maximum length in bytes of an event's message, and of its cause. Applies both to the stored strings in total and to
 /// the rendered text.
 const EVENT_TEXT_BYTES_MAX: usize = TEXT_BYTES_MAX * 2;
@@ -283,7 +274,7 @@ enum EventRing {
     Deletions,
     /// Events that record who had access to which data.
     Access,
-    /// Events of the severity `Routine`, from feature level 2 on.
+    /// Events of the severity `Routine`.
     Routine,
     /// Starts and ends of health problems.
     Problems,
@@ -502,44 +493,20 @@ impl Event {
         self
     }
 
-    fn ring(&self, level: Level) -> EventRing {
+    fn ring(&self) -> EventRing {
         match self.severity() {
-            Severity::Routine if level >= EVENT_FIELDS_LEVEL => EventRing::Routine,
+            Severity::Routine => EventRing::Routine,
             _ => self.kind.ring(),
         }
     }
 
-    /// Converts the event to the form in which a cluster at `level` stores it, and limits its size.
-    fn prepare_for_storage(&mut self, level: Level) {
-        // A level 1 snapshot can hold only text. If the event kept its fields in memory, a server that has loaded a
-        // snapshot would have a different state than one that has applied the log.
-        if level < EVENT_FIELDS_LEVEL {
-            *self = Event::from(&level1::Event::from(&*self));
-        }
+    /// Limits the size of the event.
+    fn truncate(&mut self) {
         let mut budget = EVENT_TEXT_BYTES_MAX;
         self.details.truncate_strings(&mut budget);
         budget = EVENT_TEXT_BYTES_MAX;
         self.cause.truncate_strings(&mut budget);
     }
-}
-
-/// Writes `events` to a snapshot, in the format of `level`.
-pub(super) fn write(out: &mut PartWriter<'_>, events: &Map<u64, Event>, level: Level) -> io::Result<()> {
-    if level >= EVENT_FIELDS_LEVEL {
-        return out.map(events);
-    }
-    out.map(&Map::from_iter(
-        events.iter().map(|(id, event)| (*id, level1::Event::from(event))),
-    ))
-}
-
-/// Reads the events of a snapshot that was written at `level`.
-pub(super) fn read(reader: &mut PartReader<'_>, level: Level) -> Result<Map<u64, Event>, StateError> {
-    if level >= EVENT_FIELDS_LEVEL {
-        return reader.map();
-    }
-    let events: Map<u64, level1::Event> = reader.map()?;
-    Ok(events.iter().map(|(id, event)| (*id, Event::from(event))).collect())
 }
 
 impl State {
@@ -565,14 +532,10 @@ impl State {
         if let Some(volume) = event.volume.and_then(|id| self.volumes.get(&id)) {
             event.tenant.clone_from(&volume.tenant);
         }
-        event.prepare_for_storage(self.feature_level);
+        event.truncate();
         self.last_event += 1;
         self.events.insert(self.last_event, event);
-        let stored_max = match self.feature_level < EVENT_FIELDS_LEVEL {
-            true => LEVEL_1_EVENTS_STORED_MAX,
-            false => EVENTS_STORED_MAX,
-        };
-        if self.events.len() > stored_max {
+        if self.events.len() > EVENTS_STORED_MAX {
             self.trim_rings();
         }
     }
@@ -581,7 +544,7 @@ impl State {
     pub(super) fn set_last_event_cause(&mut self, cause: impl Into<Option<EventCause>>) {
         if let Some(event) = self.events.get_mut(&self.last_event) {
             event.cause = cause.into();
-            event.prepare_for_storage(self.feature_level);
+            event.truncate();
         }
     }
 
@@ -592,7 +555,7 @@ impl State {
         for (id, event) in self.events.range(..self.first_recent_event()).rev() {
             // The leader's work for a tenant, such as a scheduled snapshot, counts towards that tenant's share.
             let owner = event.by.as_ref().map(|by| &by.name).ok_or(&event.tenant);
-            let ring = event.ring(self.feature_level);
+            let ring = event.ring();
             let count = counts.entry((ring, owner)).or_insert(0);
             *count += 1;
             rings
@@ -661,24 +624,17 @@ impl State {
     }
 }
 
-/// Returns sample events for the golden files: one in the format of level 1, and one for each variant if `level` stores
-/// fields.
-pub(super) fn samples(level: Level, seed: u8, facts: &mut SchemaFacts) -> Map<u64, Event> {
-    let (first_id, first) = <(u64, level1::Event)>::sample(seed, facts);
-    let mut events = vec![Event::from(&first)];
-    if level >= EVENT_FIELDS_LEVEL {
-        let base = Event::sample(seed, facts);
-        events.extend(EventDetails::samples(facts).into_iter().map(|details| Event {
-            kind: details.kind(),
-            details,
-            cause: None,
-            ..base.clone()
-        }));
-        events.extend(
-            EventCause::samples(facts)
-                .into_iter()
-                .map(|cause| base.clone().with_cause(cause)),
-        );
-    }
-    (first_id..).zip(events).collect()
+/// Returns sample events for the golden files: one for each message, and one for each cause.
+pub(super) fn samples(seed: u8, facts: &mut SchemaFacts) -> Map<u64, Event> {
+    let (first_id, base) = <(u64, Event)>::sample(seed, facts);
+    let messages = EventDetails::samples(facts).into_iter().map(|details| Event {
+        kind: details.kind(),
+        details,
+        cause: None,
+        ..base.clone()
+    });
+    let causes = EventCause::samples(facts)
+        .into_iter()
+        .map(|cause| base.clone().with_cause(cause));
+    (first_id..).zip(messages.chain(causes)).collect()
 }

@@ -60,7 +60,7 @@ pub fn state(level: Level, facts: &mut SchemaFacts) -> State {
     fill! { root refreshed volumes devices nodes exports settings usage_days tenants backups lock_clock_ms members }
     fill! { last_event }
     seed += 1;
-    state.events = super::events::samples(level, seed, facts);
+    state.events = super::events::samples(seed, facts);
     fill! { upgrade versions }
     fill! { notifications }
     fill! { guest_errors displaced_guests }

@@ -14,7 +14,6 @@ use crate::state::backups::instant::INSTANT_RESTORE_LEVEL;
 use crate::state::backups::quota::BACKUP_SHARES_LEVEL;
 use crate::state::backups::usage::{USAGE_LEVEL, Usage};
 use crate::state::compression::{COMPRESSION_LEVEL, CompressionState};
-use crate::state::events;
 use crate::state::guest_errors::GUEST_ERRORS_LEVEL;
 use crate::state::guests::ARBITRATION_LEVEL;
 use crate::state::hosts::{HOSTS_LEVEL, Hosts};
@@ -133,7 +132,7 @@ impl State {
         out.record(&self.lock_clock_ms)?;
         out.record(&self.members)?;
         out.record(&self.last_event)?;
-        events::write(&mut out, &self.events, self.feature_level)?;
+        out.map(&self.events)?;
         if self.feature_level >= HISTORY_LEVEL {
             out.record(&self.versions)?;
         }
@@ -250,7 +249,7 @@ impl State {
             lock_clock_ms: reader.record()?,
             members: reader.record()?,
             last_event: reader.record()?,
-            events: events::read(&mut reader, feature_level)?,
+            events: reader.map()?,
             ..State::default()
         };
         if feature_level >= HISTORY_LEVEL {

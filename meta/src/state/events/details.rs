@@ -60,8 +60,6 @@ record! {
 variants! {
     /// The fields of an event, with one variant for each message.
     pub enum EventDetails {
-        /// A message that was rendered when the event was written, because feature level 1 stores only text.
-        Text { kind: EventKind, text: String } = 1,
         VolumeCreated { size_bytes: u64, replicas: u8, missing: u64 } = 2,
         VolumeGrown { old_bytes: u64, new_bytes: u64 } = 3,
         VolumeRenamed { old_name: String } = 4,
@@ -240,7 +238,7 @@ variants! {
 variants! {
     /// The cause of an event.
     pub enum EventCause {
-        /// Free text, such as a reason in a command or an error. At feature level 1, every cause is stored this way.
+        /// Free text, such as a reason in a command or an error.
         Text { text: String } = 1,
         Operator = 2,
         NodeRestarted = 3,
@@ -286,7 +284,6 @@ impl Truncate for CommitSeq {}
 impl Truncate for CompactionFailure {}
 impl Truncate for Compression {}
 impl Truncate for ErrorCause {}
-impl Truncate for EventKind {}
 impl Truncate for Fingerprint {}
 impl Truncate for GroupIndex {}
 impl Truncate for Level {}
@@ -319,7 +316,6 @@ impl EventDetails {
     /// Returns the kind of an event with these details.
     pub(super) fn kind(&self) -> EventKind {
         match self {
-            Self::Text { kind, .. } => *kind,
             Self::VolumeCreated { .. } => EventKind::VolumeCreated,
             Self::VolumeGrown { .. } => EventKind::VolumeGrown,
             Self::VolumeRenamed { .. } => EventKind::VolumeRenamed,

@@ -35,7 +35,6 @@ impl fmt::Display for Message<'_> {
         let tenant = &self.0.tenant;
         let replica = |groups: &[GroupIndex]| format!("replica of {} of volume `{volume}`", format_groups(groups));
         match &self.0.details {
-            Text { text, .. } => f.write_str(text),
             VolumeCreated {
                 size_bytes,
                 replicas,

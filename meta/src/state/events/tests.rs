@@ -11,26 +11,18 @@ fn encoded(value: &impl Codec) -> Vec<u8> {
     bytes
 }
 
-/// Returns a state at `level` in which a volume was created, attached, and taken over by force.
-fn state_with_takeover(level: Level) -> State {
+/// Returns a state in which a volume was created, attached, and taken over by force.
+fn state_with_takeover() -> State {
     let mut fixture = Fixture::new(3);
-    fixture.0.feature_level = level;
     fixture.apply(create("v", 1 << 30)).unwrap();
     fixture.apply(attach("v", 1, false)).unwrap();
     fixture.apply(attach("v", 2, true)).unwrap();
     fixture.0
 }
 
-fn texts(state: &State) -> Vec<(String, String)> {
-    state
-        .events()
-        .map(|(_, event)| (event.message(), event.cause()))
-        .collect()
-}
-
 #[test]
 fn a_stored_event_contains_no_prose() {
-    let state = state_with_takeover(EVENT_FIELDS_LEVEL);
+    let state = state_with_takeover();
     let (_, takeover) = state.events().next_back().unwrap();
     assert!(takeover.message().contains("took over volume `v` from here"));
     assert_eq!(takeover.cause(), "the attachment was forced");
@@ -40,14 +32,13 @@ fn a_stored_event_contains_no_prose() {
             assert!(!stored.contains(word), "{event:?}");
         }
     }
-    // The fixture has registered its nodes at level 1, so this state has events of both forms.
     assert_eq!(State::decode(&state.encode()), Ok(state));
 }
 
 #[test]
 fn every_variant_is_rendered_and_survives_encoding() {
     let mut rendered = std::collections::BTreeSet::new();
-    for (_, event) in samples(EVENT_FIELDS_LEVEL, 1, &mut SchemaFacts::new()).iter() {
+    for (_, event) in samples(1, &mut SchemaFacts::new()).iter() {
         assert!(!event.message().is_empty(), "{event:?}");
         assert_eq!(event.cause().is_empty(), event.cause.is_none(), "{event:?}");
         assert!(rendered.insert((event.message(), event.cause())), "{event:?}");
@@ -59,24 +50,8 @@ fn every_variant_is_rendered_and_survives_encoding() {
 }
 
 #[test]
-fn level_1_stores_the_rendered_text_and_survives_a_snapshot() {
-    let mut state = state_with_takeover(Level::FIRST);
-    assert_eq!(texts(&state), texts(&state_with_takeover(EVENT_FIELDS_LEVEL)));
-    state.set_last_event_cause(EventCause::ImportIncomplete);
-    assert!(
-        state
-            .events()
-            .all(|(_, event)| matches!(event.details, EventDetails::Text { .. }))
-    );
-    assert_eq!(State::decode(&state.encode()), Ok(state));
-}
-
-#[test]
 fn the_strings_of_an_event_share_one_limit() {
-    let mut state = State {
-        feature_level: EVENT_FIELDS_LEVEL,
-        ..State::default()
-    };
+    let mut state = State::default();
     let long = "ä".repeat(EVENT_TEXT_BYTES_MAX);
     let details = EventDetails::GuestTookOver {
         guest: long.clone(),
@@ -108,15 +83,14 @@ fn groups_are_named_in_runs() {
 #[test]
 fn a_flood_pushes_out_only_its_own_older_events() {
     let mut state = State::default();
-    let count = LEVEL_1_EVENTS_STORED_MAX as u64 + 1;
+    let count = EVENTS_STORED_MAX as u64 + 1;
     for id in 1..=count {
-        let kind = if id == 1 {
-            EventKind::VolumeDeleted
-        } else {
-            EventKind::VolumeSet
+        let profile = "ä".repeat(TEXT_BYTES_MAX * 3);
+        let details = match id {
+            1 => EventDetails::VolumeDeleted,
+            _ => EventDetails::VolumeProfileSet { profile },
         };
-        let text = "ä".repeat(TEXT_BYTES_MAX * 3);
-        let mut event = Event::new(id, EventDetails::Text { kind, text });
+        let mut event = Event::new(id, details);
         event.tenant = if (2..=101).contains(&id) { "quiet" } else { "loud" }.to_string();
         state.log_event(event);
     }
@@ -133,18 +107,14 @@ fn a_flood_pushes_out_only_its_own_older_events() {
 
 #[test]
 fn routine_events_evict_no_other_event_of_the_same_caller() {
-    let mut state = State {
-        feature_level: EVENT_FIELDS_LEVEL,
-        ..State::default()
-    };
+    let mut state = State::default();
+    let samples = EventDetails::samples(&mut SchemaFacts::new());
+    let sample = |kind| samples.iter().find(|it| it.kind() == kind).unwrap();
     let rare = [EventKind::TakenOver, EventKind::Ejected];
-    let routine = [EventKind::Attached, EventKind::Detached, EventKind::Probed];
-    for kind in rare
-        .into_iter()
-        .chain(routine.into_iter().cycle().take(2 * EVENTS_STORED_MAX))
-    {
-        let text = String::new();
-        state.log_event(Event::new(1, EventDetails::Text { kind, text }));
+    let routine = [EventKind::Attached, EventKind::Detached, EventKind::Probed].map(sample);
+    let flood = routine.into_iter().cycle().take(2 * EVENTS_STORED_MAX);
+    for details in rare.map(sample).into_iter().chain(flood) {
+        state.log_event(Event::new(1, details.clone()));
     }
     assert!(state.events().count() <= EVENTS_STORED_MAX);
     let kept = state.events().filter(|(_, it)| it.severity() > Severity::Routine);

@@ -522,7 +522,7 @@ pub fn to_event(id: u64, event: &events::Event) -> admin::Event {
     admin::Event {
         id,
         unix_ms: event.time_ms,
-        kind: event.kind.as_str().to_string(),
+        kind: event.kind().as_str().to_string(),
         message: event.message(),
         cause: non_empty(&event.cause()),
         volume_id: event.volume.map(|volume| volume.0),

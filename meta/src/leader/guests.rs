@@ -284,7 +284,7 @@ fn volumes_after(cluster: &ClusterView<'_>, access: &Access, mut last: u64) -> (
     for (number, event) in state.events_after(last).take(OFFERED_VOLUMES_MAX) {
         last = number;
         if matches!(
-            event.kind,
+            event.kind(),
             VolumeCreated | VolumeCloned | VolumeRenamed | VolumeRestored | VolumeAdopted
         ) {
             let id = event

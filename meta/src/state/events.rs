@@ -1,6 +1,6 @@
 //! The cluster's event log, which is part of the replicated state and is written only by [`State::apply`].
 //!
-//! An event stores its kind and typed fields (`details.rs`), and its text is rendered when it is shown (`render.rs`).
+//! An event stores typed fields (`details.rs`), and its text is rendered when it is shown (`render.rs`).
 //!
 //! A command writes one event per affected object, not one per group: the failure of a node with thousands of groups
 //! must not evict all other events.
@@ -20,11 +20,11 @@ use std::ops::Bound;
 
 use cairn_proto::ids::*;
 
-pub use self::details::{ClientName, DeviceName, EventCause, EventDetails, JobName};
+pub use self::details::{ClientName, DeviceName, EventCause, EventDetails, EventKind, JobName};
 use self::variants::Truncate;
 use crate::limits::{CALLER_EVENTS_KEPT, EVENTS_KEPT, EVENTS_STORED_MAX, RING_EVENTS_KEPT, TEXT_BYTES_MAX};
 use crate::state::access::Caller;
-use crate::state::codec::{numbered, record};
+use crate::state::codec::record;
 use crate::state::map::Map;
 use crate::state::model::State;
 use crate::state::samples::{Sample, SchemaFacts};
@@ -34,238 +34,6 @@ use crate::state::{Outcome, Refusal};
 /// Maximum length in bytes of an event's message, and of its cause. Applies both to the stored strings in total and to
 /// the rendered text.
 const EVENT_TEXT_BYTES_MAX: usize = TEXT_BYTES_MAX * 2;
-
-numbered! {
-    /// The type of an event. Numbers and names are stable, because programs rely on them.
-    pub enum EventKind {
-        /// A volume was created.
-        VolumeCreated = 1,
-        /// A volume was resized.
-        VolumeGrown = 2,
-        /// A setting of a volume was changed.
-        VolumeSet = 90,
-        /// A guest was evicted from a volume with `cairn volume evict`.
-        GuestEvicted = 89,
-        /// A new guest was refused, because a running guest has the volume.
-        GuestRefused = 195,
-        /// An NVMe host was allowed to use a volume, or its secret, networks or family were changed.
-        InitiatorAllowed = 200,
-        /// An NVMe host was denied the use of a volume, or a denial that had to wait is complete.
-        InitiatorDenied = 201,
-        /// Another export now serves the NVMe hosts of a volume.
-        TargetMoved = 202,
-        /// A volume was renamed.
-        VolumeRenamed = 170,
-        /// A volume was moved to the trash.
-        VolumeTrashed = 171,
-        /// A volume was restored from the trash.
-        VolumeRestored = 172,
-        /// A volume was permanently deleted.
-        VolumeDeleted = 3,
-        /// A client attached a volume.
-        Attached = 4,
-        /// A guest or a client took over a volume from another one.
-        TakenOver = 5,
-        /// A client detached a volume.
-        Detached = 6,
-        /// A repair worker attached a volume.
-        RepairWorkerBegan = 7,
-        /// A repair worker finished and detached a volume.
-        RepairWorkerDone = 8,
-        /// A replica was marked out of sync.
-        Ejected = 9,
-        /// A replica started to resync.
-        Joining = 10,
-        /// A replica stopped resyncing before it was in sync.
-        JoinEnded = 11,
-        /// A replica finished resyncing and is in sync.
-        Admitted = 12,
-        /// A lost replica is being rebuilt on another device.
-        Replaced = 13,
-        /// A replica that is no longer needed was removed.
-        Released = 14,
-        /// A device was added to the cluster.
-        DeviceAdded = 15,
-        /// A device went down.
-        DeviceDown = 16,
-        /// A device that was down is back online.
-        DeviceBack = 17,
-        /// A device failed and cannot accept writes.
-        DeviceFailed = 18,
-        /// A failed device is writable again.
-        DeviceRecovered = 19,
-        /// A device lost writes that it had acknowledged.
-        DeviceLostWrites = 20,
-        /// A device was reformatted, and its previous data is lost.
-        DeviceReformatted = 21,
-        /// A device was moved to another storage node.
-        DeviceMoved = 22,
-        /// A storage node was added to the cluster.
-        NodeAdded = 23,
-        /// A metadata server was added.
-        MemberAdded = 24,
-        /// A metadata server was removed.
-        MemberRemoved = 25,
-        /// A replica is being moved to another device.
-        Moving = 26,
-        /// A storage node started draining: its replicas are moved to other nodes.
-        NodeDraining = 27,
-        /// The drain of a storage node was cancelled.
-        NodeUndrained = 28,
-        /// A device started draining: its replicas are moved to other devices.
-        DeviceDraining = 100,
-        /// The drain of a device was cancelled.
-        DeviceUndrained = 101,
-        /// The capacity of a device has risen by at least 5 %, because its disk has grown.
-        DeviceGrown = 107,
-        /// A device was removed.
-        DeviceRemoved = 102,
-        /// A storage node was removed.
-        NodeRemoved = 103,
-        /// The removal of a host started with a drain.
-        HostRemovalBegan = 70,
-        /// The removal of a host was cancelled.
-        HostRemovalCancelled = 71,
-        /// A host was removed, and its credentials were revoked.
-        HostRemoved = 72,
-        /// A credential was assigned to a host.
-        HostAssigned = 73,
-        /// A host or a storage node entered maintenance.
-        MaintenanceBegan = 104,
-        /// A host or a storage node left maintenance.
-        MaintenanceEnded = 105,
-        /// A setting of the cluster was changed.
-        SettingChanged = 106,
-        /// A health problem was muted.
-        ProblemMuted = 110,
-        /// A health problem was unmuted: by an operator, on expiry, or because the problem got worse.
-        MuteEnded = 111,
-        /// A health problem started.
-        ProblemStarted = 112,
-        /// A health problem ended.
-        ProblemEnded = 113,
-        /// A receiver of notifications was added.
-        ReceiverAdded = 114,
-        /// A receiver of notifications was removed.
-        ReceiverRemoved = 115,
-        /// A profile was created, changed or deleted.
-        ProfileChanged = 181,
-        /// An export process registered for the first time, or with a different version.
-        ExportRegistered = 92,
-        /// An operator removed an export from the cluster.
-        ExportRemoved = 91,
-        /// A metadata server or a storage node restarted with a different version.
-        VersionChanged = 120,
-        /// `cairn upgrade wait` cleared a metadata server or a storage node to restart.
-        RestartReserved = 121,
-        /// An upgrade finished, and the cluster is at the next feature level.
-        UpgradeFinished = 122,
-        /// An operator changed the I/O limits, the IOPS floor or the weight of a volume.
-        VolumeLimited = 216,
-        /// A higher default IOPS floor could not be applied to some volumes, which keep their old floor.
-        FloorRefused = 217,
-        /// An operator asked the devices to compress all data of a volume.
-        CompactionStarted = 218,
-        /// The compaction of a volume has finished or failed.
-        CompactionEnded = 219,
-        /// A tenant was created, changed or deleted.
-        TenantChanged = 222,
-        /// A tenant reached its quota of used space.
-        TenantFull = 223,
-        /// A tenant is below its quota of used space again.
-        TenantHasRoom = 224,
-        /// The weight, medium or IOPS of a device was changed.
-        DeviceSet = 182,
-        /// The labels of a storage node were changed.
-        NodeSet = 183,
-        /// The encryption key of a volume was created.
-        VolumeKeySet = 29,
-        /// The encryption key of a volume was rewrapped with a key-encryption key.
-        VolumeRekeyed = 30,
-        /// A credential was created.
-        PrincipalCreated = 31,
-        /// A credential was rotated to a new key.
-        PrincipalRotated = 32,
-        /// The old key of a credential was revoked.
-        RotationFinished = 33,
-        /// A credential was revoked.
-        PrincipalRevoked = 34,
-        /// A device was assigned to a different credential.
-        DeviceAssigned = 35,
-        /// A client was granted read access to a volume without attaching it.
-        Probed = 36,
-        /// A client was granted read access to a snapshot, or to the origin snapshots of a clone.
-        SnapshotRead = 238,
-        /// A backup of the cluster metadata was requested.
-        MetadataBackedUp = 239,
-        /// A job, such as a backup or a restore, was queued on request.
-        JobQueued = 150,
-        /// A job completed. Scheduled jobs that succeed are not logged.
-        JobDone = 151,
-        /// A job failed or was cancelled.
-        JobFailed = 152,
-        /// A backup store was removed from the cluster with `cairn store forget`.
-        StoreForgotten = 153,
-        /// A mirror was created, as the primary or as the follower.
-        MirrorCreated = 160,
-        /// The settings or members of a mirror were changed, or a switchover started or was abandoned.
-        MirrorSet = 161,
-        /// This cluster became the primary of a mirror.
-        MirrorPromoted = 162,
-        /// This cluster became the follower of a mirror.
-        MirrorDemoted = 163,
-        /// This cluster's side of a mirror was deleted.
-        MirrorDeleted = 164,
-        /// A root key rotation advanced to its next step.
-        RootRotated = 240,
-        /// A credential was confirmed after a metadata recovery, which restores its permissions.
-        PrincipalConfirmed = 241,
-        /// The password of a person was set or removed.
-        PasswordSet = 95,
-        /// A person signed in to a shared console.
-        SignedIn = 96,
-        /// A person signed out of a shared console.
-        SignedOut = 97,
-        /// A wrong password was entered for a person.
-        SignInFailed = 98,
-        /// The credential of a storage node was admitted: the node may receive replicas of locked snapshots.
-        PrincipalAdmitted = 51,
-        /// A guest's I/O has been stalled for over 5 s.
-        GuestWaits = 37,
-        /// A guest has received an I/O error.
-        GuestErrors = 198,
-        /// The I/O errors of a volume's guests were acknowledged.
-        GuestErrorsAcknowledged = 199,
-        /// A metadata recovery started.
-        RecoveryBegan = 60,
-        /// A metadata recovery finished.
-        RecoveryFinished = 61,
-        /// A volume that a metadata recovery had left out was adopted, and is available again.
-        VolumeAdopted = 62,
-        /// A replica that was found after a metadata recovery may be newer than the recovered ones.
-        NewerReplica = 63,
-        /// An operator discarded replicas that a metadata recovery had kept but not used.
-        FoundDiscarded = 64,
-        /// A snapshot was created.
-        SnapshotTaken = 140,
-        /// A snapshot was locked, or its lock was extended.
-        SnapshotLocked = 225,
-        /// The lock of a snapshot was ended before its time, with the cluster key.
-        SnapshotUnlocked = 50,
-        /// A snapshot was made public or private.
-        SnapshotSet = 226,
-        /// A snapshot or a bookmark was deleted, or a snapshot was hidden.
-        SnapshotDeleted = 141,
-        /// A volume was rolled back.
-        RolledBack = 142,
-        /// A volume was created as a clone of a snapshot.
-        VolumeCloned = 143,
-        /// Flattening of a clone started: the data of its origin snapshot is being copied.
-        FlattenBegan = 144,
-        /// A clone was flattened, and no longer depends on its origin snapshot.
-        Flattened = 145,
-    }
-}
 
 /// Retention category of older events. An event is evicted only by events of the same ring.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -281,154 +49,11 @@ enum EventRing {
     Other,
 }
 
-impl EventKind {
-    fn ring(self) -> EventRing {
-        use EventKind::*;
-        match self {
-            PrincipalCreated | PrincipalRotated | RotationFinished | PrincipalRevoked => EventRing::Credentials,
-            DeviceAssigned | MemberAdded | MemberRemoved | RecoveryBegan | RecoveryFinished => EventRing::Credentials,
-            RootRotated | PrincipalConfirmed | PrincipalAdmitted => EventRing::Credentials,
-            VolumeTrashed | VolumeDeleted | SnapshotDeleted | RolledBack | FoundDiscarded => EventRing::Deletions,
-            DeviceRemoved | NodeRemoved | SnapshotUnlocked | StoreForgotten => EventRing::Deletions,
-            Attached | TakenOver | GuestRefused | Probed | VolumeCloned | SnapshotRead | MetadataBackedUp
-            | JobQueued => EventRing::Access,
-            PasswordSet => EventRing::Credentials,
-            MirrorCreated => EventRing::Access,
-            MirrorPromoted | MirrorDemoted | MirrorDeleted => EventRing::Deletions,
-            SignedIn | SignedOut | InitiatorAllowed | InitiatorDenied => EventRing::Access,
-            HostRemoved => EventRing::Credentials,
-            ProblemStarted | ProblemEnded => EventRing::Problems,
-            _ => EventRing::Other,
-        }
-    }
-
-    /// Returns the stable name of the kind, as used in the API and in JSON output.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            EventKind::VolumeCreated => "volume-created",
-            EventKind::VolumeGrown => "volume-resized",
-            EventKind::VolumeSet => "volume-set",
-            EventKind::GuestEvicted => "guest-evicted",
-            EventKind::GuestRefused => "guest-refused",
-            EventKind::InitiatorAllowed => "nvme-host-allowed",
-            EventKind::InitiatorDenied => "nvme-host-denied",
-            EventKind::TargetMoved => "nvme-path-changed",
-            EventKind::VolumeRenamed => "volume-renamed",
-            EventKind::VolumeTrashed => "volume-trashed",
-            EventKind::VolumeRestored => "volume-restored",
-            EventKind::VolumeDeleted => "volume-deleted",
-            EventKind::VolumeKeySet => "volume-key-set",
-            EventKind::VolumeRekeyed => "volume-rekeyed",
-            EventKind::PrincipalCreated => "credential-created",
-            EventKind::PrincipalRotated => "credential-rotated",
-            EventKind::RotationFinished => "rotation-finished",
-            EventKind::PrincipalRevoked => "credential-revoked",
-            EventKind::DeviceAssigned => "device-assigned",
-            EventKind::SnapshotTaken => "snapshot-taken",
-            EventKind::SnapshotLocked => "snapshot-locked",
-            EventKind::SnapshotUnlocked => "snapshot-unlocked",
-            EventKind::SnapshotSet => "snapshot-set",
-            EventKind::SnapshotDeleted => "snapshot-deleted",
-            EventKind::RolledBack => "rolled-back",
-            EventKind::VolumeCloned => "volume-cloned",
-            EventKind::FlattenBegan => "flatten-began",
-            EventKind::Flattened => "flattened",
-            EventKind::GuestWaits => "guest-waits",
-            EventKind::GuestErrors => "guest-errors",
-            EventKind::GuestErrorsAcknowledged => "guest-errors-acknowledged",
-            EventKind::Probed => "probed",
-            EventKind::SnapshotRead => "snapshot-read",
-            EventKind::MetadataBackedUp => "metadata-backed-up",
-            EventKind::JobQueued => "job-queued",
-            EventKind::JobDone => "job-done",
-            EventKind::JobFailed => "job-failed",
-            EventKind::StoreForgotten => "store-forgotten",
-            EventKind::MirrorCreated => "mirror-created",
-            EventKind::MirrorSet => "mirror-set",
-            EventKind::MirrorPromoted => "mirror-promoted",
-            EventKind::MirrorDemoted => "mirror-demoted",
-            EventKind::MirrorDeleted => "mirror-deleted",
-            EventKind::RootRotated => "root-rotated",
-            EventKind::PasswordSet => "password-set",
-            EventKind::SignedIn => "signed-in",
-            EventKind::SignedOut => "signed-out",
-            EventKind::SignInFailed => "sign-in-failed",
-            EventKind::PrincipalConfirmed => "credential-confirmed",
-            EventKind::PrincipalAdmitted => "credential-admitted",
-            EventKind::Attached => "attached",
-            EventKind::TakenOver => "taken-over",
-            EventKind::Detached => "detached",
-            EventKind::RepairWorkerBegan => "repair-worker-began",
-            EventKind::RepairWorkerDone => "repair-worker-done",
-            EventKind::RecoveryBegan => "recovery-began",
-            EventKind::RecoveryFinished => "recovery-finished",
-            EventKind::VolumeAdopted => "volume-adopted",
-            EventKind::NewerReplica => "newer-replica",
-            EventKind::FoundDiscarded => "found-discarded",
-            EventKind::Ejected => "ejected",
-            EventKind::Joining => "joining",
-            EventKind::JoinEnded => "join-ended",
-            EventKind::Admitted => "admitted",
-            EventKind::Replaced => "replaced",
-            EventKind::Released => "released",
-            EventKind::DeviceAdded => "device-added",
-            EventKind::DeviceDown => "device-down",
-            EventKind::DeviceBack => "device-back",
-            EventKind::DeviceFailed => "device-failed",
-            EventKind::DeviceRecovered => "device-recovered",
-            EventKind::DeviceLostWrites => "device-lost-writes",
-            EventKind::DeviceReformatted => "device-reformatted",
-            EventKind::DeviceMoved => "device-moved",
-            EventKind::DeviceDraining => "device-draining",
-            EventKind::DeviceUndrained => "device-undrained",
-            EventKind::DeviceGrown => "device-grown",
-            EventKind::DeviceRemoved => "device-removed",
-            EventKind::HostRemovalBegan => "host-removal-began",
-            EventKind::HostRemovalCancelled => "host-removal-cancelled",
-            EventKind::HostRemoved => "host-removed",
-            EventKind::HostAssigned => "host-assigned",
-            EventKind::NodeRemoved => "node-removed",
-            EventKind::MaintenanceBegan => "maintenance-began",
-            EventKind::MaintenanceEnded => "maintenance-ended",
-            EventKind::SettingChanged => "setting-changed",
-            EventKind::ProblemMuted => "problem-muted",
-            EventKind::MuteEnded => "mute-ended",
-            EventKind::ProblemStarted => "problem-started",
-            EventKind::ProblemEnded => "problem-ended",
-            EventKind::ReceiverAdded => "receiver-added",
-            EventKind::ReceiverRemoved => "receiver-removed",
-            EventKind::ProfileChanged => "profile-changed",
-            EventKind::ExportRegistered => "export-registered",
-            EventKind::ExportRemoved => "export-removed",
-            EventKind::VersionChanged => "version-changed",
-            EventKind::RestartReserved => "restart-reserved",
-            EventKind::UpgradeFinished => "upgrade-finished",
-            EventKind::VolumeLimited => "volume-limited",
-            EventKind::CompactionStarted => "compaction-started",
-            EventKind::CompactionEnded => "compaction-ended",
-            EventKind::FloorRefused => "floor-refused",
-            EventKind::TenantChanged => "tenant-changed",
-            EventKind::TenantFull => "tenant-full",
-            EventKind::TenantHasRoom => "tenant-has-room",
-            EventKind::DeviceSet => "device-set",
-            EventKind::NodeSet => "node-set",
-            EventKind::NodeAdded => "node-added",
-            EventKind::MemberAdded => "member-added",
-            EventKind::MemberRemoved => "member-removed",
-            EventKind::Moving => "moving",
-            EventKind::NodeDraining => "node-draining",
-            EventKind::NodeUndrained => "node-undrained",
-        }
-    }
-}
-
 record! {
     /// An entry of the event log.
     pub struct Event {
         /// Unix time of the proposer, in milliseconds.
         pub time_ms: u64,
-        /// Type of the event, as determined by `details`.
-        pub kind: EventKind,
         /// The affected volume.
         pub volume: Option<VolumeId>,
         /// The volume's name at the time of the event; empty if there is no volume.
@@ -468,7 +93,6 @@ impl Event {
     pub(super) fn new(time_ms: u64, details: EventDetails) -> Event {
         Event {
             time_ms,
-            kind: details.kind(),
             volume: None,
             name: String::new(),
             group: None,
@@ -479,6 +103,11 @@ impl Event {
             tenant: String::new(),
             by: None,
         }
+    }
+
+    /// Returns the type of the event.
+    pub fn kind(&self) -> EventKind {
+        self.details.kind()
     }
 
     /// Sets the affected volume.
@@ -496,7 +125,7 @@ impl Event {
     fn ring(&self) -> EventRing {
         match self.severity() {
             Severity::Routine => EventRing::Routine,
-            _ => self.kind.ring(),
+            _ => self.kind().ring(),
         }
     }
 
@@ -628,7 +257,6 @@ impl State {
 pub(super) fn samples(seed: u8, facts: &mut SchemaFacts) -> Map<u64, Event> {
     let (first_id, base) = <(u64, Event)>::sample(seed, facts);
     let messages = EventDetails::samples(facts).into_iter().map(|details| Event {
-        kind: details.kind(),
         details,
         cause: None,
         ..base.clone()

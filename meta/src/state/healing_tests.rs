@@ -46,7 +46,7 @@ fn group(fixture: &Fixture) -> Group {
 }
 
 fn kinds(fixture: &Fixture) -> Vec<EventKind> {
-    fixture.0.events().map(|(_, event)| event.kind).collect()
+    fixture.0.events().map(|(_, event)| event.kind()).collect()
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn silence_and_return_are_written_down_once() {
     let noted: Vec<_> = fixture.0.events_after(before).collect();
     assert_eq!(noted.len(), 1, "only what has changed, of devices that are known");
     assert_eq!(
-        (noted[0].1.kind, noted[0].1.device),
+        (noted[0].1.kind(), noted[0].1.device),
         (EventKind::DeviceDown, Some(device(1)))
     );
     assert_eq!(noted[0].1.message(), "device 01010101 of node `n1` is down");
@@ -312,7 +312,7 @@ fn what_happens_to_a_volume_is_told_with_its_cause() {
         .0
         .events()
         .filter(|(_, event)| event.name == "v")
-        .map(|(_, event)| (event.kind.as_str(), event.cause()))
+        .map(|(_, event)| (event.kind().as_str(), event.cause()))
         .collect();
     let expected = [
         ("volume-created", ""),

@@ -386,7 +386,7 @@ mod tests {
             [share(5, 9), share(0, 9)]
         );
         assert_eq!(
-            fixture.0.events[&fixture.0.last_event].kind,
+            fixture.0.events[&fixture.0.last_event].kind(),
             crate::state::events::EventKind::FloorRefused
         );
     }

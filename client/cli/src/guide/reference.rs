@@ -235,13 +235,8 @@ fn api() -> String {
 }
 
 fn events() -> String {
-    let source = read("meta/src/state/events.rs");
-    let row = |(line, comment): (&str, String)| {
-        let arm = format!("EventKind::{} => \"", line.split(' ').next().unwrap());
-        let kind = source.split_once(&arm).and_then(|(_, rest)| rest.split('"').next());
-        [format!("`{}`", kind.unwrap()), comment]
-    };
-    let rows = members(&source, "pub enum EventKind {").into_iter().map(row);
+    let kinds = cairn_meta::state::events::EventKind::ALL.iter();
+    let rows = kinds.map(|(kind, meaning)| [format!("`{}`", kind.as_str()), meaning.to_string()]);
     "# Events\n\n`cairn events` shows the event log. Each [Event](api.md#event) has one of these kinds.\n".to_string()
         + &table(["kind", "meaning"], rows)
 }

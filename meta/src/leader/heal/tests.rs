@@ -255,7 +255,7 @@ impl Story {
 
     fn count(&self, kind: EventKind) -> usize {
         let events = self.fixture.0.events();
-        events.filter(|(_, event)| event.kind == kind).count()
+        events.filter(|(_, event)| event.kind() == kind).count()
     }
 }
 

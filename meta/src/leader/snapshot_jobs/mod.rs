@@ -298,7 +298,7 @@ impl SnapshotJobs {
     /// propose.
     fn follow(&mut self, state: &State) {
         for (_, event) in state.events_after(self.last_event) {
-            let changed = event.volume.and_then(|id| match event.kind {
+            let changed = event.volume.and_then(|id| match event.kind() {
                 EventKind::SnapshotTaken
                 | EventKind::SnapshotDeleted
                 | EventKind::FlattenBegan

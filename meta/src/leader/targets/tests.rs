@@ -49,7 +49,7 @@ fn is_listed(rig: &Rig, name: GuestName) -> bool {
 }
 
 fn count_events(rig: &Rig, kind: EventKind) -> usize {
-    rig.state().events().filter(|(_, event)| event.kind == kind).count()
+    rig.state().events().filter(|(_, event)| event.kind() == kind).count()
 }
 
 fn admit(rig: &mut Rig, export: u8, host: &str, address: &str) -> Result<Option<InitiatorGrant>, Code> {

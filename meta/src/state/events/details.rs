@@ -1,4 +1,5 @@
-//! The typed fields that an event stores. `render.rs` turns them into text, so rewording a message changes no format.
+//! Declares each event, with the typed fields that it stores. `render.rs` turns them into text, so rewording a message
+//! changes no format. A new event needs its declaration here, and its text there.
 //!
 //! Names are captured when the event is written, because the objects may be renamed or removed before it is shown. The
 //! names of the event's own volume and tenant are in [`Event`](super::Event), and are not repeated here.
@@ -9,8 +10,8 @@ use cairn_proto::level::Level;
 use cairn_proto::qos::Qos;
 use cairn_trust::Roles;
 
-use super::EventKind;
-use super::variants::{Truncate, truncate_fields, variants};
+use super::EventRing;
+use super::variants::{Truncate, events, truncate_fields, variants};
 use crate::state::backups::JobKind;
 use crate::state::codec::record;
 use crate::state::compression::{CompactionFailure, Compression};
@@ -18,6 +19,7 @@ use crate::state::guest_errors::ErrorCause;
 use crate::state::model::Holder;
 use crate::state::notifications::{ProblemKey, ReceiverKind};
 use crate::state::profiles::Medium;
+use crate::state::severity::Severity;
 use crate::state::tenants::Quotas;
 
 record! {
@@ -57,181 +59,519 @@ record! {
     }
 }
 
-variants! {
-    /// The fields of an event, with one variant for each message.
-    pub enum EventDetails {
-        VolumeCreated { size_bytes: u64, replicas: u8, missing: u64 } = 2,
-        VolumeGrown { old_bytes: u64, new_bytes: u64 } = 3,
-        VolumeRenamed { old_name: String } = 4,
-        VolumeProfileSet { profile: String } = 5,
-        VolumeProfileCleared = 6,
-        VolumeOnFullSet { value: String } = 7,
-        VolumeCompressionSet { value: Compression } = 240,
+// Each kind has its name in the API, its severity and its ring, and then its messages with their numbers. The comment
+// of a kind is its entry in the reference.
+events! {
+    /// A volume was created.
+    VolumeCreated: "volume-created", Notice, Other {
+        VolumeCreated { size_bytes: u64, replicas: u8, missing: u64 } = 1,
+    }
+    /// A volume was resized.
+    VolumeGrown: "volume-resized", Notice, Other {
+        VolumeGrown { old_bytes: u64, new_bytes: u64 } = 2,
+    }
+    /// A setting of a volume was changed.
+    VolumeSet: "volume-set", Notice, Other {
+        VolumeProfileSet { profile: String } = 3,
+        VolumeProfileCleared = 4,
+        VolumeOnFullSet { value: String } = 5,
+        VolumeCompressionSet { value: Compression } = 6,
+        VolumeReplicasSet { replicas: u8, write_quorum: u8 } = 7,
+        VolumeReplicasChanged { replicas: u8, write_quorum: u8 } = 8,
+        VolumeLabelsSet = 9,
+        VolumeDescriptionSet = 10,
+        VolumeSchedulesSet = 11,
+        VolumeSharingSet { shared: bool, evicted_guest: Option<String> } = 12,
+        TcpTakeoverSet { is_allowed: bool } = 13,
+    }
+    /// A guest was evicted from a volume with `cairn volume evict`.
+    GuestEvicted: "guest-evicted", Warning, Other {
+        /// `guest` is `None` for the target of a live migration, which has no description yet.
+        GuestEvicted { guest: Option<String> } = 14,
+    }
+    /// A new guest was refused, because a running guest has the volume.
+    GuestRefused: "guest-refused", Warning, Access {
+        GuestRefused { guest: String, owner: String } = 15,
+    }
+    /// An NVMe host was allowed to use a volume, or its secret, networks or family were changed.
+    InitiatorAllowed: "nvme-host-allowed", Notice, Access {
+        InitiatorAllowed { host: String, is_update: bool } = 16,
+    }
+    /// An NVMe host was denied the use of a volume, or a denial that had to wait is complete.
+    InitiatorDenied: "nvme-host-denied", Notice, Access {
+        InitiatorDenied { host: String } = 17,
+        InitiatorFenced { host: String } = 18,
+    }
+    /// Another export now serves the NVMe hosts of a volume.
+    TargetMoved: "nvme-path-changed", Notice, Other {
+        TargetMoved { export: String, previous: String } = 19,
+    }
+    /// A volume was renamed.
+    VolumeRenamed: "volume-renamed", Notice, Other {
+        VolumeRenamed { old_name: String } = 20,
+    }
+    /// A volume was moved to the trash.
+    VolumeTrashed: "volume-trashed", Notice, Deletions {
+        VolumeTrashed = 21,
+        VolumeRetained { retained_as: String } = 22,
+        RetentionEnded = 23,
+    }
+    /// A volume was restored from the trash.
+    VolumeRestored: "volume-restored", Notice, Other {
+        VolumeRestored = 24,
+    }
+    /// A volume was permanently deleted.
+    VolumeDeleted: "volume-deleted", Notice, Deletions {
+        VolumeDeleted = 25,
+    }
+    /// A client attached a volume.
+    Attached: "attached", Routine, Routine {
+        Attached { client: ClientName } = 26,
+    }
+    /// A guest or a client took over a volume from another one.
+    TakenOver: "taken-over", Warning, Access {
+        ClientTookOver { client: ClientName, previous: ClientName } = 27,
+        /// Guests are identified by the descriptions that their exports supply.
+        GuestTookOver { guest: String, previous: String } = 28,
+        RollbackTookOver = 29,
+    }
+    /// A client detached a volume.
+    Detached: "detached", Routine, Routine {
+        Detached { client: ClientName } = 30,
+    }
+    /// A repair worker attached a volume.
+    RepairWorkerBegan: "repair-worker-began", Routine, Routine {
+        RepairWorkerBegan { worker: ClientName } = 31,
+    }
+    /// A repair worker finished and detached a volume.
+    RepairWorkerDone: "repair-worker-done", Routine, Routine {
+        RepairWorkerDone { worker: ClientName } = 32,
+    }
+    /// A replica was marked out of sync.
+    Ejected: "ejected", Notice, Other {
+        Ejected { device: DeviceName, groups: Vec<GroupIndex> } = 33,
+    }
+    /// A replica started to resync.
+    Joining: "joining", Notice, Other {
+        Joining { device: DeviceName, groups: Vec<GroupIndex> } = 34,
+    }
+    /// A replica stopped resyncing before it was in sync.
+    JoinEnded: "join-ended", Notice, Other {
+        JoinEnded { device: DeviceName, groups: Vec<GroupIndex> } = 35,
+    }
+    /// A replica finished resyncing and is in sync.
+    Admitted: "admitted", Notice, Other {
+        Admitted { device: DeviceName, groups: Vec<GroupIndex> } = 36,
+    }
+    /// A lost replica is being rebuilt on another device.
+    Replaced: "replaced", Warning, Other {
+        Replaced { group: GroupIndex, lost: DeviceName, spare: DeviceName } = 37,
+    }
+    /// A replica that is no longer needed was removed.
+    Released: "released", Notice, Other {
+        Released { group: GroupIndex, device: DeviceName } = 38,
+    }
+    /// A device was added to the cluster.
+    DeviceAdded: "device-added", Notice, Other {
+        DeviceAdded { device: DeviceName } = 39,
+    }
+    /// A device went down.
+    DeviceDown: "device-down", Warning, Other {
+        DeviceDown { device: DeviceName } = 40,
+    }
+    /// A device that was down is back online.
+    DeviceBack: "device-back", Notice, Other {
+        DeviceBack { device: DeviceName } = 41,
+    }
+    /// A device failed and cannot accept writes.
+    DeviceFailed: "device-failed", Warning, Other {
+        DeviceFailed { device: DeviceName } = 42,
+        DeviceRevoked { device: DeviceName } = 43,
+        DeviceDeclaredLost { device: DeviceName } = 44,
+    }
+    /// A failed device is writable again.
+    DeviceRecovered: "device-recovered", Notice, Other {
+        DeviceRecovered { device: DeviceName } = 45,
+    }
+    /// A device lost writes that it had acknowledged.
+    DeviceLostWrites: "device-lost-writes", Critical, Other {
+        DeviceLostWrites { device: DeviceName } = 46,
+    }
+    /// A device was reformatted, and its previous data is lost.
+    DeviceReformatted: "device-reformatted", Warning, Other {
+        DeviceReformatted { device: DeviceName } = 47,
+    }
+    /// A device was moved to another storage node.
+    DeviceMoved: "device-moved", Notice, Other {
+        DeviceMoved { device: DeviceName } = 48,
+    }
+    /// A storage node was added to the cluster.
+    NodeAdded: "node-added", Notice, Other {
+        NodeAdded { node: String } = 49,
+    }
+    /// A metadata server was added.
+    MemberAdded: "member-added", Notice, Credentials {
+        MemberAdded { id: u64, address: String } = 50,
+    }
+    /// A metadata server was removed.
+    MemberRemoved: "member-removed", Notice, Credentials {
+        MemberRemoved { id: u64, address: String } = 51,
+    }
+    /// A replica is being moved to another device.
+    Moving: "moving", Notice, Other {
+        Moving { group: GroupIndex, from: DeviceName, to: DeviceName } = 52,
+    }
+    /// A storage node started draining: its replicas are moved to other nodes.
+    NodeDraining: "node-draining", Notice, Other {
+        NodeDraining { node: String } = 53,
+    }
+    /// The drain of a storage node was cancelled.
+    NodeUndrained: "node-undrained", Notice, Other {
+        NodeUndrained { node: String } = 54,
+    }
+    /// A device started draining: its replicas are moved to other devices.
+    DeviceDraining: "device-draining", Notice, Other {
+        DeviceDraining { device: DeviceName } = 55,
+    }
+    /// The drain of a device was cancelled.
+    DeviceUndrained: "device-undrained", Notice, Other {
+        DeviceUndrained { device: DeviceName } = 56,
+    }
+    /// The capacity of a device has risen by at least 5 %, because its disk has grown.
+    DeviceGrown: "device-grown", Notice, Other {
+        DeviceGrown { device: DeviceName, old_bytes: u64, new_bytes: u64 } = 57,
+    }
+    /// A device was removed.
+    DeviceRemoved: "device-removed", Notice, Deletions {
+        DeviceRemoved { device: DeviceName } = 58,
+    }
+    /// A storage node was removed.
+    NodeRemoved: "node-removed", Notice, Deletions {
+        NodeRemoved { node: String } = 59,
+    }
+    /// The removal of a host started with a drain.
+    HostRemovalBegan: "host-removal-began", Notice, Other {
+        HostRemovalBegan { host: String } = 60,
+    }
+    /// The removal of a host was cancelled.
+    HostRemovalCancelled: "host-removal-cancelled", Notice, Other {
+        HostRemovalCancelled { host: String } = 61,
+    }
+    /// A host was removed, and its credentials were revoked.
+    HostRemoved: "host-removed", Notice, Credentials {
+        HostRemoved { host: String } = 62,
+    }
+    /// A credential was assigned to a host.
+    HostAssigned: "host-assigned", Notice, Other {
+        HostAssigned { host: String, credential: String } = 63,
+    }
+    /// A host or a storage node entered maintenance.
+    MaintenanceBegan: "maintenance-began", Notice, Other {
+        MaintenanceBegan { node: String, duration_ms: u64 } = 64,
+        HostMaintenanceBegan { host: String, duration_ms: u64 } = 65,
+    }
+    /// A host or a storage node left maintenance.
+    MaintenanceEnded: "maintenance-ended", Notice, Other {
+        MaintenanceEnded { node: String } = 66,
+        HostMaintenanceEnded { host: String } = 67,
+    }
+    /// A setting of the cluster was changed.
+    SettingChanged: "setting-changed", Notice, Other {
+        /// A duration of `None` means never.
+        DurationSet { setting: String, old_ms: Option<u64>, new_ms: Option<u64> } = 68,
+        OvercommitSet { percent: u32 } = 69,
+        SwitchSet { setting: String, value: String } = 70,
+        LabelScheduleSet { schedule: String, key: String, value: String } = 71,
+        MetadataScheduleSet { schedule: String } = 72,
+        ScheduleRemoved { schedule: String } = 73,
+        AllVolumesScheduleSet { schedule: String } = 74,
+        /// `deleted` is the name that the deleted volume had.
+        ExpiryCancelled { deleted: String } = 75,
+    }
+    /// A health problem was muted.
+    ProblemMuted: "problem-muted", Notice, Other {
+        ProblemMuted { problem: String, until_ms: u64, reason: String } = 76,
+    }
+    /// A health problem was unmuted: by an operator, on expiry, or because the problem got worse.
+    MuteEnded: "mute-ended", Notice, Other {
+        MuteEnded { problem: String, reason: String } = 77,
+    }
+    /// A health problem started.
+    ProblemStarted: "problem-started", Notice, Problems {
+        ProblemStarted { problem: ProblemKey, message: String } = 78,
+    }
+    /// A health problem ended.
+    ProblemEnded: "problem-ended", Notice, Problems {
+        ProblemEnded { problem: ProblemKey } = 79,
+    }
+    /// A receiver of notifications was added.
+    ReceiverAdded: "receiver-added", Notice, Other {
+        ReceiverAdded { receiver: String, kind: ReceiverKind } = 80,
+    }
+    /// A receiver of notifications was removed.
+    ReceiverRemoved: "receiver-removed", Notice, Other {
+        ReceiverRemoved { receiver: String } = 81,
+    }
+    /// A profile was created, changed or deleted.
+    ProfileChanged: "profile-changed", Notice, Other {
+        ProfileSet { profile: String, is_new: bool } = 82,
+        ProfileDeleted { profile: String } = 83,
+    }
+    /// An export process registered for the first time, or with a different version.
+    ExportRegistered: "export-registered", Notice, Other {
+        ExportRegistered { export: String, version: String } = 84,
+    }
+    /// An operator removed an export from the cluster.
+    ExportRemoved: "export-removed", Notice, Other {
+        ExportRemoved { export: String } = 85,
+    }
+    /// A metadata server or a storage node restarted with a different version.
+    VersionChanged: "version-changed", Notice, Other {
+        /// `process` is an identifier such as `node/n1`.
+        VersionChanged { process: String, old: String, new: String } = 86,
+    }
+    /// `cairn upgrade wait` cleared a metadata server or a storage node to restart.
+    RestartReserved: "restart-reserved", Notice, Other {
+        RestartReserved { process: String, duration_ms: u64 } = 87,
+    }
+    /// An upgrade finished, and the cluster is at the next feature level.
+    UpgradeFinished: "upgrade-finished", Notice, Other {
+        UpgradeFinished { level: Level } = 88,
+    }
+    /// An operator changed the I/O limits, the IOPS floor or the weight of a volume.
+    VolumeLimited: "volume-limited", Notice, Other {
+        VolumeLimited { limits: Qos } = 89,
+    }
+    /// A higher default IOPS floor could not be applied to some volumes, which keep their old floor.
+    FloorRefused: "floor-refused", Warning, Other {
+        FloorRefused { volumes: u64 } = 90,
+    }
+    /// An operator asked the devices to compress all data of a volume.
+    CompactionStarted: "compaction-started", Notice, Other {
+        CompactionStarted = 91,
+    }
+    /// The compaction of a volume has finished or failed.
+    CompactionEnded: "compaction-ended", Notice, Other {
+        CompactionEnded { failure: Option<CompactionFailure> } = 92,
+    }
+    /// A tenant was created, changed or deleted.
+    TenantChanged: "tenant-changed", Notice, Other {
+        TenantSet { is_new: bool, quotas: Quotas, limits: Qos } = 93,
+        TenantDeleted = 94,
+        BackupQuotaSet { quota_bytes: Option<u64> } = 95,
+        TenantLockLimitSet { limit_ms: Option<u64> } = 96,
+    }
+    /// A tenant reached its quota of used space.
+    TenantFull: "tenant-full", Notice, Other {
+        TenantFull { used_bytes: u64, quota_bytes: u64 } = 97,
+    }
+    /// A tenant is below its quota of used space again.
+    TenantHasRoom: "tenant-has-room", Notice, Other {
+        TenantHasRoom { used_bytes: u64, quota_bytes: u64 } = 98,
+    }
+    /// The weight, medium or IOPS of a device was changed.
+    DeviceSet: "device-set", Notice, Other {
+        DeviceSet { device: DeviceName, weight: u32, medium: Option<Medium>, iops: u32 } = 99,
+    }
+    /// The labels of a storage node were changed.
+    NodeSet: "node-set", Notice, Other {
+        NodeLabelsSet { node: String } = 100,
+    }
+    /// The encryption key of a volume was created.
+    VolumeKeySet: "volume-key-set", Notice, Other {
+        VolumeKeySet { kek: String } = 101,
+    }
+    /// The encryption key of a volume was rewrapped with a key-encryption key.
+    VolumeRekeyed: "volume-rekeyed", Notice, Other {
+        VolumeRekeyed { old_kek: String, new_kek: String } = 102,
+        RekeyUndone { old_kek: String, new_kek: String } = 103,
+    }
+    /// A credential was created.
+    PrincipalCreated: "credential-created", Notice, Credentials {
+        PrincipalCreated { credential: String, key: Fingerprint, roles: Roles } = 104,
+        PrincipalReadmitted { credential: String, key: Fingerprint } = 105,
+    }
+    /// A credential was rotated to a new key.
+    PrincipalRotated: "credential-rotated", Notice, Credentials {
+        PrincipalRotated { credential: String, key: Fingerprint } = 106,
+    }
+    /// The old key of a credential was revoked.
+    RotationFinished: "rotation-finished", Notice, Credentials {
+        RotationFinished { credential: String, old_key: Fingerprint } = 107,
+    }
+    /// A credential was revoked.
+    PrincipalRevoked: "credential-revoked", Notice, Credentials {
+        PrincipalRevoked { credential: String, key: Fingerprint, detached: u64 } = 108,
+    }
+    /// A device was assigned to a different credential.
+    DeviceAssigned: "device-assigned", Notice, Credentials {
+        DeviceAssigned { device: DeviceName, credential: String } = 109,
+    }
+    /// A client was granted read access to a volume without attaching it.
+    Probed: "probed", Routine, Routine {
+        Probed { reader: String } = 110,
+    }
+    /// A client was granted read access to a snapshot, or to the origin snapshots of a clone.
+    SnapshotRead: "snapshot-read", Routine, Routine {
+        SnapshotRead { reader: String, snapshot: String } = 111,
+        OriginsRead { reader: String } = 112,
+    }
+    /// A backup of the cluster metadata was requested.
+    MetadataBackedUp: "metadata-backed-up", Notice, Access {
+        MetadataBackedUp { reader: String } = 113,
+    }
+    /// A job, such as a backup or a restore, was queued on request.
+    JobQueued: "job-queued", Notice, Access {
+        JobQueued { job: JobName } = 114,
+    }
+    /// A job completed. Scheduled jobs that succeed are not logged.
+    JobDone: "job-done", Notice, Other {
+        JobDone { job: JobName } = 115,
+    }
+    /// A job failed or was cancelled.
+    JobFailed: "job-failed", Warning, Other {
+        FillDamaged { damage: String, zeroed: bool } = 116,
+        JobFailed { job: JobName } = 117,
+        JobCancelled { job: JobName } = 118,
+    }
+    /// A backup store was removed from the cluster with `cairn store forget`.
+    StoreForgotten: "store-forgotten", Notice, Deletions {
+        StoreForgotten { store: String } = 119,
+    }
+    /// A mirror was created, as the primary or as the follower.
+    MirrorCreated: "mirror-created", Notice, Access {
         MirrorCreated { mirror: String, is_follower: bool } = 120,
+    }
+    /// The settings or members of a mirror were changed, or a switchover started or was abandoned.
+    MirrorSet: "mirror-set", Notice, Other {
         MirrorSet { mirror: String } = 121,
         MirrorJoined { mirror: String } = 122,
         MirrorLeft { mirror: String } = 123,
         MirrorRetired { mirror: String } = 124,
         SwitchoverBegan { mirror: String } = 125,
         SwitchoverEnded { mirror: String } = 126,
+    }
+    /// This cluster became the primary of a mirror.
+    MirrorPromoted: "mirror-promoted", Notice, Deletions {
         MirrorPromoted { mirror: String, is_forced: bool } = 127,
+    }
+    /// This cluster became the follower of a mirror.
+    MirrorDemoted: "mirror-demoted", Notice, Deletions {
         MirrorDemoted { mirror: String, is_offer: bool } = 128,
+    }
+    /// This cluster's side of a mirror was deleted.
+    MirrorDeleted: "mirror-deleted", Notice, Deletions {
         MirrorDeleted { mirror: String } = 129,
-        CompactionStarted = 241,
-        CompactionEnded { failure: Option<CompactionFailure> } = 242,
-        VolumeReplicasSet { replicas: u8, write_quorum: u8 } = 190,
-        VolumeReplicasChanged { replicas: u8, write_quorum: u8 } = 191,
-        VolumeLabelsSet = 8,
-        VolumeDescriptionSet = 9,
-        VolumeSchedulesSet = 10,
-        VolumeSharingSet { shared: bool, evicted_guest: Option<String> } = 11,
-        VolumeLimited { limits: Qos } = 12,
-        FloorRefused { volumes: u64 } = 13,
-        VolumeKeySet { kek: String } = 14,
-        VolumeRekeyed { old_kek: String, new_kek: String } = 15,
-        VolumeTrashed = 16,
-        VolumeRetained { retained_as: String } = 17,
-        RetentionEnded = 18,
-        VolumeRestored = 19,
-        VolumeDeleted = 20,
-        Attached { client: ClientName } = 21,
-        Detached { client: ClientName } = 22,
-        ClientTookOver { client: ClientName, previous: ClientName } = 23,
-        /// Guests are identified by the descriptions that their exports supply.
-        GuestTookOver { guest: String, previous: String } = 24,
-        RollbackTookOver = 25,
-        /// `guest` is `None` for the target of a live migration, which has no description yet.
-        GuestEvicted { guest: Option<String> } = 26,
-        GuestRefused { guest: String, owner: String } = 195,
-        TcpTakeoverSet { is_allowed: bool } = 196,
-        InitiatorAllowed { host: String, is_update: bool } = 200,
-        InitiatorDenied { host: String } = 201,
-        InitiatorFenced { host: String } = 202,
-        TargetMoved { export: String, previous: String } = 203,
-        /// `report` is the leader's description of the wait, from the command.
-        GuestWaits { report: String } = 27,
-        MoreGuestsWait { volumes: u64 } = 28,
-        GuestErrors { guest: String, cause: ErrorCause } = 174,
-        MoreGuestErrors { guests: u64 } = 175,
-        GuestErrorsAcknowledged { errors: u64 } = 176,
-        RepairWorkerBegan { worker: ClientName } = 29,
-        RepairWorkerDone { worker: ClientName } = 30,
-        Probed { reader: String } = 31,
-        SnapshotRead { reader: String, snapshot: String } = 32,
-        OriginsRead { reader: String } = 33,
-        MetadataBackedUp { reader: String } = 34,
-        Ejected { device: DeviceName, groups: Vec<GroupIndex> } = 35,
-        Joining { device: DeviceName, groups: Vec<GroupIndex> } = 36,
-        JoinEnded { device: DeviceName, groups: Vec<GroupIndex> } = 37,
-        Admitted { device: DeviceName, groups: Vec<GroupIndex> } = 38,
-        Replaced { group: GroupIndex, lost: DeviceName, spare: DeviceName } = 39,
-        Released { group: GroupIndex, device: DeviceName } = 40,
-        Moving { group: GroupIndex, from: DeviceName, to: DeviceName } = 41,
-        DeviceAdded { device: DeviceName } = 42,
-        DeviceReformatted { device: DeviceName } = 43,
-        DeviceMoved { device: DeviceName } = 44,
-        DeviceLostWrites { device: DeviceName } = 45,
-        DeviceFailed { device: DeviceName } = 46,
-        DeviceRevoked { device: DeviceName } = 47,
-        DeviceDeclaredLost { device: DeviceName } = 48,
-        DeviceRecovered { device: DeviceName } = 49,
-        DeviceDown { device: DeviceName } = 50,
-        DeviceBack { device: DeviceName } = 51,
-        DeviceDraining { device: DeviceName } = 52,
-        DeviceUndrained { device: DeviceName } = 53,
-        DeviceRemoved { device: DeviceName } = 54,
-        DeviceGrown { device: DeviceName, old_bytes: u64, new_bytes: u64 } = 192,
-        DeviceAssigned { device: DeviceName, credential: String } = 55,
-        DeviceSet { device: DeviceName, weight: u32, medium: Option<Medium>, iops: u32 } = 56,
-        NodeAdded { node: String } = 57,
-        NodeDraining { node: String } = 58,
-        NodeUndrained { node: String } = 59,
-        NodeRemoved { node: String } = 60,
-        NodeLabelsSet { node: String } = 61,
-        MaintenanceBegan { node: String, duration_ms: u64 } = 62,
-        MaintenanceEnded { node: String } = 63,
-        HostMaintenanceBegan { host: String, duration_ms: u64 } = 210,
-        HostMaintenanceEnded { host: String } = 211,
-        HostRemovalBegan { host: String } = 212,
-        HostRemovalCancelled { host: String } = 213,
-        HostRemoved { host: String } = 214,
-        HostAssigned { host: String, credential: String } = 209,
-        MemberAdded { id: u64, address: String } = 64,
-        MemberRemoved { id: u64, address: String } = 65,
-        ExportRegistered { export: String, version: String } = 66,
-        ExportRemoved { export: String } = 67,
-        /// `process` is an identifier such as `node/n1`.
-        VersionChanged { process: String, old: String, new: String } = 68,
-        RestartReserved { process: String, duration_ms: u64 } = 69,
-        UpgradeFinished { level: Level } = 70,
-        /// A duration of `None` means never.
-        DurationSet { setting: String, old_ms: Option<u64>, new_ms: Option<u64> } = 71,
-        OvercommitSet { percent: u32 } = 72,
-        SwitchSet { setting: String, value: String } = 73,
-        LabelScheduleSet { schedule: String, key: String, value: String } = 74,
-        MetadataScheduleSet { schedule: String } = 75,
-        ScheduleRemoved { schedule: String } = 76,
-        AllVolumesScheduleSet { schedule: String } = 155,
-        /// `deleted` is the name that the deleted volume had.
-        ExpiryCancelled { deleted: String } = 156,
-        ProblemMuted { problem: String, until_ms: u64, reason: String } = 77,
-        MuteEnded { problem: String, reason: String } = 78,
-        ProblemStarted { problem: ProblemKey, message: String } = 230,
-        ProblemEnded { problem: ProblemKey } = 231,
-        ReceiverAdded { receiver: String, kind: ReceiverKind } = 232,
-        ReceiverRemoved { receiver: String } = 233,
-        ProfileSet { profile: String, is_new: bool } = 79,
-        ProfileDeleted { profile: String } = 80,
-        TenantSet { is_new: bool, quotas: Quotas, limits: Qos } = 81,
-        TenantDeleted = 82,
-        BackupQuotaSet { quota_bytes: Option<u64> } = 165,
-        TenantFull { used_bytes: u64, quota_bytes: u64 } = 83,
-        TenantHasRoom { used_bytes: u64, quota_bytes: u64 } = 84,
-        PrincipalCreated { credential: String, key: Fingerprint, roles: Roles } = 85,
-        PrincipalReadmitted { credential: String, key: Fingerprint } = 86,
-        PrincipalConfirmed { credential: String, key: Fingerprint } = 87,
-        PasswordSet { credential: String, is_removed: bool } = 219,
+    }
+    /// A root key rotation advanced to its next step.
+    RootRotated: "root-rotated", Notice, Credentials {
+        RootAnnounced { new_root: Fingerprint } = 130,
+        RootSwitched = 131,
+        RootRetired { old_root: Fingerprint } = 132,
+    }
+    /// A credential was confirmed after a metadata recovery, which restores its permissions.
+    PrincipalConfirmed: "credential-confirmed", Notice, Credentials {
+        PrincipalConfirmed { credential: String, key: Fingerprint } = 133,
+    }
+    /// The password of a person was set or removed.
+    PasswordSet: "password-set", Notice, Credentials {
+        PasswordSet { credential: String, is_removed: bool } = 134,
+    }
+    /// A person signed in to a shared console.
+    SignedIn: "signed-in", Notice, Access {
         /// `key` is the key of the session, which the audit log shows for each of its commands.
-        SignedIn { credential: String, address: String, key: Fingerprint, used_code: bool } = 216,
-        SignedOut { credential: String, key: Fingerprint } = 217,
-        SignInFailed { credential: String, address: String } = 218,
-        PrincipalRotated { credential: String, key: Fingerprint } = 88,
-        RotationFinished { credential: String, old_key: Fingerprint } = 89,
-        PrincipalRevoked { credential: String, key: Fingerprint, detached: u64 } = 90,
-        RootAnnounced { new_root: Fingerprint } = 91,
-        RootSwitched = 92,
-        RootRetired { old_root: Fingerprint } = 93,
-        SnapshotTaken { snapshot: String, is_frozen: bool, freeze_failure: Option<String> } = 94,
-        SnapshotLocked { snapshot: String, until_ms: u64 } = 95,
-        SnapshotUnlocked { snapshot: String, until_ms: u64 } = 150,
+        SignedIn { credential: String, address: String, key: Fingerprint, used_code: bool } = 135,
+    }
+    /// A person signed out of a shared console.
+    SignedOut: "signed-out", Notice, Access {
+        SignedOut { credential: String, key: Fingerprint } = 136,
+    }
+    /// A wrong password was entered for a person.
+    SignInFailed: "sign-in-failed", Warning, Other {
+        SignInFailed { credential: String, address: String } = 137,
+    }
+    /// The credential of a storage node was admitted: the node may receive replicas of locked snapshots.
+    PrincipalAdmitted: "credential-admitted", Notice, Credentials {
+        PrincipalAdmitted { credential: String, key: Fingerprint } = 138,
+    }
+    /// A guest's I/O has been stalled for over 5 s.
+    GuestWaits: "guest-waits", Warning, Other {
+        /// `report` is the leader's description of the wait, from the command.
+        GuestWaits { report: String } = 139,
+        MoreGuestsWait { volumes: u64 } = 140,
+    }
+    /// A guest has received an I/O error.
+    GuestErrors: "guest-errors", Critical, Other {
+        GuestErrors { guest: String, cause: ErrorCause } = 141,
+        MoreGuestErrors { guests: u64 } = 142,
+    }
+    /// The I/O errors of a volume's guests were acknowledged.
+    GuestErrorsAcknowledged: "guest-errors-acknowledged", Notice, Other {
+        GuestErrorsAcknowledged { errors: u64 } = 143,
+    }
+    /// A metadata recovery started.
+    RecoveryBegan: "recovery-began", Warning, Credentials {
+        RecoveryBegan { incarnation: u64 } = 144,
+    }
+    /// A metadata recovery finished.
+    RecoveryFinished: "recovery-finished", Notice, Credentials {
+        RecoveryFinished { recovered: u64, left: u64 } = 145,
+    }
+    /// A volume that a metadata recovery had left out was adopted, and is available again.
+    VolumeAdopted: "volume-adopted", Notice, Other {
+        VolumeAdopted = 146,
+    }
+    /// A replica that was found after a metadata recovery may be newer than the recovered ones.
+    NewerReplica: "newer-replica", Warning, Other {
+        NewerReplica { device: DeviceName } = 147,
+    }
+    /// An operator discarded replicas that a metadata recovery had kept but not used.
+    FoundDiscarded: "found-discarded", Notice, Deletions {
+        AllReplicasDiscarded { id: VolumeId } = 148,
+        LateReplicasDiscarded { id: VolumeId } = 149,
+    }
+    /// A snapshot was created.
+    SnapshotTaken: "snapshot-taken", Notice, Other {
+        SnapshotTaken { snapshot: String, is_frozen: bool, freeze_failure: Option<String> } = 150,
+    }
+    /// A snapshot was locked, or its lock was extended.
+    SnapshotLocked: "snapshot-locked", Notice, Other {
+        SnapshotLocked { snapshot: String, until_ms: u64 } = 151,
         /// A schedule has requested a longer lock than the limit, which is `length_ms`.
-        LockLimited { snapshot: String, length_ms: u64 } = 151,
-        TenantLockLimitSet { limit_ms: Option<u64> } = 152,
-        PrincipalAdmitted { credential: String, key: Fingerprint } = 153,
-        RekeyUndone { old_kek: String, new_kek: String } = 154,
-        SnapshotSet { snapshot: String, public: bool } = 96,
-        SnapshotDeleted { snapshot: String, keeps_bookmark: bool } = 97,
-        SnapshotHidden { snapshot: String } = 98,
-        HiddenSnapshotDeleted { snapshot: String } = 99,
-        BookmarkDeleted { bookmark: String } = 100,
-        RolledBack { snapshot: String, undo_snapshot: Option<String> } = 101,
-        VolumeCloned { origin: String } = 102,
-        FlattenBegan = 103,
-        Flattened = 104,
-        FillBegan { backup: String, store: String } = 250,
-        Filled = 251,
-        FillDamaged { damage: String, zeroed: bool } = 252,
-        JobQueued { job: JobName } = 105,
-        JobDone { job: JobName } = 106,
-        JobFailed { job: JobName } = 107,
-        JobCancelled { job: JobName } = 108,
-        StoreForgotten { store: String } = 109,
-        RecoveryBegan { incarnation: u64 } = 110,
-        RecoveryFinished { recovered: u64, left: u64 } = 111,
-        VolumeAdopted = 112,
-        NewerReplica { device: DeviceName } = 113,
-        AllReplicasDiscarded { id: VolumeId } = 114,
-        LateReplicasDiscarded { id: VolumeId } = 115,
+        LockLimited { snapshot: String, length_ms: u64 } = 152,
+    }
+    /// The lock of a snapshot was ended before its time, with the cluster key.
+    SnapshotUnlocked: "snapshot-unlocked", Warning, Deletions {
+        SnapshotUnlocked { snapshot: String, until_ms: u64 } = 153,
+    }
+    /// A snapshot was made public or private.
+    SnapshotSet: "snapshot-set", Notice, Other {
+        SnapshotSet { snapshot: String, public: bool } = 154,
+    }
+    /// A snapshot or a bookmark was deleted, or a snapshot was hidden.
+    SnapshotDeleted: "snapshot-deleted", Notice, Deletions {
+        SnapshotDeleted { snapshot: String, keeps_bookmark: bool } = 155,
+        SnapshotHidden { snapshot: String } = 156,
+        HiddenSnapshotDeleted { snapshot: String } = 157,
+        BookmarkDeleted { bookmark: String } = 158,
+    }
+    /// A volume was rolled back.
+    RolledBack: "rolled-back", Notice, Deletions {
+        RolledBack { snapshot: String, undo_snapshot: Option<String> } = 159,
+    }
+    /// A volume was created as a clone of a snapshot.
+    VolumeCloned: "volume-cloned", Notice, Access {
+        VolumeCloned { origin: String } = 160,
+    }
+    /// Flattening of a clone started: the data of its origin snapshot is being copied.
+    FlattenBegan: "flatten-began", Notice, Other {
+        FlattenBegan = 161,
+        FillBegan { backup: String, store: String } = 162,
+    }
+    /// A clone was flattened, and no longer depends on its origin snapshot.
+    Flattened: "flattened", Notice, Other {
+        Flattened = 163,
+        Filled = 164,
     }
 }
 
@@ -309,159 +649,5 @@ impl EventCause {
     /// Wraps free text as a cause. Empty text means that there is no cause.
     pub(in crate::state) fn text(text: &str) -> Option<EventCause> {
         (!text.is_empty()).then(|| EventCause::Text { text: text.to_string() })
-    }
-}
-
-impl EventDetails {
-    /// Returns the kind of an event with these details.
-    pub(super) fn kind(&self) -> EventKind {
-        match self {
-            Self::VolumeCreated { .. } => EventKind::VolumeCreated,
-            Self::VolumeGrown { .. } => EventKind::VolumeGrown,
-            Self::VolumeRenamed { .. } => EventKind::VolumeRenamed,
-            Self::VolumeProfileSet { .. }
-            | Self::VolumeProfileCleared
-            | Self::VolumeOnFullSet { .. }
-            | Self::VolumeCompressionSet { .. }
-            | Self::VolumeReplicasSet { .. }
-            | Self::VolumeReplicasChanged { .. }
-            | Self::VolumeLabelsSet
-            | Self::VolumeDescriptionSet
-            | Self::VolumeSchedulesSet
-            | Self::VolumeSharingSet { .. } => EventKind::VolumeSet,
-            Self::VolumeLimited { .. } => EventKind::VolumeLimited,
-            Self::MirrorCreated { .. } => EventKind::MirrorCreated,
-            Self::MirrorSet { .. }
-            | Self::MirrorJoined { .. }
-            | Self::MirrorLeft { .. }
-            | Self::MirrorRetired { .. }
-            | Self::SwitchoverBegan { .. }
-            | Self::SwitchoverEnded { .. } => EventKind::MirrorSet,
-            Self::MirrorPromoted { .. } => EventKind::MirrorPromoted,
-            Self::MirrorDemoted { .. } => EventKind::MirrorDemoted,
-            Self::MirrorDeleted { .. } => EventKind::MirrorDeleted,
-            Self::CompactionStarted => EventKind::CompactionStarted,
-            Self::CompactionEnded { .. } => EventKind::CompactionEnded,
-            Self::FloorRefused { .. } => EventKind::FloorRefused,
-            Self::VolumeKeySet { .. } => EventKind::VolumeKeySet,
-            Self::VolumeRekeyed { .. } => EventKind::VolumeRekeyed,
-            Self::VolumeTrashed | Self::VolumeRetained { .. } | Self::RetentionEnded => EventKind::VolumeTrashed,
-            Self::VolumeRestored => EventKind::VolumeRestored,
-            Self::VolumeDeleted => EventKind::VolumeDeleted,
-            Self::Attached { .. } => EventKind::Attached,
-            Self::Detached { .. } => EventKind::Detached,
-            Self::ClientTookOver { .. } | Self::GuestTookOver { .. } | Self::RollbackTookOver => EventKind::TakenOver,
-            Self::GuestEvicted { .. } => EventKind::GuestEvicted,
-            Self::GuestRefused { .. } => EventKind::GuestRefused,
-            Self::InitiatorAllowed { .. } => EventKind::InitiatorAllowed,
-            Self::InitiatorDenied { .. } | Self::InitiatorFenced { .. } => EventKind::InitiatorDenied,
-            Self::TargetMoved { .. } => EventKind::TargetMoved,
-            Self::TcpTakeoverSet { .. } => EventKind::VolumeSet,
-            Self::GuestWaits { .. } | Self::MoreGuestsWait { .. } => EventKind::GuestWaits,
-            Self::GuestErrors { .. } | Self::MoreGuestErrors { .. } => EventKind::GuestErrors,
-            Self::GuestErrorsAcknowledged { .. } => EventKind::GuestErrorsAcknowledged,
-            Self::RepairWorkerBegan { .. } => EventKind::RepairWorkerBegan,
-            Self::RepairWorkerDone { .. } => EventKind::RepairWorkerDone,
-            Self::Probed { .. } => EventKind::Probed,
-            Self::SnapshotRead { .. } | Self::OriginsRead { .. } => EventKind::SnapshotRead,
-            Self::MetadataBackedUp { .. } => EventKind::MetadataBackedUp,
-            Self::Ejected { .. } => EventKind::Ejected,
-            Self::Joining { .. } => EventKind::Joining,
-            Self::JoinEnded { .. } => EventKind::JoinEnded,
-            Self::Admitted { .. } => EventKind::Admitted,
-            Self::Replaced { .. } => EventKind::Replaced,
-            Self::Released { .. } => EventKind::Released,
-            Self::Moving { .. } => EventKind::Moving,
-            Self::DeviceAdded { .. } => EventKind::DeviceAdded,
-            Self::DeviceReformatted { .. } => EventKind::DeviceReformatted,
-            Self::DeviceMoved { .. } => EventKind::DeviceMoved,
-            Self::DeviceLostWrites { .. } => EventKind::DeviceLostWrites,
-            Self::DeviceFailed { .. } | Self::DeviceRevoked { .. } | Self::DeviceDeclaredLost { .. } => {
-                EventKind::DeviceFailed
-            }
-            Self::DeviceRecovered { .. } => EventKind::DeviceRecovered,
-            Self::DeviceDown { .. } => EventKind::DeviceDown,
-            Self::DeviceBack { .. } => EventKind::DeviceBack,
-            Self::DeviceDraining { .. } => EventKind::DeviceDraining,
-            Self::DeviceUndrained { .. } => EventKind::DeviceUndrained,
-            Self::DeviceGrown { .. } => EventKind::DeviceGrown,
-            Self::DeviceRemoved { .. } => EventKind::DeviceRemoved,
-            Self::DeviceAssigned { .. } => EventKind::DeviceAssigned,
-            Self::DeviceSet { .. } => EventKind::DeviceSet,
-            Self::NodeAdded { .. } => EventKind::NodeAdded,
-            Self::NodeDraining { .. } => EventKind::NodeDraining,
-            Self::NodeUndrained { .. } => EventKind::NodeUndrained,
-            Self::NodeRemoved { .. } => EventKind::NodeRemoved,
-            Self::NodeLabelsSet { .. } => EventKind::NodeSet,
-            Self::MaintenanceBegan { .. } => EventKind::MaintenanceBegan,
-            Self::MaintenanceEnded { .. } => EventKind::MaintenanceEnded,
-            Self::HostMaintenanceBegan { .. } => EventKind::MaintenanceBegan,
-            Self::HostMaintenanceEnded { .. } => EventKind::MaintenanceEnded,
-            Self::HostRemovalBegan { .. } => EventKind::HostRemovalBegan,
-            Self::HostRemovalCancelled { .. } => EventKind::HostRemovalCancelled,
-            Self::HostRemoved { .. } => EventKind::HostRemoved,
-            Self::HostAssigned { .. } => EventKind::HostAssigned,
-            Self::MemberAdded { .. } => EventKind::MemberAdded,
-            Self::MemberRemoved { .. } => EventKind::MemberRemoved,
-            Self::ExportRegistered { .. } => EventKind::ExportRegistered,
-            Self::ExportRemoved { .. } => EventKind::ExportRemoved,
-            Self::VersionChanged { .. } => EventKind::VersionChanged,
-            Self::RestartReserved { .. } => EventKind::RestartReserved,
-            Self::UpgradeFinished { .. } => EventKind::UpgradeFinished,
-            Self::DurationSet { .. }
-            | Self::OvercommitSet { .. }
-            | Self::SwitchSet { .. }
-            | Self::LabelScheduleSet { .. }
-            | Self::MetadataScheduleSet { .. }
-            | Self::AllVolumesScheduleSet { .. }
-            | Self::ExpiryCancelled { .. }
-            | Self::ScheduleRemoved { .. } => EventKind::SettingChanged,
-            Self::ProblemMuted { .. } => EventKind::ProblemMuted,
-            Self::MuteEnded { .. } => EventKind::MuteEnded,
-            Self::ProblemStarted { .. } => EventKind::ProblemStarted,
-            Self::ProblemEnded { .. } => EventKind::ProblemEnded,
-            Self::ReceiverAdded { .. } => EventKind::ReceiverAdded,
-            Self::ReceiverRemoved { .. } => EventKind::ReceiverRemoved,
-            Self::ProfileSet { .. } | Self::ProfileDeleted { .. } => EventKind::ProfileChanged,
-            Self::TenantSet { .. } | Self::TenantDeleted => EventKind::TenantChanged,
-            Self::BackupQuotaSet { .. } => EventKind::TenantChanged,
-            Self::TenantFull { .. } => EventKind::TenantFull,
-            Self::TenantHasRoom { .. } => EventKind::TenantHasRoom,
-            Self::PrincipalCreated { .. } | Self::PrincipalReadmitted { .. } => EventKind::PrincipalCreated,
-            Self::PrincipalConfirmed { .. } => EventKind::PrincipalConfirmed,
-            Self::PasswordSet { .. } => EventKind::PasswordSet,
-            Self::SignedIn { .. } => EventKind::SignedIn,
-            Self::SignedOut { .. } => EventKind::SignedOut,
-            Self::SignInFailed { .. } => EventKind::SignInFailed,
-            Self::PrincipalRotated { .. } => EventKind::PrincipalRotated,
-            Self::RotationFinished { .. } => EventKind::RotationFinished,
-            Self::PrincipalRevoked { .. } => EventKind::PrincipalRevoked,
-            Self::RootAnnounced { .. } | Self::RootSwitched | Self::RootRetired { .. } => EventKind::RootRotated,
-            Self::SnapshotTaken { .. } => EventKind::SnapshotTaken,
-            Self::SnapshotLocked { .. } | Self::LockLimited { .. } => EventKind::SnapshotLocked,
-            Self::SnapshotUnlocked { .. } => EventKind::SnapshotUnlocked,
-            Self::TenantLockLimitSet { .. } => EventKind::TenantChanged,
-            Self::PrincipalAdmitted { .. } => EventKind::PrincipalAdmitted,
-            Self::RekeyUndone { .. } => EventKind::VolumeRekeyed,
-            Self::SnapshotSet { .. } => EventKind::SnapshotSet,
-            Self::SnapshotDeleted { .. }
-            | Self::SnapshotHidden { .. }
-            | Self::HiddenSnapshotDeleted { .. }
-            | Self::BookmarkDeleted { .. } => EventKind::SnapshotDeleted,
-            Self::RolledBack { .. } => EventKind::RolledBack,
-            Self::VolumeCloned { .. } => EventKind::VolumeCloned,
-            Self::FlattenBegan | Self::FillBegan { .. } => EventKind::FlattenBegan,
-            Self::Flattened | Self::Filled => EventKind::Flattened,
-            Self::FillDamaged { .. } => EventKind::JobFailed,
-            Self::JobQueued { .. } => EventKind::JobQueued,
-            Self::JobDone { .. } => EventKind::JobDone,
-            Self::JobFailed { .. } | Self::JobCancelled { .. } => EventKind::JobFailed,
-            Self::StoreForgotten { .. } => EventKind::StoreForgotten,
-            Self::RecoveryBegan { .. } => EventKind::RecoveryBegan,
-            Self::RecoveryFinished { .. } => EventKind::RecoveryFinished,
-            Self::VolumeAdopted => EventKind::VolumeAdopted,
-            Self::NewerReplica { .. } => EventKind::NewerReplica,
-            Self::AllReplicasDiscarded { .. } | Self::LateReplicasDiscarded { .. } => EventKind::FoundDiscarded,
-        }
     }
 }

@@ -1,7 +1,7 @@
-//! The severity of each event. A kind that is not listed here is a notice.
+//! The events whose severity depends on their contents. All others have the severity that their kind declares.
 //!
-//! The severity is not stored. But it selects the ring of an event, so from feature level 2 on a change of this table
-//! is a change of what `apply` does.
+//! The severity is not stored. But it selects the ring of an event, so changing it to or from `Routine` changes what
+//! `apply` does.
 
 use super::{Event, EventCause, EventDetails, EventKind};
 use crate::state::severity::Severity;
@@ -10,6 +10,7 @@ impl Event {
     /// Returns the urgency of the event. The end of a health problem has the same severity as its start, so that a
     /// filter shows both or neither.
     pub fn severity(&self) -> Severity {
+        let is_snapshot = matches!(self.kind(), EventKind::SnapshotTaken | EventKind::SnapshotDeleted);
         match (&self.details, &self.cause) {
             (EventDetails::ProblemStarted { problem, .. } | EventDetails::ProblemEnded { problem }, _) => {
                 problem.severity
@@ -20,24 +21,9 @@ impl Event {
             (EventDetails::MirrorPromoted { is_forced: true, .. } | EventDetails::MirrorRetired { .. }, _) => {
                 Severity::Warning
             }
-            _ => self.severity_of_kind(),
-        }
-    }
-
-    fn severity_of_kind(&self) -> Severity {
-        use EventKind::*;
-        match self.kind {
-            Attached | Detached | Probed | SnapshotRead | RepairWorkerBegan | RepairWorkerDone => Severity::Routine,
             // Schedules take and delete snapshots all day.
-            SnapshotTaken | SnapshotDeleted if self.by.is_none() && self.cause.is_none() => Severity::Routine,
-            TakenOver | GuestRefused | GuestEvicted | GuestWaits | JobFailed | FloorRefused | NewerReplica => {
-                Severity::Warning
-            }
-            DeviceDown | DeviceFailed | DeviceReformatted | Replaced | RecoveryBegan => Severity::Warning,
-            SnapshotUnlocked => Severity::Warning,
-            SignInFailed => Severity::Warning,
-            DeviceLostWrites | GuestErrors => Severity::Critical,
-            _ => Severity::Notice,
+            (_, None) if is_snapshot && self.by.is_none() => Severity::Routine,
+            _ => self.kind().severity(),
         }
     }
 }

@@ -50,6 +50,12 @@ fn every_variant_is_rendered_and_survives_encoding() {
 }
 
 #[test]
+fn event_kinds_have_distinct_names() {
+    let names = std::collections::BTreeSet::from_iter(EventKind::ALL.iter().map(|(kind, _)| kind.as_str()));
+    assert_eq!(names.len(), EventKind::ALL.len());
+}
+
+#[test]
 fn the_strings_of_an_event_share_one_limit() {
     let mut state = State::default();
     let long = "ä".repeat(EVENT_TEXT_BYTES_MAX);
@@ -118,5 +124,5 @@ fn routine_events_evict_no_other_event_of_the_same_caller() {
     }
     assert!(state.events().count() <= EVENTS_STORED_MAX);
     let kept = state.events().filter(|(_, it)| it.severity() > Severity::Routine);
-    assert_eq!(Vec::from_iter(kept.map(|(_, it)| it.kind)), rare);
+    assert_eq!(Vec::from_iter(kept.map(|(_, it)| it.kind())), rare);
 }

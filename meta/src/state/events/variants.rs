@@ -35,7 +35,7 @@ macro_rules! truncate_fields {
     };
 }
 
-/// Defines an enum that is encoded as the variant's one-byte number, followed by its fields in declaration order.
+/// Defines an enum that is encoded as the variant's two-byte number, followed by its fields in declaration order.
 /// Numbers must never be reused, and a new variant needs a new feature level, because older programs cannot decode it.
 macro_rules! variants {
     ($(#[$doc:meta])* pub enum $name:ident {
@@ -54,7 +54,10 @@ macro_rules! variants {
                     stringify!($name), "::", stringify!($variant), " = ", $number, $(":", $(" ", stringify!($field),)*)?
                 ),)*];
                 facts.extend(layouts.map(str::to_string));
-                vec![$($name::$variant $({ $($field: $crate::state::samples::Sample::sample($number, facts)),* })?,)*]
+                let seed = |number: u16| (number % 100 + 1) as u8;
+                vec![$($name::$variant $({
+                    $($field: $crate::state::samples::Sample::sample(seed($number), facts)),*
+                })?,)*]
             }
         }
 
@@ -68,14 +71,16 @@ macro_rules! variants {
             fn encode(&self, out: &mut Vec<u8>) {
                 match self {
                     $($name::$variant $({ $($field),* })? => {
-                        out.push($number);
+                        <u16 as $crate::state::codec::Codec>::encode(&$number, out);
                         $($($crate::state::codec::Codec::encode($field, out);)*)?
                     })*
                 }
             }
 
+            // A number that is used twice must not compile.
+            #[deny(unreachable_patterns)]
             fn decode(reader: &mut cairn_proto::codec::Reader<'_>) -> Result<Self, cairn_proto::codec::DecodeError> {
-                match reader.u8()? {
+                match reader.u16()? {
                     $($number => Ok($name::$variant $({
                         $($field: $crate::state::codec::Codec::decode(reader)?),*
                     })?),)*
@@ -94,5 +99,59 @@ macro_rules! variants {
     };
 }
 
+/// Defines `EventKind` and `EventDetails` from one table. Only the number of a message is stored: its kind follows.
+macro_rules! events {
+    ($($(#[doc = $doc:literal])+ $kind:ident: $name:literal, $severity:ident, $ring:ident {
+        $($(#[$($attribute:tt)*])* $variant:ident $({ $($fields:tt)* })? = $number:literal,)+
+    })*) => {
+        /// The type of an event, which has one or more messages.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        pub enum EventKind {
+            $($(#[doc = $doc])+ $kind,)*
+        }
+
+        impl EventKind {
+            /// Every kind with its description, for the reference.
+            pub const ALL: &[(EventKind, &str)] = &[$((EventKind::$kind, concat!($($doc),+)),)*];
+
+            /// Returns the name of the kind in the API and in JSON output. It is stable, because programs rely on it.
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $(EventKind::$kind => $name,)*
+                }
+            }
+
+            pub(super) fn severity(self) -> Severity {
+                match self {
+                    $(EventKind::$kind => Severity::$severity,)*
+                }
+            }
+
+            pub(super) fn ring(self) -> EventRing {
+                match self {
+                    $(EventKind::$kind => EventRing::$ring,)*
+                }
+            }
+        }
+
+        variants! {
+            /// The fields of an event, with one variant for each message.
+            pub enum EventDetails {
+                $($($(#[$($attribute)*])* $variant $({ $($fields)* })? = $number,)+)*
+            }
+        }
+
+        impl EventDetails {
+            /// Returns the kind of an event with these details.
+            pub(super) fn kind(&self) -> EventKind {
+                match self {
+                    $($(EventDetails::$variant { .. })|+ => EventKind::$kind,)*
+                }
+            }
+        }
+    };
+}
+
+pub(super) use events;
 pub(super) use truncate_fields;
 pub(super) use variants;

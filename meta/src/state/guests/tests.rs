@@ -95,7 +95,7 @@ fn a_loser_hears_who_took_the_disk_and_the_event_names_both() {
     story.ask(2, 2, ClaimKind::Read);
     let (_, event) = story.fixture.0.events().next_back().unwrap();
     assert_eq!(
-        (event.kind, &*event.message()),
+        (event.kind(), &*event.message()),
         (EventKind::TakenOver, "VM2 took over volume `v` from VM1")
     );
     assert_eq!(
@@ -278,7 +278,7 @@ fn a_moved_guest_gets_the_disk_only_where_its_source_has_stopped() {
     story.ask_at(3, 4, ClaimKind::Handover, 12);
     assert_eq!(story.ask_at(2, 5, ClaimKind::Read, 11), Verdict::Granted);
     let mut events = story.fixture.0.events();
-    assert!(!events.any(|(_, event)| event.kind == EventKind::TakenOver));
+    assert!(!events.any(|(_, event)| event.kind() == EventKind::TakenOver));
 }
 
 /// Guests 2 and 3 are of one family, and so are 4 and 5.
@@ -405,7 +405,7 @@ impl Story {
         self.fixture
             .0
             .events()
-            .filter(|(_, event)| event.kind == EventKind::GuestRefused)
+            .filter(|(_, event)| event.kind() == EventKind::GuestRefused)
             .count()
     }
 }

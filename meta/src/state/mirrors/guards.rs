@@ -138,7 +138,7 @@ impl State {
         event
             .volume
             .and_then(|id| self.volumes.get(&id))
-            .is_some_and(|volume| match event.kind {
+            .is_some_and(|volume| match event.kind() {
                 EventKind::Attached | EventKind::Detached | EventKind::TakenOver => volume.is_follower(),
                 EventKind::RepairWorkerBegan | EventKind::RepairWorkerDone => volume.mirror.is_some() && !is_takeover,
                 _ => false,

@@ -108,7 +108,7 @@ impl Fixture {
     }
 
     fn last_event_kind(&self) -> EventKind {
-        self.0.events().next_back().unwrap().1.kind
+        self.0.events().next_back().unwrap().1.kind()
     }
 }
 

@@ -56,7 +56,7 @@ impl Leader {
             .zip(request.reports)
             .map(|((volume, report), raw_report)| {
                 if self.view(cx).holds(access, volume) {
-                    let observations = &mut self.observations;
+                    let observations = &mut self.term.observations;
                     observations.record_flatten_progress(volume, raw_report.flattened_bytes, cx.now);
                     let mark = (raw_report.mark, Revision(raw_report.revision));
                     observations.record_marked_report(volume, report.clone(), mark, cx.state, cx.now);
@@ -67,10 +67,12 @@ impl Leader {
             advice: advice.collect(),
             settled_errors,
             digest: match request.digest {
-                Some(digest) => {
-                    self.observations
-                        .handle_digest(&access.name, client_id(&digest.client_id)?, digest.sum, cx.now)
-                }
+                Some(digest) => self.term.observations.handle_digest(
+                    &access.name,
+                    client_id(&digest.client_id)?,
+                    digest.sum,
+                    cx.now,
+                ),
                 None => 0,
             },
             members: convert::addresses(&self.view(cx)),
@@ -97,7 +99,7 @@ fn advise(cluster: &ClusterView<'_>, access: &Access, volume: VolumeId, report: 
         .get(&volume)
         .filter(|_| cluster.may_access(access, Rpc::ReportAttachments, volume));
     let is_last = known.is_some_and(|known| known.generation == report.generation);
-    let is_wanted = |node| cluster.leader.observations.is_repaired_by(volume, node);
+    let is_wanted = |node| cluster.leader.term.observations.is_repaired_by(volume, node);
     // The holder must learn a node's new key before it has to reconnect, because meta may be down by then.
     let is_rotating = |device: &DeviceId| cluster.state.is_rotating(device);
     let newer = |index: &GroupIndex, epoch: Epoch| {

@@ -38,7 +38,11 @@ impl Leader {
                 dead: None,
             });
         }
-        let dead_guest = |volume| self.observations.dead_guest(state.find(volume).ok()?.0, state, cx.now);
+        let dead_guest = |volume| {
+            self.term
+                .observations
+                .dead_guest(state.find(volume).ok()?.0, state, cx.now)
+        };
         match command {
             Command::Attach(attach) => self.prepare_attach(cx, access, attach)?,
             Command::ClaimVolume(claim) => claim.dead = dead_guest(&claim.volume),
@@ -47,7 +51,7 @@ impl Leader {
             Command::DenyInitiator(deny) => self.view(cx).prepare_deny(deny)?,
             Command::TrashVolume(trash) => trash.dead = dead_guest(&trash.volume),
             Command::ConfigureGroups(configure) => {
-                self.observations.defer_admissions(state, configure, cx.now)?;
+                self.term.observations.defer_admissions(state, configure, cx.now)?;
                 fill_causes(&self.view(cx), configure);
             }
             Command::CreateVolume(volume)
@@ -76,7 +80,7 @@ impl Leader {
             Command::SetProfileCompression(set) => self.check_profile_change(state, &set.profile.set)?,
             Command::StartCompaction(start) => self.check_compactable(cx, state.find(&start.volume)?.0)?,
             Command::UpdateVolume(update) => self.check_profile_assignment(state, update)?,
-            Command::AssignDevice(assign) => self.twins.forget(&state.identities_of_device(assign.device)),
+            Command::AssignDevice(assign) => self.term.twins.forget(&state.identities_of_device(assign.device)),
             Command::RegisterNode(register) => {
                 for device in &mut register.devices {
                     device.displace = may_displace(&self.view(cx), &register.name, device.id.uuid)?;
@@ -85,7 +89,7 @@ impl Leader {
             // Only exports that are down are removed, so forgetting their last report changes nothing if the command
             // fails.
             Command::RegisterExport(RegisterExport { evict: Some(name), .. })
-            | Command::RemoveExport(RemoveExport { name }) => drop(self.exports.remove(name)),
+            | Command::RemoveExport(RemoveExport { name }) => drop(self.term.exports.remove(name)),
             _ => {}
         }
         Ok(())
@@ -129,7 +133,7 @@ impl Leader {
 
     /// Refuses a `target` that takes a replica from a volume with corrupt blocks: it may be the only intact one.
     fn check_intact_if_lowered(&self, id: VolumeId, volume: &Volume, target: Redundancy) -> Result<(), Refusal> {
-        if target.is_at_least(volume.redundancy()) || !self.observations.is_damaged(id) {
+        if target.is_at_least(volume.redundancy()) || !self.term.observations.is_damaged(id) {
             return Ok(());
         }
         let message = format!(
@@ -143,12 +147,14 @@ impl Leader {
     fn prepare_attach(&self, cx: &Context<'_>, access: &Access, attach: &mut command::Attach) -> Result<(), Refusal> {
         let (volume, known) = cx.state.find(&attach.volume)?;
         self.view(cx).check_grant_is_new(volume)?;
-        if known.unclaimed && !attach.force && self.observations.is_held(volume, cx.state, cx.now) {
+        if known.unclaimed && !attach.force && self.term.observations.is_held(volume, cx.state, cx.now) {
             return Err(holder_unknown());
         }
         if attach.repair_worker {
-            self.observations.check_repair_worker(cx.state, volume, &access.name)?;
-            attach.displace = self.observations.displaceable(volume, cx.state, cx.now);
+            self.term
+                .observations
+                .check_repair_worker(cx.state, volume, &access.name)?;
+            attach.displace = self.term.observations.displaceable(volume, cx.state, cx.now);
         }
         Ok(())
     }
@@ -237,7 +243,10 @@ mod tests {
         let assignment = update("v", |it| it.profile = Some("small".into()));
         for mut command in [Command::from(set(1)), profile(1).into(), assignment.into()] {
             let refusal = rig.call(|leader, cx| {
-                leader.observations.record_damaged(NodeId(1), [VolumeId(1)], cx.state);
+                leader
+                    .term
+                    .observations
+                    .record_damaged(NodeId(1), [VolumeId(1)], cx.state);
                 leader.prepare_command(cx, &crate::health::operator(), &mut command)
             });
             assert!(refusal.unwrap_err().message.contains("corrupt"), "{command:?}");

@@ -93,7 +93,7 @@ impl Leader {
     pub fn admit(&mut self, cx: &Context<'_>, caller: &Caller) -> Result<Access, Refusal> {
         let access = cx.state.access(caller, self.view(cx).clocks().expiry_ms())?;
         if cx.is_leader {
-            self.keys.record_use(cx.state, caller);
+            self.term.keys.record_use(cx.state, caller);
         }
         Ok(access)
     }
@@ -122,6 +122,7 @@ impl ClusterView<'_> {
     pub fn repairs(&self, access: &Access, id: VolumeId) -> bool {
         let node = self
             .leader
+            .term
             .observations
             .tasks
             .get(&id)

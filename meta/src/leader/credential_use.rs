@@ -26,7 +26,7 @@ impl ClusterView<'_> {
         let is_visible = |name: &&String| access.roles.has(Role::Operator) || is_own(name);
         let known = names.iter().filter(|name| self.state.principals().contains_key(*name));
         let uses = Vec::from_iter(known.filter(is_visible).map(|name| self.credential_use(name)));
-        let leader_age = self.now.saturating_since(self.leader.observations.leader_since);
+        let leader_age = self.now.saturating_since(self.leader.term.observations.leader_since);
         if !uses.is_empty() && leader_age < Duration::from_millis(NODE_SILENCE_MS) {
             let text = "a newly elected leader is still checking which services are up: try again";
             return Err(Refusal::new(Code::NotReady, text));

@@ -111,25 +111,25 @@ pub(super) struct DeviceReports {
 impl Leader {
     /// Whether `device` appears to be served by a node, judging by recent heartbeats.
     pub fn is_served(&self, device: &DeviceId, now: Time) -> bool {
-        self.observations.is_served(device, now)
+        self.term.observations.is_served(device, now)
     }
 
     /// Whether `node` appears to be alive, judging by recent heartbeats.
     pub(crate) fn is_alive(&self, node: NodeId, now: Time) -> bool {
-        self.observations.is_alive(node, now)
+        self.term.observations.is_alive(node, now)
     }
 
     /// Returns the milliseconds since the last heartbeat of `node`, or `None` if this leader has received none.
     pub(crate) fn last_seen_ms_ago(&self, node: NodeId, now: Time) -> Option<u64> {
-        self.observations.last_seen_ms_ago(node, now)
+        self.term.observations.last_seen_ms_ago(node, now)
     }
 
     /// Records a device's heartbeat `report`. Returns whether the leader should ask for the device's list of replicas,
     /// which it decides by comparing `stamp` (the list's digest and the change counters) with their values at the last
     /// read.
     pub(crate) fn record_device(&mut self, report: DeviceReport, stamp: InventoryStamp, now: Time) -> bool {
-        let count = self.devices.all.len();
-        let device = self.devices.all.entry(report.id).or_insert_with(|| DeviceStatus {
+        let count = self.term.devices.all.len();
+        let device = self.term.devices.all.entry(report.id).or_insert_with(|| DeviceStatus {
             report: report.clone(),
             write_cache: WriteCache::Unspecified,
             io_engine: String::new(),
@@ -157,7 +157,7 @@ impl Leader {
 
     /// Records the write cache mode, the I/O engine and the statistics from the heartbeat of a known device.
     pub(crate) fn record_details(&mut self, device: &DeviceId, heartbeat: &DeviceHeartbeat) {
-        let Some(device) = self.devices.all.get_mut(device) else {
+        let Some(device) = self.term.devices.all.get_mut(device) else {
             return;
         };
         device.write_cache = heartbeat.write_cache();
@@ -171,54 +171,55 @@ impl Leader {
 
     /// The name of a device's I/O engine, if it has reported one to this leader.
     pub(crate) fn io_engine(&self, device: &DeviceId) -> Option<&str> {
-        Some(self.devices.all.get(device)?.io_engine.as_str()).filter(|name| !name.is_empty())
+        Some(self.term.devices.all.get(device)?.io_engine.as_str()).filter(|name| !name.is_empty())
     }
 
     /// Returns the performance that `device` last reported.
     pub(crate) fn performance(&self, device: &DeviceId) -> Option<DevicePerformance> {
-        self.devices.all.get(device)?.performance
+        self.term.devices.all.get(device)?.performance
     }
 
     /// Returns the state of compression that `device` last reported.
     pub(crate) fn device_compression(&self, device: &DeviceId) -> Option<DeviceCompression> {
-        self.devices.all.get(device)?.compression
+        self.term.devices.all.get(device)?.compression
     }
 
     /// Returns the memory usage that `device` last reported.
     pub(crate) fn memory(&self, device: &DeviceId) -> Option<DeviceMemory> {
-        self.devices.all.get(device)?.memory
+        self.term.devices.all.get(device)?.memory
     }
 
     /// Records an operator's request to scrub `device`.
     pub fn request_scrub(&mut self, device: DeviceId) {
         let pass = self.scrub(&device).map_or(0, |scrub| scrub.pass);
-        self.devices.requested_scrubs.insert(device, pass);
+        self.term.devices.requested_scrubs.insert(device, pass);
     }
 
     /// Records the scrub status that a known device reports. Returns whether the device should be told to start a
     /// scrub.
     pub(crate) fn record_scrub(&mut self, device: &DeviceId, scrub: Option<DeviceScrub>) -> bool {
-        if let Some(known) = self.devices.all.get_mut(device) {
+        if let Some(known) = self.term.devices.all.get_mut(device) {
             known.scrub = scrub;
         }
-        let Some(pass) = self.devices.requested_scrubs.get(device) else {
+        let Some(pass) = self.term.devices.requested_scrubs.get(device) else {
             return false;
         };
         let has_begun = scrub.is_some_and(|scrub| scrub.under_way || scrub.pass > *pass);
         if has_begun {
-            self.devices.requested_scrubs.remove(device);
+            self.term.devices.requested_scrubs.remove(device);
         }
         !has_begun
     }
 
     /// Returns the scrub status that `device` last reported.
     pub(crate) fn scrub(&self, device: &DeviceId) -> Option<DeviceScrub> {
-        self.devices.all.get(device)?.scrub
+        self.term.devices.all.get(device)?.scrub
     }
 
     /// Returns the write cache mode that `device` last reported.
     pub(crate) fn write_cache(&self, device: &DeviceId) -> WriteCache {
-        self.devices
+        self.term
+            .devices
             .all
             .get(device)
             .map_or(WriteCache::Unspecified, |device| device.write_cache)
@@ -234,7 +235,7 @@ impl Leader {
         stamp: InventoryStamp,
         now: Time,
     ) {
-        let Some(device) = self.devices.all.get_mut(&device) else {
+        let Some(device) = self.term.devices.all.get_mut(&device) else {
             return;
         };
         if page == 0 {
@@ -259,7 +260,7 @@ impl Leader {
     /// Schedules a later reread of the list of replicas on `device`. Called when the device has a replica that its
     /// group no longer lists but that it may not drop yet, so that the leader checks that replica again.
     pub(crate) fn schedule_inventory(&mut self, device: &DeviceId) {
-        if let Some(device) = self.devices.all.get_mut(device) {
+        if let Some(device) = self.term.devices.all.get_mut(device) {
             // The real counter never reaches this value, so it always appears to have changed.
             device.pages.1.releases = u64::MAX;
             if let Some((stamp, _)) = &mut device.inventory {
@@ -270,7 +271,7 @@ impl Leader {
 
     /// Returns the latest heartbeat report of `device`.
     pub(crate) fn report(&self, device: &DeviceId) -> Option<&DeviceReport> {
-        self.devices.all.get(device).map(|device| &device.report)
+        self.term.devices.all.get(device).map(|device| &device.report)
     }
 
     /// Like `unresponsive`, returns the devices that should get no new replicas, but only once this leader knows
@@ -280,6 +281,7 @@ impl Leader {
     /// This leader does not know the status of every device yet.
     pub fn known_unresponsive(&self, state: &State, now: Time) -> Result<Vec<DeviceId>, Refusal> {
         let mut unheard = self
+            .term
             .observations
             .device_liveness(state, now)
             .filter(|(_, device, is_live)| !is_live && device.state == DeviceState::Active);
@@ -291,13 +293,14 @@ impl Leader {
     /// volume creations. A device that fails within that second is no different from one that fails just after the
     /// creation.
     pub(crate) fn recently_unresponsive(&mut self, state: &State, now: Time) -> Result<Vec<DeviceId>, Refusal> {
-        if let Some((at, unresponsive)) = &self.devices.cached_unresponsive
+        if let Some((at, unresponsive)) = &self.term.devices.cached_unresponsive
             && state.devices().len() > EAGER_DEVICES_MAX
             && now.saturating_since(*at) < Duration::from_millis(NODE_HEARTBEAT_MS.into())
         {
             return Ok(unresponsive.clone());
         }
         Ok(self
+            .term
             .devices
             .cached_unresponsive
             .insert((now, self.known_unresponsive(state, now)?))
@@ -307,7 +310,7 @@ impl Leader {
 
     /// Fails with `Busy` while this leader is too new to know whether `device` is up.
     pub fn check_known(&self, device: &DeviceId, now: Time) -> Result<(), Refusal> {
-        if self.observations.is_unknown(device, now) {
+        if self.term.observations.is_unknown(device, now) {
             return Err(Refusal::new(
                 Code::Busy,
                 "a newly elected leader is still checking which devices are up: try again",
@@ -324,8 +327,9 @@ impl Leader {
             .iter()
             .filter(|(_, node)| node.maintenance_until_ms.is_some());
         let resting = BTreeSet::from_iter(resting.map(|(id, _)| id));
-        let mut reports = Cursor::new(&self.devices.all);
+        let mut reports = Cursor::new(&self.term.devices.all);
         let unresponsive = self
+            .term
             .observations
             .device_liveness(state, now)
             .filter(|(id, device, is_live)| {
@@ -349,24 +353,25 @@ impl Leader {
             .get(&report.id)
             .is_some_and(|device| device.state == before)
         {
-            self.devices.urgent.insert(report.id);
+            self.term.devices.urgent.insert(report.id);
         }
     }
 
     pub(crate) fn has_urgent_report(&self) -> bool {
-        !self.devices.urgent.is_empty()
+        !self.term.devices.urgent.is_empty()
     }
 
     /// Returns the device reports to commit now. A report is due immediately if the device has failed or recovered, or
     /// its fill level has changed by a percentage point. Smaller changes in usage or commit sequence are committed
     /// periodically.
     pub(crate) fn due_reports(&mut self, state: &State, now: Time) -> Vec<DeviceReport> {
-        let mut ids = std::mem::take(&mut self.devices.urgent);
+        let mut ids = std::mem::take(&mut self.term.devices.urgent);
         let mut due = Vec::new();
         ids.extend(
-            self.devices
+            self.term
+                .devices
                 .cursor
-                .next(|from| self.devices.all.range(from..).map(|(id, _)| *id)),
+                .next(|from| self.term.devices.all.range(from..).map(|(id, _)| *id)),
         );
         for id in &ids {
             // Discard the last reports of a node whose credential was revoked.
@@ -374,8 +379,8 @@ impl Leader {
                 .devices()
                 .get(id)
                 .filter(|device| !state.is_device_revoked(device));
-            let (Some(device), Some(tracked)) = (device, self.devices.all.get_mut(id)) else {
-                self.devices.all.remove(id);
+            let (Some(device), Some(tracked)) = (device, self.term.devices.all.get_mut(id)) else {
+                self.term.devices.all.remove(id);
                 continue;
             };
             let report = &tracked.report;
@@ -423,15 +428,15 @@ mod tests {
     #[test]
     fn a_new_leader_gives_every_process_time_to_report() {
         let mut tracked = Leader::default();
-        tracked.observations.reset(at(1000));
+        tracked.term.observations.reset(at(1000));
         assert!(tracked.is_alive(NodeId(1), at(2000)));
         assert!(!tracked.is_alive(NodeId(1), at(1000 + NODE_SILENCE_MS)));
-        tracked.observations.handle_heartbeat(NodeId(1), at(9000));
+        tracked.term.observations.handle_heartbeat(NodeId(1), at(9000));
         assert!(tracked.is_alive(NodeId(1), at(9001)));
         assert_eq!(tracked.last_seen_ms_ago(NodeId(1), at(9001)), Some(1));
         let device = DeviceId::default();
         assert!(tracked.is_served(&device, at(2000)) && !tracked.is_served(&device, at(9001)));
-        tracked.observations.record_device(device, at(9000));
+        tracked.term.observations.record_device(device, at(9000));
         assert!(tracked.is_served(&device, at(9001)));
     }
 
@@ -466,9 +471,9 @@ mod tests {
         let mut fixture = Fixture::new(100);
         let mut tracked = Leader::default();
         let mut requested = |state: &State, now| {
-            tracked.observations.follow(state, now);
+            tracked.term.observations.follow(state, now);
             let requested = state.devices().keys().filter(|id| {
-                let stamp = InventoryStamp::at(id, 0, state, &tracked.observations);
+                let stamp = InventoryStamp::at(id, 0, state, &tracked.term.observations);
                 let is_requested = tracked.record_device(DeviceReport { id: **id, ..report() }, stamp, now);
                 if is_requested {
                     tracked.record_inventory(**id, 0, true, stamp, now);

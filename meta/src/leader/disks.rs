@@ -111,7 +111,7 @@ impl Leader {
     /// Iterates over the devices whose latest heartbeat had a worn disk or one with a warning.
     pub(crate) fn disks_with_findings(&self) -> impl Iterator<Item = &DeviceId> {
         let has_finding = |disk: &DiskHealth| disk.condition() >= DiskCondition::Worn;
-        let all = self.disks.health.iter();
+        let all = self.term.disks.health.iter();
         all.filter(move |(_, disks)| disks.iter().any(has_finding))
             .map(|(id, _)| id)
     }
@@ -120,7 +120,13 @@ impl Leader {
 impl ClusterView<'_> {
     /// Returns the health of the disks behind device `id`. Empty if it is unknown, as for a device that is down.
     pub(crate) fn disk_health(&self, id: &DeviceId) -> &[DiskHealth] {
-        let health = self.leader.disks.health.get(id).filter(|_| self.is_device_live(id));
+        let health = self
+            .leader
+            .term
+            .disks
+            .health
+            .get(id)
+            .filter(|_| self.is_device_live(id));
         health.map_or(&[], Vec::as_slice)
     }
 }

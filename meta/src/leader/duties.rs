@@ -108,7 +108,7 @@ impl Leader {
             self.duties.housekeeping_at = cx.now + HOUSEKEEPING_INTERVAL;
             tick = self.run_long_duties(cx);
             if cx.is_leader {
-                self.compression_policies.step(cx.state);
+                self.term.compression_policies.step(cx.state);
             }
             if cx.is_leader
                 && !self.duties.is_waiting(Proposer::Recording)
@@ -118,13 +118,13 @@ impl Leader {
             }
             if cx.is_leader
                 && !self.duties.is_waiting(Proposer::GuestErrors)
-                && let Some(command) = self.errors.due(cx.state, cx.now)
+                && let Some(command) = self.term.errors.due(cx.state, cx.now)
             {
                 self.propose(cx, Proposer::GuestErrors, None, command.into());
             }
             if cx.is_leader
                 && !self.duties.is_waiting(Proposer::Load)
-                && let Some(command) = self.load.pending.due(cx.state, cx.now)
+                && let Some(command) = self.term.load.pending.due(cx.state, cx.now)
             {
                 self.propose(cx, Proposer::Load, None, command.into());
             }
@@ -164,7 +164,7 @@ impl Leader {
                 }
                 LongDuty::Review => {
                     self.duties.review_at = after(CONDITION_INTERVAL_MS);
-                    self.twins.expire(cx.now);
+                    self.term.twins.expire(cx.now);
                     self.prune_refused_moves(cx);
                     self.review_problems(cx);
                     tick.ran_review = true;
@@ -193,7 +193,7 @@ impl Leader {
     pub fn handle_applied(&mut self, id: ProposalId, result: Result<Outcome, Refusal>) {
         match (self.duties.in_flight.remove(&id), result) {
             (Some(Proposer::SnapshotJobs(proposal)), result) => self.snapshot_jobs.applied(proposal, result),
-            (Some(Proposer::GuestErrors), result) => self.errors.applied(result.is_ok()),
+            (Some(Proposer::GuestErrors), result) => self.term.errors.applied(result.is_ok()),
             // Usually another change got in first. Each duty decides again from the new state.
             (_, Err(refusal)) => tracing::debug!("a proposal of the leader was not applied: {refusal}"),
             (_, Ok(_)) => {}
@@ -216,6 +216,7 @@ impl Leader {
     fn advance_survey(&mut self, cx: &Context<'_>) {
         let settings = HealSettings::of(cx.state);
         let delay = self
+            .term
             .observations
             .advance_survey(cx.state, cx.now, &settings, |observations, volume| {
                 rebuild_estimate::estimate(observations, cx.now, volume)
@@ -225,10 +226,20 @@ impl Leader {
 
     /// Runs the once-a-second round: healing, snapshot schedules and expiry, tenants' quotas, backups and hosts.
     fn run_round(&mut self, cx: &Context<'_>) {
-        let mut commands = heal::decide(cx.state, &mut self.observations, cx.now, &HealSettings::of(cx.state));
-        let queues = Queues::new(cx.state, &self.backups.movers);
+        let mut commands = heal::decide(
+            cx.state,
+            &mut self.term.observations,
+            cx.now,
+            &HealSettings::of(cx.state),
+        );
+        let queues = Queues::new(cx.state, &self.term.backups.movers);
         commands.extend(self.plan_retention(cx, &queues));
-        commands.extend(self.observations.confirm_snapshots(cx.state, cx.now).map(Command::from));
+        commands.extend(
+            self.term
+                .observations
+                .confirm_snapshots(cx.state, cx.now)
+                .map(Command::from),
+        );
         commands.extend(self.enforce_quotas(cx));
         commands.extend(self.plan_backups(cx, &queues));
         commands.extend(self.plan_hosts(cx));
@@ -242,13 +253,13 @@ impl Leader {
     /// Starts the scheduled snapshots that are due, and returns the deletions and other commands of retention.
     fn plan_retention(&mut self, cx: &Context<'_>, queues: &Queues) -> Vec<Command> {
         // The planner changes these two parts while it reads the rest of the leader.
-        let mut retention = std::mem::take(&mut self.retention);
+        let mut retention = std::mem::take(&mut self.term.retention);
         let mut snapshot_jobs = std::mem::take(&mut self.snapshot_jobs);
         let cluster = self.view(cx);
         let inputs = PlanInputs {
             queues,
             state: cx.state,
-            usage: &self.observations.usage,
+            usage: &self.term.observations.usage,
             is_read: &|id, layer| self.readers.reader_of((id, layer), cx.now).is_some(),
             is_in_doubt: &|id| cluster.check_may_delete(id).is_err(),
             now: cx.now,
@@ -258,7 +269,7 @@ impl Leader {
             },
         };
         let plan = retention.plan(&inputs, &mut snapshot_jobs);
-        self.retention = retention;
+        self.term.retention = retention;
         self.snapshot_jobs = snapshot_jobs;
         metrics::counter!("cairn_meta_schedule_failures_total").increment(plan.failures.len() as u64);
         plan.failures.iter().for_each(|failure| tracing::warn!("{failure}"));
@@ -268,9 +279,9 @@ impl Leader {
     /// Updates the lists of full volumes and public snapshots that storage nodes enforce. Returns commands which record
     /// that a tenant has gone over, or back under, its quota of used bytes.
     fn enforce_quotas(&mut self, cx: &Context<'_>) -> Vec<Command> {
-        self.retention.policies.step(cx.state);
+        self.term.retention.policies.step(cx.state);
         let is_complete = || !cx.state.is_recovering() && is_usage_known(&self.view(cx));
-        self.observations.usage.tenants.crossings(cx.state, is_complete)
+        self.term.observations.usage.tenants.crossings(cx.state, is_complete)
     }
 
     /// Returns the most urgent command that copies soft state into the replicated state, or ends something whose time
@@ -288,21 +299,22 @@ impl Leader {
             .or_else(|| self.view(cx).due_upgrade())
             .or(version)
             .or_else(|| self.due_member_update(cx))
-            .or_else(|| self.twins.due(state).map(Command::from))
+            .or_else(|| self.term.twins.due(state).map(Command::from))
             .or_else(|| state.due_expiry(clocks.agreed_ms()?).map(Command::from))
-            .or_else(|| self.problems.due().map(Command::from))
+            .or_else(|| self.term.problems.due().map(Command::from))
             .or_else(|| self.problem_log.due().map(Command::from))
             .or_else(|| self.deliveries.due(state).map(Command::from))
-            .or_else(|| self.waits.due(cx.now, clocks.stamp_ms()));
+            .or_else(|| self.term.waits.due(cx.now, clocks.stamp_ms()));
         if first.is_some() {
             return first;
         }
         // A large cluster always has usage to record, so that comes last unless it is urgent.
         if !self.has_urgent_report()
             && let Some(command) = self
+                .term
                 .keys
                 .due(state, cx.now)
-                .or_else(|| self.disks.due())
+                .or_else(|| self.term.disks.due())
                 .or_else(|| state.due_inheritance().map(Command::from))
         {
             return Some(command);
@@ -317,7 +329,7 @@ impl Leader {
         if !cx.is_leader {
             return;
         }
-        for action in self.snapshot_jobs.step(cx.state, &mut self.observations, cx.now) {
+        for action in self.snapshot_jobs.step(cx.state, &mut self.term.observations, cx.now) {
             match action {
                 snapshot_jobs::Action::Propose { proposal, by, command } => {
                     self.propose(cx, Proposer::SnapshotJobs(proposal), by, command);

@@ -23,7 +23,7 @@ impl Leader {
         let name = cx.state.name_of_export(export)?.clone();
         let known = cx.state.exports.get(&name)?;
         if (&known.ids, &known.version, known.level) == (&export.ids, &export.version, export.level) {
-            self.exports.insert(name.clone(), cx.now);
+            self.term.exports.insert(name.clone(), cx.now);
             return Some(name);
         }
         // Two processes with one identity must not overwrite each other's record every second. The newer process keeps
@@ -34,19 +34,21 @@ impl Leader {
     /// Records which volumes of the export `name` have a client that would miss a resize.
     pub fn record_fixed_sizes(&mut self, cx: &Context<'_>, name: &str, volumes: BTreeMap<u64, bool>) {
         if volumes.is_empty() {
-            self.fixed_sizes.remove(name);
+            self.term.fixed_sizes.remove(name);
             return;
         }
         let volumes = volumes.into_iter().take(REPORTED_GUESTS_MAX).collect();
-        self.fixed_sizes.insert(name.to_string(), volumes);
-        if self.fixed_sizes.len() > cx.state.exports.len() {
-            self.fixed_sizes.retain(|name, _| cx.state.exports.contains_key(name));
+        self.term.fixed_sizes.insert(name.to_string(), volumes);
+        if self.term.fixed_sizes.len() > cx.state.exports.len() {
+            self.term
+                .fixed_sizes
+                .retain(|name, _| cx.state.exports.contains_key(name));
         }
     }
 
     /// Returns the time of the last report of the export `name` to this leader.
     pub(crate) fn export_seen_at(&self, name: &str) -> Option<Time> {
-        self.exports.get(name).copied()
+        self.term.exports.get(name).copied()
     }
 }
 
@@ -54,9 +56,9 @@ impl ClusterView<'_> {
     /// Returns whether the export `name` is up, down, or has not yet had time to report to this leader.
     pub fn export_state(&self, name: &str) -> State {
         let is_recent = |at| self.now.saturating_since(at) < Duration::from_millis(EXPORT_SILENCE_MS);
-        match self.leader.exports.get(name) {
+        match self.leader.term.exports.get(name) {
             Some(last_seen) if is_recent(*last_seen) => State::Up,
-            None if is_recent(self.leader.observations.leader_since) => State::Unknown,
+            None if is_recent(self.leader.term.observations.leader_since) => State::Unknown,
             _ => State::Down,
         }
     }
@@ -67,7 +69,7 @@ impl ClusterView<'_> {
         let holder = self.state.volumes().get(&id)?.holder.as_ref()?;
         let is_holder = |it: &Export| it.principal == holder.principal && it.ids.contains(&holder.client.0);
         let (name, _) = self.state.exports.iter().find(|(_, export)| is_holder(export))?;
-        let volumes = self.leader.fixed_sizes.get(name)?;
+        let volumes = self.leader.term.fixed_sizes.get(name)?;
         volumes.iter().find(|(volume, _)| *volume == id.0).map(|(_, it)| *it)
     }
 

@@ -97,23 +97,23 @@ impl Leader {
             return refusal.code != Code::Recovering;
         }
         let Some(error) = classify(&self.view(cx), access, reporter, report) else {
-            self.errors.0.remove(&key);
+            self.term.errors.0.remove(&key);
             return true;
         };
-        if let Some(known) = self.errors.0.get_mut(&key) {
+        if let Some(known) = self.term.errors.0.get_mut(&key) {
             known.last_seen = cx.now;
             return known.stage == Stage::Committed;
         }
         let is_open =
             |(other, it): &(Reporter, &Received)| other.is_tenant == reporter.is_tenant && it.stage != Stage::Committed;
-        if self.errors.of_volume(id).filter(is_open).count() < REPORTERS_PER_VOLUME_MAX {
+        if self.term.errors.of_volume(id).filter(is_open).count() < REPORTERS_PER_VOLUME_MAX {
             let is_skipped = self.planted().is(Planted::ErrorNotCommitted);
             let received = Received {
                 error,
                 last_seen: cx.now,
                 stage: if is_skipped { Stage::Committed } else { Stage::Pending },
             };
-            self.errors.0.insert(key, received);
+            self.term.errors.0.insert(key, received);
         }
         false
     }
@@ -176,13 +176,13 @@ impl ClusterView<'_> {
         let committed = self.state.guest_errors().get(&id).into_iter().flatten();
         // Until an upgrade is finished, the state can't hold errors, so the clients keep repeating their reports.
         let is_uncommitted = self.state.feature_level() < GUEST_ERRORS_LEVEL;
-        let reported = self.leader.errors.of_volume(id).filter(move |_| is_uncommitted);
+        let reported = self.leader.term.errors.of_volume(id).filter(move |_| is_uncommitted);
         committed.chain(reported.map(|(_, received)| &received.error))
     }
 
     /// Returns the volumes whose guests have received errors, and that the caller may see, sorted by id.
     pub(crate) fn volumes_with_errors(&self, access: &Access) -> Vec<VolumeId> {
-        let reported = self.leader.errors.0.keys().map(|(id, ..)| id);
+        let reported = self.leader.term.errors.0.keys().map(|(id, ..)| id);
         let mut ids = Vec::from_iter(self.state.guest_errors().keys().chain(reported).copied());
         ids.sort_unstable();
         ids.dedup();

@@ -184,11 +184,16 @@ impl Leader {
         self.guests.record_clients(&access.name, export, clients);
         response.contested = self.contested_guests(cx, access, export);
         for gone in request.gone.iter().filter(|it| response.contested.contains(it)) {
-            self.observations
+            self.term
+                .observations
                 .record_guest_gone(VolumeId(gone.volume_id), GuestTurn(gone.turn), cx.now);
         }
         response.freezes = self.freeze_orders(access, export, &request.freezes);
-        response.domains = self.retention.domains.exchange(&access.name, export, &request.domains);
+        response.domains = self
+            .term
+            .retention
+            .domains
+            .exchange(&access.name, export, &request.domains);
         if let Some(event) = request.volumes_after_event {
             (response.volumes, response.last_event) = volumes_after(&self.view(cx), access, event);
         }
@@ -214,6 +219,7 @@ impl Leader {
             false => ExportEvidence::default(),
         };
         command.liveness = self
+            .term
             .observations
             .guest_liveness(cx.state, id, &command.claim, export, cx.now);
         Ok(())
@@ -222,7 +228,7 @@ impl Leader {
     /// Returns the guests of `export` whose volume a new guest is waiting for. The export checks whether they exist.
     fn contested_guests(&self, cx: &Context<'_>, access: &Access, export: ExportId) -> Vec<ContestedGuest> {
         let cluster = self.view(cx);
-        let guests = self.observations.contested_volumes().filter_map(|id| {
+        let guests = self.term.observations.contested_volumes().filter_map(|id| {
             let guests = &cx.state.volumes().get(&id)?.guests;
             let guest = guests.named().filter(|guest| guest.export == export)?;
             cluster
@@ -325,7 +331,7 @@ impl ClusterView<'_> {
         };
         let holder = volume.holder.as_ref().filter(|_| volume.is_held_for_guest());
         let has_listened =
-            self.now >= self.leader.observations.leader_since + Duration::from_millis(GUEST_REPORT_SILENCE_MS);
+            self.now >= self.leader.term.observations.leader_since + Duration::from_millis(GUEST_REPORT_SILENCE_MS);
         match holder {
             _ if reports.is_dead(id, guest.name) => GuestState::Dead,
             Some(holder) if reports.is_reporting(&holder.principal, guest.export, self.now) => GuestState::Served,

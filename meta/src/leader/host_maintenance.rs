@@ -104,7 +104,7 @@ impl ClusterView<'_> {
             Some(state.exports.get(name)?.ids != *ids && self.export_state(name) == admin::State::Up)
         });
         let all = Vec::from_iter(nodes.chain(members).chain(exports));
-        let movers = &self.leader.backups.movers;
+        let movers = &self.leader.term.backups.movers;
         !all.is_empty() && !all.contains(&false) && processes.stores.iter().all(|store| movers.serves_store(store))
     }
 
@@ -114,7 +114,7 @@ impl ClusterView<'_> {
         // A holder needs time to reconnect, and to report what the replica has missed.
         let settle = Duration::from_millis(HOST_SETTLE_MS);
         let is_complete = |device: DeviceId| {
-            let served = self.leader.observations.served_for(&device, self.now);
+            let served = self.leader.term.observations.served_for(&device, self.now);
             // The node is up, so a device that it does not serve is a problem that the operator must see.
             let Some(served) = served else {
                 return self.is_settled(&device);

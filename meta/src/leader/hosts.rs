@@ -147,6 +147,7 @@ fn shutdown_blocker(cluster: &ClusterView<'_>, node: Option<NodeId>, member: Opt
         state.volumes()[id].is_held_for_guest()
             && cluster
                 .leader
+                .term
                 .observations
                 .displaceable(*id, state, cluster.now)
                 .is_none()

@@ -70,7 +70,7 @@ impl Leader {
             let message = "no process of this name is registered with this credential";
             return Err(Refusal::new(Code::InvalidArgument, message));
         }
-        let reports = &mut self.impairments.0;
+        let reports = &mut self.term.impairments.0;
         if reports.remove(&request.process).is_none() {
             reports.retain(|_, (_, expiry)| cx.now < *expiry);
         }

@@ -128,17 +128,17 @@ impl KeyUse {
 impl Leader {
     /// Whether the principal `name` has used its new key, and that first use has yet to be committed.
     pub fn is_key_use_pending(&self, name: &str) -> bool {
-        self.keys.is_pending(name)
+        self.term.keys.is_pending(name)
     }
 
     /// Whether `read` by the key `reader` needs an audit event, because none was logged recently.
     pub fn needs_read_audit(&self, reader: Fingerprint, read: ReadTarget, now: Time) -> bool {
-        self.keys.needs_read_audit(reader, read, now)
+        self.term.keys.needs_read_audit(reader, read, now)
     }
 
     /// Records that an audit event was committed for `read` by the key `reader`.
     pub fn record_read_audit(&mut self, reader: Fingerprint, read: ReadTarget, now: Time) {
-        self.keys.record_read_audit(reader, read, now);
+        self.term.keys.record_read_audit(reader, read, now);
     }
 }
 

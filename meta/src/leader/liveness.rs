@@ -16,8 +16,8 @@ impl ClusterView<'_> {
     pub(crate) fn is_anything_unknown(&self) -> bool {
         let state = self.state;
         let watchlist = self.state.watchlist();
-        let is_new =
-            self.now.saturating_since(self.leader.observations.leader_since) < Duration::from_millis(NODE_SILENCE_MS);
+        let is_new = self.now.saturating_since(self.leader.term.observations.leader_since)
+            < Duration::from_millis(NODE_SILENCE_MS);
         let mut held = watchlist
             .clients
             .values()
@@ -33,13 +33,13 @@ impl ClusterView<'_> {
 
     pub(crate) fn is_member_unknown(&self, id: u64) -> bool {
         let seen = self.leader.members.get(&id);
-        let was_seen =
-            id == self.status.id || seen.is_some_and(|seen| seen.last_seen >= self.leader.observations.leader_since);
+        let was_seen = id == self.status.id
+            || seen.is_some_and(|seen| seen.last_seen >= self.leader.term.observations.leader_since);
         !was_seen && !self.leader.knows_members(self.now)
     }
 
     pub(crate) fn is_node_unknown(&self, id: NodeId) -> bool {
-        self.leader.observations.is_node_unknown(id, self.now)
+        self.leader.term.observations.is_node_unknown(id, self.now)
             && self
                 .state
                 .node(id)
@@ -47,7 +47,7 @@ impl ClusterView<'_> {
     }
 
     pub(crate) fn is_device_unknown(&self, id: &DeviceId) -> bool {
-        self.leader.observations.is_unknown(id, self.now)
+        self.leader.term.observations.is_unknown(id, self.now)
             && self
                 .state
                 .device(id)
@@ -68,7 +68,7 @@ impl ClusterView<'_> {
 
     /// Whether `device` appears in recent heartbeats to this leader.
     pub(crate) fn is_device_live(&self, device: &DeviceId) -> bool {
-        self.leader.observations.served_for(device, self.now).is_some()
+        self.leader.term.observations.served_for(device, self.now).is_some()
     }
 
     /// Whether the replica of `group` on `device` is reachable, accepts writes and lacks no blocks.
@@ -81,11 +81,11 @@ impl ClusterView<'_> {
         self.is_device_live(device)
             && !has_failed
             && !may_be_stuck
-            && !self.leader.observations.lacks(self.state, group, device)
+            && !self.leader.term.observations.lacks(self.state, group, device)
     }
 
     fn awaits_reports(&self) -> bool {
-        self.now.saturating_since(self.leader.observations.leader_since) < Duration::from_millis(FIRST_REPORTS_MS)
+        self.now.saturating_since(self.leader.term.observations.leader_since) < Duration::from_millis(FIRST_REPORTS_MS)
     }
 
     fn is_holder_unknown(&self, id: VolumeId) -> bool {
@@ -94,6 +94,6 @@ impl ClusterView<'_> {
             .volumes()
             .get(&id)
             .is_some_and(|volume| volume.holder.is_some());
-        is_held && self.leader.observations.attachment(id).is_none()
+        is_held && self.leader.term.observations.attachment(id).is_none()
     }
 }

@@ -136,7 +136,7 @@ impl Leader {
     /// Whether this server has been the leader long enough to have received a message from every running metadata
     /// server.
     pub(crate) fn knows_members(&self, now: Time) -> bool {
-        now.saturating_since(self.observations.leader_since) >= Duration::from_millis(MEMBER_SILENCE_MS)
+        now.saturating_since(self.term.observations.leader_since) >= Duration::from_millis(MEMBER_SILENCE_MS)
     }
 
     /// Returns a command that records a server's new address or data directory, if the replicated state is out of date.
@@ -259,7 +259,7 @@ mod tests {
         };
         let mut leader = Leader::default();
         let begun = Time::ZERO + Duration::from_secs(100);
-        leader.observations.reset(begun);
+        leader.term.observations.reset(begun);
         let check = |leader: &mut Leader, matched, after_ms| {
             let cx = Context {
                 state: &state,

@@ -117,23 +117,40 @@ pub struct LeaderConfig {
 pub struct Leader {
     config: LeaderConfig,
     duties: duties::Duties,
+    term: TermState,
 
     members: BTreeMap<u64, SeenMember>,
     /// Latest known state of each metadata server's file system, including this server's, by member id.
     disk_spaces: BTreeMap<u64, cairn_api::internal::DiskSpace>,
     /// Registration times of the nodes that have registered recently.
     registered: BTreeMap<NodeId, Time>,
+    listings: devices::ListingLimiter,
+    guests: guests::GuestReports,
+    readers: readers::Readers,
+
+    snapshot_jobs: SnapshotJobs,
+    hosts: hosts::HostApprovals,
+    /// Clients that have a `Watch` stream open to this server, with their principals.
+    watchers: BTreeSet<(ClientId, String)>,
+
+    problem_log: problem_log::ProblemLog,
+    deliveries: deliveries::Deliveries,
+    /// Unix time in milliseconds of this server's latest backup of the metadata, or of its start if it has made none.
+    metadata_backup_ms: u64,
+}
+
+/// The soft state that is valid for one Raft term. Each change of the leader or the term replaces it as a whole, so a
+/// new part of [`Leader`] belongs here unless it must outlive an election.
+#[derive(Debug, Default)]
+struct TermState {
     devices: devices::DeviceReports,
     disks: disks::Disks,
     twins: twins::TwinTracker,
-    listings: devices::ListingLimiter,
     /// Time of the last liveness report from each export (a process that serves volumes to VMs), by export name.
     exports: BTreeMap<String, Time>,
-    guests: guests::GuestReports,
     targets: targets::Targets,
     impairments: impairments::Impairments,
     fixed_sizes: exports::FixedSizes,
-    readers: readers::Readers,
     waits: waits::Waits,
     errors: guest_errors::ErrorReports,
     load: load::Load,
@@ -141,25 +158,29 @@ pub struct Leader {
     observations: Observations,
     /// Evidence from devices that the replicated state is an old copy.
     evidence: stale_state::Evidence,
-
-    snapshot_jobs: SnapshotJobs,
     retention: Retention,
     compression_policies: compression::CompressionPolicies,
     compactions: compression::Compactions,
     backups: BackupMonitor,
     mirrors: mirrors::MirrorMonitor,
-    hosts: hosts::HostApprovals,
     keys: keys::KeyUse,
     root_steps: root_steps::RootSteps,
-    /// Clients that have a `Watch` stream open to this server, with their principals.
-    watchers: BTreeSet<(ClientId, String)>,
-
     problems: problems::ProblemTracker,
-    problem_log: problem_log::ProblemLog,
-    deliveries: deliveries::Deliveries,
     slow_changes: SlowChanges,
-    /// Unix time in milliseconds of this server's latest backup of the metadata, or of its start if it has made none.
-    metadata_backup_ms: u64,
+}
+
+impl TermState {
+    /// Creates the state of a term that starts at `now`.
+    fn new(now: Time, planted: Planted) -> TermState {
+        let mut term = TermState {
+            retention: Retention::new(now),
+            backups: BackupMonitor::new(now, planted),
+            ..TermState::default()
+        };
+        term.observations.planted = planted;
+        term.observations.reset(now);
+        term
+    }
 }
 
 impl Leader {
@@ -170,7 +191,7 @@ impl Leader {
             config,
             ..Leader::default()
         };
-        leader.observations.planted = leader.config.planted;
+        leader.term.observations.planted = leader.config.planted;
         leader
     }
 
@@ -179,43 +200,19 @@ impl Leader {
         self.config.omits_few_replicas
     }
 
-    /// Forgets what was reported under the previous leader or term. Returns the largest parts, because freeing the
-    /// reports of a million volumes takes long enough to delay Raft's heartbeats: drop them on another thread.
+    /// Forgets what was reported under the previous leader or term. Returns the old state, because freeing the
+    /// reports of a million volumes takes long enough to delay Raft's heartbeats: drop it on another thread.
     pub fn handle_leader_change(&mut self, cx: &Context<'_>) -> impl Send + use<> {
-        let discarded = (
-            std::mem::take(&mut self.observations),
-            std::mem::take(&mut self.load),
-            std::mem::take(&mut self.targets),
-            std::mem::take(&mut self.compression_policies),
-            std::mem::replace(&mut self.backups, BackupMonitor::new(cx.now, self.config.planted)),
-        );
-        self.observations.planted = self.config.planted;
-        self.observations.reset(cx.now);
+        // Each of these parts carries something into the next term.
         self.snapshot_jobs.reset(cx.state);
-        self.retention = Retention::new(cx.now);
-        self.compactions = Default::default();
-        self.mirrors = Default::default();
-        self.devices = Default::default();
-        self.disks = Default::default();
-        self.twins = Default::default();
-        self.exports.clear();
-        self.impairments = Default::default();
-        self.fixed_sizes = Default::default();
-        self.waits = Default::default();
-        self.errors = Default::default();
-        self.evidence = Default::default();
-        self.keys = Default::default();
-        self.root_steps = Default::default();
-        self.problems = Default::default();
         self.problem_log.reset();
         self.deliveries.reset();
-        self.slow_changes = Default::default();
-        discarded
+        std::mem::replace(&mut self.term, TermState::new(cx.now, self.config.planted))
     }
 
     /// Records that a caller's command took `latency` from its proposal until it was applied.
     pub fn record_commit_latency(&mut self, latency: Duration, now: Time) {
-        self.slow_changes.record(latency, now);
+        self.term.slow_changes.record(latency, now);
     }
 
     /// Records that this server's newest backup of the metadata is from the Unix time `unix_ms`.
@@ -228,35 +225,35 @@ impl Leader {
 impl Leader {
     /// Returns the liveness information and reports on which healing bases its decisions.
     pub fn observations(&self) -> &Observations {
-        &self.observations
+        &self.term.observations
     }
 
     pub(crate) fn load(&self) -> &load::Load {
-        &self.load
+        &self.term.load
     }
 
     pub(crate) fn impairments(&self) -> &impairments::Impairments {
-        &self.impairments
+        &self.term.impairments
     }
 
     pub(crate) fn waits(&self) -> &waits::Waits {
-        &self.waits
+        &self.term.waits
     }
 
     pub(crate) fn retention(&self) -> &Retention {
-        &self.retention
+        &self.term.retention
     }
 
     pub(crate) fn backups(&self) -> &BackupMonitor {
-        &self.backups
+        &self.term.backups
     }
 
     pub(crate) fn mirrors(&self) -> &mirrors::MirrorMonitor {
-        &self.mirrors
+        &self.term.mirrors
     }
 
     pub(crate) fn slow_changes(&self) -> &SlowChanges {
-        &self.slow_changes
+        &self.term.slow_changes
     }
 
     pub(crate) fn metadata_backup_ms(&self) -> u64 {

@@ -47,14 +47,14 @@ impl Leader {
             .zip(last_volumes)
             .filter(|(device, _)| device.refusal.is_none());
         let proven = proven.map(|(device, last)| (device.id, last));
-        self.evidence.record_registration(cx.state, node, proven);
+        self.term.evidence.record_registration(cx.state, node, proven);
         let served = devices.iter().filter(|device| device.refusal.is_none());
         let served: BTreeSet<DeviceId> = served.map(|device| device.id).collect();
         let state = cx.state;
         let now = cx.now;
-        if !self.observations.has_shut_down(node, run) {
-            self.observations.handle_heartbeat(node, now);
-            self.observations.handle_start(node, &served, state, now);
+        if !self.term.observations.has_shut_down(node, run) {
+            self.term.observations.handle_heartbeat(node, now);
+            self.term.observations.handle_start(node, &served, state, now);
             let settle = Duration::from_millis(RESTART_SETTLE_MS);
             self.registered.retain(|_, at| now.saturating_since(*at) < settle);
             self.registered.insert(node, now);
@@ -110,33 +110,36 @@ impl Leader {
         let state = cx.state;
         let now = cx.now;
         check_node(&self.view(cx), access, node, run)?;
-        if request.leaving || self.observations.has_shut_down(node, run) {
-            self.observations.handle_shutdown(node, run, state, now);
+        if request.leaving || self.term.observations.has_shut_down(node, run) {
+            self.term.observations.handle_shutdown(node, run, state, now);
             return Ok(HeartbeatResponse::default());
         }
         let last_volume = request.devices.iter().map(|device| device.last_volume_id).max();
-        self.evidence
+        self.term
+            .evidence
             .check_proof_requested(state, node, last_volume.unwrap_or(0))?;
-        self.observations.handle_heartbeat(node, now);
+        self.term.observations.handle_heartbeat(node, now);
         let pinging = request.pinging_clients.iter().take(PINGING_CLIENTS_MAX);
         let pinging = pinging.filter_map(|id| convert::client_id(id).ok());
-        self.observations.record_pings(node, pinging, now);
+        self.term.observations.record_pings(node, pinging, now);
         self.record_node_instance(state, node, request.instance_id, now);
-        self.observations
+        self.term
+            .observations
             .record_damaged(node, request.damaged.iter().copied().map(VolumeId), state);
 
-        self.root_steps
+        self.term
+            .root_steps
             .nodes
             .insert(node, cairn_trust::RootStep(request.root_step));
         let leader = state.members().get(&cx.status.id);
         let mut response = HeartbeatResponse {
             incarnation,
             heartbeat_interval_ms: NODE_HEARTBEAT_MS,
-            held_digest: self.observations.record_held(node, held, state, now),
-            locate: self.disks.sync_leds(state, node, &request.lights, now),
+            held_digest: self.term.observations.record_held(node, held, state, now),
+            locate: self.term.disks.sync_leds(state, node, &request.lights, now),
             members: convert::addresses(&self.view(cx)),
-            policy_digest: self.retention.policies.of(node).map(|policy| policy.digest),
-            compression_digest: self.compression_policies.digest(state, node),
+            policy_digest: self.term.retention.policies.of(node).map(|policy| policy.digest),
+            compression_digest: self.term.compression_policies.digest(state, node),
             relay: relay_of(&self.view(cx), node).unwrap_or_default(),
             leader: leader.map(|member| member.address.clone()).unwrap_or_default(),
             revoked: Some(revoked_list(state)),
@@ -154,14 +157,14 @@ impl Leader {
                 continue;
             }
 
-            self.observations.record_device(id, now);
+            self.term.observations.record_device(id, now);
             self.mark_if_urgent(&report, state);
-            let stamp = InventoryStamp::at(&id, device.inventory_digest, state, &self.observations);
+            let stamp = InventoryStamp::at(&id, device.inventory_digest, state, &self.term.observations);
             // Writes may be waiting for the space of replicas that have moved away.
             let must_free = percent(report.used_bytes, report.capacity_bytes) >= NEARLY_FULL_PERCENT
-                && self.observations.has_space_to_free(state, &id);
+                && self.term.observations.has_space_to_free(state, &id);
             let wants_inventory = self.record_device(report, stamp, now) || must_free;
-            let wants_usage = self.observations.usage.wants_full_report(&id);
+            let wants_usage = self.term.observations.usage.wants_full_report(&id);
             for (is_wanted, list) in [
                 (wants_inventory, &mut response.send_inventory),
                 (wants_usage, &mut response.send_usage),
@@ -171,9 +174,9 @@ impl Leader {
                     list.push(id.into());
                 }
             }
-            self.disks.record_hardware(state, id, device.hardware.as_ref());
-            self.disks.record_health(id, &device.disks);
-            self.evidence.record_last_volume(state, id, device.last_volume_id);
+            self.term.disks.record_hardware(state, id, device.hardware.as_ref());
+            self.term.disks.record_health(id, &device.disks);
+            self.term.evidence.record_last_volume(state, id, device.last_volume_id);
             self.record_details(&id, device);
             response
                 .send_found
@@ -200,7 +203,7 @@ impl Leader {
                 .filter_map(Mark::to_mark)
                 .filter(|(device, _)| is_own(&self.view(cx), access, node, device)),
         );
-        let (queries, interval_ms) = self.observations.handle_marks(cx.state, node, own, cx.now);
+        let (queries, interval_ms) = self.term.observations.handle_marks(cx.state, node, own, cx.now);
         response.send_marks = queries.iter().map(|(device, mark)| Mark::new(*device, mark)).collect();
         response.heartbeat_interval_ms = interval_ms;
     }
@@ -222,13 +225,13 @@ impl Leader {
         let device = device_id(request.device.as_ref())?;
         check_node(&self.view(cx), access, NodeId(request.node_id), run)?;
         check_own(&self.view(cx), access, NodeId(request.node_id), &device)?;
-        if let Some(id) = self.evidence.record_inventory(cx.state, device, request, proof) {
+        if let Some(id) = self.term.evidence.record_inventory(cx.state, device, request, proof) {
             return Ok(ReportInventoryResponse {
                 drop: Vec::new(),
                 prove_volume_id: Some(id.0),
             });
         }
-        let stamp = InventoryStamp::at(&device, request.inventory_digest, cx.state, &self.observations);
+        let stamp = InventoryStamp::at(&device, request.inventory_digest, cx.state, &self.term.observations);
         self.record_inventory(device, request.page, request.last, stamp, cx.now);
         let mut is_unneeded = |held: &HeldGroup| {
             let volume = VolumeId(held.volume_id);
@@ -238,7 +241,7 @@ impl Leader {
             let id = GroupId { volume, index };
             let last = Epoch(held.epoch);
 
-            let is_unneeded = self.observations.is_unneeded(cx.state, id, &device, last, cx.now);
+            let is_unneeded = self.term.observations.is_unneeded(cx.state, id, &device, last, cx.now);
             let group = cx.state.groups().get(&id);
             if !is_unneeded && group.is_some_and(|group| group.listed_devices().all(|named| *named != device)) {
                 self.schedule_inventory(&device);
@@ -278,7 +281,7 @@ impl Leader {
             )));
         }
         if request.first {
-            self.observations.usage.begin_report(device);
+            self.term.observations.usage.begin_report(device);
         }
         for replica in &request.replicas {
             let id = GroupId {
@@ -293,13 +296,16 @@ impl Leader {
             let stored_bytes = replica
                 .stored_blocks
                 .map(|blocks| blocks.saturating_mul(BLOCK_BYTES as u64));
-            self.observations
+            self.term
+                .observations
                 .usage
                 .record(cx.state, &device, id, views.collect(), stored_bytes, cx.now);
         }
-        self.compactions.record(cx.state, device, &request.compactions, cx.now);
+        self.term
+            .compactions
+            .record(cx.state, device, &request.compactions, cx.now);
         if request.last {
-            self.observations.usage.end_report(device);
+            self.term.observations.usage.end_report(device);
         }
         Ok(())
     }
@@ -310,12 +316,12 @@ impl Leader {
             volume_id: volume.0,
             generation_seen: generation.get(),
         };
-        self.observations.tasks_of(node).into_iter().map(task).collect()
+        self.term.observations.tasks_of(node).into_iter().map(task).collect()
     }
 
     /// Switches the locator LED of `device` on or off. Returns the node's response once there is one.
     pub fn switch_led(&mut self, device: DeviceId, on: bool, now: Time) -> Option<SlotLight> {
-        self.disks.switch_led(device, on, now)
+        self.term.disks.switch_led(device, on, now)
     }
 }
 
@@ -328,7 +334,7 @@ impl ClusterView<'_> {
     pub fn node_policy(&self, access: &Access, request: &GetPolicyRequest) -> Result<Policy, Refusal> {
         let node = NodeId(request.node_id);
         check_node(self, access, node, run_id(&request.run_id)?)?;
-        let policy = self.leader.retention.policies.of(node);
+        let policy = self.leader.term.retention.policies.of(node);
         let policy = policy.ok_or_else(|| {
             Refusal::new(
                 Code::Busy,
@@ -343,7 +349,7 @@ impl ClusterView<'_> {
             digest: policy.digest,
             full_volume_ids: policy.full.iter().map(|id| id.0).collect(),
             public: policy.public.iter().map(key).collect(),
-            compression: self.leader.compression_policies.of(self.state, node),
+            compression: self.leader.term.compression_policies.of(self.state, node),
         })
     }
 }

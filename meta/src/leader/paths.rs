@@ -62,13 +62,16 @@ impl Leader {
         report.expires_at = cx.now + Duration::from_millis(silence_ms);
         if source == Source::Connections || !self.config.planted.is(Planted::PathChecksIgnored) {
             for origin in &origins {
-                self.observations.paths.record(origin.clone(), source, report.clone());
+                self.term
+                    .observations
+                    .paths
+                    .record(origin.clone(), source, report.clone());
             }
         }
         let Some(round) = request.check_round else {
             return Ok(ReportPathsResponse::default());
         };
-        let paths = &self.observations.paths;
+        let paths = &self.term.observations.paths;
         let failing = BTreeSet::from_iter(origins.iter().flat_map(|origin| paths.failing_targets(origin)));
         let cluster = self.view(cx);
         let mut targets = BTreeSet::from_iter(failing.iter().copied().take(PATH_FAILURES_MAX));

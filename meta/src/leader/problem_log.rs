@@ -133,7 +133,7 @@ impl ProblemLog {
         // A long list of one code is cut, and an entry without a subject counts the rest.
         let cut_codes = current.iter().filter(|it| it.subject.is_empty()).map(|it| &it.code);
         let cut_codes = BTreeSet::from_iter(cut_codes);
-        let tenure = now.saturating_since(cluster.leader.observations.leader_since);
+        let tenure = now.saturating_since(cluster.leader.term.observations.leader_since);
         let mut ended = Vec::new();
         for key in open.keys() {
             let observed = self.open.entry(key.clone()).or_default();

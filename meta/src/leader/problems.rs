@@ -44,7 +44,7 @@ impl Leader {
     /// if one covers it. Moves muted problems and those of severity `Notice` to `status.notices`.
     fn classify(&mut self, cx: &Context<'_>, access: &Access, status: &mut ClusterStatus) {
         let now_ms = self.view(cx).clocks().stamp_ms();
-        let tracker = &mut self.problems;
+        let tracker = &mut self.term.problems;
         for problem in &mut status.problems {
             let seen_ms = *tracker.since_ms.entry(key_of(problem)).or_insert(now_ms);
             let recorded = cx.state.notifications.open.get(&ProblemKey::from(&*problem));
@@ -84,9 +84,10 @@ impl Leader {
         let mut status = health::with_problems(&self.view(cx), &access);
         self.classify(cx, &access, &mut status);
         let all = || status.problems.iter().chain(&status.notices);
-        self.problems.since_ms = all().map(|it| (key_of(it), it.since_unix_ms())).collect();
+        self.term.problems.since_ms = all().map(|it| (key_of(it), it.since_unix_ms())).collect();
         let is_known = |it: &Problem| cx.is_leader || it.code == ProblemCode::NoLeader.as_str();
-        self.problems
+        self.term
+            .problems
             .gauges
             .publish(all().filter(|it| is_known(it) && it.mute.is_none()));
         // The log changes while it reads the rest of the leader.

@@ -109,7 +109,7 @@ impl Leader {
     /// Records that a client is about to read a snapshot of volume `id`. If the volume's devices may not know that
     /// snapshot yet, the leader has a repair worker tell them.
     pub fn handle_snapshot_opened(&mut self, cx: &Context<'_>, id: VolumeId) {
-        self.observations.record_reader(cx.state, id, cx.now);
+        self.term.observations.record_reader(cx.state, id, cx.now);
     }
 }
 
@@ -121,7 +121,10 @@ pub fn check_not_read(cluster: &ClusterView<'_>, snapshot: (VolumeId, Layer), na
             format!("snapshot `{name}` is open in {reader}: close it there, or use --force"),
         ));
     }
-    if cluster.now.saturating_since(cluster.leader.observations.leader_since) < Duration::from_millis(FIRST_REPORTS_MS)
+    if cluster
+        .now
+        .saturating_since(cluster.leader.term.observations.leader_since)
+        < Duration::from_millis(FIRST_REPORTS_MS)
     {
         return Err(Refusal::new(
             Code::Busy,

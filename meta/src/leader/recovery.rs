@@ -12,7 +12,7 @@ impl Leader {
     /// Makes all nodes report their space usage again. Called when a metadata recovery puts volumes back into service,
     /// because earlier usage reports about those volumes were discarded.
     pub fn request_usage_reports(&mut self) {
-        self.observations.usage = Default::default();
+        self.term.observations.usage = Default::default();
     }
 }
 
@@ -21,7 +21,7 @@ impl Leader {
 /// late needs a new credential.
 pub fn awaits_clients(cluster: &ClusterView<'_>) -> bool {
     let state = cluster.state;
-    let view = &cluster.leader.observations;
+    let view = &cluster.leader.term.observations;
     let is_within = |ms| cluster.now.saturating_since(view.leader_since) < Duration::from_millis(ms);
     let is_awaited = |(id, found): (&VolumeId, &DiscoveredVolume)| {
         found.holder.is_none() && view.is_held(*id, cluster.state, cluster.now)

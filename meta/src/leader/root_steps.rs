@@ -28,7 +28,7 @@ impl Leader {
     /// Records the step of a root key rotation that metadata server `id` has reached. The owner reports its own step
     /// too.
     pub fn record_root_step(&mut self, id: u64, step: RootStep) {
-        self.root_steps.members.insert(id, step);
+        self.term.root_steps.members.insert(id, step);
     }
 
     /// Records that a client has opened its `Watch` stream to this server. A rotation waits for such a client even if
@@ -44,7 +44,7 @@ impl Leader {
 
     /// Records the step of a root key rotation that a client process has reached.
     pub fn record_client_step(&mut self, cx: &Context<'_>, client: (ClientId, String), step: RootStep) {
-        let steps = &mut self.root_steps;
+        let steps = &mut self.term.root_steps;
 
         if steps.clients.len() >= steps.prune_at {
             let open = &self.watchers;
@@ -67,10 +67,10 @@ impl Leader {
             .change
             .as_ref()
             .filter(|it| it.number() == 1 && !cx.state.is_recovering())?;
-        if cx.now.saturating_since(self.root_steps.scanned) < Duration::from_millis(ROOT_SCAN_MS) {
+        if cx.now.saturating_since(self.term.root_steps.scanned) < Duration::from_millis(ROOT_SCAN_MS) {
             return None;
         }
-        self.root_steps.scanned = cx.now;
+        self.term.root_steps.scanned = cx.now;
         self.view(cx)
             .root_rotation(&[])?
             .missing
@@ -85,7 +85,7 @@ impl ClusterView<'_> {
     /// no rotation is in progress.
     pub fn root_rotation(&self, without: &[String]) -> Option<RootRotation> {
         let state = self.state;
-        let steps = &self.leader.root_steps;
+        let steps = &self.leader.term.root_steps;
         let change = state.root.change.as_ref()?;
         let wanted = change.step();
         let now_ms = self.clocks().expiry_ms();
@@ -94,8 +94,8 @@ impl ClusterView<'_> {
             let known = state.principals.get(name).filter(|_| !without.contains(name));
             known.is_some_and(|it| it.expires_ms.is_none_or(|end_ms| now_ms < end_ms))
         };
-        let is_new =
-            self.now.saturating_since(self.leader.observations.leader_since) < Duration::from_millis(ROOT_RETURN_MS);
+        let is_new = self.now.saturating_since(self.leader.term.observations.leader_since)
+            < Duration::from_millis(ROOT_RETURN_MS);
         let members = state.members().keys().filter(|id| lags(steps.members.get(*id)));
         let nodes = state.nodes().iter().filter(|(id, node)| {
             lags(steps.nodes.get(*id)) && counts(&node.principal) && !without.contains(&node.name)

@@ -43,7 +43,7 @@ impl Leader {
                 .named(name)
                 .ok_or_else(|| volume.no_snapshot(&format!("`{name}` any more")))?;
             if is_unconfirmed(&self.view(cx), *id, snapshot) {
-                self.observations.request_frozen(state, *id, cx.now);
+                self.term.observations.request_frozen(state, *id, cx.now);
                 response.waits_for = Some(format!(
                     "the devices of volume `{}` to confirm the snapshot",
                     volume.name

@@ -179,7 +179,7 @@ impl ClusterView<'_> {
     /// copy.
     pub(crate) fn check_not_behind(&self) -> Result<(), Refusal> {
         self.check_ids_are_new()?;
-        let evidence = &self.leader.evidence;
+        let evidence = &self.leader.term.evidence;
         self.check_none(evidence.later_changes.iter().filter_map(|(device, claims)| {
             let id = claims
                 .keys()
@@ -190,13 +190,13 @@ impl ClusterView<'_> {
 
     /// Fails if a device has a volume id that the state has not issued, so that the next volume could get a used id.
     pub fn check_ids_are_new(&self) -> Result<(), Refusal> {
-        self.check_none(self.leader.evidence.later_ids.iter().map(|device| (device, None)))
+        self.check_none(self.leader.term.evidence.later_ids.iter().map(|device| (device, None)))
     }
 
     /// Fails with a retryable error if attaching volume `id` now might give the client a fencing number that was
     /// already issued, because the replicated state may be an old copy.
     pub fn check_grant_is_new(&self, id: VolumeId) -> Result<(), Refusal> {
-        let evidence = &self.leader.evidence;
+        let evidence = &self.leader.term.evidence;
         let volume = &self.state.volumes()[&id];
         let later = evidence
             .later_changes

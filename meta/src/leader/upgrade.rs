@@ -18,7 +18,7 @@ use crate::state::upgrade::{NoteProgram, ProcessRef, ProcessVersion, RaiseFeatur
 
 impl ClusterView<'_> {
     pub(crate) fn servers(&self) -> impl Iterator<Item = ProcessVersion<'_>> {
-        self.state.servers().chain(self.leader.backups.movers.reported())
+        self.state.servers().chain(self.leader.term.backups.movers.reported())
     }
 
     pub(crate) fn next_level(&self) -> Option<Level> {
@@ -30,11 +30,9 @@ impl ClusterView<'_> {
     /// that the replicated state lacks. Ignores reports received before this leader's election, which may be older than
     /// the state.
     fn due_program_update(&self) -> Option<NoteProgram> {
-        let live = self
-            .leader
-            .members
-            .iter()
-            .filter(|(id, seen)| **id != self.status.id && seen.last_seen >= self.leader.observations.leader_since);
+        let live = self.leader.members.iter().filter(|(id, seen)| {
+            **id != self.status.id && seen.last_seen >= self.leader.term.observations.leader_since
+        });
         let mut all = live
             .map(|(id, seen)| (*id, &seen.program))
             .chain([(self.status.id, &self.leader.config.program)]);
@@ -44,7 +42,7 @@ impl ClusterView<'_> {
     /// Whether this leader knows the software versions in the cluster: every running process has had time to report its
     /// feature level (the newest format version it supports), and no metadata server's report is still uncommitted.
     fn knows_programs(&self) -> bool {
-        self.now.saturating_since(self.leader.observations.leader_since) >= Duration::from_millis(FIRST_REPORTS_MS)
+        self.now.saturating_since(self.leader.term.observations.leader_since) >= Duration::from_millis(FIRST_REPORTS_MS)
             && self.due_program_update().is_none()
     }
 
@@ -52,6 +50,7 @@ impl ClusterView<'_> {
         self.state.check_ready()?;
         let next = self.state.feature_level().next();
         self.leader
+            .term
             .backups
             .movers
             .reported()
@@ -77,7 +76,7 @@ impl ClusterView<'_> {
         let settle = Duration::from_millis(RESTART_SETTLE_MS);
         let has_settled = |id: &DeviceId| {
             let registered = self.leader.registered.get(&self.state.devices()[id].node);
-            self.leader.observations.served_for(id, self.now) >= Some(settle)
+            self.leader.term.observations.served_for(id, self.now) >= Some(settle)
                 && registered.is_none_or(|at| self.now.saturating_since(*at) >= settle)
         };
         self.state.check_restart_of(request, |group, id| {
@@ -93,7 +92,7 @@ impl ClusterView<'_> {
         // The former leader may have died so recently that it still counts as up.
         let has_responded = |id| {
             let seen = self.leader.members.get(&id);
-            id == self.status.id || seen.is_some_and(|it| it.last_seen > self.leader.observations.leader_since)
+            id == self.status.id || seen.is_some_and(|it| it.last_seen > self.leader.term.observations.leader_since)
         };
         let is_fit = |it: &Member| {
             has_responded(it.id)

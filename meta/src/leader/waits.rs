@@ -70,21 +70,22 @@ impl Leader {
         if !may_access(&self.view(cx), access, Rpc::ReportAttachments, id) {
             return;
         }
-        let is_new = self.waits.about(id, cx.now).next().is_none();
-        self.waits.reports.remove(&(id, reporter));
+        let is_new = self.term.waits.about(id, cx.now).next().is_none();
+        self.term.waits.reports.remove(&(id, reporter));
         let others = self
+            .term
             .waits
             .about(id, cx.now)
             .filter(|(other, _)| other.is_tenant == reporter.is_tenant);
         if others.count() >= REPORTERS_PER_VOLUME_MAX || report.reason() == WaitReason::Unspecified {
             return;
         }
-        self.waits.reports.insert((id, reporter), (report, cx.now));
+        self.term.waits.reports.insert((id, reporter), (report, cx.now));
         if is_new {
             let message = of_volume(&self.view(cx), id)
                 .map(|wait| wait.message)
                 .unwrap_or_default();
-            let news = &mut self.waits.pending_events;
+            let news = &mut self.term.waits.pending_events;
             match news.volumes.len() < WAIT_EVENTS_MAX {
                 true => drop(news.volumes.insert(id, message)),
                 false => news.more += 1,
@@ -107,7 +108,7 @@ fn may_access(cluster: &ClusterView<'_>, access: &Access, rpc: Rpc, id: VolumeId
 /// Returns why and for how long the I/O of a guest of volume `id` has been blocked, or `None` if none is blocked. Of
 /// several waits it returns the longest critical one.
 pub(crate) fn of_volume(cluster: &ClusterView<'_>, id: VolumeId) -> Option<GuestWait> {
-    let reports = cluster.leader.waits.about(id, cluster.now);
+    let reports = cluster.leader.term.waits.about(id, cluster.now);
     let waits = reports.filter_map(|(reporter, report)| describe(cluster, reporter, report));
     waits.max_by_key(|wait| (wait.critical, wait.waited_ms))
 }
@@ -167,7 +168,7 @@ fn describe(cluster: &ClusterView<'_>, reporter: Reporter, report: &WaitReport) 
 
 /// Returns the volumes with blocked guest I/O that the caller may see.
 pub(crate) fn volumes(cluster: &ClusterView<'_>, access: &Access) -> BTreeSet<VolumeId> {
-    let reports = cluster.leader.waits.reports.iter();
+    let reports = cluster.leader.term.waits.reports.iter();
     let ids = reports
         .filter(|(_, (_, at))| is_fresh(*at, cluster.now))
         .map(|((id, _), _)| *id);

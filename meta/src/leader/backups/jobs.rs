@@ -66,10 +66,10 @@ impl Leader {
             last_seen: cx.now,
         };
         if request.leaving {
-            self.backups.movers.leave(&id);
+            self.term.backups.movers.leave(&id);
             return Ok(());
         }
-        self.backups.movers.record_report(cx.state, &id, report)
+        self.term.backups.movers.record_report(cx.state, &id, report)
     }
 
     /// Leases queued jobs and queries to the mover `id`, and returns all that it should be working on.
@@ -85,30 +85,30 @@ impl Leader {
                 "the metadata leader changed: send the report again",
             )
         };
-        let stores = self.backups.movers.get(id).ok_or_else(unknown)?.stores.clone();
+        let stores = self.term.backups.movers.get(id).ok_or_else(unknown)?.stores.clone();
         // Assign nothing if the state may be an old copy: it could contain a deletion that has since been cancelled.
         let is_sure = self.view(cx).check_ids_are_new().is_ok();
-        let mut movers = std::mem::take(&mut self.backups.movers);
+        let mut movers = std::mem::take(&mut self.term.backups.movers);
         let may_start = |job: &backups::Job| {
             is_sure && is_ready(&self.view(cx), job) && cx.state.check_job_quota(&job.spec).is_ok()
         };
         let jobs = movers.assign(cx.state, cx.now, id, may_start);
-        self.backups.movers = movers;
+        self.term.backups.movers = movers;
         let now_ms = match self.config.planted.is(Planted::RetentionByOwnClock) {
             true => Some(cx.unix_ms),
             false => self.view(cx).clocks().agreed_ms(),
         };
         Ok(AttendResponse {
-            origins: origins::served_by(cx.state, self.backups.movers.get(id)),
+            origins: origins::served_by(cx.state, self.term.backups.movers.get(id)),
             jobs: jobs.into_iter().map(|id| to_job(cx.state, id, now_ms)).collect(),
-            queries: self.backups.queries.assign(id, &stores, cx.now),
+            queries: self.term.backups.queries.assign(id, &stores, cx.now),
         })
     }
 
     /// Updates the backup problems of a job's volume, once the end of the job `id` has been applied.
     pub fn handle_job_finished(&mut self, cx: &Context<'_>, id: u64) {
         let now_ms = self.view(cx).clocks().expiry_ms();
-        let watch = &mut self.backups;
+        let watch = &mut self.term.backups;
         let Ok(job) = cx.state.backups.job(id) else { return };
         let has_failed = job.end.as_ref().is_some_and(|end| end.failure.is_some());
         let result = if has_failed { "failed" } else { "done" };
@@ -135,7 +135,7 @@ impl Leader {
             .filter_map(|id| state.backups.open.get(id))
             .filter(|job| !is_ready(&self.view(cx), job));
         for owner in Vec::from_iter(waiting.filter_map(|job| job.spec.owner)) {
-            self.observations.request_frozen(state, owner, cx.now);
+            self.term.observations.request_frozen(state, owner, cx.now);
         }
         Ok(to_jobs(&self.view(cx), ids))
     }
@@ -150,7 +150,7 @@ impl Leader {
         new_id: u64,
     ) -> Result<Option<AnswerQueryRequest>, Refusal> {
         cx.check_leader()?;
-        self.backups.queries.submit(by, query, new_id, cx.now)
+        self.term.backups.queries.submit(by, query, new_id, cx.now)
     }
 
     /// Stores a mover's response to a query until the caller polls for it.
@@ -166,16 +166,16 @@ impl Leader {
             .damage
             .iter_mut()
             .for_each(|it| it.message = single_line(&it.message, JOB_TEXT_BYTES_MAX));
-        if let Some(query) = self.backups.queries.request(response.id) {
-            self.backups.suspects.note(query, &response);
+        if let Some(query) = self.term.backups.queries.request(response.id) {
+            self.term.backups.suspects.note(query, &response);
         }
-        self.backups.queries.record_response(response);
+        self.term.backups.queries.record_response(response);
         Ok(())
     }
 
     /// Returns the name of the principal under which a mover runs on `host`.
     pub fn mover_principal(&self, host: &str) -> Option<&String> {
-        self.backups.movers.principal_on(host)
+        self.term.backups.movers.principal_on(host)
     }
 }
 
@@ -250,7 +250,7 @@ impl ClusterView<'_> {
     /// 2. The first resumes and finds its run superseded.
     /// 3. Its failure ends the job, and deletes the snapshot that the second is reading.
     fn check_lease(&self, mover: &MoverId, id: u64) -> Result<(), Refusal> {
-        match self.leader.backups.movers.holder_of(id) {
+        match self.leader.term.backups.movers.holder_of(id) {
             Some((holder, _)) if holder != mover => Err(no_job(id)),
             _ => self.check_ids_are_new(),
         }

@@ -64,7 +64,7 @@ impl ClusterView<'_> {
     /// Whether this server has been the leader long enough for every running mover (a process that executes backup
     /// jobs) to have reported to it.
     pub(crate) fn knows_movers(&self) -> bool {
-        self.now.saturating_since(self.leader.observations.leader_since) >= Duration::from_millis(MOVERS_KNOWN_MS)
+        self.now.saturating_since(self.leader.term.observations.leader_since) >= Duration::from_millis(MOVERS_KNOWN_MS)
     }
 }
 
@@ -84,7 +84,7 @@ impl Leader {
             upkeep,
             ages,
             sizes,
-        } = &mut self.backups;
+        } = &mut self.term.backups;
         *sizes = size_gauges(state);
         movers.expire(state, cx.now);
         queries.expire(cx.now);

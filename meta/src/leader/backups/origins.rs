@@ -70,7 +70,7 @@ impl ClusterView<'_> {
     /// # Errors
     /// `no-mover`.
     pub fn check_restore_listener(&self, store: &str) -> Result<(), Refusal> {
-        if self.leader.backups.movers.listening_for(store).next().is_some() {
+        if self.leader.term.backups.movers.listening_for(store).next().is_some() {
             return Ok(());
         }
         let message = format!(
@@ -85,7 +85,7 @@ impl ClusterView<'_> {
     pub fn backup_source(&self, id: VolumeId) -> Option<SnapshotSource> {
         let store = &self.state.backup_origin(id)?.spec.store;
         let origin = self.state.volumes()[&id].history.origin?;
-        let movers = self.leader.backups.movers.listening_for(store).take(MEMBERS_MAX);
+        let movers = self.leader.term.backups.movers.listening_for(store).take(MEMBERS_MAX);
         let devices = Vec::from_iter(movers.map(|(id, mover)| self.route_to_mover(id, mover)));
         let groups = self.state.groups_of(id).map(|(index, _)| GroupConfig {
             index: index.0.into(),

@@ -68,11 +68,14 @@ impl Leader {
     /// Returns the commands that end the compactions which have finished or can't finish.
     pub(crate) fn plan_compactions(&mut self, cx: &Context<'_>) -> Vec<Command> {
         let running = &cx.state.compression.running;
-        self.compactions.0.retain(|id, _| running.values().any(|it| it == id));
+        self.term
+            .compactions
+            .0
+            .retain(|id, _| running.values().any(|it| it == id));
         let mut commands = Vec::new();
         for (&volume, &id) in running {
             let obstacle = self.check_compactable(cx, volume).err();
-            let progress = self.compactions.progress(id, cx.now);
+            let progress = self.term.compactions.progress(id, cx.now);
             let is_stalled =
                 cx.now.saturating_since(progress.advanced_at) >= Duration::from_millis(COMPACTION_STALL_MS);
             let failure = obstacle.or(is_stalled.then_some(CompactionFailure::Stalled));
@@ -97,6 +100,7 @@ impl Leader {
         };
         let sum = |of: fn(&CompactionProgress) -> u64| {
             let reports = self
+                .term
                 .compactions
                 .0
                 .get(&id)

@@ -30,7 +30,11 @@ fn compacting() -> Rig {
 
 fn policy(rig: &mut Rig, node: u64) -> CompressionPolicy {
     rig.pass(1);
-    rig.leader.compression_policies.of(rig.state(), NodeId(node)).unwrap()
+    rig.leader
+        .term
+        .compression_policies
+        .of(rig.state(), NodeId(node))
+        .unwrap()
 }
 
 fn shown(rig: &mut Rig) -> admin::Volume {
@@ -240,7 +244,7 @@ fn a_quota_counts_raw_bytes_and_a_rebuild_counts_stored_bytes() {
             (volume.used_bytes, volume.stored_bytes),
             (Some(4 << 20), Some(expected_mib << 20))
         );
-        let usage = &rig.leader.observations.usage;
+        let usage = &rig.leader.term.observations.usage;
         assert_eq!(usage.tenants.used_bytes("t"), 4 << 20);
         let group = GroupId {
             volume: V,

@@ -191,7 +191,9 @@ mod tests {
             }),
             ..Default::default()
         };
-        rig.pass_with(seconds, |rig| rig.leader.load.record_volume(rig.now, sample.clone()));
+        rig.pass_with(seconds, |rig| {
+            rig.leader.term.load.record_volume(rig.now, sample.clone())
+        });
         id
     }
 

@@ -21,7 +21,7 @@ impl Leader {
         let response = self.expire_samples(cx)?;
         for sample in request.volumes {
             if self.view(cx).holds(access, VolumeId(sample.volume_id)) {
-                self.load.record_volume(cx.now, sample);
+                self.term.load.record_volume(cx.now, sample);
             }
         }
         Ok(response)
@@ -44,7 +44,7 @@ impl Leader {
                 .get(&id)
                 .filter(|it| it.principal == access.name && it.is_in_use());
             if let Some(medium) = own.and_then(|device| device.medium()) {
-                self.load.record_device(cx.now, id, medium, sample, slow_after);
+                self.term.load.record_device(cx.now, id, medium, sample, slow_after);
             }
         }
         Ok(response)
@@ -55,7 +55,7 @@ impl Leader {
     fn expire_samples(&mut self, cx: &Context<'_>) -> Result<ReportLoadResponse, Refusal> {
         cx.check_leader()?;
         let state = cx.state;
-        let load = &mut self.load;
+        let load = &mut self.term.load;
         let attached = state.watchlist().clients.values().map(|held| held.volumes.len());
         let medium = |id: &DeviceId| state.devices().get(id).filter(|it| it.is_in_use())?.medium();
         load.sweep(cx.now, || attached.sum::<usize>() + state.devices().len(), medium);

@@ -234,7 +234,7 @@ impl Leader {
     /// only a few.
     pub(super) fn plan_mirrors(&mut self, cx: &Context<'_>) -> Vec<Command> {
         let now_ms = self.view(cx).clocks().stamp_ms();
-        let monitor = &mut self.mirrors;
+        let monitor = &mut self.term.mirrors;
         monitor.refresh(cx.state, cx.now);
         let mut commands = Vec::new();
         for (mirror, status) in cx.state.mirrors().values().zip(monitor.statuses.values_mut()) {

@@ -148,7 +148,7 @@ impl Leader {
             )));
         }
         let id = (access.name.clone(), request.mover);
-        let monitor = &mut self.mirrors;
+        let monitor = &mut self.term.mirrors;
         monitor.refresh(cx.state, cx.now);
         if monitor.movers.remove(&id).is_none() && monitor.movers.len() >= MOVERS_MAX {
             return Err(Refusal::new(

@@ -83,7 +83,7 @@ impl ClusterView<'_> {
 
     /// Fails with `no-mover` if it is known that no running mover has `peer`.
     pub(crate) fn check_peer_served(&self, peer: &str) -> Result<(), Refusal> {
-        if !self.knows_movers() || self.leader.mirrors.serves_peer(peer) {
+        if !self.knows_movers() || self.leader.term.mirrors.serves_peer(peer) {
             return Ok(());
         }
         let message = format!(
@@ -144,8 +144,8 @@ impl Leader {
         let Some(mirror) = cx.state.mirrors().get(name) else {
             return Ok(plan);
         };
-        self.mirrors.refresh(cx.state, cx.now);
-        let status = self.mirrors.status_mut(name);
+        self.term.mirrors.refresh(cx.state, cx.now);
+        let status = self.term.mirrors.status_mut(name);
         match (&plan, command) {
             (MirrorPlan::Propose, Command::MakeOffer(_)) if !status.take_allowance(cx.now) => {
                 return Ok(MirrorPlan::Wait(PACED.to_string()));
@@ -153,7 +153,7 @@ impl Leader {
             (MirrorPlan::Wait(_), Command::PromoteMirror(_) | Command::DeleteMirror(_)) => {
                 status.paused_until = cx.now + ms(JOB_REQUEST_TTL_MS);
                 let round = status.rounds.task;
-                self.mirrors.tasks.remove(&round);
+                self.term.mirrors.tasks.remove(&round);
                 if let Some(fence) = cx.state.due_fence(name) {
                     return Ok(MirrorPlan::Fence(fence));
                 }
@@ -178,7 +178,7 @@ impl Leader {
             .values()
             .filter(|id| !cx.state.volumes()[*id].is_at_rest())
         {
-            self.observations.request_holder(*id, cx.now);
+            self.term.observations.request_holder(*id, cx.now);
             let worker = cx.state.volumes()[id].holder.as_ref().filter(|it| it.repair_worker);
             if worker.is_some_and(|it| !has_queue || it.since_ms.abs_diff(now_ms) >= RELEASE_GRACE_MS) {
                 self.snapshot_jobs.settle(*id);
@@ -188,7 +188,7 @@ impl Leader {
 
     /// Takes note that a caller's command has changed a mirror, so that its response shows no obsolete failure.
     pub fn handle_mirror_changed(&mut self, cx: &Context<'_>) {
-        self.mirrors.refresh(cx.state, cx.now);
+        self.term.mirrors.refresh(cx.state, cx.now);
     }
 
     /// Takes a point of the primary `name` with the id `random`, and returns the id once the devices have confirmed it.
@@ -199,8 +199,8 @@ impl Leader {
         cx.check_leader()?;
         let mirror = cx.state.mirror(name)?;
         let busy = |what: &str| Refusal::new(Code::Busy, format!("the point is waiting for {what}: try again"));
-        self.mirrors.refresh(cx.state, cx.now);
-        let status = self.mirrors.status_mut(name);
+        self.term.mirrors.refresh(cx.state, cx.now);
+        let status = self.term.mirrors.status_mut(name);
         let point = match status
             .pending_point
             .take()
@@ -221,7 +221,7 @@ impl Leader {
                 Progress::Waiting(what) => what,
                 Progress::Refused(refusal) => return Err(refusal),
             };
-        self.mirrors.status_mut(name).pending_point = Some((point, cx.now));
+        self.term.mirrors.status_mut(name).pending_point = Some((point, cx.now));
         Err(busy(&waits_for))
     }
 
@@ -239,7 +239,7 @@ impl Leader {
                 .snapshot(*layer)
                 .is_ok_and(|it| is_unconfirmed(&self.view(cx), id, it))
             {
-                self.observations.request_frozen(cx.state, id, cx.now);
+                self.term.observations.request_frozen(cx.state, id, cx.now);
                 is_confirmed = false;
             }
         }
@@ -263,9 +263,9 @@ impl Leader {
                 "the name of the peer or the mirror is invalid: see `cairn mirror list`",
             ));
         }
-        self.mirrors.refresh(cx.state, cx.now);
+        self.term.mirrors.refresh(cx.state, cx.now);
         self.view(cx).check_peer_served(peer)?;
-        let probes = &mut self.mirrors.probes;
+        let probes = &mut self.term.mirrors.probes;
         if probes.len() >= MIRROR_PROBES_REQUESTED_MAX && !probes.contains_key(&request) {
             return Err(Refusal::new(
                 Code::Busy,

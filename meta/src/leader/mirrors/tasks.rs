@@ -142,7 +142,7 @@ impl Leader {
     pub fn assign_mirror_tasks(&mut self, cx: &Context<'_>, mover: &MoverId) -> Result<AttendMirrorsResponse, Refusal> {
         cx.check_leader()?;
         let now_ms = self.view(cx).clocks().stamp_ms();
-        let monitor = &mut self.mirrors;
+        let monitor = &mut self.term.mirrors;
         monitor.refresh(cx.state, cx.now);
         for peer in &monitor.movers.get(mover).map(|it| it.peers.clone()).unwrap_or_default() {
             let mut others = monitor

@@ -21,7 +21,7 @@ pub(super) struct DenialTimer {
 impl Leader {
     /// Returns the command that advances pending denials, if any can advance.
     pub(in crate::leader) fn due_denials(&mut self, cx: &Context<'_>) -> Option<AdvanceDenials> {
-        let mut timers = std::mem::take(&mut self.targets.denials);
+        let mut timers = std::mem::take(&mut self.term.targets.denials);
         let mut command = AdvanceDenials::default();
         for &id in &cx.state.lookup().targets_with_denials {
             let target = &cx.state.targets[&id];
@@ -40,11 +40,11 @@ impl Leader {
             if target.denied().any(|it| it.is_fenced_by(generation)) && self.has_sealed(id, generation) {
                 command.sealed.push((id, generation));
             } else if !volume.is_held_for_guest() {
-                self.observations.request_holder(id, cx.now);
+                self.term.observations.request_holder(id, cx.now);
             } else if cx.now >= timer.deadline && !volume.is_evicted() {
                 command.overdue.push((id, generation));
             }
-            self.targets.denials.insert(id, timer);
+            self.term.targets.denials.insert(id, timer);
         }
         command.sealed.truncate(DENIALS_PER_COMMAND_MAX);
         command.overdue.truncate(DENIALS_PER_COMMAND_MAX);
@@ -53,7 +53,7 @@ impl Leader {
 
     /// Returns whether the holder of `generation` has reported that all groups of volume `id` are sealed.
     fn has_sealed(&self, id: VolumeId, generation: Generation) -> bool {
-        self.observations.attachment(id).is_some_and(|report| {
+        self.term.observations.attachment(id).is_some_and(|report| {
             let mut phases = report.groups.values().map(|group| group.phase);
             report.generation == generation && !phases.any(|it| matches!(it, GroupPhase::Sealing | GroupPhase::Fenced))
         })

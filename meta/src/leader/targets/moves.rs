@@ -54,16 +54,16 @@ impl Leader {
                 export: export.clone(),
                 since: cx.now,
             };
-            self.targets.refused.entry((id, name)).or_insert(first);
+            self.term.targets.refused.entry((id, name)).or_insert(first);
         }
         finding
     }
 
     /// Forgets the initiators that don't wait for a move any more.
     pub(in crate::leader) fn prune_refused_moves(&mut self, cx: &Context<'_>) {
-        let mut refused = std::mem::take(&mut self.targets.refused);
+        let mut refused = std::mem::take(&mut self.term.targets.refused);
         refused.retain(|(id, name), it| self.view(cx).missing_path(*id, &it.export, *name).is_some());
-        self.targets.refused = refused;
+        self.term.targets.refused = refused;
     }
 }
 
@@ -123,7 +123,9 @@ impl ClusterView<'_> {
         let has_just_moved = self.clocks().stamp_ms().abs_diff(target.served_since_ms) < TARGET_STAY_MS;
         let can_follow = |it: &&Initiator| it.name == name || self.is_initiator_connected(export, id, it.name);
         match self.served_initiators(id) {
-            None if has_just_moved || self.is_report_recent(self.leader.observations.leader_since) => Liveness::Unknown,
+            None if has_just_moved || self.is_report_recent(self.leader.term.observations.leader_since) => {
+                Liveness::Unknown
+            }
             None => Liveness::Dead,
             Some(served) if has_just_moved && !served.is_empty() => Liveness::Alive,
             Some(served) if served.iter().all(can_follow) => Liveness::Dead,
@@ -151,7 +153,7 @@ impl ClusterView<'_> {
 
     /// Iterates over the initiators that have waited for a move for some seconds, in the order of their volumes.
     pub(crate) fn missing_paths(&self) -> impl Iterator<Item = MissingPath<'_>> {
-        let refused = self.leader.targets.refused.iter();
+        let refused = self.leader.term.targets.refused.iter();
         refused
             .filter(|(_, it)| self.now >= it.since + Duration::from_millis(PATH_MISSING_MS))
             .filter_map(|((id, name), it)| self.missing_path(*id, &it.export, *name))

@@ -50,7 +50,8 @@ impl ClusterView<'_> {
 
     /// Fails while a new leader has not had the time to receive a report from each portal.
     fn check_portals_known(&self) -> Result<(), Refusal> {
-        let is_new = self.now < self.leader.observations.leader_since + Duration::from_millis(FIRST_PORTAL_REPORTS_MS);
+        let is_new =
+            self.now < self.leader.term.observations.leader_since + Duration::from_millis(FIRST_PORTAL_REPORTS_MS);
         if is_new
             && self
                 .state

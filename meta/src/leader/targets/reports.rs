@@ -94,14 +94,15 @@ impl Leader {
             .map(|id| cluster.target_update(&export, &report, id))
             .collect();
 
-        let reports = self.targets.reports.entry(export).or_default();
+        let reports = self.term.targets.reports.entry(export).or_default();
         reports.retain(|old| old.access.name == access.name && old.ids.last() != report.ids.last());
         if reports.len() >= PORTAL_PROCESSES_MAX {
             reports.remove(0);
         }
         reports.push(report);
-        if self.targets.reports.len() > cx.state.exports.len() {
-            self.targets
+        if self.term.targets.reports.len() > cx.state.exports.len() {
+            self.term
+                .targets
                 .reports
                 .retain(|name, _| cx.state.exports.contains_key(name));
         }
@@ -185,7 +186,7 @@ impl ClusterView<'_> {
     /// Iterates over the recent reports of the processes of `export`.
     pub(super) fn portal_reports(&self, export: &str) -> impl Iterator<Item = &PortalReport> {
         let principal = self.state.exports.get(export).map(|it| &it.principal);
-        let all = self.leader.targets.reports.get(export).into_iter().flatten();
+        let all = self.leader.term.targets.reports.get(export).into_iter().flatten();
         all.filter(move |it| Some(&it.access.name) == principal && self.is_report_recent(it.received_at))
     }
 
@@ -193,7 +194,7 @@ impl ClusterView<'_> {
     pub(crate) fn portal_state(&self, export: &str) -> admin::State {
         match self.portal_reports(export).next() {
             Some(_) => admin::State::Up,
-            None if !self.is_leader || self.is_report_recent(self.leader.observations.leader_since) => {
+            None if !self.is_leader || self.is_report_recent(self.leader.term.observations.leader_since) => {
                 admin::State::Unknown
             }
             None => admin::State::Down,
@@ -216,7 +217,7 @@ impl ClusterView<'_> {
         else {
             return Vec::new();
         };
-        let reports = self.leader.targets.reports.values().flatten();
+        let reports = self.leader.term.targets.reports.values().flatten();
         let names = reports
             .filter(|it| it.with_strays.contains(&id) && it.may_hold(volume))
             .flat_map(|it| it.connected_to(id));
@@ -229,6 +230,7 @@ impl ClusterView<'_> {
     /// Iterates over the volumes that may have strays. May yield a volume more than once.
     pub(crate) fn volumes_with_strays(&self) -> impl Iterator<Item = &VolumeId> {
         self.leader
+            .term
             .targets
             .reports
             .values()

@@ -96,7 +96,7 @@ fn report_phase(rig: &mut Rig, phase: GroupPhase) {
         damaged_blocks: 0,
         repaired_blocks: 0,
     };
-    assert!(rig.call(|leader, cx| leader.observations.record_attachment(V, report, cx.state, cx.now)));
+    assert!(rig.call(|leader, cx| leader.term.observations.record_attachment(V, report, cx.state, cx.now)));
     rig.pass(1);
 }
 
@@ -239,7 +239,7 @@ fn a_repair_worker_fences_a_holder_that_renews_but_does_not_confirm() {
     rig.elect(OWN_ID);
     rig.pass(8);
     assert_eq!(rig.claim_as(1, b, Path), Granted);
-    let node = rig.leader.observations.tasks[&V].node;
+    let node = rig.leader.term.observations.tasks[&V].node;
     let worker = rig.node(node.0 as u8).caller.clone();
     rig.apply_as(
         &worker,

@@ -247,16 +247,16 @@ impl Leader {
             return Verdict::Admit;
         }
         let remembers = !planted.is(Planted::TwinForgotten);
-        let is_known = remembers && self.twins.is_known(cx.state, claimant, is_elsewhere);
+        let is_known = remembers && self.term.twins.is_known(cx.state, claimant, is_elsewhere);
         let may_be_restart = !is_elsewhere && (claimant.instance_id == 0 || incumbent.instance_id == 0);
         if may_be_restart && !is_known && !claim.is_behind && !is_stale {
             return Verdict::Admit;
         }
 
-        let mut rival = self.twins.history(claimant, incumbent, cx.now);
+        let mut rival = self.term.twins.history(claimant, incumbent, cx.now);
         let is_proven = rival.interleavings >= TWIN_PROOF_REPORTS && rival.has_persisted();
         if is_proven && claim.may_record {
-            self.twins.record_proof(claimant, is_elsewhere);
+            self.term.twins.record_proof(claimant, is_elsewhere);
         }
         let has_overlapped = is_known || (remembers && rival.interleavings > 0);
         let silence_ms = match has_overlapped {
@@ -272,7 +272,7 @@ impl Leader {
         }
 
         // Rule W2: neither the twin nor the operator learns of a verdict that a new leader could reverse.
-        let is_twin = (is_known || is_proven) && !self.twins.is_uncommitted(cx.state, claimant, is_elsewhere);
+        let is_twin = (is_known || is_proven) && !self.term.twins.is_uncommitted(cx.state, claimant, is_elsewhere);
         let verdict = if is_twin || is_stale {
             let message = rejection_message(claim, incumbent, is_twin);
             rival.rejection = (is_twin || rival.has_persisted()).then(|| message.clone());
@@ -280,14 +280,14 @@ impl Leader {
         } else {
             Verdict::Wait(undecided(claim, incumbent))
         };
-        self.twins.store(claimant, rival);
+        self.term.twins.store(claimant, rival);
         verdict
     }
 
     /// Returns a problem for each twin that still claims its identity. The twin of a node gets none of its own if a
     /// problem about one of its devices names it.
     pub(crate) fn twin_problems(&self, now: Time) -> Vec<Problem> {
-        let current = self.twins.rivals.iter().filter(|(_, rival)| rival.is_current(now));
+        let current = self.term.twins.rivals.iter().filter(|(_, rival)| rival.is_current(now));
         let rejected = Vec::from_iter(current.filter_map(|(it, rival)| Some((it, rival.rejection.as_ref()?))));
         let is_covered = |node: &Claimant| {
             let location = nodes::device_location(&node.subject, &node.location);

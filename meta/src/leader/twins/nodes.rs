@@ -133,7 +133,7 @@ impl Leader {
             return pending.map_or(Ok(Screening { admitted, withheld }), Err);
         }
         for claim in verdicts.claims {
-            self.twins.admit(claim, cx.now);
+            self.term.twins.admit(claim, cx.now);
         }
         let admitted = Some(admitted);
         Ok(Screening { admitted, withheld })
@@ -168,7 +168,7 @@ impl Leader {
         let node = &state.nodes()[&id];
         let run = u128::from_le_bytes(node.run);
         let identity = (IdentityKind::Node, node.name.clone(), node.principal.clone());
-        if let Some(incumbent) = self.twins.incumbents.get_mut(&identity).filter(|it| it.run == run) {
+        if let Some(incumbent) = self.term.twins.incumbents.get_mut(&identity).filter(|it| it.run == run) {
             incumbent.last_seen = now;
         } else if let Some(location) = address_of(state, id, node) {
             let incumbent = Incumbent {
@@ -178,7 +178,7 @@ impl Leader {
                 run,
                 last_seen: now,
             };
-            self.twins.incumbents.insert(identity, incumbent);
+            self.term.twins.incumbents.insert(identity, incumbent);
         }
     }
 
@@ -221,7 +221,7 @@ impl Leader {
         claim.may_record = known.principal == registration.access.name;
         // A node still lists a disk that was pulled from it, as failed. That does not prove that there are two.
         // `State::apply` rejects the claim, and explains how to finish the move.
-        if has_failed && !claim.is_stale && !self.twins.is_known(cx.state, &claim.claimant, is_elsewhere) {
+        if has_failed && !claim.is_stale && !self.term.twins.is_known(cx.state, &claim.claimant, is_elsewhere) {
             return Verdict::Admit;
         }
         let incumbent = self.latest_incumbent(&claim, registered);
@@ -242,20 +242,25 @@ impl Leader {
         let run = u128::from_le_bytes(device.run);
         let identity = (IdentityKind::Node, node.name.clone(), node.principal.clone());
         let address = first_address(&device.addresses);
-        let process = self.twins.incumbents.get(&identity).filter(|it| it.location == address);
+        let process = self
+            .term
+            .twins
+            .incumbents
+            .get(&identity)
+            .filter(|it| it.location == address);
         let location = device_location(&node.name, &address);
         Incumbent {
             description: location.clone(),
             location,
             instance_id: process.map_or(0, |it| it.instance_id),
             run,
-            last_seen: self.observations.device_seen_at(id),
+            last_seen: self.term.observations.device_seen_at(id),
         }
     }
 
     /// Returns the process that was admitted for the identity of `claim`, unless `registered` has reported since.
     fn latest_incumbent(&self, claim: &Claim, registered: Incumbent) -> Incumbent {
-        let admitted = self.twins.incumbents.get(&identity_of(&claim.claimant));
+        let admitted = self.term.twins.incumbents.get(&identity_of(&claim.claimant));
         let latest = admitted.filter(|it| it.run == registered.run || it.last_seen >= registered.last_seen);
         match latest {
             Some(it) => Incumbent {
@@ -293,7 +298,7 @@ impl Leader {
             location,
             instance_id: 0,
             run: u128::from_le_bytes(node.run),
-            last_seen: self.observations.node_seen_at(id),
+            last_seen: self.term.observations.node_seen_at(id),
         };
 
         let is_of_node = |device: &DeviceId| record_of(state, device).is_some_and(|(_, it, _)| it.node == id);

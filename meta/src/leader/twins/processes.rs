@@ -72,7 +72,7 @@ impl Leader {
         if cx.state.export(name)?.ids != export.ids {
             return self.judge_by_name(cx, &claim);
         }
-        self.twins.admit(claim, cx.now);
+        self.term.twins.admit(claim, cx.now);
         Ok(())
     }
 
@@ -82,7 +82,7 @@ impl Leader {
         let name = self.handle_export_report(cx, export, false)?;
         if cx.state.export(&name).is_ok_and(|known| known.ids == export.ids) {
             let claim = claim_by_name(IdentityKind::Export, "export", &name, &export.principal, sender);
-            self.twins.admit(claim, cx.now);
+            self.term.twins.admit(claim, cx.now);
         }
         Some(name)
     }
@@ -109,21 +109,21 @@ impl Leader {
         self.judge_by_name(cx, &claim)?;
         // The caller chooses the name, so the number of names needs a bound.
         let first = (IdentityKind::Mover, String::new(), String::new());
-        let incumbents = &self.twins.incumbents;
+        let incumbents = &self.term.twins.incumbents;
         if incumbents.contains_key(&identity_of(&claim.claimant)) || incumbents.range(first..).count() < TWINS_MAX {
-            self.twins.admit(claim, cx.now);
+            self.term.twins.admit(claim, cx.now);
         }
         Ok(())
     }
 
     fn judge_by_name(&mut self, cx: &Context<'_>, claim: &Claim) -> Result<(), Refusal> {
-        let known = self.twins.incumbents.get(&identity_of(&claim.claimant));
+        let known = self.term.twins.incumbents.get(&identity_of(&claim.claimant));
         let incumbent = known.cloned().unwrap_or_else(|| Incumbent {
             location: String::new(),
             instance_id: 0,
             run: 0,
             description: "the process that had it first".to_string(),
-            last_seen: self.observations.leader_since,
+            last_seen: self.term.observations.leader_since,
         });
         self.judge(cx, claim, &incumbent).into_result()
     }
@@ -149,7 +149,7 @@ impl Leader {
 
         let claim = member_claim(from, info, is_leader);
         let is_elsewhere = claim.claimant.location != member.address;
-        let is_known = self.twins.is_known(cx.state, &claim.claimant, is_elsewhere);
+        let is_known = self.term.twins.is_known(cx.state, &claim.claimant, is_elsewhere);
         // A server that has just started can't wait for incumbents: all servers may have new addresses.
         let is_first_contact = !is_own_id && seen.is_none() && cx.status.leader == 0;
         if !is_known && (is_accepted_run || is_first_contact) {
@@ -160,7 +160,7 @@ impl Leader {
             instance_id: 0,
             run: 0,
             description: describe_member(&member.address, recorded.map_or("", |it| it.host.as_str())),
-            last_seen: self.observations.leader_since,
+            last_seen: self.term.observations.leader_since,
         };
         if is_own_id {
             // A server without a leader sends a message to its own recorded address, to reveal itself if it is a twin.

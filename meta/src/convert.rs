@@ -1,5 +1,6 @@
 //! Conversions between the records of the replicated state and the gRPC messages.
 
+mod mirrors;
 mod schedules;
 
 use std::collections::BTreeSet;
@@ -22,15 +23,11 @@ use crate::leader::heal::{AttachmentReport, GroupReport, Progress};
 use crate::limits::{PAGE_MAX, REPORTED_MEMBERS_MAX, TEXT_BYTES_MAX};
 use crate::state::command::{DeviceReport, VolumeRef};
 use crate::state::compression::{COMPRESSION_LEVEL, Compression};
+pub use crate::state::invalid;
 use crate::state::model::{DeviceState, Group, Holder, Node, Spread, Volume};
 use crate::state::on_full::ON_FULL_LEVEL;
 use crate::state::principals::Principal;
 use crate::state::{Refusal, State, events, model};
-
-/// Creates an `invalid-argument` error.
-pub fn invalid(message: impl Into<String>) -> Refusal {
-    Refusal::new(Code::InvalidArgument, message)
-}
 
 /// Returns the page size for a requested `limit`: at most `PAGE_MAX`, which is also the default if `limit` is 0.
 pub fn page_size(limit: u32) -> usize {

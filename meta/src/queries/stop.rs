@@ -11,6 +11,7 @@ use crate::leader::ClusterView;
 use crate::limits::UNHEALTHY_MAX;
 use crate::state::access::{Access, Rpc};
 use crate::state::exports::Export;
+use crate::state::hosts::{host_of, hosts_of_node};
 use crate::state::outage::Outage;
 use crate::state::{Refusal, State};
 
@@ -146,14 +147,6 @@ pub(crate) fn hosts_of_export(export: &Export) -> impl Iterator<Item = &str> {
         .filter(|host| !LOCAL_HOSTS.contains(host))
 }
 
-pub(crate) fn hosts_of_node(state: &State, id: NodeId) -> impl Iterator<Item = &str> {
-    let devices = state.devices_of(id).filter(|(_, device)| device.is_in_use());
-    let addresses = devices.flat_map(|(_, device)| &device.addresses);
-    addresses
-        .map(|address| host_of(address))
-        .chain([state.nodes()[&id].domain.host.as_str()])
-}
-
 /// Returns the volumes in `stopped`, which a simulated outage makes unavailable, plus the clones that would become
 /// unavailable with them. A clone is affected if a volume that it was cloned from has a group with no readable replica
 /// left. `stops` tells whether a device is part of the outage.
@@ -189,10 +182,6 @@ fn colocated_members(state: &State) -> BTreeMap<NodeId, BTreeSet<u64>> {
         }
     }
     beside
-}
-
-pub(crate) fn host_of(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
 fn names(cluster: &ClusterView<'_>, access: &Access, volumes: &BTreeSet<VolumeId>) -> VolumeNames {

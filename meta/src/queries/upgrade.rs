@@ -9,8 +9,9 @@ use cairn_proto::ids::NodeId;
 use crate::convert::{invalid, members};
 use crate::leader::ClusterView;
 use crate::limits::{PAGE_MAX, STOP_VISITS_MAX};
-use crate::queries::stop::{LOCAL_HOSTS, host_of, hosts_of_export, hosts_of_node};
+use crate::queries::stop::{LOCAL_HOSTS, hosts_of_export};
 use crate::state::Refusal;
+use crate::state::hosts::{host_of, hosts_of_node};
 use crate::state::restarts::{ReserveRestart, Server};
 use crate::state::upgrade::{ProcessRef, ProcessVersion};
 

@@ -109,6 +109,11 @@ impl Refusal {
     }
 }
 
+/// Creates an `invalid-argument` error.
+pub fn invalid(message: impl Into<String>) -> Refusal {
+    Refusal::new(Code::InvalidArgument, message)
+}
+
 /// Result of a successfully applied command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {

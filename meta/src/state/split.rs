@@ -10,7 +10,7 @@ use cairn_trust::{Role, Roles};
 use crate::state::codec::record;
 use crate::state::model::State;
 use crate::state::principals::{CreatePrincipal, Principal, PrincipalProfile, RevokePrincipal};
-use crate::state::{Outcome, Refusal};
+use crate::state::{Outcome, Refusal, invalid};
 
 /// The roles into which a credential can be split, each with the suffix that the new credential's name gets.
 const SERVICES: [(Role, &str); 3] = [
@@ -47,10 +47,6 @@ pub fn service_name(name: &str, roles: Roles) -> Result<String, Refusal> {
 /// Returns whether a credential with `roles` can run several services, and can therefore be split.
 pub fn is_shared(roles: Roles) -> bool {
     !roles.has(Role::Meta) && SERVICES.iter().filter(|(role, _)| roles.has(*role)).count() > 1
-}
-
-fn invalid(message: String) -> Refusal {
-    Refusal::new(Code::InvalidArgument, message)
 }
 
 impl SplitPrincipal {

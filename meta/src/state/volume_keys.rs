@@ -16,7 +16,7 @@ use crate::state::command::{RekeyVolume, SetVolumeKey};
 use crate::state::events::{Event, EventDetails};
 use crate::state::model::{State, Volume, VolumeKey};
 use crate::state::protection::PROTECTION_LEVEL;
-use crate::state::{Outcome, Refusal, is_name};
+use crate::state::{Outcome, Refusal, invalid, is_name};
 
 impl VolumeKey {
     /// Returns the key record of a new encrypted volume: the name of its key-encryption key, and no volume key yet.
@@ -127,10 +127,6 @@ fn key_of(volume: &Volume) -> Result<&VolumeKey, Refusal> {
             "volume `{name}` is not encrypted: create an encrypted copy with `cairn volume copy {name} NEW --encrypt`"
         ))
     })
-}
-
-fn invalid(text: impl Into<String>) -> Refusal {
-    Refusal::new(Code::InvalidArgument, text)
 }
 
 fn stale(volume: &Volume) -> Refusal {

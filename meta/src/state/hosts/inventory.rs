@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use cairn_api::Code;
+use cairn_proto::ids::NodeId;
 use cairn_trust::Role;
 
 use super::HostParts;
-use crate::queries::stop::{host_of, hosts_of_node};
 use crate::state::{Refusal, State};
 
 /// The suffixes with which `cairn setup` names the credential of each service after that of its host.
@@ -19,6 +19,20 @@ const SERVICE_SUFFIXES: [&str; 5] = ["-node", "-export", "-mover", "-console", "
 
 /// Sets of host names, by some key.
 type HostSets<'a> = BTreeMap<&'a str, BTreeSet<String>>;
+
+/// Returns the host part of `host:port`.
+pub(crate) fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
+}
+
+/// Returns the addresses and the host name under which node `id` is known.
+pub(crate) fn hosts_of_node(state: &State, id: NodeId) -> impl Iterator<Item = &str> {
+    let devices = state.devices_of(id).filter(|(_, device)| device.is_in_use());
+    let addresses = devices.flat_map(|(_, device)| &device.addresses);
+    addresses
+        .map(|address| host_of(address))
+        .chain([state.nodes()[&id].domain.host.as_str()])
+}
 
 /// The hosts of the cluster at one moment.
 #[derive(Debug, Default)]

@@ -20,7 +20,7 @@ use cairn_proto::ids::{DeviceId, NodeId};
 use cairn_proto::level::Level;
 use cairn_trust::Role;
 
-pub(crate) use self::inventory::Inventory;
+pub(crate) use self::inventory::{Inventory, host_of, hosts_of_node};
 pub use self::maintenance::{EndHostMaintenance, HostProcesses, MaintenanceWindow, StartHostMaintenance};
 pub use self::removal::{DrainHost, FinishHostDrain, HostDrain, RemoveHost, RemovedHost};
 use crate::limits::{PRINCIPAL_LIST_MAX, PRINCIPAL_NAME_BYTES_MAX};

@@ -33,7 +33,7 @@ fn peer_volume(key: u64, volume: &Volume, size_bytes: u64) -> PeerVolume {
 
 impl State {
     /// Returns the mirror `name`. To any other cluster than its peer it seems not to exist (MR13).
-    pub(super) fn mirror_of_peer(&self, name: &str, peer: &str) -> Result<&Mirror, Refusal> {
+    pub(crate) fn mirror_of_peer(&self, name: &str, peer: &str) -> Result<&Mirror, Refusal> {
         Some(self.mirror(name)?)
             .filter(|it| it.peer == peer)
             .ok_or_else(|| mirror_not_found(name))

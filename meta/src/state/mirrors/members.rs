@@ -8,7 +8,6 @@ use cairn_proto::ids::{DeviceId, Family, VolumeId};
 
 use super::settings::default_size_limit;
 use super::{MIRRORS_LEVEL, Membership, Mirror, MirrorEdits, MirrorRef, MirrorRole};
-use crate::convert::invalid;
 use crate::limits::{MIRROR_EVERY_DEFAULT_MS, MIRRORS_MAX};
 use crate::state::codec::record;
 use crate::state::command::{TrashVolume, VolumeRef};
@@ -17,7 +16,7 @@ use crate::state::history::RequestId;
 use crate::state::labels::check_count;
 use crate::state::model::{State, Volume};
 use crate::state::principals::check_name;
-use crate::state::{Outcome, Refusal};
+use crate::state::{Outcome, Refusal, invalid};
 
 record! {
     /// Command that creates this cluster's side of a mirror. Idempotent by request id.

@@ -20,7 +20,6 @@ mod recovery;
 mod roles;
 mod rounds;
 mod settings;
-mod steps;
 mod switchover;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -39,6 +38,7 @@ pub use self::members::{CreateMirror, DeleteMirror, MirrorSource, RemoveMirrorVo
 pub(crate) use self::points::SPLIT_PREFIX;
 pub use self::points::{BookmarkPoints, PreparePoint, ReleasePoints};
 pub use self::roles::{DemoteMirror, FenceMirror, PromoteMirror};
+pub(crate) use self::rounds::peer_invalid;
 pub use self::rounds::{BeginPoint, ClaimMirror, CommitPoint, RoundRef, SaveCursor, SyncMirror};
 pub use self::settings::{AdoptInterval, MirrorEdits, MirrorSettings, UpdateMirror};
 pub use self::switchover::{CloseTicket, FinishSwitchover, MakeOffer, TakeOffer};

@@ -8,13 +8,12 @@ use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::planted::Planted;
 
 use super::{LastPoint, Mirror, MirrorRef, MirrorRole, Point};
-use crate::convert::invalid;
 use crate::limits::{SNAPSHOT_FREE_PERCENT_MIN, UNDONE_KEPT_MS};
 use crate::state::backups::JobSpec;
 use crate::state::codec::record;
 use crate::state::history::{POINT_SCHEDULE, RequestId, SnapshotOptions, utc_stamp};
 use crate::state::model::{State, Volume};
-use crate::state::{Outcome, Refusal};
+use crate::state::{Outcome, Refusal, invalid};
 
 /// Prefix of the snapshots that are deleted with their point.
 const POINT_PREFIX: &str = "mirror-";

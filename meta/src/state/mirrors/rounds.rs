@@ -9,9 +9,7 @@ use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 use cairn_proto::planted::Planted;
 use cairn_proto::units::ByteSize;
 
-use super::steps::peer_invalid;
 use super::{IncomingPoint, Mirror, MirrorRef, MirrorRole, Point, RoundClaim, SourceVolume};
-use crate::convert::{invalid, non_empty};
 use crate::limits::{DEFAULT_REPLICAS, FENCED_ROUNDS_MAX, MIRROR_MEMBERS_MAX, SNAPSHOT_FREE_PERCENT_MIN};
 use crate::state::codec::record;
 use crate::state::command::{CreateVolume, DeleteVolume, VolumeRef};
@@ -19,7 +17,7 @@ use crate::state::events::EventDetails;
 use crate::state::labels::check_count;
 use crate::state::model::{Spread, State, Volume};
 use crate::state::volumes::check_size;
-use crate::state::{Outcome, Refusal, is_name};
+use crate::state::{Outcome, Refusal, invalid, is_name};
 
 record! {
     /// Selects a follower's round.
@@ -309,14 +307,17 @@ impl State {
         let inherited = self
             .mirror_members(mirror)
             .find_map(|(_, it)| Some(it.key.as_ref()?.kek.clone()));
-        let kek = non_empty(&settings.kek).or(inherited.filter(|_| source.is_encrypted));
+        let kek = Some(settings.kek.clone())
+            .filter(|name| !name.is_empty())
+            .or(inherited.filter(|_| source.is_encrypted));
         if source.is_encrypted && kek.is_none() {
             return Err(invalid(format!(
                 "the peer's volume `{}` is encrypted: give this side a key with --kek",
                 source.name
             )));
         }
-        let profile = non_empty(&settings.profile)
+        let profile = Some(settings.profile.clone())
+            .filter(|name| !name.is_empty())
             .map(|name| self.profile(&name))
             .transpose()?;
         Ok(CreateVolume {
@@ -414,4 +415,11 @@ impl State {
             _ => {}
         }
     }
+}
+
+pub(crate) fn peer_invalid(part: &str) -> Refusal {
+    Refusal::new(
+        Code::PeerInvalid,
+        format!("the peer has sent an invalid {part}: check its version and its logs"),
+    )
 }

@@ -5,14 +5,13 @@ use cairn_api::{Code, admin};
 use cairn_proto::ids::{Family, VolumeId};
 
 use super::{Mirror, MirrorRef, MirrorRole};
-use crate::convert::invalid;
 use crate::limits::{MIRROR_EVERY_MS, MIRROR_SIZE_FACTOR, MIRROR_SIZE_LIMIT_MIN, TEXT_BYTES_MAX};
 use crate::state::codec::record;
 use crate::state::events::EventDetails;
 use crate::state::labels::{check_label, check_text};
 use crate::state::model::{State, VolumeKey};
 use crate::state::principals::check_name;
-use crate::state::{Outcome, Refusal};
+use crate::state::{Outcome, Refusal, invalid};
 
 record! {
     /// The settings of one side of a mirror. An empty string means none.

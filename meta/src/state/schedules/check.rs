@@ -3,17 +3,16 @@
 use cairn_calendar::{DAY_MS, HOUR_MS, MINUTE_MS, WEEK_MS};
 
 use super::{ClusterSchedule, Schedule, Selector, StartWindow};
-use crate::convert::invalid;
 use crate::limits::{
     SCHEDULE_AGE_MS, SCHEDULE_BACKUPS_MAX, SCHEDULE_EVERY_MS, SCHEDULE_KEEP_MAX, SCHEDULE_NAME_BYTES_MAX,
     TIME_ZONE_BYTES_MAX,
 };
-use crate::state::Refusal;
 use crate::state::backups::check_store_name;
 use crate::state::history::check_lock_length;
 use crate::state::labels::{check_label, check_text};
 use crate::state::principals::check_name;
 use crate::state::sets::GroupBy;
+use crate::state::{Refusal, invalid};
 
 fn require(condition: bool, message: &str) -> Result<(), Refusal> {
     if condition { Ok(()) } else { Err(invalid(message)) }

@@ -9,20 +9,13 @@ use cairn_api::internal::{
 use cairn_api::{Code, admin};
 use cairn_proto::ids::ClientId;
 
-use super::{
-    BeginPoint, ClaimMirror, CloseTicket, CommitPoint, FinishSwitchover, MakeOffer, MirrorRef, MirrorSource,
-    PreparePoint, ReleasePoints, RoundRef, SaveCursor, SourceVolume, TakeOffer,
-};
 use crate::convert::{invalid, request_id};
 use crate::state::command::Command;
+use crate::state::mirrors::{
+    BeginPoint, ClaimMirror, CloseTicket, CommitPoint, FinishSwitchover, MakeOffer, MirrorRef, MirrorSource,
+    PreparePoint, ReleasePoints, RoundRef, SaveCursor, SourceVolume, TakeOffer, peer_invalid,
+};
 use crate::state::{Refusal, State};
-
-pub(super) fn peer_invalid(part: &str) -> Refusal {
-    Refusal::new(
-        Code::PeerInvalid,
-        format!("the peer has sent an invalid {part}: check its version and its logs"),
-    )
-}
 
 fn source_volumes(volumes: &[PeerVolume]) -> Result<BTreeMap<u64, SourceVolume>, Refusal> {
     if !volumes.is_sorted_by(|one, next| one.key < next.key) {

@@ -435,6 +435,7 @@ fn to_domain(domain: &model::FailureDomain) -> admin::Location {
 /// Builds the API message with all cluster settings.
 pub fn to_settings(state: &State) -> admin::Settings {
     admin::Settings {
+        cluster_name: Some(state.cluster_name()),
         rebuild_after_ms: Some(state.settings().rebuild_after_ms),
         trash_keep_ms: Some(state.settings().trash_keep_ms),
         dead_after_ms: Some(state.settings().dead_after_ms),

@@ -935,6 +935,8 @@ pub const PRINCIPALS_MAX: usize = 65_536;
 pub const NODES_PER_PRINCIPAL_MAX: usize = 32;
 /// Maximum number of devices per principal, including removed and replaced ones.
 pub const DEVICES_PER_PRINCIPAL_MAX: usize = 256;
+/// Maximum length in bytes of a cluster's name.
+pub const CLUSTER_NAME_BYTES_MAX: usize = 63;
 /// Maximum length in bytes of a principal's name.
 pub const PRINCIPAL_NAME_BYTES_MAX: usize = 64;
 /// Maximum length of each of a principal's lists of tenants, volumes and hosts.

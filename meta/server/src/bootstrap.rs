@@ -26,7 +26,7 @@ use cairn_meta::raft::{MetaNode, NodeConfig, first_snapshot};
 use cairn_meta::state::State;
 use cairn_meta::state::access::Caller;
 use cairn_meta::state::codec::Codec;
-use cairn_meta::state::command::{Command, CreatePrincipal, InitCluster, Logged};
+use cairn_meta::state::command::{ChangeSettings, Command, CreatePrincipal, InitCluster, Logged};
 use cairn_meta::state::model::Member;
 use cairn_meta::state::principals::PrincipalProfile;
 use cairn_meta::state::recovery::{ReadmitPrincipal, RecoveryParams};
@@ -117,7 +117,7 @@ impl Bootstrap {
     }
 
     /// Adds the owner of `credential` to the principals of a recovered cluster, unless it is already listed or is
-    /// revoked.
+    /// revoked. A cluster that has lost its name gets the one in the credential with the cluster key.
     ///
     /// # Errors
     /// The credential is incomplete or inconsistent, or its cluster key was replaced.
@@ -126,6 +126,9 @@ impl Bootstrap {
         let mut command = ReadmitPrincipal::of(owner.fingerprint, owner.claims);
         if credential.cluster_key.is_some() {
             self.merge_roots(credential)?;
+            if self.state.settings().cluster_name.is_none() {
+                self.set_name(credential.cluster_name.as_deref())?;
+            }
             command.profile.roles = command.profile.roles.with(Role::Meta);
         }
         self.apply(command.into())
@@ -199,6 +202,7 @@ impl Bootstrap {
         let authority = Authority::new(self.cluster, &self.key);
         Ok(Credential {
             cluster: self.cluster,
+            cluster_name: Some(self.state.cluster_name()),
             meta: vec![self.address.clone()],
             roots: authority.root().public().into(),
             name: name.to_string(),
@@ -210,11 +214,22 @@ impl Bootstrap {
         })
     }
 
+    /// Names the cluster, unless `name` is `None`. Call this before creating principals, whose credentials record it.
+    ///
+    /// # Errors
+    /// The name is invalid.
+    pub fn set_name(&mut self, name: Option<&str>) -> Result<(), MetaError> {
+        self.change_settings(ChangeSettings {
+            cluster_name: name.map(str::to_string),
+            ..Default::default()
+        })
+    }
+
     /// Overrides the new cluster's default settings.
     ///
     /// # Errors
     /// A value is out of range.
-    pub fn change_settings(&mut self, change: cairn_meta::state::command::ChangeSettings) -> Result<(), MetaError> {
+    pub fn change_settings(&mut self, change: ChangeSettings) -> Result<(), MetaError> {
         self.apply(change.into())
     }
 

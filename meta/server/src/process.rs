@@ -312,8 +312,10 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
     let node = MetaNode::new(settings, log).map_err(MetaError::Node)?;
     match (node.state().cluster(), config.credential.cluster) {
         (Some(own), configured) if own != configured => fail(format!(
-            "this credential is for cluster {configured}, but {dir} belongs to cluster {own}: use a credential of \
-             that cluster"
+            "this credential is for cluster {}, but {dir} belongs to cluster {} ({own}): use a credential of \
+             that cluster",
+            config.credential.describe_cluster(),
+            node.state().cluster_name()
         )),
         (None, _) if config.join.is_none() => fail(empty),
         _ if signer::effective_credential(&config.credential, node.state().root()).is_none() => {

@@ -8,6 +8,16 @@ use crate::leader::backups::monitor::BackupMonitor;
 use crate::leader::heal::condition::Totals;
 use crate::state::profiles::Medium;
 
+/// Publishes the name and id of the cluster. The series exists while the returned handle is kept, so that of a former
+/// name disappears.
+pub(crate) fn publish_info(cluster: &ClusterView<'_>) -> Option<metrics::Gauge> {
+    let id = cluster.state.cluster()?.to_string();
+    let name = cluster.state.cluster_name();
+    let gauge = metrics::gauge!("cairn_meta_cluster_info", "cluster_name" => name, "cluster_id" => id);
+    gauge.set(1);
+    Some(gauge)
+}
+
 /// Updates the Prometheus gauges for cluster health.
 pub(crate) fn update(cluster: &ClusterView<'_>) {
     let totals = match cluster.is_leader {

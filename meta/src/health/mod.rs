@@ -109,6 +109,7 @@ fn survey(cluster: &ClusterView<'_>, access: &Access) -> ClusterStatus {
         .filter(|(_, node)| node.maintenance_until_ms.is_some());
     let mut response = ClusterStatus {
         cluster_id: state.cluster().map(|cluster| cluster.to_string()),
+        cluster_name: state.cluster_name(),
         answered_by: cluster.status.id,
         leader_id: Some(cluster.status.leader).filter(|id| *id != 0),
         leader_address: state

@@ -166,6 +166,7 @@ impl Leader {
         }
         let test = admin::Notification {
             cluster_id: cluster_id(cx.state),
+            cluster_name: cx.state.cluster_name(),
             kind: NotificationKind::Test.into(),
             severity: admin::Severity::Notice.into(),
             message: format!("this is a test of receiver `{name}`: no action is needed"),
@@ -227,6 +228,7 @@ fn to_notification(state: &State, id: u64, queued: &Notification) -> admin::Noti
     admin::Notification {
         id: Some(id),
         cluster_id: cluster_id(state),
+        cluster_name: state.cluster_name(),
         kind: kind.into(),
         code: queued.key.code.clone(),
         subject: queued.key.subject.clone(),
@@ -242,6 +244,7 @@ fn no_leader(cx: &Context<'_>, kind: NotificationKind, since_ms: u64) -> admin::
     admin::Notification {
         id: None,
         cluster_id: cluster_id(cx.state),
+        cluster_name: cx.state.cluster_name(),
         kind: kind.into(),
         code: ProblemCode::NoLeader.as_str().to_string(),
         subject: id.to_string(),

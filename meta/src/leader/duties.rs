@@ -160,6 +160,7 @@ impl Leader {
                 LongDuty::Gauges => {
                     self.duties.gauges_at = after(CONDITION_INTERVAL_MS);
                     health::gauges::update(&self.view(cx));
+                    self.info_gauge = health::gauges::publish_info(&self.view(cx));
                     tick.ran_gauges = true;
                 }
                 LongDuty::Review => {

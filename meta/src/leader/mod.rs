@@ -135,6 +135,8 @@ pub struct Leader {
 
     problem_log: problem_log::ProblemLog,
     deliveries: deliveries::Deliveries,
+    /// Keeps the current series of `cairn_meta_cluster_info` alive.
+    info_gauge: Option<metrics::Gauge>,
     /// Unix time in milliseconds of this server's latest backup of the metadata, or of its start if it has made none.
     metadata_backup_ms: u64,
 }

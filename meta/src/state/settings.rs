@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use cairn_api::Code;
 
 use crate::limits::{
-    DEAD_AFTER_MS_RANGE, FINISH_UPGRADE_AFTER_MS, HOLDER_SILENCE_MS, OVERCOMMIT_PERCENT, OVERCOMMIT_PERCENT_RANGE,
-    REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX, SLOW_AFTER_MS, SLOW_AFTER_MS_RANGE, TRASH_KEEP_MS, TRASH_KEEP_MS_MAX,
+    CLUSTER_NAME_BYTES_MAX, DEAD_AFTER_MS_RANGE, FINISH_UPGRADE_AFTER_MS, HOLDER_SILENCE_MS, OVERCOMMIT_PERCENT,
+    OVERCOMMIT_PERCENT_RANGE, REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX, SLOW_AFTER_MS, SLOW_AFTER_MS_RANGE,
+    TRASH_KEEP_MS, TRASH_KEEP_MS_MAX,
 };
 use crate::state::codec::record;
 use crate::state::events::{Event, EventDetails};
+use crate::state::principals::check_name;
 use crate::state::profiles::Profile;
 use crate::state::schedules::ClusterSchedule;
 use crate::state::{Outcome, Refusal, State};
@@ -17,6 +19,8 @@ use crate::state::{Outcome, Refusal, State};
 record! {
     /// Cluster-wide settings that an operator can change.
     pub struct Settings {
+        /// The name that an operator has given to the cluster. [`State::cluster_name`] supplies the default.
+        pub cluster_name: Option<String>,
         /// Time in milliseconds for which a device may be down before its replicas are rebuilt elsewhere.
         pub rebuild_after_ms: u64,
         /// Time in milliseconds for which a deleted volume stays in the trash.
@@ -53,6 +57,7 @@ record! {
 impl Default for Settings {
     fn default() -> Settings {
         Settings {
+            cluster_name: None,
             rebuild_after_ms: REBUILD_AFTER_MS.0,
             trash_keep_ms: TRASH_KEEP_MS,
             slow_after_ms: SLOW_AFTER_MS,
@@ -74,6 +79,8 @@ record! {
     /// Command that changes cluster settings. Fields that are `None` are left unchanged.
     #[derive(Default)]
     pub struct ChangeSettings {
+        /// New name of the cluster.
+        pub cluster_name: Option<String>,
         /// New time in milliseconds for which a device may be down before its replicas are rebuilt elsewhere. See
         /// [`Settings::rebuild_after_ms`].
         pub rebuild_after_ms: Option<u64>,
@@ -101,7 +108,22 @@ record! {
     }
 }
 
+/// Checks that `name` is valid as the name of a cluster.
+///
+/// # Errors
+/// `invalid-name`.
+pub fn check_cluster_name(name: &str) -> Result<(), Refusal> {
+    check_name(name, "cluster", CLUSTER_NAME_BYTES_MAX)
+}
+
 impl State {
+    /// Returns the name of the cluster; empty until this server has joined one. The default contains the start of the
+    /// cluster's id, so that two clusters can be told apart even if nobody has named them.
+    pub fn cluster_name(&self) -> String {
+        let default = || self.cluster.map(|id| format!("cairn-{:.8}", id.to_string()));
+        self.settings.cluster_name.clone().or_else(default).unwrap_or_default()
+    }
+
     /// Returns the cluster-wide settings.
     pub fn settings(&self) -> &Settings {
         &self.settings
@@ -110,6 +132,14 @@ impl State {
     pub(super) fn change_settings(&mut self, time_ms: u64, command: &ChangeSettings) -> Result<Outcome, Refusal> {
         let mut new = self.settings.clone();
         let mut events = Vec::new();
+        if let Some(name) = command.cluster_name.as_ref().filter(|it| **it != self.cluster_name()) {
+            check_cluster_name(name)?;
+            events.push(EventDetails::SwitchSet {
+                setting: "cluster-name".to_string(),
+                value: name.clone(),
+            });
+            new.cluster_name = Some(name.clone());
+        }
         for (name, setting, wanted, allowed) in [
             (
                 "rebuild-after",
@@ -211,5 +241,36 @@ impl State {
             self.log_event(Event::new(time_ms, details));
         }
         Ok(Outcome::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::tests::Fixture;
+
+    fn rename(name: &str) -> ChangeSettings {
+        ChangeSettings {
+            cluster_name: Some(name.into()),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn cluster_name_derives_from_the_id_until_it_is_set() {
+        let mut fixture = Fixture::new(3);
+        assert_eq!(fixture.0.cluster_name(), "cairn-09090909");
+        fixture.apply(rename("berlin")).unwrap();
+        assert_eq!(fixture.0.cluster_name(), "berlin");
+        let (_, event) = fixture.0.events().next_back().unwrap();
+        assert_eq!(event.message(), "setting cluster-name changed to berlin");
+    }
+
+    #[test]
+    fn invalid_cluster_names_are_refused() {
+        let mut fixture = Fixture::new(3);
+        for name in ["", "-a", "a b", "a\nb", "a\"", &"a".repeat(CLUSTER_NAME_BYTES_MAX + 1)] {
+            assert_eq!(fixture.refused(rename(name)), Code::InvalidName, "{name}");
+        }
     }
 }

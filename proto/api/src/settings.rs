@@ -11,6 +11,7 @@ impl Settings {
         let purge = if self.purge_when_full() { "on" } else { "off" };
         let on_overcommit = if self.refuse_overcommit() { "refuse" } else { "warn" };
         vec![
+            ("cluster-name", self.cluster_name().to_string()),
             ("rebuild-after", span(self.rebuild_after_ms())),
             ("trash-keep", span(self.trash_keep_ms())),
             ("max-lock", span(self.max_lock_ms())),

@@ -175,6 +175,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
         counter("cairn_meta_deliveries_total", "Attempts to reach a receiver, by its `kind` and the `result`."),
         gauge("cairn_meta_notifications_pending", "Notifications that their receivers have not accepted yet."),
         gauge("cairn_meta_clock_problems", "Number of metadata servers with clock skew."),
+        gauge("cairn_meta_cluster_info", "Always 1. The labels give the `cluster_name` and the `cluster_id`."),
         gauge("cairn_meta_events", "ID of the latest entry in the cluster's event log."),
         gauge("cairn_meta_volumes", "Volumes in the cluster."),
         gauge("cairn_meta_volumes_unhealthy", "Volumes that are not healthy."),

@@ -32,12 +32,12 @@ struct Table {
 }
 
 impl Table {
-    /// Removes the series with a `volume`, `subject` or `disk` label that no handle refers to any more. They would
-    /// otherwise accumulate as volumes, health problems and disks come and go.
+    /// Removes the series with a `volume`, `subject`, `disk` or `cluster_name` label that no handle refers to any more.
+    /// They would otherwise accumulate as volumes, health problems, disks and names come and go.
     fn sweep(&mut self) {
         let is_transient = |key: &Key| {
             key.labels()
-                .any(|label| matches!(label.key(), "volume" | "subject" | "disk"))
+                .any(|label| matches!(label.key(), "volume" | "subject" | "disk" | "cluster_name"))
         };
         self.series
             .retain(|key, it| Arc::strong_count(&it.number) > 1 || !is_transient(key));

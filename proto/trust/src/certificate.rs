@@ -250,6 +250,7 @@ impl Authority {
         let key = generate_key();
         Credential {
             cluster: self.cluster,
+            cluster_name: None,
             meta: Vec::new(),
             roots: self.root.public().into(),
             name: claims.name.clone(),

@@ -23,6 +23,9 @@ const PKCS8_PREFIX: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x
 pub struct Credential {
     /// Cluster to which the credential grants access.
     pub cluster: ClusterId,
+    /// Name that the cluster had when the credential was issued. It is not authenticated, and serves only messages and
+    /// a metadata recovery without a backup.
+    pub cluster_name: Option<String>,
     /// `host:port` of the metadata servers.
     pub meta: Vec<String>,
     /// Public root keys of the cluster: one, or two while the root is being replaced.
@@ -76,9 +79,12 @@ impl Credential {
             let read = || field(&table, name, |value| Some(ClusterKey(*key_bytes(value, "")?)));
             table.contains_key(name).then(read).transpose()
         };
+        let printable = |value: &DeValue<'_>| text(value).filter(|it| it.bytes().all(|byte| byte.is_ascii_graphic()));
+        let cluster_name = || field(&table, "cluster_name", printable);
         let former_roots = || field(&table, "former_roots", |value| list(value, root));
         let credential = Credential {
             cluster: field(&table, "cluster", |value| value.as_str()?.parse().ok())?,
+            cluster_name: table.contains_key("cluster_name").then(cluster_name).transpose()?,
             meta: field(&table, "meta", |value| list(value, text))?,
             roots: Roots(field(&table, "root", roots)?),
             name: field(&table, "name", text)?,
@@ -94,6 +100,14 @@ impl Credential {
         };
         credential.owner()?;
         Ok(credential)
+    }
+
+    /// Formats the credential's cluster for messages: its name, if that is known, and its id.
+    pub fn describe_cluster(&self) -> String {
+        match &self.cluster_name {
+            Some(name) => format!("{name} ({})", self.cluster),
+            None => self.cluster.to_string(),
+        }
     }
 
     /// Verifies the credential's certificate and returns the identity that it certifies.
@@ -156,6 +170,9 @@ impl Credential {
              version = 1\ncluster = \"{}\"\nmeta = {:?}\nroot = {roots:?}\nname = {:?}\n",
             self.cluster, self.meta, self.name
         ));
+        if let Some(name) = &self.cluster_name {
+            text.push_str(&format!("cluster_name = {name:?}\n"));
+        }
         let mut line = |name: &str, prefix: &str, bytes: &[u8]| {
             text.push_str(&format!("{name} = \"{prefix}"));
             BASE64_STANDARD.encode_string(bytes, &mut text);

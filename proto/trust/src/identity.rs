@@ -191,7 +191,10 @@ impl Identity {
             return Err(format!(
                 "the new credential is for `{}` in cluster {}, but this process runs as `{}` in cluster {}: restart \
                  the process to use it",
-                new.claims.name, credential.cluster, old.claims.name, self.cluster
+                new.claims.name,
+                credential.describe_cluster(),
+                old.claims.name,
+                self.cluster
             ));
         }
         if differs {

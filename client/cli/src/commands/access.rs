@@ -364,6 +364,7 @@ impl AccessSession {
         let is_meta = has(principal, Role::Meta);
         let new = Credential {
             cluster: self.credential.cluster,
+            cluster_name: issued.cluster_name,
             meta: issued.members,
             roots,
             name: name.clone(),

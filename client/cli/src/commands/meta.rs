@@ -48,6 +48,9 @@ Example:
 pub(crate) struct InitMeta {
     #[command(flatten)]
     pub(crate) server: FirstServer,
+    /// Name of the cluster [default: cairn- and the start of its ID]
+    #[arg(long, value_name = "NAME", value_parser = crate::args::cluster_name)]
+    pub(crate) cluster_name: Option<String>,
     /// Name of the new credential [default: meta-N]
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
@@ -165,12 +168,19 @@ fn init(global: &Global, args: &InitMeta) -> Result<(), Failure> {
     let name = args.name.clone().unwrap_or_else(|| format!("meta-{id}"));
     let roles = [&args.roles[..], &[Role::Meta]].concat();
     let mut bootstrap = Bootstrap::new(*id, address).map_err(failure)?;
+    bootstrap.set_name(args.cluster_name.as_deref()).map_err(failure)?;
     let credential = bootstrap.principal(&name, &roles, &args.hosts).map_err(failure)?;
     server.store(bootstrap, &credential, &path)?;
-    let cluster = credential.cluster.to_string();
+    let cluster = credential.describe_cluster();
     let path = path.display().to_string();
     let dir = dir.display();
-    let created = serde_json::json!({ "cluster_id": cluster, "id": id, "name": name, "credential_file": path });
+    let created = serde_json::json!({
+        "cluster_id": credential.cluster.to_string(),
+        "cluster_name": credential.cluster_name,
+        "id": id,
+        "name": name,
+        "credential_file": path,
+    });
     output::show(global.json, &created, || {
         format!(
             "created cluster {cluster}\n{path} contains the cluster key: keep a copy of it outside the \

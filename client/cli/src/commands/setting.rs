@@ -28,6 +28,8 @@ pub(crate) enum SettingCommand {
 /// A setting of the cluster.
 #[derive(ValueEnum, Clone, Copy, Debug)]
 pub(crate) enum Setting {
+    /// Name of the cluster in its status, notifications, metrics and backups
+    ClusterName,
     /// How long a device can be down before its replicas are rebuilt on other devices: 1s to 30d; default 10m
     RebuildAfter,
     /// How long a deleted volume is kept in the trash
@@ -66,6 +68,7 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
                     .map_err(|error| Failure::usage(format!("{error}")))
             };
             match (name, value.as_str()) {
+                (Setting::ClusterName, _) => change.cluster_name = Some(value.clone()),
                 (Setting::RebuildAfter, _) => change.rebuild_after_ms = Some(span()?),
                 (Setting::TrashKeep, _) => change.trash_keep_ms = Some(span()?),
                 (Setting::MaxLock, _) => change.max_lock_ms = Some(span()?),

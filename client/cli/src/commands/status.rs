@@ -114,7 +114,11 @@ fn describe(status: &ClusterStatus) -> String {
 
 fn summary(status: &ClusterStatus) -> Table {
     let mut table = Table::pairs();
-    table.row(["cluster", status.cluster_id.as_deref().unwrap_or("not initialised yet")]);
+    let cluster = status
+        .cluster_id
+        .as_ref()
+        .map(|id| format!("{} ({id})", status.cluster_name));
+    table.row(["cluster", cluster.as_deref().unwrap_or("not initialised yet")]);
     table.row(["state", &health::name(status.state())]);
     let up = status
         .members
@@ -274,6 +278,7 @@ pub(super) mod tests {
         };
         ClusterStatus {
             cluster_id: Some("11111111-1111-1111-1111-111111111111".to_string()),
+            cluster_name: "berlin".to_string(),
             state: Health::Degraded.into(),
             answered_by: 2,
             leader_id: Some(2),
@@ -293,7 +298,7 @@ pub(super) mod tests {
     #[test]
     fn cluster_status_is_formatted_for_people() {
         insta::assert_snapshot!(describe(&status()), @"
-        cluster   11111111-1111-1111-1111-111111111111
+        cluster   berlin (11111111-1111-1111-1111-111111111111)
         state     degraded
         metadata  2 of 3 up, leader is meta 2 at 127.0.0.1:7402
         storage   3 nodes, 2 of 3 devices up, 6 GiB used of 24 GiB (25 %)
@@ -394,7 +399,7 @@ pub(super) mod tests {
     #[test]
     fn the_state_of_the_cluster_has_stable_keys_for_programs() {
         insta::assert_snapshot!(output::keys(&Json(&status())), @"
-        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up devices_with_slow_flush drains feature_level groups groups_degraded groups_unavailable hosts_in_maintenance hosts_in_removal leader_address leader_id maintenance members mirror_lag_ms mirrors mirrors_primary move_remaining_bytes mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings slow_volumes state term unhealthy used_bytes version versions volumes volumes_unhealthy waits
+        answered_by applied_index attachments capacity_bytes client_count cluster_id cluster_name commit_index devices devices_unknown devices_up devices_with_slow_flush drains feature_level groups groups_degraded groups_unavailable hosts_in_maintenance hosts_in_removal leader_address leader_id maintenance members mirror_lag_ms mirrors mirrors_primary move_remaining_bytes mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings slow_volumes state term unhealthy used_bytes version versions volumes volumes_unhealthy waits
         address directory id matched_index state version
         code extent message mute severity since_unix_ms subject volumes
         ");

@@ -59,6 +59,9 @@ pub(crate) struct Dev {
     /// Automatically restart processes that crash
     #[arg(long)]
     pub(crate) supervise: bool,
+    /// Name of the cluster, if this command creates it [default: dev]
+    #[arg(long, value_name = "NAME", value_parser = crate::args::cluster_name)]
+    pub(crate) cluster_name: Option<String>,
     /// Set `rebuild-after`: how long a node can be down before its replicas are rebuilt on other nodes, such as 90s or
     /// 2h
     #[arg(long, value_name = "TIME")]

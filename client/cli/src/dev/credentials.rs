@@ -32,7 +32,12 @@ pub(crate) fn principal(part: ChildId) -> &'static str {
 
 /// Creates the cluster if the directory is new, or begins metadata recovery if `recover` is set. Returns the operator
 /// credential, updated with the current metadata server addresses.
-pub(crate) fn prepare(layout: &Layout, memory: &DevState, recover: bool) -> Result<Credential, Failure> {
+pub(crate) fn prepare(
+    layout: &Layout,
+    memory: &DevState,
+    cluster_name: Option<&str>,
+    recover: bool,
+) -> Result<Credential, Failure> {
     let has_data = |part: &ChildId| std::fs::read_dir(layout.data(*part)).is_ok_and(|mut files| files.next().is_some());
     let used: Vec<ChildId> = memory.parts().into_iter().filter(has_data).collect();
     let addresses = memory.meta_addresses();
@@ -43,7 +48,7 @@ pub(crate) fn prepare(layout: &Layout, memory: &DevState, recover: bool) -> Resu
     } else if recover {
         super::recover::begin(layout, memory)?;
     } else if used.is_empty() || !(memory.was_ready() || layout.credential(OPERATOR).exists()) {
-        create_cluster(layout, &addresses)?;
+        create_cluster(layout, cluster_name.unwrap_or("dev"), &addresses)?;
     } else if metas == 0 || (memory.was_ready() && 2 * metas < addresses.len()) {
         let what = format!(
             "{} contains devices, but the cluster's metadata is missing",
@@ -63,9 +68,10 @@ pub(crate) fn prepare(layout: &Layout, memory: &DevState, recover: bool) -> Resu
 
 /// Creates a new cluster: writes the credential files, then the first metadata server's data. The metadata is written
 /// last, so that an interrupted attempt is redone from scratch on the next start.
-fn create_cluster(layout: &Layout, addresses: &[String]) -> Result<(), Failure> {
+fn create_cluster(layout: &Layout, cluster_name: &str, addresses: &[String]) -> Result<(), Failure> {
     let hosts = ["localhost", "127.0.0.1", "::1"].map(String::from);
     let mut bootstrap = Bootstrap::new(1, &addresses[0]).map_err(failure)?;
+    bootstrap.set_name(Some(cluster_name)).map_err(failure)?;
     for (name, roles) in PRINCIPALS {
         let mut credential = bootstrap.principal(name, roles, &hosts).map_err(failure)?;
         credential.meta = addresses.to_vec();

@@ -100,7 +100,12 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     memory.assign_peer_listen(args.peer_listen)?;
     let node_memory = node_memory(args.memory, host_memory(), memory.counts().1)?;
     memory.store(&layout.state())?;
-    let meta = client_of(&credentials::prepare(&layout, &memory, args.recover)?);
+    let meta = client_of(&credentials::prepare(
+        &layout,
+        &memory,
+        args.cluster_name.as_deref(),
+        args.recover,
+    )?);
     if memory.was_ready() && args.device_size.is_some() {
         say!("--device-size applies only to new devices; existing devices keep their size");
     }

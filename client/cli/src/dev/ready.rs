@@ -104,7 +104,11 @@ impl Startup<'_> {
             refuse_overcommit: Some(false),
             ..Default::default()
         });
-        let change = || self.meta.change_settings(admin::ChangeSettingsRequest { settings });
+        let change = || {
+            self.meta.change_settings(admin::ChangeSettingsRequest {
+                settings: settings.clone(),
+            })
+        };
         self.retry_transient("change the settings", change, |_| ()).await?;
         super::recover::finish(self.layout, &self.meta, self.nodes, self.progress).await;
         let (existing, missing) = self.look_for_volumes().await?;

@@ -53,7 +53,8 @@ impl DataDir<'_> {
             Some(own) if own.cluster != credential.cluster && self.has_metadata() => {
                 let what = format!(
                     "this host has the metadata of cluster {}, but the Secret {META_CREDENTIAL} is for cluster {}",
-                    own.cluster, credential.cluster
+                    own.describe_cluster(),
+                    credential.describe_cluster()
                 );
                 Err(Failure::new(FailureKind::Refused, what).hint(
                     "For the host's cluster, delete the Secrets and run `helm upgrade`. \
@@ -76,8 +77,9 @@ impl DataDir<'_> {
 
     /// Creates a cluster whose first metadata server is at `address`, and returns its key. The metadata never exists
     /// without the key. The key gets its final name last, so an interrupted attempt leaves the directory unused.
-    pub(super) fn create_cluster(&self, address: &str) -> Result<Credential, Failure> {
+    pub(super) fn create_cluster(&self, name: Option<&str>, address: &str) -> Result<Credential, Failure> {
         let mut bootstrap = Bootstrap::new(1, address).map_err(failure)?;
+        bootstrap.set_name(name).map_err(failure)?;
         let credential = bootstrap
             .principal(META_CREDENTIAL, &[Role::Meta], &[])
             .map_err(failure)?;
@@ -109,10 +111,13 @@ mod tests {
         let host = DataDir(dir.path());
         std::fs::write(host.staged_key_file(), "half a key").unwrap();
         assert!(!host.is_used() && host.key().unwrap().is_none());
-        let created = host.create_cluster(ADDRESS).unwrap();
+        let created = host.create_cluster(None, ADDRESS).unwrap();
 
         std::fs::rename(host.key_file(), host.staged_key_file()).unwrap();
-        assert_eq!(host.create_cluster(ADDRESS).unwrap_err().kind, FailureKind::Exists);
+        assert_eq!(
+            host.create_cluster(None, ADDRESS).unwrap_err().kind,
+            FailureKind::Exists
+        );
         assert_eq!(host.key().unwrap().unwrap().text(), created.text());
     }
 
@@ -120,17 +125,20 @@ mod tests {
     fn a_host_that_has_lost_its_metadata_creates_no_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let host = DataDir(dir.path());
-        host.create_cluster(ADDRESS).unwrap();
+        host.create_cluster(None, ADDRESS).unwrap();
         std::fs::remove_dir_all(host.metadata()).unwrap();
-        assert_eq!(host.create_cluster(ADDRESS).unwrap_err().kind, FailureKind::Exists);
+        assert_eq!(
+            host.create_cluster(None, ADDRESS).unwrap_err().kind,
+            FailureKind::Exists
+        );
     }
 
     #[test]
     fn the_key_of_existing_metadata_is_not_replaced_by_that_of_another_cluster() {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let host = DataDir(dirs[0].path());
-        let mut own = host.create_cluster(ADDRESS).unwrap();
-        let foreign = DataDir(dirs[1].path()).create_cluster(ADDRESS).unwrap();
+        let mut own = host.create_cluster(None, ADDRESS).unwrap();
+        let foreign = DataDir(dirs[1].path()).create_cluster(None, ADDRESS).unwrap();
         assert_eq!(host.keep_key(&foreign).unwrap_err().kind, FailureKind::Refused);
         own.meta.push("10.0.0.2:7401".to_string());
         host.keep_key(&own).unwrap();

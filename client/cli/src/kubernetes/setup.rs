@@ -40,6 +40,9 @@ pub(crate) struct Setup {
     /// Address of this host's metadata server, as IP:PORT. All servers use the same port
     #[arg(long, value_name = "ADDR", value_parser = ip_port)]
     address: SocketAddr,
+    /// Name of the cluster, if this command creates it [default: cairn- and the start of its ID]
+    #[arg(long, value_name = "NAME", value_parser = crate::args::cluster_name)]
+    cluster_name: Option<String>,
     /// Number of metadata servers
     #[arg(long, value_name = "N")]
     servers: usize,
@@ -127,19 +130,19 @@ async fn attempt(args: &Setup) -> Result<String, Failure> {
         };
         outcome = outcome.and(written.await);
     }
-    outcome.map(|()| format!("the Secrets of cluster {} are up to date", key.cluster))
+    outcome.map(|()| format!("the Secrets of cluster {} are up to date", key.describe_cluster()))
 }
 
 /// Returns the cluster key when there is no Secret with it: this host's copy, or else that of a new cluster.
 fn find_or_create_cluster(args: &Setup, pods: &[MetaPod]) -> Result<Credential, Failure> {
     let host = DataDir(&args.dir);
     if let Some(key) = host.key()? {
-        output::print_stderr(format_args!("found cluster {} on this host", key.cluster));
+        output::print_stderr(format_args!("found cluster {} on this host", key.describe_cluster()));
         return Ok(key);
     }
     check_all_unused(pods, args.servers)?;
-    let key = host.create_cluster(&args.address.to_string())?;
-    output::print_stderr(format_args!("created cluster {}", key.cluster));
+    let key = host.create_cluster(args.cluster_name.as_deref(), &args.address.to_string())?;
+    output::print_stderr(format_args!("created cluster {}", key.describe_cluster()));
     Ok(key)
 }
 

@@ -45,8 +45,11 @@ use crate::output;
 #[derive(Subcommand, Debug)]
 pub(crate) enum SetupCommand {
     /// Create a new cluster, with this host as its first member
-    #[command(after_help = "Example:\n  cairn setup new --device /dev/nvme1n1")]
+    #[command(after_help = "Example:\n  cairn setup new --cluster-name berlin --device /dev/nvme1n1")]
     New {
+        /// Name of the cluster, if this command creates it [default: cairn- and the start of its ID]
+        #[arg(long, value_name = "NAME", value_parser = crate::args::cluster_name)]
+        cluster_name: Option<String>,
         /// Roles of this host: meta (required), node, hypervisor, mover
         #[arg(
             long = "role",
@@ -129,7 +132,13 @@ pub(crate) struct Doctor {
 
 pub(crate) fn run(global: &Global, command: &SetupCommand) -> Result<(), Failure> {
     match command {
-        SetupCommand::New { roles, options } => set_up(global, options, None, |plan| plan.create_cluster(roles)),
+        SetupCommand::New {
+            cluster_name,
+            roles,
+            options,
+        } => set_up(global, options, None, |plan| {
+            plan.create_cluster(cluster_name.clone(), roles)
+        }),
         SetupCommand::Join { files, options } => {
             set_up(global, options, Some(files), |plan| plan.join(files, &global.meta))
         }

@@ -40,6 +40,8 @@ pub(super) struct Plan {
     wanted: BTreeSet<Service>,
     /// True if this invocation of `cairn setup` creates a new cluster instead of joining or completing an existing one.
     pub(super) creates_cluster: bool,
+    /// Name of the cluster to create; `None` for the default.
+    pub(super) cluster_name: Option<String>,
     pub(super) name: String,
     /// Number of this host's devices that the cluster reports as up, or `None` if the cluster has not been queried.
     pub(super) devices_up: Option<usize>,
@@ -149,6 +151,7 @@ impl Plan {
             credentials: BTreeMap::new(),
             split: None,
             creates_cluster: false,
+            cluster_name: None,
             devices_up: None,
             predecessor: Predecessor::default(),
             relocation: Relocation {
@@ -169,7 +172,7 @@ impl Plan {
 
     /// Extends the plan for `cairn setup new`: creates a cluster, with a metadata server and the services for `roles`
     /// on this host.
-    pub(super) fn create_cluster(&mut self, roles: &[Role]) -> Result<(), Failure> {
+    pub(super) fn create_cluster(&mut self, name: Option<String>, roles: &[Role]) -> Result<(), Failure> {
         for role in roles.iter().chain(&[Role::Meta]) {
             let service = Service::ALL.into_iter().find(|service| service.role() == *role);
             let wrong = || {
@@ -189,13 +192,14 @@ impl Plan {
         {
             return Err(Failure::new(
                 FailureKind::Exists,
-                format!("this host already belongs to cluster {}", own.cluster),
+                format!("this host already belongs to cluster {}", own.describe_cluster()),
             )
             .hint(
                 "Run `cairn setup join` to complete this host's setup. If its metadata is missing, check that the \
                  disk is mounted, or see `cairn meta recover`.",
             ));
         }
+        self.cluster_name = name;
         self.creates_cluster = !self.has_metadata();
         Ok(())
     }
@@ -226,7 +230,8 @@ impl Plan {
             if let Some(own) = self.credentials.values().find(|own| own.cluster != file.cluster) {
                 let what = format!(
                     "credential `{name}` is for cluster {}, but this host belongs to cluster {}",
-                    file.cluster, own.cluster
+                    file.describe_cluster(),
+                    own.describe_cluster()
                 );
                 let hint = "A host can belong to only one cluster: check that this is the right credential file. To \
                      leave the present cluster, see `cairn setup leave --help`.";

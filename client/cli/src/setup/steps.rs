@@ -196,6 +196,7 @@ impl Step {
 fn create_cluster(plan: &mut Plan) -> Result<(), Failure> {
     let id = plan.config.meta.as_ref().and_then(|meta| meta.id).unwrap_or(1);
     let mut bootstrap = Bootstrap::new(id, &plan.advertised(Service::Meta).unwrap_or_default()).map_err(failure)?;
+    bootstrap.set_name(plan.cluster_name.as_deref()).map_err(failure)?;
 
     for service in plan.services() {
         let credential = bootstrap
@@ -276,6 +277,7 @@ pub(crate) fn issued_credential(
 ) -> Credential {
     Credential {
         cluster,
+        cluster_name: issued.cluster_name,
         meta: issued.members,
         roots: Roots::from_bytes(&issued.roots),
         name,

@@ -341,6 +341,25 @@ fn a_drained_node_is_not_called_empty_while_it_has_copies_that_a_recovery_keeps(
 }
 
 #[test]
+fn cluster_name_is_recovered_from_the_backup_or_else_from_the_credential() {
+    let mut dev = start_with(options(&["--metas", "1", "--cluster-name", "berlin"]));
+    let name = |dev: &Dev| ask(dev, "status")["cluster_name"].clone();
+    assert_eq!(name(&dev), "berlin");
+    refused(&dev, "setting set cluster-name a/b", "not a valid cluster name");
+    ask(&dev, "setting set cluster-name paris");
+    ask(&dev, "access create later --role node --out later.cairn");
+    let issued = fs::read_to_string(dev.path().join("later.cairn")).unwrap();
+    assert!(issued.contains("cluster_name = \"paris\""));
+
+    ask(&dev, "meta backup safe");
+    for (args, expected) in [("--backup safe", "paris"), ("", "berlin")] {
+        recover(&mut dev, args);
+        wait_heard(&dev, 3);
+        assert_eq!(name(&dev), expected);
+    }
+}
+
+#[test]
 fn the_volumes_outlive_the_cluster_key() {
     let mut dev = start_with(options(&["--metas", "1"]));
     disk(&dev, "demo").write(0, &[4; 4096]);

@@ -104,6 +104,7 @@ impl Attempt {
         let issued = response.session.ok_or_else(Rejection::wrong_password)?;
         let credential = Credential {
             cluster,
+            cluster_name: None,
             meta: issued.members,
             roots: Roots::from_bytes(&issued.roots),
             name: self.name().to_string(),

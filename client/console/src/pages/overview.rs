@@ -44,7 +44,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let body = html! {
         header class={ "verdict " (tone) } {
             h1 { (sentence) }
-            p { "Cluster " span.mono { (format!("{:.8}", status.cluster_id())) } " · " (count(status.nodes, "node")) }
+            p { "Cluster " b title=(status.cluster_id()) { (status.cluster_name) } " · " (count(status.nodes, "node")) }
         }
         div.stack {
             @if !findings.is_empty() {

@@ -14,6 +14,7 @@ use crate::widgets::*;
 /// Returns the meaning of the setting `name`.
 pub(crate) fn setting_help(name: &str) -> &'static str {
     match name {
+        "cluster-name" => "The name of the cluster in its status, notifications, metrics and backups.",
         "rebuild-after" => "The time for which a device can be down before its replicas are rebuilt: 1s to 30d.",
         "trash-keep" => "The time for which a deleted volume stays in the trash: up to 366d.",
         "max-lock" => "The longest lock of a snapshot: up to 3660d.",
@@ -27,7 +28,7 @@ pub(crate) fn setting_help(name: &str) -> &'static str {
     }
 }
 
-/// Returns the values of the setting `name`, unless it is a number or a duration.
+/// Returns the values of the setting `name`, if it has a fixed set of them.
 pub(crate) fn setting_choices(name: &str) -> Option<[&'static str; 2]> {
     match name {
         "purge-when-full" => Some(["off", "on"]),
@@ -39,7 +40,7 @@ pub(crate) fn setting_choices(name: &str) -> Option<[&'static str; 2]> {
 pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let status = visit.status.clone()?;
     let profiles = visit.profiles().await;
-    let rows = html! { @for (name, value) in status.settings.unwrap_or_default().values() { tr {
+    let rows = html! { @for (name, value) in status.settings.clone().unwrap_or_default().values() { tr {
         td { b { (name) } }
         td { code { (value) } }
         td.long.dim { (prose(setting_help(name))) }

@@ -14,6 +14,8 @@ keysSecret: ""
 cluster:
   # Whether the storage itself runs in Kubernetes. Otherwise the chart connects to an existing Cairn cluster.
   enabled: false
+  # The name that a new cluster gets. The default is `cairn-` and the start of its id.
+  name: ""
   # Each host keeps its metadata and its copy of the cluster key here. The directory must survive a reboot.
   dataDir: /var/lib/cairn-cluster
   # The metadata host on which the job cairn-setup runs. Leave this empty unless the job's log names one.

@@ -84,6 +84,7 @@ pub(super) struct ChangedPrincipal {
     has_password: bool,
     /// The addresses of the metadata servers.
     members: Vec<String>,
+    cluster_name: String,
 }
 
 impl ChangedPrincipal {
@@ -93,6 +94,7 @@ impl ChangedPrincipal {
             has_password: cluster.state.owner_has_password(principal.key),
             principal,
             members: convert::addresses(cluster),
+            cluster_name: cluster.state.cluster_name(),
         }
     }
 
@@ -133,6 +135,7 @@ pub(super) fn issue_credential(
         root_certificates,
         roots: roots.to_bytes(),
         principal: Some(changed.to_api(name)),
+        cluster_name: Some(changed.cluster_name),
         members: changed.members,
     }
 }

@@ -84,6 +84,7 @@ fn events_for(cluster: &ClusterView<'_>, access: &Access, request: &ListEventsRe
 
 async fn change_settings(call: Call, request: ChangeSettingsRequest) -> Result<Settings, Status> {
     let Settings {
+        cluster_name,
         rebuild_after_ms,
         trash_keep_ms,
         slow_after_ms,
@@ -96,6 +97,7 @@ async fn change_settings(call: Call, request: ChangeSettingsRequest) -> Result<S
         max_lock_ms,
     } = request.settings.unwrap_or_default();
     let change = command::ChangeSettings {
+        cluster_name,
         rebuild_after_ms,
         trash_keep_ms,
         slow_after_ms,

@@ -13,7 +13,7 @@ pub(super) fn json(notification: &Notification) -> String {
 pub(super) fn slack(notifications: &[Notification]) -> String {
     let entries = notifications
         .iter()
-        .map(|it| format!("*{}* ({})\n{}", headline(it), cluster(it), details(it)));
+        .map(|it| format!("*{}* (cairn {})\n{}", headline(it), it.cluster_name, details(it)));
     let text = Vec::from_iter(entries).join("\n\n");
     // Tenants choose some of the names in a message. Unescaped, `<!channel>` would alert everybody.
     let escaped = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
@@ -27,8 +27,8 @@ pub(super) fn mail_subject(notifications: &[Notification]) -> String {
         return String::new();
     };
     match notifications.len() - 1 {
-        0 => format!("[{}] {}", cluster(first), headline(first)),
-        more => format!("[{}] {}, and {more} more", cluster(first), headline(first)),
+        0 => format!("[cairn {}] {}", first.cluster_name, headline(first)),
+        more => format!("[cairn {}] {}, and {more} more", first.cluster_name, headline(first)),
     }
 }
 
@@ -38,10 +38,6 @@ pub(super) fn mail_body(notifications: &[Notification]) -> String {
         .iter()
         .map(|it| format!("{}\n{}\n", headline(it), details(it)));
     Vec::from_iter(entries).join("\n")
-}
-
-fn cluster(notification: &Notification) -> String {
-    format!("cairn {:.8}", notification.cluster_id)
 }
 
 fn headline(notification: &Notification) -> String {
@@ -75,7 +71,7 @@ mod tests {
 
     fn notification(kind: NotificationKind, severity: Severity, code: &str) -> Notification {
         Notification {
-            cluster_id: "01234567-89ab".into(),
+            cluster_name: "berlin".into(),
             kind: kind.into(),
             code: code.into(),
             severity: severity.into(),
@@ -97,6 +93,6 @@ mod tests {
             notification(NotificationKind::Started, Severity::Warning, "b"),
             notification(NotificationKind::Started, Severity::Critical, "c"),
         ];
-        assert_eq!(mail_subject(&all), "[cairn 01234567] critical: c started, and 2 more");
+        assert_eq!(mail_subject(&all), "[cairn berlin] critical: c started, and 2 more");
     }
 }

@@ -211,7 +211,10 @@ async fn a_device_that_is_gone_is_replaced_and_all_of_it_is_told() {
     let status = client.status().await.unwrap();
     assert_eq!((status.groups, status.groups_degraded, status.repairs), (1, 1, 1));
     assert_eq!(
-        (status.volumes_unhealthy, status.settings.unwrap().rebuild_after_ms()),
+        (
+            status.volumes_unhealthy,
+            status.settings.as_ref().unwrap().rebuild_after_ms()
+        ),
         (1, 1000)
     );
     assert_eq!(status.unhealthy[0].volume, "a");

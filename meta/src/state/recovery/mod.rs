@@ -159,7 +159,8 @@ impl State {
     fn check_recovery_params(&self, restart: &RecoveryParams) -> Result<(), Refusal> {
         if let Some(other) = self.cluster.filter(|cluster| *cluster != restart.cluster) {
             let message = format!(
-                "this metadata belongs to cluster {other}, not {}: use a credential of that cluster",
+                "this metadata belongs to cluster {} ({other}), not {}: use a credential of that cluster",
+                self.cluster_name(),
                 restart.cluster
             );
             return Err(Refusal::new(Code::ForeignCluster, message));

@@ -37,6 +37,7 @@ pub(crate) fn backup(global: &Global, args: &BackupMeta) -> Result<(), Failure> 
     let written = json!({
         "file": file,
         "cluster_id": meta.identity().cluster().to_string(),
+        "cluster_name": state.cluster_name(),
         "incarnation": state.incarnation().0.to_string(),
         "unix_ms": time_ms,
         "volumes": volumes,

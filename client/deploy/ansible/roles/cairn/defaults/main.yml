@@ -5,4 +5,5 @@ cairn_name: "{{ inventory_hostname }}"
 cairn_setup_options: []
 cairn_wait_options: []
 cairn_new_cluster: false
+cairn_cluster_name: ""
 cairn_smartmontools: true

@@ -9,7 +9,9 @@
 # Only on request: a reinstalled host must not create a second cluster.
 - name: Create the cluster
   ansible.builtin.command:
-    argv: "{{ ['cairn', 'setup', 'new', '--role', cairn_roles | join(',')] + cairn_options }}"
+    argv: "{{ ['cairn', 'setup', 'new', '--role', cairn_roles | join(',')] + cairn_naming + cairn_options }}"
+  vars:
+    cairn_naming: "{{ ['--cluster-name', cairn_cluster_name | string] if cairn_cluster_name else [] }}"
   register: cairn_setup
   changed_when: cairn_setup.rc == 0 and (cairn_setup.stdout | from_json).changed
   when: cairn_creates

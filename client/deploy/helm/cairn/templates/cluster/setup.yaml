@@ -39,6 +39,9 @@ spec:
             - kubernetes
             - setup
             - --namespace={{ $.Release.Namespace }}
+            {{- with $.Values.cluster.name }}
+            - --cluster-name={{ . }}
+            {{- end }}
             - --dir=/var/lib/cairn
             - --address=[$(HOST_IP)]:7401
             - --servers={{ include "cairn.hosts" (list $ "meta") | fromJsonArray | len }}

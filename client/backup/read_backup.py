@@ -83,7 +83,7 @@ def find_backup(store, key, volume, backup):
     found = {}
     for series in [volume] if volume in newest else newest:
         f = Sealed(store, key, f"{series}/log/{newest[series]}").part(CATALOG)
-        _cluster, _id, name, _tenant = f.take(16), f.u(64), f.text(), f.option(f.text)
+        _cluster, _cluster_name, _id, name, _tenant = f.take(16), f.text(), f.u(64), f.text(), f.option(f.text)
         if volume in (name, series):
             found[series] = f
     need(found, f"the store has no volume {volume}")

@@ -16,6 +16,8 @@ use crate::store::{Store, check_texts};
 pub struct FormerOwner {
     /// Id of the volume's cluster.
     pub cluster: ClusterId,
+    /// Name of that cluster at the time of the volume's last backup.
+    pub cluster_name: String,
     /// Name of the volume at the time of its last backup.
     pub name: String,
     /// The run that gave the series to the next owner.
@@ -27,6 +29,7 @@ pub struct FormerOwner {
 impl Record for FormerOwner {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_bytes(&self.cluster.0);
+        self.cluster_name.put(out);
         self.name.put(out);
         self.until.put(out);
         self.succeeded_unix_ms.put(out);
@@ -35,6 +38,7 @@ impl Record for FormerOwner {
     fn take(input: &mut Reader<'_>) -> FormatResult<Self> {
         Ok(FormerOwner {
             cluster: ClusterId(input.array()?),
+            cluster_name: Record::take(input)?,
             name: Record::take(input)?,
             until: Record::take(input)?,
             succeeded_unix_ms: Record::take(input)?,
@@ -46,7 +50,7 @@ impl Store {
     /// Returns `series` to the volume `owner`, which has lost it in a take-over (ID2). Does nothing if that volume
     /// owns the series, or if the series has no catalog.
     pub async fn take_back(&self, series: Series, owner: &Owner) -> Result<()> {
-        check_texts(owner.tenant.iter().chain([&owner.name]))?;
+        check_texts(owner.tenant.iter().chain([&owner.cluster_name, &owner.name]))?;
         if self.catalog(series).await?.is_none_or(|it| it.is_owned_by(owner)) {
             return Ok(());
         }
@@ -99,6 +103,7 @@ impl Catalog {
         if self.records_writers() && !self.is_owned_by(owner) {
             self.former_owners.push(FormerOwner {
                 cluster: self.owner.cluster,
+                cluster_name: self.owner.cluster_name.clone(),
                 name: self.owner.name.clone(),
                 until: self.run,
                 succeeded_unix_ms: None,
@@ -145,6 +150,7 @@ mod tests {
     fn owner(cluster: u8, name: &str) -> Owner {
         Owner {
             cluster: ClusterId([cluster; 16]),
+            cluster_name: format!("site{cluster}"),
             volume: VolumeId(1),
             name: name.into(),
             tenant: None,

@@ -119,7 +119,7 @@ impl Store {
     /// `base` lets the next backup be incremental: it pairs an existing backup with the id of a change-tracking
     /// bookmark at which `owner` had exactly the same content. Without it, the next backup compares the entire volume.
     pub async fn take_over(&self, series: Series, owner: &Owner, base: Option<(&Backup, Uuid)>) -> Result<Catalog> {
-        check_texts(owner.tenant.iter().chain([&owner.name]))?;
+        check_texts(owner.tenant.iter().chain([&owner.cluster_name, &owner.name]))?;
         let adopted = base.map(|(backup, bookmark)| Adoption {
             run: backup.run,
             bookmark,

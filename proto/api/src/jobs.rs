@@ -16,6 +16,14 @@ impl Job {
 }
 
 impl StoredBackup {
+    /// Formats the cluster that has made the backup. Includes the start of its id, because the cluster that replaces a
+    /// lost one often has the same name.
+    pub fn made_in(&self) -> String {
+        let name = self.former_cluster_name.as_ref().unwrap_or(&self.cluster_name);
+        let id = self.former_cluster_id.as_ref().unwrap_or(&self.cluster_id);
+        format!("{name} ({id:.8})")
+    }
+
     /// Returns the name of the volume that made the backup. After a take-over it may differ from that of the series.
     pub fn made_as(&self) -> &str {
         self.former_volume.as_deref().unwrap_or(&self.volume)

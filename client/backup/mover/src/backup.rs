@@ -140,6 +140,7 @@ fn request(job: &Job, snapshot: Uuid, taken_unix_ms: u64, volume: VolumeInfo) ->
 pub(crate) fn owner_of(job: &Job, volume_id: u64) -> Owner {
     Owner {
         cluster: job.mover.meta.identity().cluster(),
+        cluster_name: job.order.cluster_name.clone(),
         volume: VolumeId(volume_id),
         name: job.order.volume.clone(),
         tenant: Some(job.order.tenant.clone()).filter(|name| !name.is_empty()),

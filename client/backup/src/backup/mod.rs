@@ -121,14 +121,11 @@ impl BackupRequest {
             return Err(Error::new(ErrorKind::Usage, what));
         }
         check_texts(volume.settings.keys().chain(volume.settings.values()))?;
-        check_texts(
-            owner
-                .tenant
-                .iter()
-                .chain(&label.schedule)
-                .chain(&label.set)
-                .chain([&owner.name, &label.name]),
-        )
+        check_texts(owner.tenant.iter().chain(&label.schedule).chain(&label.set).chain([
+            &owner.cluster_name,
+            &owner.name,
+            &label.name,
+        ]))
     }
 
     fn listed_in<'a>(&self, catalog: &'a Catalog) -> Option<&'a Backup> {
@@ -163,13 +160,17 @@ impl Job<'_> {
         let request = self.request;
         let mut catalog = parent.cloned().unwrap_or_default();
         let Owner {
-            cluster, volume, name, ..
+            cluster,
+            cluster_name,
+            volume,
+            name,
+            ..
         } = &catalog.owner;
         let is_owner = parent.is_none() || (*cluster, *volume) == (request.owner.cluster, request.owner.volume);
         if !is_owner && !self.folder.store.has_bug(Planted::OwnerNotChecked) {
             let what = format!(
-                "volume {name} of cluster {cluster} has taken over backup series {}, so this volume can't add \
-                 backups to it",
+                "volume {name} of cluster {cluster_name} ({cluster}) has taken over backup series {}, so this volume \
+                 can't add backups to it",
                 catalog.series
             );
             return Err(Error::with_code(ErrorKind::TakenOver, what).hint(format!(

@@ -42,6 +42,8 @@ pub struct Catalog {
 pub struct Owner {
     /// Id of the cluster that contains the volume.
     pub cluster: ClusterId,
+    /// Name of that cluster at the time of the volume's last backup.
+    pub cluster_name: String,
     /// Id of the volume.
     pub volume: VolumeId,
     /// Name of the volume at the time of the last backup.
@@ -144,6 +146,7 @@ impl Record for Catalog {
 
     fn put(&self, out: &mut Vec<u8>) {
         out.put_bytes(&self.owner.cluster.0);
+        self.owner.cluster_name.put(out);
         out.put_u64(self.owner.volume.0);
         self.owner.name.put(out);
         self.owner.tenant.put(out);
@@ -169,6 +172,7 @@ impl Record for Catalog {
         let mut catalog = Catalog {
             owner: Owner {
                 cluster: ClusterId(input.array()?),
+                cluster_name: Record::take(input)?,
                 volume: VolumeId(input.u64()?),
                 name: Record::take(input)?,
                 tenant: Record::take(input)?,

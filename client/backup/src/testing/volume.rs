@@ -78,6 +78,7 @@ impl Volume {
             }
             .into(),
             owner: Owner {
+                cluster_name: "berlin".into(),
                 volume: VolumeId(self.id),
                 name: format!("vm{}", self.id),
                 ..Owner::default()

@@ -132,7 +132,7 @@ fn unreadable(errors: &[String]) -> Markup {
 fn tags(backup: &StoredBackup) -> Markup {
     html! {
         @if let Some(set) = &backup.set { span.tag { "set " (set) } }
-        @if backup.foreign { span.tag { "other cluster" } }
+        @if backup.foreign { span.tag { "other cluster: " (backup.made_in()) } }
         @if backup.made_as() != backup.volume { span.tag { "made as " (backup.made_as()) } }
     }
 }

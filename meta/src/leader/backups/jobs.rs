@@ -321,6 +321,7 @@ pub(super) fn to_job(state: &State, id: u64, now_ms: Option<u64>) -> MoverJob {
         id,
         resumed_volume_id: instant.flatten().unwrap_or_default().0,
         take_back: backed_up.is_some() && !order.series.is_empty(),
+        cluster_name: state.cluster_name(),
         cluster_schedules: backed_up.map_or(Vec::new(), |id| cluster_schedules(state, id)),
         kind: order.kind.to_proto().into(),
         store_id: state.backups.stores[&order.store].id.clone(),

@@ -122,7 +122,7 @@ pub(crate) struct Restore {
     #[arg(long, conflicts_with_all = ["backup", "name", "series"])]
     all: bool,
     /// With --all: restore the volumes of this cluster; required if the store has backups of several
-    #[arg(long, value_name = "ID", conflicts_with = "backup")]
+    #[arg(long, value_name = "NAME_OR_ID", conflicts_with = "backup")]
     cluster: Option<String>,
     /// With --all: leave out this volume; can be repeated
     #[arg(long, value_name = "VOLUME", conflicts_with = "backup")]
@@ -467,7 +467,7 @@ async fn delete(meta: &MetaClient, args: &Delete) -> Result<Job, Failure> {
         backup.name.clear();
     }
     if found.cluster_id != meta.identity().cluster().to_string() {
-        subject += &format!(" of ANOTHER cluster ({})", found.cluster_id);
+        subject += &format!(" of ANOTHER cluster ({}, {})", found.cluster_name, found.cluster_id);
     }
     output::confirm(&format!("Delete {subject} in store {}?", found.store), args.yes)?;
     let request = DeleteBackupRequest {

@@ -108,7 +108,14 @@ fn plan<'a>(
             "the store has no backups of `{name}`, which --exclude names"
         )));
     }
-    newest.retain(|it| source.is_none_or(|id| it.cluster_id.starts_with(id)));
+    if let Some(source) = source {
+        // A name selects the whole cluster, including the series whose last backup precedes a renaming.
+        let matching = backups
+            .iter()
+            .filter(|it| it.cluster_name == source || it.cluster_id.starts_with(source));
+        let clusters = BTreeSet::from_iter(matching.map(|it| &it.cluster_id));
+        newest.retain(|it| clusters.contains(&it.cluster_id));
+    }
     if newest.is_empty() {
         return Err(
             Failure::new(FailureKind::NotFound, "the store has no backups of that cluster").hint("Omit --cluster."),
@@ -154,17 +161,23 @@ fn plan<'a>(
 
 /// Fails if the series of `newest` belong to several clusters, because some of those may be alive.
 fn check_one_cluster(newest: &[&StoredBackup]) -> Result<(), Failure> {
-    let mut clusters = BTreeMap::<&str, (u64, u64)>::new();
+    let mut clusters = BTreeMap::<&str, (u64, &StoredBackup)>::new();
     for backup in newest {
-        let (series, last_ms) = clusters.entry(&backup.cluster_id).or_default();
+        let (series, last) = clusters.entry(&backup.cluster_id).or_insert((0, backup));
         *series += 1;
-        *last_ms = backup.taken_unix_ms.max(*last_ms);
+        if backup.taken_unix_ms > last.taken_unix_ms {
+            *last = backup;
+        }
     }
     if clusters.len() <= 1 {
         return Ok(());
     }
-    let line = |(id, (series, last_ms)): (&&str, &(u64, u64))| {
-        format!("\n  --cluster {id}   {series} series, last backup {}", utc(*last_ms))
+    let line = |(id, (series, last)): (&&str, &(u64, &StoredBackup))| {
+        format!(
+            "\n  --cluster {id}   {}: {series} series, last backup {}",
+            last.cluster_name,
+            utc(last.taken_unix_ms)
+        )
     };
     let lines: String = clusters.iter().map(line).collect();
     Err(
@@ -212,7 +225,10 @@ fn confirm(plan: &Plan<'_>, args: &Restore) -> Result<(), Failure> {
     };
     let count = output::count(plan.restores.len() as u64, "volume");
     output::confirm(
-        &format!("Restore {count} of cluster {}?{effect}", first.cluster_id),
+        &format!(
+            "Restore {count} of cluster {} ({})?{effect}",
+            first.cluster_name, first.cluster_id
+        ),
         args.yes,
     )
 }
@@ -279,6 +295,21 @@ mod tests {
             times(&plan(&backups, &[], "new", None, &[], false).unwrap().restores),
             [1, 1]
         );
+    }
+
+    #[test]
+    fn cluster_name_selects_all_series_of_one_cluster() {
+        let mut backups = [
+            backup("old", 1, "a", 1),
+            backup("old", 2, "b", 2),
+            backup("third", 1, "c", 3),
+        ];
+        backups[1].cluster_name = "berlin".into();
+        let chosen = plan(&backups, &[], "new", Some("berlin"), &[], false).unwrap();
+        assert_eq!(times(&chosen.restores), [1, 2]);
+
+        backups[2].cluster_name = "berlin".into();
+        assert!(plan(&backups, &[], "new", Some("berlin"), &[], false).is_err());
     }
 
     #[test]

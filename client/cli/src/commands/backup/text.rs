@@ -168,8 +168,7 @@ fn table(backups: &[StoredBackup]) -> String {
                 .filter(|_| it.set.is_none())
                 .map(|id| format!("consistency group {id:.8}")),
             (it.made_as() != it.volume).then(|| format!("taken over by {}", it.volume)),
-            it.foreign
-                .then(|| format!("cluster {:.8}", it.former_cluster_id.as_ref().unwrap_or(&it.cluster_id))),
+            it.foreign.then(|| format!("cluster {}", it.made_in())),
             (series[it.made_as()].len() > 1).then(|| format!("series {}", it.series)),
         ];
         table.row([

@@ -163,6 +163,7 @@ fn a_take_over_in_a_drill_needs_confirmation_and_can_be_undone() {
     let drill = &start_beside(production);
     let take_over = "backup restore v@latest drill --store shared --take-over";
     says(drill, 6, take_over, "another cluster");
+    says(drill, 0, "backup list --store shared", "cluster dev (");
     ends(drill, 0, &format!("{take_over} --yes"));
     // The drill's schedule keeps one backup, but must not drop that of production.
     await_backups(drill, "shared", "drill", 2);

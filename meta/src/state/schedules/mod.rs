@@ -1,4 +1,4 @@
-//! Schedules of snapshots and backups: their records, and the volumes that each applies to. Rules SC1 to SC7 are in
+//! Schedules of snapshots and backups: their records, and the volumes that each applies to. Rules SC1 to SC6 are in
 //! `meta/DESIGN.md`.
 //!
 //! A schedule belongs either to one volume ([`VolumeAttributes`](super::labels::VolumeAttributes)), or to the cluster,

@@ -167,7 +167,7 @@ pub fn device_report(report: &internal::DeviceHeartbeat) -> Result<DeviceReport,
         used_bytes: report.used_bytes,
         commit_seq: CommitSeq(report.commit_seq),
         failed: report.failed,
-        trouble: single_line(&report.trouble, TEXT_BYTES_MAX),
+        error: single_line(&report.error, TEXT_BYTES_MAX),
     })
 }
 
@@ -560,7 +560,7 @@ pub fn to_device(id: &DeviceId, cluster: &ClusterView<'_>) -> Option<admin::Devi
     let node = cluster.state.nodes().get(&device.node);
     let reported = report
         .filter(|_| !device.lost_writes)
-        .and_then(|report| non_empty(&report.trouble));
+        .and_then(|report| non_empty(&report.error));
     Some(admin::Device {
         uuid: id.uuid.to_string(),
         incarnation: id.incarnation.0,

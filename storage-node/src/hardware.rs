@@ -94,7 +94,7 @@ impl DiskHardware {
     /// Returns, for each locator LED that should be on, whether switching it on succeeded.
     pub(crate) fn led_results(&self) -> Vec<internal::SlotLight> {
         let to_result = |(id, last): (&DeviceId, &LedRequest)| {
-            let trouble = last
+            let error = last
                 .outcome
                 .get()
                 .filter(|_| last.on)?
@@ -103,7 +103,7 @@ impl DiskHardware {
                 .unwrap_or_default();
             Some(internal::SlotLight {
                 device: Some((*id).into()),
-                trouble,
+                error,
             })
         };
         self.switches.iter().filter_map(to_result).take(DEVICES_MAX).collect()

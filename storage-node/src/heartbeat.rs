@@ -44,7 +44,7 @@ const INVENTORY_PAGE: usize = 4096;
 /// Maximum number of volumes that the metadata service can assign to one node for repair.
 const REPAIR_TASKS_MAX: usize = 4;
 /// Maximum length in bytes of a device's error message in a heartbeat.
-const TROUBLE_BYTES_MAX: usize = 256;
+const ERROR_BYTES_MAX: usize = 256;
 /// Time after which an unresponsive device thread makes its device count as failed, until the thread responds again.
 const THREAD_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -250,7 +250,7 @@ impl Reporter {
                 capacity_bytes: bytes(status.capacity_blocks),
                 used_bytes: bytes(status.used_blocks),
                 commit_seq: status.commit.0,
-                confirms_forgot: self.lost_writes.contains(&opened.identity.device),
+                confirms_lost_writes: self.lost_writes.contains(&opened.identity.device),
                 last_volume: status.last_volume.as_ref().map(Into::into),
                 cluster_id: opened.identity.cluster.0.to_vec(),
             });
@@ -274,7 +274,7 @@ impl Reporter {
             if !outcome.code.is_empty() {
                 pending.retain(|id| Some(*id) != id_of(device));
                 self.handle_withheld(device, sent, outcome);
-            } else if let Some(id) = id_of(device).filter(|id| outcome.forgot && !self.lost_writes.contains(id)) {
+            } else if let Some(id) = id_of(device).filter(|id| outcome.lost_writes && !self.lost_writes.contains(id)) {
                 self.lost_writes.push(id);
                 tracing::error!(
                     path = %device.path.display(),
@@ -477,11 +477,11 @@ async fn marks(devices: &[Device], pending: &[internal::Mark]) -> Vec<internal::
 /// Updates `last`, the last known status of a device whose thread has been unresponsive for `silence`. Clears its list
 /// of attached volumes, and marks the device as failed if `trouble` holds an error or `silence` has reached
 /// `THREAD_TIMEOUT`.
-fn mark_status_stale(last: &mut HostStatus, trouble: Option<&str>, silence: Duration) {
+fn mark_status_stale(last: &mut HostStatus, error: Option<&str>, silence: Duration) {
     last.held.clear();
     last.pinging_clients.clear();
-    if let Some(trouble) = trouble {
-        last.failed = Some(trouble.to_string());
+    if let Some(error) = error {
+        last.failed = Some(error.to_string());
     } else if silence >= THREAD_TIMEOUT {
         let message = || "the device's I/O thread is not responding: check the kernel log".to_string();
         last.failed.get_or_insert_with(message);
@@ -500,7 +500,7 @@ fn report_of(device: &Device, disks: &DiskHardware, smart: &SmartMonitor) -> Opt
         last_volume_id: status.last_volume.as_ref().map_or(0, |last| last.volume.0),
         inventory_digest: status.inventory_digest,
         failed: status.failed.is_some(),
-        trouble: status.failed.clone().unwrap_or_default(),
+        error: status.failed.clone().unwrap_or_default(),
         hardware: disks.hardware(&id_of(device)?).map(|hardware| internal::Hardware {
             // The rest is read only at a registration, but the size changes while the device is served.
             size_bytes: size.map_or(hardware.size_bytes, |size| size.bytes),
@@ -518,11 +518,11 @@ fn report_of(device: &Device, disks: &DiskHardware, smart: &SmartMonitor) -> Opt
             hits_per_mille: device.load.hits_per_mille(),
         }),
     };
-    let mut end = report.trouble.len().min(TROUBLE_BYTES_MAX);
-    while !report.trouble.is_char_boundary(end) {
+    let mut end = report.error.len().min(ERROR_BYTES_MAX);
+    while !report.error.is_char_boundary(end) {
         end -= 1;
     }
-    report.trouble.truncate(end);
+    report.error.truncate(end);
     Some(report)
 }
 
@@ -649,7 +649,7 @@ mod tests {
     use super::*;
 
     /// A device whose thread has ended after it had said this.
-    fn ended(trouble: Option<&str>, last_status: HostStatus) -> Device {
+    fn ended(error: Option<&str>, last_status: HostStatus) -> Device {
         Device {
             index: 0,
             failures: 0,
@@ -663,7 +663,7 @@ mod tests {
             phase: Phase::Stopped(None),
             identity: None,
             opened: None,
-            last_error: trouble.map(str::to_string),
+            last_error: error.map(str::to_string),
             last_status: Some(last_status),
             load: Default::default(),
             unresponsive_since: None,

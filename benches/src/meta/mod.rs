@@ -161,7 +161,7 @@ fn registration(node: u32, rng: &mut Rng) -> RegisterNode {
             commit_seq: CommitSeq(0),
             cluster: None,
             displace: false,
-            confirms_forgot: false,
+            confirms_lost_writes: false,
         }
     };
     RegisterNode {
@@ -194,7 +194,7 @@ fn creation(number: u32) -> CreateVolume {
         profile: String::new(),
         force: true,
         shared: false,
-        silent: vec![],
+        unresponsive: vec![],
         labels: Default::default(),
     }
 }

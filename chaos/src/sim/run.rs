@@ -390,12 +390,12 @@ impl World {
         }
         self.start(Process::Operator)?;
         let volumes = self.options.volumes.clone();
-        let silent = self
+        let unresponsive = self
             .options
             .silent_at_creation()
             .map(|node| self.setup.device(node))
             .collect();
-        self.deliver(Process::Operator, Input::Operator(Wish::Create(volumes, silent)))?;
+        self.deliver(Process::Operator, Input::Operator(Wish::Create(volumes, unresponsive)))?;
         self.collect_network();
         if !self.run_until(SET_UP_BOUND, |world| world.is_set_up())? {
             return Err(self.broken("a cluster gets up", "the volumes could not be created".to_string()));

@@ -129,7 +129,7 @@ impl World {
             commit_seq: CommitSeq(if plan.is_outdated { 0 } else { u32::MAX.into() }),
             cluster: state.cluster(),
             displace: false,
-            confirms_forgot: false,
+            confirms_lost_writes: false,
         };
         let registration = RegisterNode {
             name: match plan.has_same_name {

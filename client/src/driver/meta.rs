@@ -680,7 +680,7 @@ async fn execute_call(
                     generation,
                     replicas_equal,
                     revision: revision.0,
-                    told_revision: table_revision.map(|table_revision| table_revision.0),
+                    table_revision: table_revision.map(|table_revision| table_revision.0),
                     next_write: next_write.map(|seq| seq.get()),
                 })
                 .await

@@ -134,7 +134,7 @@ impl Unlocker<'_> {
     /// treat this client as a writer that has crashed.
     async fn release(&self, id: VolumeId, generation: Generation) {
         let request = internal::DetachRequest {
-            told_revision: None,
+            table_revision: None,
             next_write: None,
             volume: by_id(id),
             generation: generation.get(),

@@ -134,7 +134,7 @@ impl Cluster {
 fn device(number: u8) -> RegisterDevice {
     RegisterDevice {
         last_volume: None,
-        confirms_forgot: false,
+        confirms_lost_writes: false,
         id: Some(DeviceId {
             uuid: vec![number; 16],
             incarnation: 1,
@@ -286,7 +286,7 @@ async fn a_single_server_does_all_that_clients_and_nodes_ask() {
 
     client
         .detach(DetachRequest {
-            told_revision: None,
+            table_revision: None,
             revision: Default::default(),
             volume: by_name("a"),
             generation: 2,

@@ -79,7 +79,7 @@ impl State {
                     point: point.id,
                     age_ms: point.age_ms,
                     volumes: source_volumes(&point.volumes)?,
-                    silent: Vec::new(),
+                    unresponsive: Vec::new(),
                 }),
                 Step::SaveCursor(point) => {
                     let cursor = point.cursor.map_or((0, 0), |it| (it.member, it.block));

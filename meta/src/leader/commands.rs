@@ -57,21 +57,17 @@ impl Leader {
             Command::CreateVolume(volume)
             | Command::CloneVolume(command::CloneVolume { volume, .. })
             | Command::CloneHead(command::CloneHead { volume, .. }) => {
-                volume.silent.extend(self.recently_unresponsive(state, cx.now)?);
+                volume.unresponsive.extend(self.recently_unresponsive(state, cx.now)?);
             }
-            Command::GrowVolume(command::GrowVolume {
-                silent: unresponsive, ..
-            })
-            | Command::DrainNode(command::DrainNode {
-                silent: unresponsive, ..
-            })
+            Command::GrowVolume(command::GrowVolume { unresponsive, .. })
+            | Command::DrainNode(command::DrainNode { unresponsive, .. })
             | Command::DrainDevice(command::DrainDevice { unresponsive, .. }) => {
                 unresponsive.extend(self.known_unresponsive(state, cx.now)?);
             }
-            Command::CreateMirror(command::CreateMirror { silent, .. })
-            | Command::BeginPoint(command::BeginPoint { silent, .. })
-            | Command::TestMirror(command::TestMirror { silent, .. }) => {
-                silent.extend(self.recently_unresponsive(state, cx.now)?);
+            Command::CreateMirror(command::CreateMirror { unresponsive, .. })
+            | Command::BeginPoint(command::BeginPoint { unresponsive, .. })
+            | Command::TestMirror(command::TestMirror { unresponsive, .. }) => {
+                unresponsive.extend(self.recently_unresponsive(state, cx.now)?);
             }
             Command::SetReplicas(set) => self.prepare_replicas(cx, set)?,
             Command::SetProfile(set) | Command::SetProfileOnFull(command::SetProfileOnFull { set, .. }) => {

@@ -421,7 +421,7 @@ mod tests {
             used_bytes: 1,
             commit_seq: CommitSeq(1),
             failed: false,
-            trouble: String::new(),
+            error: String::new(),
         }
     }
 

@@ -75,7 +75,7 @@ impl Disks {
     pub(crate) fn switch_led(&mut self, id: DeviceId, on: bool, now: Time) -> Option<internal::SlotLight> {
         let response = self.leds.remove(&id).and_then(|(_, response)| response);
         // Drop a failed request once it has been reported, so that the next command retries.
-        if on && response.as_ref().is_none_or(|response| response.trouble.is_empty()) {
+        if on && response.as_ref().is_none_or(|response| response.error.is_empty()) {
             self.leds
                 .insert(id, (now + Duration::from_millis(LOCATE_MS), response.clone()));
         }
@@ -96,11 +96,11 @@ impl Disks {
         let mut wanted = Vec::new();
         for (id, (_, response)) in self.leds.iter_mut().filter(|(id, _)| is_own(id)) {
             let device = Some(internal::DeviceId::from(*id));
-            let trouble = reported
+            let error = reported
                 .iter()
                 .find(|light| light.device == device)
-                .map(|light| printable(&light.trouble));
-            *response = trouble.map(|trouble| internal::SlotLight { device, trouble });
+                .map(|light| printable(&light.error));
+            *response = error.map(|error| internal::SlotLight { device, error });
             wanted.push((*id).into());
         }
         wanted

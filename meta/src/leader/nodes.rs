@@ -67,7 +67,7 @@ impl Leader {
                 .map(|refusal| refusal.code.as_str().to_string())
                 .unwrap_or_default(),
             message: device.refusal.map(|refusal| refusal.message).unwrap_or_default(),
-            forgot: device.lost_writes,
+            lost_writes: device.lost_writes,
         };
         RegisterNodeResponse {
             incarnation: Vec::new(),

@@ -223,7 +223,7 @@ impl Rig {
     }
 
     /// Registers node `number`. Returns whether the leader suspects that a device has lost writes.
-    fn register(&mut self, number: u8, confirms_forgot: bool) -> bool {
+    fn register(&mut self, number: u8, confirms_lost_writes: bool) -> bool {
         let feature_level = self.state().feature_level().0;
         let sender = self.node(number);
         let caller = sender.caller.clone();
@@ -237,7 +237,7 @@ impl Rig {
         let devices = disks.map(|disk| DeviceRegistration {
             used_bytes: disk.used_bytes,
             commit_seq: CommitSeq(disk.commit_seq),
-            confirms_forgot,
+            confirms_lost_writes,
             ..registration(device_id(disk.id.as_ref()).unwrap())
         });
         let command = RegisterNode {
@@ -252,7 +252,7 @@ impl Rig {
         let heartbeat = &mut self.node(number).heartbeat;
         heartbeat.node_id = response.node_id;
         heartbeat.run_id = run.to_vec();
-        response.devices.iter().any(|it| it.forgot)
+        response.devices.iter().any(|it| it.lost_writes)
     }
 
     /// Starts a new Raft term in which server `id` is the leader. With 0, there is no leader.

@@ -112,7 +112,7 @@ fn only_the_holders_principal_acts_under_its_grant() {
     apply(state, A, attach("v", 1, false)).unwrap();
     let generation = Generation::new(1).unwrap();
     let detach = Detach {
-        told: None,
+        table_revision: None,
         revision: Default::default(),
         volume: by_name("v"),
         generation,
@@ -196,7 +196,7 @@ fn a_node_is_revoked_only_by_force_if_a_volume_would_stop() {
         used_bytes: 0,
         commit_seq: CommitSeq(1),
         failed: false,
-        trouble: String::new(),
+        error: String::new(),
     };
     apply(state, None, ReportDevices { devices: vec![late] }).unwrap();
     assert_eq!(state.devices[&device(1)].state, DeviceState::Failed);

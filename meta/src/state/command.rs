@@ -151,7 +151,7 @@ record! {
         /// Whether this node process has already been notified that the device's commit sequence number is lower than
         /// the recorded one, and is registering again to confirm that. This rules out a delayed registration from an
         /// earlier process, so the device has really lost data.
-        pub confirms_forgot: bool,
+        pub confirms_lost_writes: bool,
     }
 }
 
@@ -186,7 +186,7 @@ record! {
         /// Whether the device has failed and cannot acknowledge writes.
         pub failed: bool,
         /// Human-readable description of the device's problem, if any.
-        pub trouble: String,
+        pub error: String,
     }
 }
 
@@ -236,7 +236,7 @@ record! {
         /// Key-value labels for use by external tools.
         pub labels: BTreeMap<String, String>,
         /// Devices that the proposer considers dead. Placement avoids them.
-        pub silent: Vec<DeviceId>,
+        pub unresponsive: Vec<DeviceId>,
     }
 }
 
@@ -250,7 +250,7 @@ record! {
         /// Whether to grow the volume even if that exceeds the overcommit limit.
         pub force: bool,
         /// Devices that the proposer considers dead. Placement of new groups avoids them.
-        pub silent: Vec<DeviceId>,
+        pub unresponsive: Vec<DeviceId>,
     }
 }
 
@@ -309,7 +309,7 @@ record! {
         pub revision: Revision,
         /// Revision of the volume's snapshot list that all in-sync replicas have fully applied, if any. See
         /// [`History::table_applied`](super::history::History::table_applied).
-        pub told: Option<TableRevision>,
+        pub table_revision: Option<TableRevision>,
         /// Sequence number that the detaching client's next write would have got, which shows whether the client has
         /// written since the last snapshot. If `None`, the client must be assumed to have written.
         pub next_write: Option<u64>,
@@ -429,7 +429,7 @@ record! {
     pub struct DeviceNote {
         pub id: DeviceId,
         /// Whether the device is unresponsive.
-        pub silent: bool,
+        pub unresponsive: bool,
         /// Total time for which successive leaders have waited for the device to return, in milliseconds.
         pub absent_ms: u64,
         /// Human-readable reason why the device is considered unresponsive, or responsive again.
@@ -473,7 +473,7 @@ record! {
         /// `true` to start draining the node, `false` to cancel.
         pub drain: bool,
         /// Devices that the proposer considers dead, and that therefore cannot receive the drained replicas.
-        pub silent: Vec<DeviceId>,
+        pub unresponsive: Vec<DeviceId>,
     }
 }
 

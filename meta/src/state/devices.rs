@@ -23,7 +23,7 @@ impl DeviceReport {
     /// Returns the beginning of the device's error, which is all that the replicated state keeps of it. The leader
     /// shows the full text from the latest heartbeat.
     pub(crate) fn stored_trouble(&self) -> String {
-        self.trouble.chars().take(TEXT_BYTES_MAX / 4).collect()
+        self.error.chars().take(TEXT_BYTES_MAX / 4).collect()
     }
 }
 
@@ -142,16 +142,16 @@ impl State {
         let run = self.nodes[&node].run;
         let known_before = known.filter(|known| known.run != run);
         // This may be a delayed message from a run that has exited. Only a live run can confirm the loss.
-        if !device.confirms_forgot && known_before.is_some_and(|known| device.commit_seq < known.commit_seq) {
+        if !device.confirms_lost_writes && known_before.is_some_and(|known| device.commit_seq < known.commit_seq) {
             return Ok(true);
         }
-        let forgot_now = device.confirms_forgot && known_before.is_some();
+        let forgot_now = device.confirms_lost_writes && known_before.is_some();
         let forgot = forgot_now || known.is_some_and(|known| known.lost_writes);
         let commit_seq = known.map_or(device.commit_seq, |known| known.commit_seq.max(device.commit_seq));
         let loss = known.filter(|_| forgot_now).map(|known| EventCause::CommitLost {
             commit: known.commit_seq,
         });
-        let trouble = match (&loss, known) {
+        let error = match (&loss, known) {
             (Some(loss), _) => loss.to_string(),
             (None, Some(known)) if known.lost_writes => known.problem.clone(),
             _ => String::new(),
@@ -165,7 +165,7 @@ impl State {
             state: DeviceState::Active,
             commit_seq,
             lost_writes: forgot,
-            problem: trouble,
+            problem: error,
             unresponsive: known.is_some_and(|known| known.unresponsive),
             attributes: known.map_or_else(|| self.attributes_after_format(id), |known| known.attributes.clone()),
             run,

@@ -45,7 +45,7 @@ impl State {
         self.nodes.get_mut(&id).expect("it was just there").draining = draining;
         if command.drain
             && let Err(refusal) =
-                self.check_room_elsewhere(self.replicas_on(id), &format!("node `{name}`"), &command.silent)
+                self.check_room_elsewhere(self.replicas_on(id), &format!("node `{name}`"), &command.unresponsive)
         {
             self.nodes.get_mut(&id).expect("it was just there").draining = None;
             return Err(refusal);

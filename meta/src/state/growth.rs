@@ -165,7 +165,7 @@ mod tests {
             force: true,
             volume: by_name("v"),
             size_bytes,
-            silent: unresponsive.iter().copied().map(device).collect(),
+            unresponsive: unresponsive.iter().copied().map(device).collect(),
         }
     }
 

@@ -245,12 +245,12 @@ impl State {
                 continue;
             };
             device.attributes.absent_ms = note.absent_ms;
-            if device.unresponsive == note.silent {
+            if device.unresponsive == note.unresponsive {
                 continue;
             }
-            device.unresponsive = note.silent;
+            device.unresponsive = note.unresponsive;
             let device = self.device_name(&note.id);
-            let details = match note.silent {
+            let details = match note.unresponsive {
                 true => EventDetails::DeviceDown { device },
                 false => EventDetails::DeviceBack { device },
             };

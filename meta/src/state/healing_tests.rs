@@ -107,7 +107,7 @@ fn a_spare_must_be_sound_new_to_the_group_and_apart_from_the_others() {
     for (run, seq) in [(2, 9), (3, 8)] {
         let found = DeviceRegistration {
             commit_seq: CommitSeq(seq),
-            confirms_forgot: run == 3,
+            confirms_lost_writes: run == 3,
             ..registration(device(5))
         };
         let started = RegisterNode {
@@ -247,10 +247,10 @@ fn a_device_that_was_formatted_anew_can_take_its_own_place() {
 #[test]
 fn silence_and_return_are_written_down_once() {
     let mut fixture = fixture(3);
-    let note = |number, silent| DeviceNote {
+    let note = |number, unresponsive| DeviceNote {
         absent_ms: 0,
         id: device(number),
-        silent,
+        unresponsive,
         cause: "its node is down".into(),
     };
     let before = fixture.0.last_event();
@@ -299,7 +299,7 @@ fn what_happens_to_a_volume_is_told_with_its_cause() {
     };
     fixture.apply(repair).unwrap();
     let detach = Detach {
-        told: None,
+        table_revision: None,
         revision: Default::default(),
         volume: by_name("v"),
         generation: Generation::new(3).unwrap(),
@@ -376,7 +376,7 @@ fn where_nobody_can_take_a_copy_the_devices_are_looked_at_once_for_all_groups_wi
     register(&mut fixture, 4, 10 * GIB, 0);
 
     let state = &fixture.0;
-    let mut spares = SpareSelector::new(state, |silent| *silent == device(3), |_| None);
+    let mut spares = SpareSelector::new(state, |unresponsive| *unresponsive == device(3), |_| None);
     let looked_at = Cell::new(0);
     let chosen = state.groups().keys().filter_map(|id| {
         let may = |_: &DeviceId| {

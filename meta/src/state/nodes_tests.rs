@@ -142,10 +142,10 @@ fn an_outage_tells_single_copies_and_which_nodes_may_stop_too() {
 #[test]
 fn a_device_is_not_drained_without_another_place() {
     let mut fixture = fixture();
-    let drain = |silent| DrainDevice {
+    let drain = |unresponsive| DrainDevice {
         device: device(1),
         drain: true,
-        unresponsive: silent,
+        unresponsive,
     };
     assert_eq!(
         fixture.refused(drain(vec![device(4), device(5)])),

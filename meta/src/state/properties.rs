@@ -49,7 +49,7 @@ fn any_registration() -> impl Strategy<Value = DeviceRegistration> {
             capacity_bytes,
             commit_seq: CommitSeq(seq),
             displace,
-            confirms_forgot: seq % 7 == 1,
+            confirms_lost_writes: seq % 7 == 1,
             cluster: cluster.map(ClusterId).filter(|_| seq == 0),
             ..registration(id)
         })
@@ -90,13 +90,13 @@ fn any_command() -> impl Strategy<Value = Command> {
             cause: "slow".into(),
         });
     let report = (any_device(), any::<u64>(), 0..30u64, any::<bool>(), ".{0,10}").prop_map(
-        |(id, used_bytes, seq, failed, trouble)| DeviceReport {
+        |(id, used_bytes, seq, failed, error)| DeviceReport {
             id,
             capacity_bytes: 1 << 40,
             used_bytes,
             commit_seq: CommitSeq(seq),
             failed,
-            trouble,
+            error,
         },
     );
     prop_oneof![
@@ -132,7 +132,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                     kek,
                     spread,
                     shared: false,
-                    silent: unresponsive,
+                    unresponsive,
                     labels: Default::default(),
                 }
                 .into()
@@ -151,7 +151,7 @@ fn any_command() -> impl Strategy<Value = Command> {
             force: true,
             volume,
             size_bytes,
-            silent: Vec::new()
+            unresponsive: Vec::new()
         }
         .into()),
         (any_selector(), any::<bool>()).prop_map(|(volume, force)| DeleteVolume { volume, force }.into()),
@@ -171,7 +171,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         }),
         (any_selector(), any_generation(), any::<bool>()).prop_map(|(volume, generation, replicas_equal)| {
             Detach {
-                told: None,
+                table_revision: None,
                 revision: Default::default(),
                 volume,
                 generation,
@@ -219,7 +219,7 @@ fn any_command() -> impl Strategy<Value = Command> {
             DrainNode {
                 node,
                 drain,
-                silent: unresponsive,
+                unresponsive,
             }
             .into()
         }),
@@ -227,7 +227,7 @@ fn any_command() -> impl Strategy<Value = Command> {
             let cause = String::new();
             let devices = vec![DeviceNote {
                 id,
-                silent: unresponsive,
+                unresponsive,
                 absent_ms: 7,
                 cause,
             }];

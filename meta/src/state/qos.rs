@@ -311,7 +311,7 @@ mod tests {
                 volume: by_name("a"),
                 size_bytes: 5000 * GIB,
                 force: true,
-                silent: vec![],
+                unresponsive: vec![],
             })
             .unwrap();
         let message = fixture.apply(set("b", share(201, 0))).unwrap_err().message;

@@ -142,7 +142,7 @@ pub(crate) fn registration(id: DeviceId) -> DeviceRegistration {
         commit_seq: CommitSeq(0),
         cluster: None,
         displace: false,
-        confirms_forgot: false,
+        confirms_lost_writes: false,
     }
 }
 
@@ -175,7 +175,7 @@ pub fn create_volume(name: &str, size_bytes: u64) -> CreateVolume {
         profile: String::new(),
         force: true,
         shared: false,
-        silent: vec![],
+        unresponsive: vec![],
         labels: Default::default(),
     }
 }

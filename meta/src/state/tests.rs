@@ -172,7 +172,7 @@ fn volumes_are_created_grown_and_deleted_and_ids_are_never_reused() {
         force: true,
         volume: by_name("v"),
         size_bytes: GIB / 2,
-        silent: Vec::new(),
+        unresponsive: Vec::new(),
     };
     assert_eq!(fixture.refused(shrink), ErrorCode::InvalidSize);
     fixture
@@ -180,7 +180,7 @@ fn volumes_are_created_grown_and_deleted_and_ids_are_never_reused() {
             force: true,
             volume: by_name("v"),
             size_bytes: 2 * GIB,
-            silent: Vec::new(),
+            unresponsive: Vec::new(),
         })
         .unwrap();
 
@@ -224,7 +224,7 @@ fn generations_only_grow_and_the_last_holder_alone_counts() {
     assert_eq!(fixture.refused(attach("v", 2, false)), ErrorCode::VolumeAttached);
     assert_eq!(granted(fixture.apply(attach("v", 2, true)).unwrap()), 3);
     let detach = |generation| Detach {
-        told: None,
+        table_revision: None,
         revision: Default::default(),
         volume: by_name("v"),
         generation: Generation::new(generation).unwrap(),
@@ -428,7 +428,7 @@ fn a_device_that_says_less_than_it_did_has_forgotten_something() {
         used_bytes: 3,
         commit_seq: CommitSeq(50),
         failed: false,
-        trouble: String::new(),
+        error: String::new(),
     };
     fixture.apply(ReportDevices { devices: vec![report] }).unwrap();
     let at = |seq| DeviceRegistration {
@@ -453,7 +453,7 @@ fn a_device_that_says_less_than_it_did_has_forgotten_something() {
     }
     // The device has caught up meanwhile, with other commits.
     let mut confirmed = started(3, 50);
-    confirmed.devices[0].confirms_forgot = true;
+    confirmed.devices[0].confirms_lost_writes = true;
     assert!(fixture.registered(confirmed)[0].lost_writes);
     assert_eq!(
         fixture.0.devices()[&device(1)].commit_seq,
@@ -471,10 +471,10 @@ fn a_device_that_says_less_than_it_did_has_forgotten_something() {
 #[test]
 fn too_few_devices_are_counted_in_the_error() {
     let mut fixture = Fixture::new(3);
-    let silent = vec![device(2), device(3)];
+    let unresponsive = vec![device(2), device(3)];
     let refusal = fixture
         .apply(CreateVolume {
-            silent,
+            unresponsive,
             ..create("v", GIB)
         })
         .unwrap_err();

@@ -224,10 +224,10 @@ fn only_a_volume_with_all_its_replicas_may_pause() {
             .contains("--allow-pause")
     );
     wish.allow_pause = true;
-    let silent = [device(2)].into();
+    let unresponsive = [device(2)].into();
     assert_eq!(
         fixture.refused(ReserveRestart {
-            unresponsive: silent,
+            unresponsive,
             ..wish.clone()
         }),
         Code::WouldStop

@@ -61,7 +61,7 @@ impl Detach {
     /// Returns whether this `Detach` command only gives up the client's write access to the volume, without reporting
     /// anything about the state of the replicas.
     pub(super) fn claims_nothing(&self) -> bool {
-        !self.replicas_equal && self.told.is_none() && self.next_write.is_none()
+        !self.replicas_equal && self.table_revision.is_none() && self.next_write.is_none()
     }
 }
 
@@ -176,7 +176,7 @@ impl State {
         };
         volume.qos.inherited = self.defaults_of(&volume);
         self.check_floor_quota(&volume.tenant, volume.qos.floor())?;
-        let placer = Placer::new(self, None, &volume, None, &command.silent);
+        let placer = Placer::new(self, None, &volume, None, &command.unresponsive);
         let chosen = || Layout::choose(command.size_bytes, target_group_bytes(placer.capacities()));
         volume.layout = command.layout.unwrap_or_else(chosen);
         let medium = placer.rule.medium;
@@ -215,7 +215,7 @@ impl State {
             ));
         }
         if command.size_bytes > volume.size_bytes {
-            let growth = self.plan_growth(id, command.size_bytes, command.force, &command.silent)?;
+            let growth = self.plan_growth(id, command.size_bytes, command.force, &command.unresponsive)?;
             self.grow(time_ms, id, growth);
         }
         Ok(Outcome::Volume(id, self.volumes[&id].clone()))
@@ -378,7 +378,8 @@ impl State {
             // A holder from before a metadata recovery may be reporting on a different set of members.
             let is_current = command.generation.get() >= volume.generation_floor;
             volume.replicas_equal = command.replicas_equal && is_current && command.revision >= volume.revision_needed;
-            volume.history.table_applied = is_current && command.told == Some(volume.history.table.revision());
+            volume.history.table_applied =
+                is_current && command.table_revision == Some(volume.history.table.revision());
             if !holder.repair_worker {
                 volume.history.changes.end(command.generation, command.next_write);
             }

@@ -48,7 +48,7 @@ pub(in crate::model) fn node(number: u8) -> Command {
         commit_seq: Default::default(),
         cluster: None,
         displace: false,
-        confirms_forgot: false,
+        confirms_lost_writes: false,
     };
     Command::RegisterNode(RegisterNode {
         name: format!("node-{number}"),
@@ -232,7 +232,7 @@ impl Meta {
             replicas_equal,
             revision: self.volume().revision,
             next_write: None,
-            told: None,
+            table_revision: None,
         };
         self.apply(Some(EXPORT), detach.into()).map(drop)
     }

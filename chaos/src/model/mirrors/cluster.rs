@@ -191,7 +191,7 @@ impl Cluster {
             generation: replicas.sealed,
             replicas_equal,
             revision: volume.revision,
-            told: Some(volume.history.table.revision()),
+            table_revision: Some(volume.history.table.revision()),
             next_write: Some(replicas.next_version().seq().get()),
         };
         self.apply_as(by, detach.into())

@@ -151,7 +151,7 @@ impl World {
             mirror,
             request,
             suffix: "-drill".to_string(),
-            silent: Vec::new(),
+            unresponsive: Vec::new(),
         })
     }
 

@@ -77,7 +77,7 @@ impl World {
             volume: VolumeRef::Id(id),
             size_bytes,
             force: false,
-            silent: Vec::new(),
+            unresponsive: Vec::new(),
         })?;
         let count = (size_bytes / SECTOR) as usize;
         self.expect_change(side, id, |image| image.resize(count, 0));

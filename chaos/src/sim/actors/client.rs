@@ -401,11 +401,11 @@ impl ClientActor {
                 generation,
                 replicas_equal,
                 revision,
-                table_revision: told,
+                table_revision,
                 next_write,
             } => Request::Command(Command::Detach(Detach {
                 next_write: next_write.map(|seq| seq.get()),
-                told: *told,
+                table_revision: *table_revision,
                 volume,
                 generation: *generation,
                 replicas_equal: *replicas_equal,

@@ -157,7 +157,7 @@ pub struct NodeActor {
     /// As meta calls it.
     registered: Option<NodeId>,
     /// Whether meta has told this run that its device lost commits.
-    confirms_forgot: bool,
+    confirms_lost_writes: bool,
     /// When it speaks to meta next.
     beat_at: Option<Time>,
     /// The call with its inventory that is in flight, and that request.
@@ -200,7 +200,7 @@ impl NodeActor {
             peers: BTreeMap::new(),
             links: BTreeMap::new(),
             registered: None,
-            confirms_forgot: false,
+            confirms_lost_writes: false,
             beat_at: None,
             inventory: None,
             usage_call: None,
@@ -669,7 +669,7 @@ impl NodeActor {
             commit_seq: status.commit,
             cluster: Some(setup.cluster),
             displace: false,
-            confirms_forgot: self.confirms_forgot,
+            confirms_lost_writes: self.confirms_lost_writes,
         };
         let command = RegisterNode {
             domain: FailureDomain {
@@ -743,7 +743,7 @@ impl NodeActor {
             last_volume_id: status.last_volume.as_ref().map_or(0, |last| last.volume.0),
             inventory_digest: status.inventory_digest,
             failed: status.failed.is_some(),
-            trouble: status.failed.unwrap_or_default(),
+            error: status.failed.unwrap_or_default(),
             ..Default::default()
         };
         let marks = match &mut self.stage {
@@ -929,8 +929,8 @@ impl NodeActor {
                 ctx.note(format_args!("is registered as {node}: {devices:?}"));
                 // A device that another node serves still, as far as meta knows: later.
                 let is_refused = devices.iter().any(|device| device.refusal.is_some());
-                let must_confirm = !self.confirms_forgot && devices.iter().any(|device| device.lost_writes);
-                self.confirms_forgot |= must_confirm;
+                let must_confirm = !self.confirms_lost_writes && devices.iter().any(|device| device.lost_writes);
+                self.confirms_lost_writes |= must_confirm;
                 self.registered = (!is_refused && !must_confirm).then_some(node);
                 self.beat_at = again;
             }

@@ -47,7 +47,7 @@ pub struct OperatorActor {
     spread: Spread,
     /// The volumes that are still to be created, the last first.
     todo: Vec<VolumeOptions>,
-    silent: Vec<DeviceId>,
+    unresponsive: Vec<DeviceId>,
     /// Created for the current wish, and how many in all.
     created: Vec<Created>,
     count: usize,
@@ -68,7 +68,7 @@ impl OperatorActor {
             caller: Caller::new(metas, 0),
             spread,
             todo: Vec::new(),
-            silent: Vec::new(),
+            unresponsive: Vec::new(),
             created: Vec::new(),
             count: 0,
             retry_at: None,
@@ -82,15 +82,15 @@ impl OperatorActor {
 
     pub(super) fn handle(&mut self, ctx: &mut Ctx<'_>, input: Input) {
         match input {
-            Input::Operator(Wish::Create(volumes, silent)) => {
-                self.silent = silent;
+            Input::Operator(Wish::Create(volumes, unresponsive)) => {
+                self.unresponsive = unresponsive;
                 self.todo = volumes.into_iter().rev().collect();
                 self.create(ctx);
             }
             // One step after the other: volumes never become smaller.
             Input::Operator(Wish::Grow(id, ..)) if self.growing.values().any(|(growing, _)| *growing == id) => {}
-            Input::Operator(Wish::Grow(id, size_bytes, silent)) => {
-                self.gone = silent;
+            Input::Operator(Wish::Grow(id, size_bytes, unresponsive)) => {
+                self.gone = unresponsive;
                 self.grow(ctx, id, size_bytes);
             }
             Input::Operator(Wish::Try(command)) => {
@@ -155,7 +155,7 @@ impl OperatorActor {
             profile: String::new(),
             force: true,
             shared: false,
-            silent: self.silent.clone(),
+            unresponsive: self.unresponsive.clone(),
             labels: Default::default(),
         };
         let mut calls = Vec::new();
@@ -169,7 +169,7 @@ impl OperatorActor {
             force: true,
             volume: VolumeRef::Id(id),
             size_bytes,
-            silent: self.gone.clone(),
+            unresponsive: self.gone.clone(),
         });
         let mut calls = Vec::new();
         let call = self.caller.call(ctx.now, Request::Command(command), &mut calls);
@@ -178,8 +178,12 @@ impl OperatorActor {
     }
 
     fn drain(&mut self, ctx: &mut Ctx<'_>, node: NodeId, drain: bool) {
-        let silent = Vec::new();
-        let command = Command::DrainNode(DrainNode { node, drain, silent });
+        let unresponsive = Vec::new();
+        let command = Command::DrainNode(DrainNode {
+            node,
+            drain,
+            unresponsive,
+        });
         let mut calls = Vec::new();
         let call = self.caller.call(ctx.now, Request::Command(command), &mut calls);
         ctx.send_calls(calls);

@@ -237,7 +237,7 @@ impl World {
             tenant: String::new(),
             spread: source.spread,
             shared: false,
-            silent: self.gone_devices(),
+            unresponsive: self.gone_devices(),
             labels: Default::default(),
         };
         Some(

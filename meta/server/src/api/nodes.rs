@@ -132,7 +132,7 @@ async fn drain_node(
             Ok(command::DrainNode {
                 node,
                 drain,
-                silent: Vec::new(),
+                unresponsive: Vec::new(),
             }
             .into())
         },
@@ -258,7 +258,7 @@ async fn locate_device(call: Call, request: LocateDeviceRequest) -> Result<Locat
         let light = leader.switch_led(device, request.on, cx.now);
         Ok(LocateDeviceResponse {
             answered: light.is_some(),
-            error: light.map(|light| light.trouble).filter(|error| !error.is_empty()),
+            error: light.map(|light| light.error).filter(|error| !error.is_empty()),
         })
     });
     response.await

@@ -152,7 +152,7 @@ fn creation(
         labels: request.labels,
         profile: request.profile,
         force: request.force,
-        silent: Vec::new(),
+        unresponsive: Vec::new(),
     })
 }
 
@@ -322,7 +322,7 @@ async fn resize_volume(mut call: Call, request: ResizeVolumeRequest) -> Result<V
         force: request.force,
         volume,
         size_bytes,
-        silent: Vec::new(),
+        unresponsive: Vec::new(),
     };
     let resized = |outcome: Outcome, cluster: &ClusterView<'_>| {
         let volume = created(outcome, cluster);

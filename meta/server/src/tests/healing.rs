@@ -340,7 +340,7 @@ async fn unchecked_copies_are_not_called_equal_and_count_only_where_they_can_be_
     client.attach(attach("a", 1, false)).await.unwrap();
     client
         .detach(DetachRequest {
-            told_revision: None,
+            table_revision: None,
             volume: by_name("a"),
             generation: 1,
             ..Default::default()

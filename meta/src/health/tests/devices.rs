@@ -63,7 +63,7 @@ pub(super) fn a_device_has_failed_until_it_accepts_writes_again(case: Case) -> C
     case.given(rig)
         .caused_by(&uuid(), |rig| {
             rig.disk(1).failed = true;
-            rig.disk(1).trouble = "I/O error".into();
+            rig.disk(1).error = "I/O error".into();
             rig.pass(1);
         })
         .mentions(DEVICE_1)

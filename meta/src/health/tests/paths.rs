@@ -94,7 +94,7 @@ fn drain_node_1(rig: &mut Rig) {
     rig.apply(DrainNode {
         node: NodeId(1),
         drain: true,
-        silent: Vec::new(),
+        unresponsive: Vec::new(),
     });
     rig.pass(2);
 }

@@ -112,12 +112,12 @@ pub(super) fn the_origin_of_a_recovered_clone_is_missing_until_its_volume_is_ado
     let backup = rig.state().clone();
     // The clone is on other devices than its origin, so that the recovery can find one without the other.
     rig.apply(CreateVolume {
-        silent: [4, 5, 6].map(device).into(),
+        unresponsive: [4, 5, 6].map(device).into(),
         ..create("v", GIB)
     });
     rig.apply(attach("v", 1, false));
     let mut command = clone(V, rig.fixture.take(V, "s"), "w");
-    command.volume.silent = [1, 2, 3].map(device).into();
+    command.volume.unresponsive = [1, 2, 3].map(device).into();
     rig.apply(command);
     let origin = told(&rig.fixture, V);
     let clone = told(&rig.fixture, W);

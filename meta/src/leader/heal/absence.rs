@@ -66,7 +66,7 @@ fn absence_update(
     let has_grown = noted < view.timeout && absence >= noted + ms(ABSENCE_STEP_MS);
     (unresponsive != device.unresponsive || has_grown || absence < noted).then(|| DeviceNote {
         id: *id,
-        silent: unresponsive,
+        unresponsive,
         absent_ms: u64::try_from(absence.as_millis()).unwrap_or(u64::MAX),
         cause: match served {
             _ if unresponsive == device.unresponsive => String::new(),

@@ -138,7 +138,7 @@ impl Story {
     fn detach(&mut self, replicas_equal: bool) {
         let generation = self.fixture.0.volumes()[&VolumeId(1)].generation;
         let detach = Detach {
-            told: None,
+            table_revision: None,
             revision: Default::default(),
             volume: by_name("v"),
             generation,
@@ -319,7 +319,7 @@ fn a_device_that_has_failed_is_not_waited_for() {
         used_bytes: 0,
         commit_seq: CommitSeq(0),
         failed: true,
-        trouble: "a write failed".into(),
+        error: "a write failed".into(),
     };
     story.fixture.apply(ReportDevices { devices: vec![report] }).unwrap();
     story.pass_with(None, 1);
@@ -386,7 +386,7 @@ fn groups_that_nobody_can_help_do_not_keep_the_others_from_their_spares() {
     for seconds_between in [50, 70] {
         let mut story = Story::new();
         let create_apart = |name: &str, apart: [u8; 2]| CreateVolume {
-            silent: apart.map(device).to_vec(),
+            unresponsive: apart.map(device).to_vec(),
             ..create(name, GIB)
         };
         for number in 0..11 {
@@ -420,7 +420,7 @@ fn room_is_given_to_one_copy_only() {
     let mut story = Story::new();
     for number in 0..3 {
         let volume = CreateVolume {
-            silent: vec![device(4), device(5)],
+            unresponsive: vec![device(4), device(5)],
             ..create(&format!("w{number}"), GIB)
         };
         story.fixture.apply(volume).unwrap();
@@ -431,7 +431,7 @@ fn room_is_given_to_one_copy_only() {
         used_bytes,
         commit_seq: CommitSeq(0),
         failed: false,
-        trouble: String::new(),
+        error: String::new(),
     };
     let room = 5 * GIB / 2;
     let devices = vec![
@@ -645,7 +645,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
     story
         .fixture
         .apply(Detach {
-            told: None,
+            table_revision: None,
             revision: Default::default(),
             volume: VolumeRef::Id(VolumeId(1)),
             generation,
@@ -660,7 +660,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
     story
         .fixture
         .apply(Detach {
-            told: None,
+            table_revision: None,
             revision: Default::default(),
             volume: VolumeRef::Id(VolumeId(1)),
             generation,

@@ -110,7 +110,7 @@ impl Leader {
             generation: volume.generation,
             replicas_equal: true,
             revision: volume.revision,
-            told: Some(volume.history.table.revision()),
+            table_revision: Some(volume.history.table.revision()),
             next_write: Some(1),
         };
         self.fixture.apply(detach).unwrap();
@@ -331,7 +331,7 @@ fn an_import_is_finished_by_its_client_or_undone_before_a_guest_comes() {
                     force: true,
                     volume,
                     size_bytes,
-                    silent: Vec::new()
+                    unresponsive: Vec::new()
                 })
                 .unwrap_err()
                 .code,

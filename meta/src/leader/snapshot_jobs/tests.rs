@@ -256,7 +256,7 @@ fn a_snapshot_covers_more_volumes_of_dead_holders_than_a_node_has_repair_workers
             replicas: 1,
             write_quorum: 1,
             allow_single_replica: true,
-            silent: vec![device(2), device(3)],
+            unresponsive: vec![device(2), device(3)],
             ..create(&name, GIB)
         };
         story.fixture.apply(on_node_1).unwrap();

@@ -158,7 +158,7 @@ fn a_released_volume_is_in_use_until_its_guest_says_goodbye() {
     story
         .fixture
         .apply(Detach {
-            told: None,
+            table_revision: None,
             revision: Default::default(),
             volume: volume(),
             generation,

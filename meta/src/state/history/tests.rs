@@ -96,13 +96,13 @@ impl Fixture {
             ref history,
             ..
         } = self.0.volumes[&id];
-        let told = replicas_equal.then(|| history.table.revision());
+        let table_revision = replicas_equal.then(|| history.table.revision());
         self.apply(Detach {
             volume: VolumeRef::Id(id),
             generation,
             replicas_equal,
             revision,
-            told,
+            table_revision,
             next_write: None,
         })
         .unwrap();
@@ -213,7 +213,7 @@ fn a_rollback_can_be_undone_and_a_repeated_or_late_one_undoes_nothing() {
             force: true,
             volume: by_name("v"),
             size_bytes: 2 * GIB,
-            silent: Vec::new(),
+            unresponsive: Vec::new(),
         })
         .unwrap();
     let before_guest = fixture.rollback(small, true);

@@ -196,13 +196,13 @@ impl State {
         }
         // The drain of a later node may be refused, and then nothing must have changed.
         let mut next = self.clone();
-        let mut silent = command.unresponsive.clone();
-        silent.extend(self.devices_of_nodes(parts.nodes.iter().copied()));
+        let mut unresponsive = command.unresponsive.clone();
+        unresponsive.extend(self.devices_of_nodes(parts.nodes.iter().copied()));
         for &node in &parts.nodes {
             let drain = DrainNode {
                 node,
                 drain: command.drain,
-                silent: silent.clone(),
+                unresponsive: unresponsive.clone(),
             };
             next.drain_node(time_ms, &drain)?;
         }

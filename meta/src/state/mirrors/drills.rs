@@ -18,7 +18,7 @@ record! {
         /// Appended to the name of each member to form that of its clone.
         pub suffix: String,
         /// The devices that the proposer considers dead.
-        pub silent: Vec<DeviceId>,
+        pub unresponsive: Vec<DeviceId>,
     }
 }
 
@@ -50,7 +50,7 @@ impl State {
                         .profile(&source.profile)
                         .map_or(String::new(), |_| source.profile.clone()),
                     force: false,
-                    silent: command.silent.clone(),
+                    unresponsive: command.unresponsive.clone(),
                 };
                 state.check_name_is_free(&volume.name)?;
                 state.clone_volume(

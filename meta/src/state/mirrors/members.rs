@@ -33,7 +33,7 @@ record! {
         /// For a follower: the peer's side.
         pub source: Option<MirrorSource>,
         /// The devices that the proposer considers dead.
-        pub silent: Vec<DeviceId>,
+        pub unresponsive: Vec<DeviceId>,
     }
 }
 
@@ -170,7 +170,7 @@ impl State {
             .fold(0, u64::saturating_add);
         mirror.settings.max_size_bytes = default_size_limit(total_bytes);
         self.edit_mirror(mirror, &command.edits)?;
-        self.check_can_follow(time_ms, mirror, source, &command.silent)?;
+        self.check_can_follow(time_ms, mirror, source, &command.unresponsive)?;
         self.log_mirror_event(time_ms, mirror, |mirror| EventDetails::MirrorCreated {
             mirror,
             is_follower: true,
@@ -188,10 +188,10 @@ impl State {
         time_ms: u64,
         mirror: &Mirror,
         source: &MirrorSource,
-        silent: &[DeviceId],
+        unresponsive: &[DeviceId],
     ) -> Result<(), Refusal> {
         let mut state = self.clone();
-        state.provide_volumes(time_ms, &mut mirror.clone(), &source.volumes, silent)
+        state.provide_volumes(time_ms, &mut mirror.clone(), &source.volumes, unresponsive)
     }
 
     /// Returns the total of the largest sizes that the members have had.

@@ -56,7 +56,7 @@ record! {
         /// The members in the point, by key.
         pub volumes: BTreeMap<u64, SourceVolume>,
         /// The devices that the proposer considers dead.
-        pub silent: Vec<DeviceId>,
+        pub unresponsive: Vec<DeviceId>,
     }
 }
 
@@ -185,7 +185,7 @@ impl State {
             }
             mirror.check_churn(time_ms)?;
             let last_event = state.last_event;
-            state.provide_volumes(time_ms, mirror, &command.volumes, &command.silent)?;
+            state.provide_volumes(time_ms, mirror, &command.volumes, &command.unresponsive)?;
             mirror.churn.add(time_ms, state.last_event - last_event);
             state.keep_unreplicated(mirror);
             mirror.epoch += u64::from(mirror.offer.take().is_some());
@@ -228,7 +228,7 @@ impl State {
         time_ms: u64,
         mirror: &mut Mirror,
         volumes: &BTreeMap<u64, SourceVolume>,
-        silent: &[DeviceId],
+        unresponsive: &[DeviceId],
     ) -> Result<(), Refusal> {
         let is_valid =
             |it: &SourceVolume| is_name(&it.name, VOLUME_NAME_BYTES_MAX) && check_size(it.size_bytes).is_ok();
@@ -254,7 +254,7 @@ impl State {
             self.update_lookup();
             match mirror.members.get(key).copied() {
                 Some(id) if source.size_bytes > self.volumes[&id].size_bytes => {
-                    let growth = self.plan_growth(id, source.size_bytes, false, silent)?;
+                    let growth = self.plan_growth(id, source.size_bytes, false, unresponsive)?;
                     self.grow(time_ms, id, growth);
                 }
                 Some(_) => {}
@@ -264,7 +264,7 @@ impl State {
                         MIRROR_MEMBERS_MAX,
                         "current and retired volumes per mirror",
                     )?;
-                    let create = self.follower_volume(mirror, *key, source, silent)?;
+                    let create = self.follower_volume(mirror, *key, source, unresponsive)?;
                     self.create_volume(time_ms, &create)?;
                     self.join_mirror(time_ms, mirror, *key, self.names[&create.name]);
                 }
@@ -299,7 +299,7 @@ impl State {
         mirror: &Mirror,
         key: u64,
         source: &SourceVolume,
-        silent: &[DeviceId],
+        unresponsive: &[DeviceId],
     ) -> Result<CreateVolume, Refusal> {
         let settings = &mirror.settings;
         let name = self.new_member_name(mirror, key, source)?;
@@ -336,7 +336,7 @@ impl State {
             labels: BTreeMap::new(),
             profile: settings.profile.clone(),
             force: false,
-            silent: silent.to_vec(),
+            unresponsive: unresponsive.to_vec(),
         })
     }
 

@@ -114,7 +114,7 @@ impl Fixture {
             point: number.into(),
             age_ms: 0,
             volumes: volumes.collect(),
-            silent: Vec::new(),
+            unresponsive: Vec::new(),
         }
     }
 
@@ -183,7 +183,7 @@ fn a_follower_admits_only_its_current_round() {
         volume: by_name("v"),
         size_bytes: 2 * GIB,
         force: true,
-        silent: Vec::new(),
+        unresponsive: Vec::new(),
     };
     let commands: [Command; 5] = [
         attach("v", 1, true).into(),
@@ -225,7 +225,7 @@ fn a_round_replaces_the_point_without_events_and_a_drill_keeps_its_own_hidden() 
         mirror,
         request,
         suffix: "-drill".into(),
-        silent: Vec::new(),
+        unresponsive: Vec::new(),
     })
     .unwrap();
     let last_event = site.0.last_event;

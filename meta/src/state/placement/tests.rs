@@ -115,7 +115,7 @@ fn a_lack_of_spares_does_not_cost_a_scan_for_each_group() {
 #[test]
 fn an_absent_device_is_named_only_if_no_other_fits_and_the_rest_can_write() {
     let without = |name: &str, numbers: &[u8]| CreateVolume {
-        silent: numbers.iter().copied().map(device).collect(),
+        unresponsive: numbers.iter().copied().map(device).collect(),
         ..create(name, 1024 * GIB)
     };
     let mut fixture = Fixture::new(4);

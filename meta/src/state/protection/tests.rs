@@ -149,7 +149,7 @@ fn drain(number: u8, drain: bool) -> DrainNode {
     DrainNode {
         node: NodeId(number.into()),
         drain,
-        silent: Vec::new(),
+        unresponsive: Vec::new(),
     }
 }
 

@@ -105,7 +105,7 @@ impl Fixture {
             force: true,
             volume: by_name("v"),
             size_bytes,
-            silent: Vec::new(),
+            unresponsive: Vec::new(),
         })
         .unwrap();
     }
@@ -424,7 +424,7 @@ fn copies_are_not_equal_until_they_know_the_size() {
         let revision = old.0.volumes[&V].revision;
         old.grow(2 * GIB);
         old.apply(Detach {
-            told: None,
+            table_revision: None,
             volume: by_name("v"),
             generation,
             replicas_equal: true,

@@ -17,7 +17,7 @@ impl From<&VolumeViews> for internal::VolumeViews {
             table: views.table.to_bytes(),
             last_number: views.last_number.0,
             extent_bytes: views.extent_bytes,
-            untold: views.needs_distribution,
+            needs_distribution: views.needs_distribution,
             proof: views.proof.to_bytes(),
             rewritten: views.rewritten.get(),
         }
@@ -32,7 +32,7 @@ impl TryFrom<&internal::VolumeViews> for VolumeViews {
             table: ViewTable::from_bytes(&views.table)?,
             last_number: Layer(views.last_number),
             extent_bytes: views.extent_bytes,
-            needs_distribution: views.untold,
+            needs_distribution: views.needs_distribution,
             proof: match &views.proof[..] {
                 [] => Box::default(),
                 bytes => TableProof::decode(&mut Reader::new(bytes))?,

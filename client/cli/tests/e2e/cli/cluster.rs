@@ -94,7 +94,7 @@ impl Cluster {
         for n in 1..=count {
             let device = internal::RegisterDevice {
                 last_volume: None,
-                confirms_forgot: false,
+                confirms_lost_writes: false,
                 id: Some(internal::DeviceId {
                     uuid: vec![n; 16],
                     incarnation: 1,

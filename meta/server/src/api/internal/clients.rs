@@ -233,7 +233,7 @@ async fn detach(mut call: Call, request: DetachRequest) -> Result<DetachResponse
         generation: generation(request.generation).map_err(refusal_status)?,
         replicas_equal: request.replicas_equal,
         revision: Revision(request.revision),
-        told: request.told_revision.map(TableRevision),
+        table_revision: request.table_revision.map(TableRevision),
         next_write: request.next_write,
     };
     let response = call.propose(|_, _| Ok(detach.into()), |_, _| DetachResponse {});

@@ -43,7 +43,7 @@ fn registration(device: &RegisterDevice) -> Result<DeviceRegistration, Refusal> 
         commit_seq: CommitSeq(device.commit_seq),
         cluster: cluster_id(&device.cluster_id)?,
         displace: false,
-        confirms_forgot: device.confirms_forgot,
+        confirms_lost_writes: device.confirms_lost_writes,
     })
 }
 
@@ -99,7 +99,7 @@ async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<Regis
             id: Some(id.into()),
             code: refusal.code.as_str().to_string(),
             message: refusal.message,
-            forgot: false,
+            lost_writes: false,
         }));
     Ok(response)
 }

@@ -233,7 +233,7 @@ async fn test_mirror(call: Call, request: TestMirrorRequest) -> Result<TestMirro
         mirror: target.record().await?.to_ref(),
         request: parse_id(&request.id)?,
         suffix: request.suffix.clone(),
-        silent: Vec::new(),
+        unresponsive: Vec::new(),
     };
     target.plan(&test.clone().into(), false).await?;
     // The response is built right after the command, before a round can replace the point.

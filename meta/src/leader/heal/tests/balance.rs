@@ -51,7 +51,7 @@ impl Story {
             used_bytes,
             commit_seq: CommitSeq(0),
             failed: false,
-            trouble: String::new(),
+            error: String::new(),
         };
         ReportDevices { devices: vec![report] }
     }
@@ -197,7 +197,7 @@ fn a_drained_member_without_a_target_does_not_hold_up_another() {
         let drain = DrainNode {
             node: NodeId(number),
             drain: true,
-            silent: vec![],
+            unresponsive: vec![],
         };
         story.fixture.apply(drain).unwrap();
     }

@@ -120,13 +120,13 @@ fn a_drained_device_keeps_its_copy_until_it_was_compared_with_a_group_that_has_l
     let mut story = with_one_back();
     let device = device(3);
     let drain = true;
-    let silent = vec![];
+    let unresponsive = vec![];
     story
         .fixture
         .apply(DrainDevice {
             device,
             drain,
-            unresponsive: silent,
+            unresponsive,
         })
         .unwrap();
     damage(&mut story, true);

@@ -8,7 +8,7 @@ fn drain(story: &mut Story, number: u8, drain: bool) -> Result<(), Refusal> {
     let command = DrainNode {
         node: NodeId(number.into()),
         drain,
-        silent: vec![],
+        unresponsive: vec![],
     };
     story.fixture.apply(command).map(drop)
 }
@@ -229,7 +229,7 @@ fn the_only_replica_of_a_thin_volume_is_drained_to_a_device_smaller_than_the_vol
         used_bytes: GIB / 16,
         commit_seq: CommitSeq(0),
         failed: false,
-        trouble: String::new(),
+        error: String::new(),
     };
     let devices = (1..=NODES).map(report).collect();
     story.fixture.apply(ReportDevices { devices }).unwrap();
@@ -350,7 +350,7 @@ fn moves_that_lead_nowhere_do_not_keep_a_node_from_being_emptied() {
         story.alive.push(number);
     }
     let create_apart = |name: &str, apart: [u8; 4]| CreateVolume {
-        silent: apart.map(device).to_vec(),
+        unresponsive: apart.map(device).to_vec(),
         ..create(name, GIB)
     };
     for number in 1..DRAINS_MAX {
@@ -379,7 +379,7 @@ fn copies_need_no_more_room_than_all_of_them_take_on_the_node_that_is_emptied() 
         let mut story = Story::new();
         for number in 0..11 {
             let volume = CreateVolume {
-                silent: vec![device(4), device(5)],
+                unresponsive: vec![device(4), device(5)],
                 ..create(&format!("w{number}"), 10 * GIB)
             };
             story.fixture.apply(volume).unwrap();
@@ -390,7 +390,7 @@ fn copies_need_no_more_room_than_all_of_them_take_on_the_node_that_is_emptied() 
             used_bytes: used * GIB,
             commit_seq: CommitSeq(0),
             failed: false,
-            trouble: String::new(),
+            error: String::new(),
         };
         let devices = (1..=NODES).map(report).collect();
         story.fixture.apply(ReportDevices { devices }).unwrap();

@@ -7,11 +7,11 @@ fn created_short() -> (Story, GroupId) {
     let mut story = Story::new();
     story.alive = vec![1, 2];
     story.pass(6);
-    let silent = [3, 4, 5].map(device).to_vec();
+    let unresponsive = [3, 4, 5].map(device).to_vec();
     story
         .fixture
         .apply(CreateVolume {
-            silent,
+            unresponsive,
             ..create("w", GIB)
         })
         .unwrap();

@@ -217,11 +217,11 @@ pub const MOVER_ATTENTIVE_MS: u64 = 2000;
 /// Time that a new leader waits for movers (backup worker processes) to report before it concludes that no mover serves
 /// a backup store.
 pub const MOVERS_KNOWN_MS: u64 = 5000;
-/// Maximum time for which `Attend`, the long-polling RPC with which a mover (a backup worker process) fetches jobs,
+/// Maximum time for which `PollJobs`, the long-polling RPC with which a mover (a backup worker process) fetches jobs,
 /// waits for new work.
 pub const MOVER_WAIT_MS: u64 = 1000;
 /// Interval at which the leader checks for new work for a mover (a backup worker process) that is waiting in the
-/// long-polling `Attend` RPC.
+/// long-polling `PollJobs` RPC.
 pub const MOVER_POLL_MS: u64 = 100;
 
 /// Maximum number of mirrors that operators can create in a cluster.

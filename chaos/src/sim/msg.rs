@@ -77,7 +77,7 @@ pub enum Request {
     /// Fetch the repair tasks of the node with this name.
     RepairTasks(String),
     /// A mover's report, which also polls for jobs.
-    MoverReport(internal::AttendRequest),
+    MoverReport(internal::PollJobsRequest),
     /// The result of a backup job.
     FinishJob(Box<internal::FinishJobRequest>),
 }

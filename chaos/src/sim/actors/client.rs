@@ -354,7 +354,7 @@ impl ClientActor {
                     ctx.following.hear_of(&card);
                     self.core.handle(ctx.now, Event::Incarnation(card));
                 }
-                Action::TaskResponse(answer) => self.answer_task(ctx, answer),
+                Action::TaskResponse(answer) => self.report_tasks(ctx, answer),
                 Action::Closed { volume } => ctx.out.push(Output::Closed(volume)),
                 Action::Notice { volume, notice } => {
                     ctx.note(format_args!("{volume:?}: {notice}"));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_api::admin::{JobFailure, JobKind, JobResult};
-use cairn_api::internal::{AttendRequest, FinishJobRequest, MoverJob};
+use cairn_api::internal::{FinishJobRequest, MoverJob, PollJobsRequest};
 use cairn_proto::time::{Time, earliest};
 use cairn_testkit::rng::Rng;
 
@@ -84,12 +84,12 @@ impl MoverActor {
     fn next_request(&mut self, ctx: &mut Ctx<'_>) -> Request {
         let finished = self.jobs.iter().find(|(_, (_, done_at))| *done_at <= ctx.now);
         let Some((job, _)) = finished.map(|(id, _)| *id).and_then(|id| self.jobs.remove(&id)) else {
-            return Request::MoverReport(AttendRequest {
+            return Request::MoverReport(PollJobsRequest {
                 mover: self.id,
                 host: ctx.me.to_string(),
                 stores: vec![STORE.to_string()],
                 jobs: self.jobs.keys().map(|id| (*id, Default::default())).collect(),
-                ..AttendRequest::default()
+                ..PollJobsRequest::default()
             });
         };
         let has_failed = ctx.world < self.fails_until && self.rng.permille(FAILURE_PERMILLE);

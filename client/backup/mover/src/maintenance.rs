@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use cairn_api::MetaClient;
 use cairn_api::admin::StoredBackup;
-use cairn_api::internal::{AnswerQueryRequest, CatalogQuery, FinishJobRequest, KnownSeries, MoverJob, SeriesDamage};
+use cairn_api::internal::{CatalogQuery, FinishJobRequest, FinishQueryRequest, KnownSeries, MoverJob, SeriesDamage};
 use cairn_api::limits::DAMAGED_SERIES_MAX;
 use cairn_backup::{Backup, Catalog, Error, ErrorKind, Progress, Result, Series, SeriesId, Store};
 use cairn_stores::Remote;
@@ -53,7 +53,7 @@ pub fn to_stored_backups(store: &str, catalog: &Catalog) -> Vec<StoredBackup> {
     catalog.backups.iter().map(entry).collect()
 }
 
-pub(crate) async fn list(store: &Store, query: &CatalogQuery) -> Result<AnswerQueryRequest> {
+pub(crate) async fn list(store: &Store, query: &CatalogQuery) -> Result<FinishQueryRequest> {
     let mut ids = select(store, &query.series).await?;
     // Include the series that the cluster knows about, so that one that has vanished from the store is detected too
     // (BK9).
@@ -62,7 +62,7 @@ pub(crate) async fn list(store: &Store, query: &CatalogQuery) -> Result<AnswerQu
     ids.retain(|id| id.to_string() > query.after);
     ids.sort_by_cached_key(ToString::to_string);
     ids.dedup();
-    let mut response = AnswerQueryRequest::default();
+    let mut response = FinishQueryRequest::default();
     let mut settings_count = 0;
     let began = Instant::now();
     let last = ids.last().copied();

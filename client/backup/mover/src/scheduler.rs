@@ -66,12 +66,12 @@ impl Mover {
             query.store, self.name
         );
         let listed = listed.await.unwrap_or(Err(JobError::new(Code::StoreUnreachable, late)));
-        let mut response = listed.unwrap_or_else(|fault| internal::AnswerQueryRequest {
+        let mut response = listed.unwrap_or_else(|fault| internal::FinishQueryRequest {
             failure: Some(fault.into()),
             ..Default::default()
         });
         response.id = query.id;
-        if let Err(error) = self.meta.answer_query(response).await {
+        if let Err(error) = self.meta.finish_query(response).await {
             tracing::warn!("can't send the backup list to the metadata servers: {error}");
         }
     }
@@ -107,7 +107,7 @@ impl JobScheduler {
         loop {
             let request = self.build_report();
             let pause = sleep(CALL_INTERVAL_MIN);
-            match self.mover.meta.attend(request).await {
+            match self.mover.meta.poll_jobs(request).await {
                 Ok(response) => {
                     complaint = None;
                     if let Some(server) = &mut self.origins {
@@ -131,12 +131,12 @@ impl JobScheduler {
     /// 1. The leader sends a response that lists a job.
     /// 2. The job finishes and is removed.
     /// 3. The response arrives and starts the job again.
-    fn build_report(&mut self) -> internal::AttendRequest {
+    fn build_report(&mut self) -> internal::PollJobsRequest {
         self.jobs.retain(|_, job| !job.thread.is_finished());
         self.queries.retain(|_, query| !query.thread.is_finished());
         metrics::gauge!("cairn_mover_jobs").set(self.jobs.len() as f64);
         self.mover.stores.count_traffic();
-        internal::AttendRequest {
+        internal::PollJobsRequest {
             mover: self.id,
             host: self.mover.name.clone(),
             stores: self.mover.stores.names(),
@@ -151,7 +151,7 @@ impl JobScheduler {
         }
     }
 
-    fn apply(&mut self, response: internal::AttendResponse) {
+    fn apply(&mut self, response: internal::PollJobsResponse) {
         for (id, job) in &mut self.jobs {
             job.cancel.take_if(|_| response.jobs.iter().all(|it| it.id != *id));
         }
@@ -198,17 +198,17 @@ impl JobScheduler {
     }
 
     async fn shut_down(mut self) {
-        self.apply(internal::AttendResponse::default());
+        self.apply(internal::PollJobsResponse::default());
         let began = Instant::now();
         while !self.build_report().jobs.is_empty() && began.elapsed() < LEAVE_BOUND {
             sleep(CALL_INTERVAL_MIN).await;
         }
-        let final_report = internal::AttendRequest {
+        let final_report = internal::PollJobsRequest {
             leaving: true,
             ..self.build_report()
         };
         // Without this notice, other movers must wait for the lease to expire.
-        let _ = timeout(LEAVE_BOUND, self.mover.meta.attend(final_report)).await;
+        let _ = timeout(LEAVE_BOUND, self.mover.meta.poll_jobs(final_report)).await;
     }
 }
 

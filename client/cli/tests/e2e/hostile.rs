@@ -443,10 +443,10 @@ fn its_false_snapshot_is_not_confirmed_and_harms_no_other(dev: &Dev, attacker: &
             number: views.last_number,
             reply: Reply::Ready { cut, size_bytes: 512 },
         };
-        let request = internal::AnswerTaskRequest {
+        let request = internal::ReportTasksRequest {
             answers: vec![(&answer).into()],
         };
-        attacker.runtime.block_on(attacker.meta.answer_task(request)).unwrap();
+        attacker.runtime.block_on(attacker.meta.report_tasks(request)).unwrap();
         (views.table.head() != head).then_some(views)
     });
     let ran = taking.join().unwrap();

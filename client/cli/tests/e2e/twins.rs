@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cairn_api::internal::{AttendRequest, ReportExportRequest};
+use cairn_api::internal::{PollJobsRequest, ReportExportRequest};
 use cairn_api::{Code, MetaClient};
 use cairn_testkit::addresses::unused;
 use cairn_testkit::dev::{Dev, DevOptions};
@@ -198,16 +198,16 @@ fn twins_of_an_export_and_of_a_mover_are_rejected() {
     assert_eq!(listed()["version"], original["version"]);
 
     let meta = client("mover.cairn");
-    let report = |instance_id| AttendRequest {
+    let report = |instance_id| PollJobsRequest {
         mover: instance_id,
         host: "backup-1".into(),
         instance_id,
         ..Default::default()
     };
-    runtime.block_on(meta.attend(report(1))).unwrap();
+    runtime.block_on(meta.poll_jobs(report(1))).unwrap();
     let original = meta.clone();
-    runtime.spawn(async move { while original.attend(report(1)).await.is_ok() {} });
-    let code = || runtime.block_on(meta.attend(report(2))).unwrap_err().code;
+    runtime.spawn(async move { while original.poll_jobs(report(1)).await.is_ok() {} });
+    let code = || runtime.block_on(meta.poll_jobs(report(2))).unwrap_err().code;
     assert!(wait_until(WHOLE_BOUND, || code() == Code::Duplicate));
     wait_reported(&dev, &["the mover name `backup-1`"], &[]);
 }

@@ -34,10 +34,10 @@ pub(in crate::driver) async fn watch(meta: &MetaClient, client: ClientId, mailbo
 
 /// Sends the response to a task. If that fails, the metadata leader resends the task.
 pub(super) async fn respond(meta: MetaClient, response: TaskResponse) -> Command {
-    let request = internal::AnswerTaskRequest {
+    let request = internal::ReportTasksRequest {
         answers: vec![(&response).into()],
     };
-    if let Err(error) = meta.with_deadline(TASK_RESPONSE_DEADLINE).answer_task(request).await {
+    if let Err(error) = meta.with_deadline(TASK_RESPONSE_DEADLINE).report_tasks(request).await {
         tracing::debug!(%error, volume = response.volume.0, "can't send the result of a task to the metadata servers");
     }
     Command::TaskResponseSent

@@ -68,11 +68,11 @@ const CHECKABLE: &[Rpc] = &[
 /// caller's binary supports the cluster's feature level (the version of its data and wire formats). The admin API
 /// accepts all versions.
 const ENTRANCES: [Rpc; 8] = [
-    Rpc::AttendMirrors,
+    Rpc::PollMirrors,
     Rpc::AddMember,
     Rpc::RegisterNode,
     Rpc::ReportExport,
-    Rpc::Attend,
+    Rpc::PollJobs,
     Rpc::ClaimVolume,
     Rpc::Attach,
     Rpc::OpenSnapshot,

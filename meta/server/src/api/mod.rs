@@ -80,8 +80,8 @@ fn services() -> Vec<(ServiceMethods, Rpc, usize)> {
     let mut services = Vec::from(for_all_roles.map(|service| (service, Rpc::GetStatus, REQUEST_BYTES_MAX)));
     services.extend([
         (internal::nodes::service(), Rpc::RegisterNode, REQUEST_BYTES_MAX),
-        (internal::movers::service(), Rpc::Attend, PAGE_BYTES_MAX),
-        (internal::mirrors::service(), Rpc::AttendMirrors, PAGE_BYTES_MAX),
+        (internal::movers::service(), Rpc::PollJobs, PAGE_BYTES_MAX),
+        (internal::mirrors::service(), Rpc::PollMirrors, PAGE_BYTES_MAX),
         (internal::members::service(), Rpc::AddMember, MEMBER_BYTES_MAX),
     ]);
     services

@@ -529,7 +529,7 @@ async fn only_the_holder_gets_a_task_and_only_its_answer_counts() {
                 ..Default::default()
             };
             client
-                .answer_task(AnswerTaskRequest { answers: vec![ready] })
+                .report_tasks(ReportTasksRequest { answers: vec![ready] })
                 .await
                 .unwrap();
         }

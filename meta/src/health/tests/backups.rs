@@ -2,7 +2,7 @@
 
 use cairn_api::Code;
 use cairn_api::ProblemCode;
-use cairn_api::internal::AttendRequest;
+use cairn_api::internal::PollJobsRequest;
 use cairn_proto::level::Level;
 use cairn_trust::Role;
 
@@ -24,11 +24,11 @@ use crate::state::labels::tests::update;
 /// Lets `seconds` pass in which `mover` reports that it serves the store.
 fn pass_with_mover(rig: &mut Rig, mover: &Caller, seconds: u64) {
     rig.pass_with(seconds, |rig| {
-        let request = AttendRequest {
+        let request = PollJobsRequest {
             mover: 1,
             stores: vec!["s3".into()],
             version: VERSION.into(),
-            ..AttendRequest::default()
+            ..PollJobsRequest::default()
         };
         rig.call_as(mover, |leader, cx, access| {
             leader.handle_mover_report(cx, access, Level::FIRST, request)

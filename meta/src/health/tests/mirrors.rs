@@ -10,7 +10,7 @@ use crate::state::mirrors::tests::NAME;
 
 fn find_peer(rig: &mut Rig, role: MirrorRole) {
     let result = rig.probe_result(role);
-    rig.attend_mirrors(1, result);
+    rig.poll_mirrors(1, result);
 }
 
 pub(super) fn a_mirror_is_late_after_two_intervals_until_its_follower_commits(case: Case) -> Cured {
@@ -33,7 +33,7 @@ pub(super) fn a_mirror_is_failing_while_no_mover_has_its_peer(case: Case) -> Cur
     case.given(rig)
         .caused_by(NAME, |rig| rig.pass(MIRROR_LEASE_MS / 1000 + 1))
         .mentions("no mover has the peer")
-        .cured_by(|rig| drop(rig.attend_mirrors(1, None)))
+        .cured_by(|rig| drop(rig.poll_mirrors(1, None)))
 }
 
 pub(super) fn two_primaries_are_a_split_brain_until_one_is_demoted(case: Case) -> Cured {

@@ -37,7 +37,7 @@ impl Leader {
         cx: &Context<'_>,
         access: &Access,
         level: Level,
-        mut request: AttendRequest,
+        mut request: PollJobsRequest,
     ) -> Result<(), Refusal> {
         cx.check_leader()?;
         if request.stores.len() > STORES_MAX || request.jobs.len().max(request.queries.len()) > PAGE_MAX {
@@ -76,7 +76,7 @@ impl Leader {
     ///
     /// # Errors
     /// This server is not the leader, or has no report of that mover.
-    pub fn assign_jobs(&mut self, cx: &Context<'_>, id: &MoverId) -> Result<AttendResponse, Refusal> {
+    pub fn assign_jobs(&mut self, cx: &Context<'_>, id: &MoverId) -> Result<PollJobsResponse, Refusal> {
         cx.check_leader()?;
         // Return an error, because an empty response would make the mover stop its jobs.
         let unknown = || {
@@ -98,7 +98,7 @@ impl Leader {
             true => Some(cx.unix_ms),
             false => self.view(cx).clocks().agreed_ms(),
         };
-        Ok(AttendResponse {
+        Ok(PollJobsResponse {
             origins: origins::served_by(cx.state, self.term.backups.movers.get(id)),
             jobs: jobs.into_iter().map(|id| to_job(cx.state, id, now_ms)).collect(),
             queries: self.term.backups.queries.assign(id, &stores, cx.now),
@@ -148,7 +148,7 @@ impl Leader {
         by: Caller,
         query: CatalogQuery,
         new_id: u64,
-    ) -> Result<Option<AnswerQueryRequest>, Refusal> {
+    ) -> Result<Option<FinishQueryRequest>, Refusal> {
         cx.check_leader()?;
         self.term.backups.queries.submit(by, query, new_id, cx.now)
     }
@@ -157,7 +157,7 @@ impl Leader {
     pub fn handle_catalog_response(
         &mut self,
         cx: &Context<'_>,
-        mut response: AnswerQueryRequest,
+        mut response: FinishQueryRequest,
     ) -> Result<(), Refusal> {
         cx.check_leader()?;
         response.failure = response.failure.map(truncate_failure);

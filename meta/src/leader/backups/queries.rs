@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_api::Code;
-use cairn_api::internal::{AnswerQueryRequest, CatalogQuery};
+use cairn_api::internal::{CatalogQuery, FinishQueryRequest};
 use cairn_proto::time::Time;
 
 use super::movers::MoverId;
@@ -24,7 +24,7 @@ struct Query {
     /// The mover (a process with access to the backup store) that was assigned this request to list backups, and the
     /// time at which that mover last polled. `None` if unassigned.
     mover: Option<(MoverId, Time)>,
-    response: Option<AnswerQueryRequest>,
+    response: Option<FinishQueryRequest>,
 }
 
 impl Queries {
@@ -42,7 +42,7 @@ impl Queries {
         request: CatalogQuery,
         new_id: u64,
         now: Time,
-    ) -> Result<Option<AnswerQueryRequest>, Refusal> {
+    ) -> Result<Option<FinishQueryRequest>, Refusal> {
         if let Some((&id, known)) = self.0.iter_mut().find(|(_, it)| it.by == by && it.request == request) {
             known.polled_at = now;
             let response = known.response.take();
@@ -98,7 +98,7 @@ impl Queries {
         self.0.get(&id).map(|query| &query.request)
     }
 
-    pub(crate) fn record_response(&mut self, response: AnswerQueryRequest) {
+    pub(crate) fn record_response(&mut self, response: FinishQueryRequest) {
         if let Some(query) = self.0.get_mut(&response.id) {
             query.response.get_or_insert(response);
         }

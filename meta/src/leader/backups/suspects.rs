@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use cairn_api::Code;
-use cairn_api::internal::{AnswerQueryRequest, CatalogQuery};
+use cairn_api::internal::{CatalogQuery, FinishQueryRequest};
 use cairn_api::limits::DAMAGED_SERIES_MAX;
 
 use crate::limits::{BACKUP_RETRY_MS, TEXT_BYTES_MAX};
@@ -21,7 +21,7 @@ pub(crate) struct Suspects(BTreeSet<(String, String)>);
 
 impl Suspects {
     /// Notes the series that `response` reports as unreadable, or as behind what the cluster has confirmed.
-    pub(crate) fn note(&mut self, query: &CatalogQuery, response: &AnswerQueryRequest) {
+    pub(crate) fn note(&mut self, query: &CatalogQuery, response: &FinishQueryRequest) {
         let is_behind = response
             .failure
             .as_ref()
@@ -93,12 +93,12 @@ mod tests {
         let mut fixture = Fixture::new(3);
         fixture.apply(queue(1, order(JobKind::Sweep, ""))).unwrap();
         fixture.apply(done(1)).unwrap();
-        let response = AnswerQueryRequest {
+        let response = FinishQueryRequest {
             damage: vec![SeriesDamage {
                 series: "series".into(),
                 ..SeriesDamage::default()
             }],
-            ..AnswerQueryRequest::default()
+            ..FinishQueryRequest::default()
         };
         let list = |state: &State, as_of_unix_ms| {
             let query = CatalogQuery {

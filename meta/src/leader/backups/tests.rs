@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cairn_api::Code;
-use cairn_api::internal::{AnswerQueryRequest, CatalogQuery};
+use cairn_api::internal::{CatalogQuery, FinishQueryRequest};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::layout::Layout;
 use cairn_proto::time::Time;
@@ -109,7 +109,7 @@ impl Leader {
         })
     }
 
-    fn attend(&mut self, mover: u64, jobs: &[u64]) -> Vec<u64> {
+    fn poll_jobs(&mut self, mover: u64, jobs: &[u64]) -> Vec<u64> {
         let state = &self.fixture.0;
         let id = (String::new(), mover);
         let heard = at(self.unix_ms);
@@ -169,9 +169,9 @@ impl Leader {
     /// Lets time pass while mover 1 runs, and returns its jobs.
     fn pass(&mut self, ms: u64) -> Vec<u64> {
         self.unix_ms += ms;
-        self.attend(1, &[]);
+        self.poll_jobs(1, &[]);
         (0..3).for_each(|_| self.tick());
-        self.attend(1, &[])
+        self.poll_jobs(1, &[])
     }
 
     fn write(&mut self) {
@@ -214,15 +214,15 @@ fn a_mover_gets_four_jobs_restores_first_and_one_for_each_series() {
             },
         ))
         .unwrap();
-    assert_eq!(leader.attend(1, &[]), [1, 3, 4, 6]);
-    assert_eq!(leader.attend(2, &[]), [5]);
+    assert_eq!(leader.poll_jobs(1, &[]), [1, 3, 4, 6]);
+    assert_eq!(leader.poll_jobs(2, &[]), [5]);
     leader.apply(done(1)).unwrap();
     assert_eq!(
-        leader.attend(1, &[3, 4, 6]),
+        leader.poll_jobs(1, &[3, 4, 6]),
         [3, 4, 6],
         "the other mover has less to do"
     );
-    assert_eq!(leader.attend(2, &[5]), [2, 5]);
+    assert_eq!(leader.poll_jobs(2, &[5]), [2, 5]);
 }
 
 #[test]
@@ -281,15 +281,15 @@ fn a_full_queue_of_schedules_has_room_for_another_tenant() {
 fn a_job_leaves_a_silent_mover_and_stays_with_its_mover_under_a_new_leader() {
     let mut leader = Leader::with_volumes(1);
     let job = leader.fixture.back_up(&[V]);
-    assert_eq!(leader.attend(1, &[]), [job]);
+    assert_eq!(leader.poll_jobs(1, &[]), [job]);
     leader.unix_ms += MOVER_LEASE_MS - 1;
-    assert_eq!(leader.attend(2, &[]), NONE);
+    assert_eq!(leader.poll_jobs(2, &[]), NONE);
     leader.unix_ms += 1;
-    assert_eq!(leader.attend(2, &[]), [job]);
-    assert_eq!(leader.attend(1, &[job]), NONE);
+    assert_eq!(leader.poll_jobs(2, &[]), [job]);
+    assert_eq!(leader.poll_jobs(1, &[job]), NONE);
     leader.movers = Movers::new(at(leader.unix_ms));
-    assert_eq!(leader.attend(1, &[]), NONE);
-    assert_eq!(leader.attend(2, &[job]), [job]);
+    assert_eq!(leader.poll_jobs(1, &[]), NONE);
+    assert_eq!(leader.poll_jobs(2, &[job]), [job]);
 }
 
 /// longhorn#1547.
@@ -448,7 +448,7 @@ fn many_volumes_that_are_due_at_once_pass_through_a_short_queue() {
     for _ in 0..count / 10 {
         leader.pass(3000);
         longest = longest.max(leader.fixture.0.backups.open.len());
-        for job in Vec::from_iter((1..=4).flat_map(|mover| leader.attend(mover, &[]))) {
+        for job in Vec::from_iter((1..=4).flat_map(|mover| leader.poll_jobs(mover, &[]))) {
             assert!(saved.insert(leader.fixture.0.backups.open[&job].spec.owner));
             leader.apply(done(job)).unwrap();
         }
@@ -478,7 +478,7 @@ fn a_question_leaves_a_silent_mover_and_its_answer_serves_once() {
     let given = [(1, 0), (2, 1), (2, MOVER_ATTENTIVE_MS)]
         .map(|(mover, ms)| queries.assign(&(String::new(), mover), &stores, at(ms)).len());
     assert_eq!(given, [1, 0, 1]);
-    queries.record_response(AnswerQueryRequest {
+    queries.record_response(FinishQueryRequest {
         id: 7,
         ..Default::default()
     });

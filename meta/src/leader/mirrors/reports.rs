@@ -1,7 +1,7 @@
 //! Records the movers' reports about their rounds and probes.
 
 use cairn_api::admin::{JobFailure, JobProgress};
-use cairn_api::internal::{AttendMirrorsRequest, MirrorTaskResult};
+use cairn_api::internal::{MirrorTaskResult, PollMirrorsRequest};
 use cairn_api::limits::{JOB_TEXT_BYTES_MAX, MIRROR_NAME_BYTES_MAX, PEERS_MAX};
 use cairn_api::{Code, admin};
 use cairn_proto::time::Time;
@@ -139,7 +139,7 @@ impl Leader {
         &mut self,
         cx: &Context<'_>,
         access: &Access,
-        request: AttendMirrorsRequest,
+        request: PollMirrorsRequest,
     ) -> Result<(), Refusal> {
         cx.check_leader()?;
         if request.peers.len() > PEERS_MAX || !request.peers.iter().all(|it| is_name(it, MIRROR_NAME_BYTES_MAX)) {

@@ -1,7 +1,7 @@
 //! Decides which rounds and probes are due, and assigns them to the slots that each mover has for each peer.
 
 use cairn_api::admin;
-use cairn_api::internal::{AttendMirrorsResponse, MirrorTask};
+use cairn_api::internal::{MirrorTask, PollMirrorsResponse};
 use cairn_api::limits::{PROBES_PER_PEER_MAX, ROUNDS_PER_PEER_MAX};
 use cairn_proto::time::Time;
 
@@ -139,7 +139,7 @@ impl Leader {
     ///
     /// # Errors
     /// This server is not the leader.
-    pub fn assign_mirror_tasks(&mut self, cx: &Context<'_>, mover: &MoverId) -> Result<AttendMirrorsResponse, Refusal> {
+    pub fn assign_mirror_tasks(&mut self, cx: &Context<'_>, mover: &MoverId) -> Result<PollMirrorsResponse, Refusal> {
         cx.check_leader()?;
         let now_ms = self.view(cx).clocks().stamp_ms();
         let monitor = &mut self.term.mirrors;
@@ -162,7 +162,7 @@ impl Leader {
             monitor.assign_rounds(&lane);
         }
         let own = monitor.tasks.values().filter(|it| it.mover == *mover);
-        Ok(AttendMirrorsResponse {
+        Ok(PollMirrorsResponse {
             tasks: own.map(|it| it.spec.clone()).collect(),
         })
     }

@@ -1,6 +1,6 @@
 //! The assignment of rounds and probes.
 
-use cairn_api::internal::{AttendMirrorsRequest, MirrorTaskResult};
+use cairn_api::internal::{MirrorTaskResult, PollMirrorsRequest};
 use cairn_api::limits::ROUNDS_PER_PEER_MAX;
 
 use super::*;
@@ -29,8 +29,8 @@ impl Rig {
     }
 
     /// Sends a report of `mover` with the result of a task, and returns the mover's tasks.
-    pub(crate) fn attend_mirrors(&mut self, mover: u64, ended: Option<(u64, MirrorTaskResult)>) -> Vec<MirrorTask> {
-        let request = AttendMirrorsRequest {
+    pub(crate) fn poll_mirrors(&mut self, mover: u64, ended: Option<(u64, MirrorTaskResult)>) -> Vec<MirrorTask> {
+        let request = PollMirrorsRequest {
             mover,
             peers: vec![PEER.into()],
             ended: ended.into_iter().collect(),
@@ -43,7 +43,7 @@ impl Rig {
     }
 
     fn rounds_of(&mut self, mover: u64) -> Vec<MirrorTask> {
-        self.attend_mirrors(mover, None)
+        self.poll_mirrors(mover, None)
             .into_iter()
             .filter(|it| it.round)
             .collect()
@@ -51,7 +51,7 @@ impl Rig {
 
     /// Fetches the due probe, and returns its result for a peer with `role`.
     pub(crate) fn probe_result(&mut self, role: admin::MirrorRole) -> Option<(u64, MirrorTaskResult)> {
-        let probe = self.attend_mirrors(1, None).into_iter().find(|it| !it.round).unwrap();
+        let probe = self.poll_mirrors(1, None).into_iter().find(|it| !it.round).unwrap();
         let peer = PeerMirror {
             id: self.fixture.mirror().id,
             role: role.into(),
@@ -80,7 +80,7 @@ fn a_round_passes_to_another_mover_after_a_failure_and_after_silence() {
     let first = rig.rounds_of(1).remove(0);
     assert_eq!(rig.rounds_of(2), []);
     let failure = Some(JobFailure::new(Code::PeerUnreachable, "no route"));
-    rig.attend_mirrors(
+    rig.poll_mirrors(
         1,
         Some((
             first.id,
@@ -119,10 +119,10 @@ fn a_probe_from_before_a_change_of_the_role_is_ignored() {
     let mut rig = Rig::with_primary();
     let stale = rig.probe_result(admin::MirrorRole::Follower);
     rig.apply(rig.fixture.demotion());
-    rig.attend_mirrors(1, stale);
+    rig.poll_mirrors(1, stale);
     assert_eq!(rig.shown_mirror().peer_role(), admin::MirrorRole::Unspecified);
     let current = rig.probe_result(admin::MirrorRole::Primary);
-    rig.attend_mirrors(1, current);
+    rig.poll_mirrors(1, current);
     rig.pass(1);
     assert_eq!(rig.shown_mirror().peer_role(), admin::MirrorRole::Primary);
     assert_eq!(rig.fixture.mirror().settings.every_ms, 60_000);

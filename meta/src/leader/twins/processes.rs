@@ -1,6 +1,6 @@
 //! Screens the messages of exports, movers and metadata servers, each of which claims one identity.
 
-use cairn_api::internal::AttendRequest;
+use cairn_api::internal::PollJobsRequest;
 
 use super::{Claim, Incumbent, Sender, identity_of, undecided};
 use crate::convert::single_line;
@@ -98,7 +98,7 @@ impl Leader {
         cx: &Context<'_>,
         access: &Access,
         sender: &Sender,
-        report: &AttendRequest,
+        report: &PollJobsRequest,
     ) -> Result<(), Refusal> {
         cx.check_leader()?;
         if report.leaving {

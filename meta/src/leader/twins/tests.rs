@@ -1,5 +1,5 @@
 use cairn_api::Code;
-use cairn_api::internal::AttendRequest;
+use cairn_api::internal::PollJobsRequest;
 use cairn_proto::ids::CommitSeq;
 use cairn_proto::level::Level;
 use cairn_trust::Role;
@@ -231,9 +231,9 @@ fn a_node_that_still_reports_a_moved_device_must_register_again() {
 }
 
 fn mover_claim(rig: &mut Rig, caller: &Caller, instance_id: u64) -> Result<(), Code> {
-    let report = AttendRequest {
+    let report = PollJobsRequest {
         host: "backup-1".into(),
-        ..AttendRequest::default()
+        ..PollJobsRequest::default()
     };
     let result = rig.call_as(caller, |leader, cx, access| {
         leader.screen_mover(cx, access, &sender(instance_id), &report)

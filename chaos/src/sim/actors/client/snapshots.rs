@@ -31,7 +31,7 @@ impl ClientActor {
         self.core.handle(ctx.now, Event::Task(Task { views, ..task }));
     }
 
-    pub(super) fn answer_task(&mut self, ctx: &mut Ctx<'_>, answer: TaskResponse) {
+    pub(super) fn report_tasks(&mut self, ctx: &mut Ctx<'_>, answer: TaskResponse) {
         self.hold_news.extend(match answer.reply {
             Reply::Prepared => None,
             Reply::Closed => Some(Output::HoldsBack(answer.volume, answer.number)),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use cairn_api::Code;
-use cairn_api::internal::{AttendMirrorsRequest, MirrorTask, MirrorTaskResult, PeerMirror};
+use cairn_api::internal::{MirrorTask, MirrorTaskResult, PeerMirror, PollMirrorsRequest};
 use cairn_backup::Progress;
 use cairn_mirror::{Error, Result, Round};
 use futures_util::future::{self, select_all};
@@ -59,7 +59,7 @@ impl TaskScheduler {
             let request = self.build_report();
             let mut pause = Box::pin(sleep(CALL_INTERVAL_MIN));
             tokio::select! {
-                response = meta.attend_mirrors(request) => match response {
+                response = meta.poll_mirrors(request) => match response {
                     Ok(response) => {
                         logged = None;
                         self.apply(response.tasks);
@@ -81,18 +81,18 @@ impl TaskScheduler {
     /// Stops all tasks, and lets the leader reassign them without waiting for a timeout.
     pub(super) async fn shut_down(mut self) {
         self.running.clear();
-        let request = AttendMirrorsRequest {
+        let request = PollMirrorsRequest {
             leaving: true,
             ..self.build_report()
         };
         if !request.peers.is_empty() {
-            let _ = timeout(LEAVE_BOUND, self.mover.meta.attend_mirrors(request)).await;
+            let _ = timeout(LEAVE_BOUND, self.mover.meta.poll_mirrors(request)).await;
         }
     }
 
-    fn build_report(&mut self) -> AttendMirrorsRequest {
+    fn build_report(&mut self) -> PollMirrorsRequest {
         let running = self.running.iter_mut();
-        AttendMirrorsRequest {
+        PollMirrorsRequest {
             mover: self.id,
             host: self.mover.name.clone(),
             peers: self.peers.borrow().keys().cloned().collect(),

@@ -45,7 +45,7 @@ service! {
         ReportReading: unary(report_reading),
         ReportGuests: unary(report_guests),
         Watch: server_streaming(watch),
-        AnswerTask: unary(handle_task_response),
+        ReportTasks: unary(handle_task_response),
         EndAttempt: unary(end_attempt),
         CloseSpans: unary(close_spans),
         EndOrigin: unary(end_origin),

@@ -13,20 +13,20 @@ use crate::api::mirrors::polling::MirrorCall;
 
 service! {
     "cairn.internal.v1.MirrorTasks" {
-        AttendMirrors: unary(attend_mirrors),
+        PollMirrors: unary(poll_mirrors),
         GetMirrorState: unary(get_mirror_state),
         StepMirror: unary(step_mirror),
     }
 }
 
-async fn attend_mirrors(call: Call, request: AttendMirrorsRequest) -> Result<AttendMirrorsResponse, Status> {
+async fn poll_mirrors(call: Call, request: PollMirrorsRequest) -> Result<PollMirrorsResponse, Status> {
     let mover = (call.caller.name.clone(), request.mover);
     let running = Vec::from_iter(request.running.keys().copied());
     let is_leaving = request.leaving;
     call.update_leader(move |leader, cx, access| leader.handle_mirror_report(cx, access, request))
         .await?;
     if is_leaving {
-        return Ok(AttendMirrorsResponse::default());
+        return Ok(PollMirrorsResponse::default());
     }
     let end = Instant::now() + Duration::from_millis(MOVER_WAIT_MS);
     loop {

@@ -18,19 +18,19 @@ use crate::api::call::Call;
 
 service! {
     "cairn.internal.v1.Movers" {
-        Attend: unary(handle_poll_jobs),
+        PollJobs: unary(handle_poll_jobs),
         FinishJob: unary(finish_job),
         SaveCheckpoint: unary(save_checkpoint),
         ClaimTarget: unary(claim_target),
         ReportOriginDamage: unary(report_origin_damage),
-        AnswerQuery: unary(handle_query_response),
+        FinishQuery: unary(handle_query_response),
         ReportStoreUsage: unary(report_store_usage),
         GetSeriesState: unary(get_series_state),
         ListLastRuns: unary(list_last_runs),
     }
 }
 
-async fn handle_poll_jobs(call: Call, request: AttendRequest) -> Result<AttendResponse, Status> {
+async fn handle_poll_jobs(call: Call, request: PollJobsRequest) -> Result<PollJobsResponse, Status> {
     let id = (call.caller.name.clone(), request.mover);
     let level = call.level();
     let report = request.clone();
@@ -41,7 +41,7 @@ async fn handle_poll_jobs(call: Call, request: AttendRequest) -> Result<AttendRe
     });
     recorded.await?;
     if request.leaving {
-        return Ok(AttendResponse::default());
+        return Ok(PollJobsResponse::default());
     }
     let running = std::collections::BTreeSet::from_iter(request.jobs.keys());
     let end = Instant::now() + Duration::from_millis(MOVER_WAIT_MS);
@@ -169,7 +169,7 @@ async fn report_origin_damage(
         .await
 }
 
-async fn handle_query_response(call: Call, response: AnswerQueryRequest) -> Result<AnswerQueryResponse, Status> {
+async fn handle_query_response(call: Call, response: FinishQueryRequest) -> Result<FinishQueryResponse, Status> {
     let stored = call.update_leader(move |leader, cx, _| leader.handle_catalog_response(cx, response));
-    stored.await.map(|()| AnswerQueryResponse {})
+    stored.await.map(|()| FinishQueryResponse {})
 }

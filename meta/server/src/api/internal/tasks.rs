@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cairn_api::internal::{self, AnswerTaskRequest, CloseSpansRequest, EndAttemptRequest, Notice, WatchRequest};
+use cairn_api::internal::{self, CloseSpansRequest, EndAttemptRequest, Notice, ReportTasksRequest, WatchRequest};
 use cairn_meta::convert::{self, generation, invalid};
 use cairn_meta::leader::snapshot_jobs::{JobRequest, Progress};
 use cairn_meta::limits::{JOB_REQUEST_WAIT_MS, NOTICE_TASKS_MAX, PAGE_MAX, TASKS_QUEUED_MAX, WATCH_INTERVAL_MS};
@@ -49,8 +49,8 @@ pub(crate) async fn submit_and_wait(call: &Call, request: JobRequest) -> Result<
 
 pub(crate) async fn handle_task_response(
     call: Call,
-    request: AnswerTaskRequest,
-) -> Result<internal::AnswerTaskResponse, Status> {
+    request: ReportTasksRequest,
+) -> Result<internal::ReportTasksResponse, Status> {
     if request.answers.len() > TASKS_QUEUED_MAX {
         return Err(refusal_status(invalid(format!(
             "a request may contain at most {TASKS_QUEUED_MAX} task responses"
@@ -63,7 +63,7 @@ pub(crate) async fn handle_task_response(
         for response in responses {
             leader.handle_task_response(cx, access, response);
         }
-        Ok(internal::AnswerTaskResponse {})
+        Ok(internal::ReportTasksResponse {})
     });
     recorded.await
 }

@@ -34,7 +34,7 @@ impl Leader {
     /// Queues the upkeep that is due at `unix_ms`, and returns the job's id.
     fn upkeep_at(&mut self, unix_ms: u64) -> Option<u64> {
         self.unix_ms = unix_ms;
-        self.attend(1, &[]);
+        self.poll_jobs(1, &[]);
         let job = UpkeepPlanner::default()
             .step(&self.fixture.0, &self.movers, unix_ms)
             .pop()?;

@@ -9,10 +9,9 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use cairn_proto::codec::Reader;
 use cairn_proto::ids::{ClusterId, ClusterIncarnation};
 use cairn_proto::keys::{ClusterKey, SecretKey};
-use cairn_proto::level::FEATURE_LEVEL;
+use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::planted::Planted;
 use cairn_trust::{Authority, Credential, Role, Roles, generate_key, random};
 
@@ -25,7 +24,7 @@ use cairn_meta::metadata_backup::Backup;
 use cairn_meta::raft::{MetaNode, NodeConfig, first_snapshot};
 use cairn_meta::state::State;
 use cairn_meta::state::access::Caller;
-use cairn_meta::state::codec::Codec;
+use cairn_meta::state::codec::{Codec, Decoder, Encoder};
 use cairn_meta::state::command::{ChangeSettings, Command, CreatePrincipal, InitCluster, Logged};
 use cairn_meta::state::model::Member;
 use cairn_meta::state::principals::PrincipalProfile;
@@ -253,7 +252,7 @@ impl Bootstrap {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         made.and_then(|()| File::open(dir.join(".."))?.sync_all())
             .map_err(failed("can't create", dir))?;
-        let mut ids = Vec::new();
+        let mut ids = Encoder::new(Level::FIRST);
         (id, self.state.members()[&id].directory).encode(&mut ids);
         let stored = snapshot_file::replace(dir, &first_snapshot(&self.state), Some(&self.state))
             .and_then(|()| file::write(dir, FILE, MAGIC, FORMAT, &ids));
@@ -352,7 +351,7 @@ pub(crate) fn finish(dir: &Path, log: &mut SledLogStore) -> Result<(), LogError>
     };
     if log.identity().is_none() {
         let damaged = || LogError::damaged(path.display().to_string());
-        let (id, directory) = Codec::decode(&mut Reader::new(&bytes)).map_err(|_| damaged())?;
+        let (id, directory) = Codec::decode(&mut Decoder::new(&bytes, Level::FIRST)).map_err(|_| damaged())?;
         let first = Some(snapshot_file::load_head(dir)?).filter(|snapshot| !snapshot.is_empty());
         log.initialise(
             Identity { id, directory },

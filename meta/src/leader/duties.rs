@@ -293,7 +293,13 @@ impl Leader {
         let may_propose = |command: &Command| {
             state.check_may_propose(command).is_ok() || self.config.planted.is(Planted::EarlyCommand)
         };
-        let version = state.due_version().map(Command::from).filter(may_propose);
+        let test_level = state
+            .due_test_level(self.config.program.level, cx.unix_ms)
+            .map(Command::from);
+        let version = state
+            .due_version()
+            .map(Command::from)
+            .or(test_level.filter(may_propose));
         let first = self
             .due_root_step(cx)
             .map(Command::from)

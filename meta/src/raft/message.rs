@@ -14,6 +14,7 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType, Snapshot};
 
 use crate::limits::{COMMAND_BYTES_MAX, MESSAGE_ENTRIES_MAX, META_MEMBERS_MAX, RAFT_MESSAGE_BYTES_MAX};
+use crate::state::codec::{Decoder, Encoder};
 
 /// Version of the Raft message encoding; the first byte of each message.
 pub const MESSAGE_FORMAT: u8 = 1;
@@ -221,11 +222,11 @@ pub fn decode_message(bytes: &[u8]) -> Result<Message, DecodeError> {
 }
 
 impl crate::state::codec::Codec for Snapshot {
-    fn encode(&self, out: &mut Vec<u8>) {
+    fn encode(&self, out: &mut Encoder) {
         encode_snapshot(out, self);
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    fn decode(reader: &mut Decoder<'_>) -> Result<Self, DecodeError> {
         decode_snapshot(reader)
     }
 }

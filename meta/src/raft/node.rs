@@ -19,7 +19,7 @@ use super::message::{decode_message, encode_message};
 use super::storage::LogMirror;
 use crate::limits::*;
 use crate::log::LogStore;
-use crate::state::command::{COMMAND_FORMAT, Command, CommandError, Logged};
+use crate::state::command::{Command, CommandError, Logged};
 use crate::state::model::State;
 use crate::state::snapshot::check_level;
 use crate::state::{Outcome, Refusal};
@@ -584,11 +584,10 @@ impl<L: LogStore> MetaNode<L> {
                 continue;
             }
             let logged = Logged::decode(bytes).map_err(|error| NodeError::Command(entry.index, error))?;
-            if logged.command.level() > self.config.level {
-                // A simulated older program must fail on a newer command just as the real one would.
-                let format = COMMAND_FORMAT;
-                let tag = logged.command.tag().0;
-                return Err(NodeError::Command(entry.index, CommandError::Unknown { format, tag }));
+            let level = logged.command.level();
+            if level > self.config.level {
+                // Every build can decode the test-only level, but must fail on it as an older program would.
+                return Err(NodeError::Command(entry.index, CommandError::TooNew(level)));
             }
             let last_event = self.state.last_event();
             let result = self.state.apply(&logged);

@@ -707,6 +707,7 @@ impl State {
             | Command::NoteProgram(_)
             | Command::NoteReady(_)
             | Command::NoteVersion(_)
+            | Command::NoteTestLevel(_)
             | Command::NoteTwin(_)
             | Command::NoteMemberCredential(_)
             | Command::FinishHostDrain(_)

@@ -1,8 +1,8 @@
-//! The commands of the metadata state machine and their encoding in the Raft log, which is frozen since format 1.
+//! The commands of the metadata state machine and their encoding in the Raft log.
 //!
-//! Layout: `u8` format (1), `u16` tag, `u64` Unix time of the proposer in milliseconds, the caller, then the command's
-//! fields. A command that needs different fields gets a new tag and a new feature level; tags are never reused. An
-//! unknown tag in the log stops the member, because skipping the entry would make the members diverge.
+//! Layout: `u8` format, `u32` feature level, `u64` Unix time of the proposer in milliseconds, the caller, `u16` tag,
+//! then the command's fields. An entry has the lowest level that can represent it. Tags are never reused. An unknown
+//! level in the log stops the member, because skipping the entry would make the members diverge.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub use crate::state::backups::quota::SetBackupQuota;
 pub use crate::state::backups::usage::{NoteUsage, QueueSweep};
 pub use crate::state::backups::{CancelJob, DropSeries, ExpectBackups, FinishJob, ForgetStore, QueueJob};
 pub use crate::state::backups::{ClaimTarget, QueueRestoreInPlace, SaveCheckpoint};
-use crate::state::codec::{Codec, record};
+use crate::state::codec::{Codec, Decoder, Encoder, TEST_LEVEL, record, variants};
 use crate::state::compression::Compression;
 pub use crate::state::compression::{EndCompaction, SetCompression, SetProfileCompression, StartCompaction};
 pub use crate::state::events::NoteWaits;
@@ -71,18 +71,20 @@ pub use crate::state::targets::{AdvanceDenials, AllowInitiator, DenyInitiator, R
 pub use crate::state::tenants::{DeleteTenant, NoteTenantUsage, SetTenant};
 pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
 pub use crate::state::twins::NoteTwin;
-pub use crate::state::upgrade::{NoteProgram, NoteReady, RaiseFeatureLevel};
+pub use crate::state::upgrade::{NoteProgram, NoteReady, NoteTestLevel, RaiseFeatureLevel};
 pub use crate::state::versions::NoteVersion;
 
 /// Version of the command encoding; the first byte of every command. It has never changed.
-pub const COMMAND_FORMAT: u8 = 1;
+pub const COMMAND_FORMAT: u8 = 2;
 
-/// Selects a volume by id or by name. Encoded as the byte 1 followed by the id, or the byte 2 followed by the name.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum VolumeRef {
-    Id(VolumeId),
-    /// The volume's full name, including its tenant.
-    Name(String),
+variants! {
+    /// Selects a volume by id or by name.
+    pub enum VolumeRef {
+        /// The volume's id.
+        Id(id: VolumeId) = 1,
+        /// The volume's full name, including its tenant.
+        Name(name: String) = 2,
+    }
 }
 
 impl std::fmt::Display for VolumeRef {
@@ -90,29 +92,6 @@ impl std::fmt::Display for VolumeRef {
         match self {
             VolumeRef::Id(id) => write!(f, "with id {id}"),
             VolumeRef::Name(name) => write!(f, "`{name}`"),
-        }
-    }
-}
-
-impl Codec for VolumeRef {
-    fn encode(&self, out: &mut Vec<u8>) {
-        match self {
-            VolumeRef::Id(id) => {
-                out.push(1);
-                id.encode(out);
-            }
-            VolumeRef::Name(name) => {
-                out.push(2);
-                name.encode(out);
-            }
-        }
-    }
-
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        match reader.u8()? {
-            1 => Codec::decode(reader).map(VolumeRef::Id),
-            2 => Codec::decode(reader).map(VolumeRef::Name),
-            _ => Err(DecodeError::Invalid("selector")),
         }
     }
 }
@@ -218,10 +197,8 @@ record! {
         pub allow_single_replica: bool,
         /// Treatment of writes for which the devices have no room.
         pub on_full: OnFull,
-        high_nibble {
-            /// The volume's own compression setting. Values other than `Auto` need feature level 2.
-            pub compression: Compression,
-        }
+        /// The volume's own compression setting.
+        pub compression: Compression,
         /// Name of the key-encryption key (KEK) that will wrap the volume's key; `None` for an unencrypted volume.
         pub kek: Option<String>,
         /// Smallest failure domain that must separate the replicas of a group.
@@ -487,11 +464,11 @@ record! {
 }
 
 macro_rules! commands {
-    ($($(#[$doc:meta])* $name:ident = $tag:literal $(since $level:literal)?,)*) => {
+    ($($(#[doc = $doc:literal])* $(#[since($since:expr)])? $name:ident = $tag:literal,)*) => {
         /// A command of the replicated state machine. Every change to the metadata is one of these.
         #[derive(Clone, PartialEq, Eq, Debug)]
         pub enum Command {
-            $($(#[$doc])* $name($name),)*
+            $($(#[doc = $doc])* $name($name),)*
         }
 
         impl Command {
@@ -501,26 +478,36 @@ macro_rules! commands {
             }
 
             /// Returns the lowest cluster feature level at which this command may be proposed, so that all metadata
-            /// servers can decode it: the `since` value in the command table, or else `Level::FIRST`, unless the value
-            /// of a field needs a higher level.
+            /// servers can decode it.
             pub fn level(&self) -> Level {
-                let of_tag = match self { $(Command::$name(_) => Level::FIRST$(.max(Level($level)))?,)* };
-                of_tag.max(self.on_full_level()).max(self.schedule_level()).max(self.compression_level())
+                Codec::level(self)
             }
 
             /// Returns one sample value of each command.
             pub(super) fn samples(facts: &mut super::samples::SchemaFacts) -> Vec<Command> {
-                vec![$(Command::$name(super::samples::Sample::sample(1, facts)),)*]
+                let mut all = Vec::new();
+                $(if facts.has(&[$($since)?]) {
+                    all.push(Command::$name(super::samples::Sample::sample(1, facts)));
+                })*
+                all
+            }
+        }
+
+        impl Codec for Command {
+            fn encode(&self, out: &mut Encoder) {
+                out.put_u16(self.tag().0);
+                match self {
+                    $(Command::$name(body) => {
+                        $(out.require($since);)?
+                        body.encode(out);
+                    })*
+                }
             }
 
-            fn encode_body(&self, out: &mut Vec<u8>) {
-                match self { $(Command::$name(body) => body.encode(out),)* }
-            }
-
-            fn decode_body(tag: u16, reader: &mut Reader<'_>) -> Result<Command, CommandError> {
-                match tag {
-                    $($tag => Ok(Command::$name(Codec::decode(reader)?)),)*
-                    tag => Err(CommandError::Unknown { format: COMMAND_FORMAT, tag }),
+            fn decode(reader: &mut Decoder<'_>) -> Result<Command, DecodeError> {
+                match reader.u16()? {
+                    $($tag $(if reader.has($since))? => Codec::decode(reader).map(Command::$name),)*
+                    _ => Err(DecodeError::Invalid("command")),
                 }
             }
         }
@@ -558,65 +545,65 @@ commands! {
     /// Takes a volume away from the guest that is using it.
     EvictVolume = 92,
     /// Decides whether a guest may use a volume, without taking it from a living guest.
-    ArbitrateClaim = 93 since 2,
+    ArbitrateClaim = 93,
     /// Sets whether a guest that connects over TCP may take a volume from a living guest.
-    SetTcpTakeover = 94 since 2,
+    SetTcpTakeover = 94,
     /// Allows a remote host to use a volume.
-    AllowInitiator = 650 since 2,
+    AllowInitiator = 650,
     /// Begins to fence remote hosts from a volume.
-    DenyInitiator = 651 since 2,
+    DenyInitiator = 651,
     /// Has the holders fenced that don't confirm a denial, and completes the denials that a fence enforces.
-    AdvanceDenials = 652 since 2,
+    AdvanceDenials = 652,
     /// Records the address at which an export accepts remote hosts.
-    RegisterPortal = 653 since 2,
+    RegisterPortal = 653,
     /// Creates a primary or a follower of a mirror.
-    CreateMirror = 720 since 2,
+    CreateMirror = 720,
     /// Changes the settings of a mirror, or adds members.
-    UpdateMirror = 721 since 2,
+    UpdateMirror = 721,
     /// Removes members from a mirror.
-    RemoveMirrorVolumes = 722 since 2,
+    RemoveMirrorVolumes = 722,
     /// Deletes this side of a mirror.
-    DeleteMirror = 723 since 2,
+    DeleteMirror = 723,
     /// Requests a round of a mirror.
-    SyncMirror = 724 since 2,
+    SyncMirror = 724,
     /// Clones the last point of a mirror.
-    TestMirror = 725 since 2,
+    TestMirror = 725,
     /// Starts a switchover, withdraws an offer, or forces a promotion.
-    PromoteMirror = 726 since 2,
+    PromoteMirror = 726,
     /// Makes this side of a mirror the follower.
-    DemoteMirror = 727 since 2,
+    DemoteMirror = 727,
     /// Ends the round of a mirror.
-    FenceMirror = 728 since 2,
+    FenceMirror = 728,
     /// Starts a round of a mirror.
-    ClaimMirror = 729 since 2,
+    ClaimMirror = 729,
     /// Prepares a follower for copying a point.
-    BeginPoint = 730 since 2,
+    BeginPoint = 730,
     /// Records the progress of a round.
-    SaveCursor = 731 since 2,
+    SaveCursor = 731,
     /// Completes a point at a follower.
-    CommitPoint = 732 since 2,
+    CommitPoint = 732,
     /// Adds the selected volumes to a primary before a point.
-    PreparePoint = 733 since 2,
+    PreparePoint = 733,
     /// Deletes points of a primary.
-    ReleasePoints = 734 since 2,
+    ReleasePoints = 734,
     /// Makes a primary the follower in a switchover.
-    MakeOffer = 735 since 2,
+    MakeOffer = 735,
     /// Makes the offer of a switchover final.
-    TakeOffer = 736 since 2,
+    TakeOffer = 736,
     /// Makes a follower the primary in a switchover.
-    FinishSwitchover = 737 since 2,
+    FinishSwitchover = 737,
     /// Abandons a switchover.
-    CloseTicket = 738 since 2,
+    CloseTicket = 738,
     /// Turns the points of a primary into bookmarks.
-    BookmarkPoints = 739 since 2,
+    BookmarkPoints = 739,
     /// Gives a follower the interval of its primary.
-    AdoptInterval = 740 since 2,
+    AdoptInterval = 740,
     /// Starts a change of a volume's number of replicas and write quorum.
-    SetReplicas = 490 since 2,
+    SetReplicas = 490,
     /// Confirms an announced change of a volume's number of replicas and write quorum.
-    ConfirmQuorum = 491 since 2,
+    ConfirmQuorum = 491,
     /// Assigns one more device to a group whose volume gets more replicas.
-    AddReplica = 492 since 2,
+    AddReplica = 492,
     /// Changes the name, labels, description or schedules of a volume.
     UpdateVolume = 170,
     /// Moves a volume to the trash.
@@ -628,7 +615,7 @@ commands! {
     /// Changes the schedules that belong to the cluster instead of one volume.
     ChangeSchedules = 174,
     /// Cancels the expiry of a deleted volume's backups.
-    CancelExpiry = 455 since 2,
+    CancelExpiry = 455,
     /// Changes the membership of a volume's replica groups, at the request of the client that has attached the volume.
     ConfigureGroups = 9,
     /// Finishes a rolling upgrade by raising the cluster's feature level, which enables the new formats and commands.
@@ -638,9 +625,12 @@ commands! {
     /// Records whether all processes support the next feature level, so that a rolling upgrade can be finished.
     NoteReady = 301,
     /// Appends a software version to the cluster's version history.
-    NoteVersion = 304 since 2,
+    NoteVersion = 304,
+    /// Uses the formats of the test-only feature level.
+    #[since(TEST_LEVEL)]
+    NoteTestLevel = 65535,
     /// Records a process that has claimed the identity of another running process.
-    NoteTwin = 310 since 2,
+    NoteTwin = 310,
     /// Reserves the right to restart the servers of one host.
     ReserveRestart = 302,
     /// Cancels a restart reservation.
@@ -668,19 +658,19 @@ commands! {
     /// Starts or ends maintenance mode for a node.
     SetMaintenance = 103,
     /// Records that credentials belong to a host.
-    RegisterHost = 700 since 2,
+    RegisterHost = 700,
     /// Records the credential that a metadata server runs with.
-    NoteMemberCredential = 701 since 2,
+    NoteMemberCredential = 701,
     /// Starts the maintenance of a host.
-    StartHostMaintenance = 702 since 2,
+    StartHostMaintenance = 702,
     /// Ends the maintenance of a host.
-    EndHostMaintenance = 703 since 2,
+    EndHostMaintenance = 703,
     /// Starts or cancels the removal of a running host.
-    DrainHost = 704 since 2,
+    DrainHost = 704,
     /// Removes a host whose drain is complete.
-    FinishHostDrain = 705 since 2,
+    FinishHostDrain = 705,
     /// Removes a host at once.
-    RemoveHost = 706 since 2,
+    RemoveHost = 706,
     /// Ends time-limited records, such as maintenance windows, whose deadline has passed.
     Expire = 104,
     /// Records the path, model and serial number of the disks behind devices.
@@ -688,23 +678,23 @@ commands! {
     /// Logs events about guests whose I/O is stalled.
     NoteWaits = 107,
     /// Adds the I/O of a period to the load archive.
-    NoteLoad = 500 since 2,
+    NoteLoad = 500,
     /// Records the I/O errors that guests have received.
-    NoteGuestErrors = 414 since 2,
+    NoteGuestErrors = 414,
     /// Removes the recorded I/O errors of a volume's guests.
-    AcknowledgeGuestErrors = 415 since 2,
+    AcknowledgeGuestErrors = 415,
     /// Mutes a health problem, like silencing an alert.
     MuteProblem = 110,
     /// Unmutes a health problem.
     EndMute = 111,
     /// Records that health problems have started or ended.
-    NoteProblems = 112 since 2,
+    NoteProblems = 112,
     /// Adds a receiver of notifications.
-    AddReceiver = 113 since 2,
+    AddReceiver = 113,
     /// Removes a receiver of notifications.
-    RemoveReceiver = 114 since 2,
+    RemoveReceiver = 114,
     /// Records which notifications a receiver has accepted, and whether deliveries to it fail.
-    NoteDelivery = 115 since 2,
+    NoteDelivery = 115,
     /// Changes settings of the cluster.
     ChangeSettings = 106,
     /// Stores the key of an encrypted volume.
@@ -724,7 +714,7 @@ commands! {
     /// Assigns a device to another principal (a storage host's identity), which may then serve it.
     AssignDevice = 25,
     /// Registers a key for each service of a host, or revokes the credential that they have shared.
-    SplitPrincipal = 1050 since 2,
+    SplitPrincipal = 1050,
     /// Logs an audit event saying that a caller reads a volume without attaching it.
     NoteProbe = 26,
     /// Registers an export process (which serves volumes to guests) each time it starts.
@@ -740,17 +730,17 @@ commands! {
     /// Finishes a job on an external backup store, with the result reported by the backup worker that executed it.
     FinishJob = 151,
     /// Queues a restore into an existing volume.
-    QueueRestoreInPlace = 450 since 2,
+    QueueRestoreInPlace = 450,
     /// Records how far a job has come.
-    SaveCheckpoint = 451 since 2,
+    SaveCheckpoint = 451,
     /// Hands the target volume of a restore over to another client.
-    ClaimTarget = 452 since 2,
+    ClaimTarget = 452,
     /// Queues a restore whose volume is usable at once.
-    QueueInstantRestore = 1100 since 2,
+    QueueInstantRestore = 1100,
     /// Links the volume of such a restore to its backup, and finishes the job.
-    FinishInstantRestore = 1101 since 2,
+    FinishInstantRestore = 1101,
     /// Records damage in the backup from which a volume is being filled.
-    NoteOriginDamage = 1102 since 2,
+    NoteOriginDamage = 1102,
     /// Cancels a backup-store job.
     CancelJob = 152,
     /// Removes the record of a backup store.
@@ -758,11 +748,11 @@ commands! {
     /// Removes the backup records of volumes that were deleted, or of backup stores that were removed.
     DropSeries = 154,
     /// Records the sizes that a mover has measured in a backup store.
-    NoteUsage = 160 since 2,
+    NoteUsage = 160,
     /// Queues a sweep of a backup store with its own grace period.
-    QueueSweep = 161 since 2,
+    QueueSweep = 161,
     /// Records that a restored volume replaces one that had scheduled backups.
-    ExpectBackups = 440 since 2,
+    ExpectBackups = 440,
     /// Starts replacing the cluster's root key.
     RotateRoot = 240,
     /// Records that a credential file has completed a step of the root key rotation.
@@ -774,15 +764,15 @@ commands! {
     /// Restores the rights of a principal (a registered host, person or tool) after a metadata recovery.
     ConfirmPrincipal = 244,
     /// Sets or removes the password of a person.
-    SetPassword = 950 since 2,
+    SetPassword = 950,
     /// Gives the caller a one-time code for signing in to a console.
-    CreateSignInCode = 951 since 2,
+    CreateSignInCode = 951,
     /// Opens a person's session in a console.
-    OpenSession = 952 since 2,
+    OpenSession = 952,
     /// Ends a session in a console.
-    CloseSession = 953 since 2,
+    CloseSession = 953,
     /// Logs a wrong password.
-    NoteFailedSignIn = 954 since 2,
+    NoteFailedSignIn = 954,
     /// Records which replicas a device holds, for a metadata recovery.
     NoteFound = 60,
     /// Records which client has a volume attached, for a recovery of lost metadata.
@@ -803,7 +793,7 @@ commands! {
     /// Commits snapshots of one or more volumes, taken at the same instant.
     CreateSnapshots = 142,
     /// Records the name, volumes and XML of a libvirt domain for its backups.
-    NoteDomain = 460 since 2,
+    NoteDomain = 460,
     /// Records that enough devices have stored all writes of the given snapshots and made the snapshots immutable.
     ConfirmSnapshots = 229,
     /// Deletes snapshots and bookmarks (markers of deleted snapshots, kept for listing changed blocks).
@@ -815,13 +805,13 @@ commands! {
     /// Removes expired snapshot locks.
     EndLocks = 227,
     /// Ends snapshot locks before their time.
-    UnlockSnapshots = 50 since 2,
+    UnlockSnapshots = 50,
     /// Sets the longest snapshot lock of the cluster or of a tenant.
-    SetLockLimit = 51 since 2,
+    SetLockLimit = 51,
     /// Admits the credential of a storage node, which may then receive replicas of locked snapshots.
-    AdmitPrincipal = 52 since 2,
+    AdmitPrincipal = 52,
     /// Drops the replaced wrappings of a volume's key whose time is over.
-    DropFormerKeys = 53 since 2,
+    DropFormerKeys = 53,
     /// Makes a snapshot public or private.
     PublishSnapshot = 228,
     /// Records that all replicas have removed the data of a volume's deleted snapshot branches, so that reads no longer
@@ -845,15 +835,15 @@ commands! {
     /// volumes.
     SetProfile = 181,
     /// Creates or replaces a placement profile, together with its treatment of writes on full devices.
-    SetProfileOnFull = 184 since 2,
+    SetProfileOnFull = 184,
     /// Sets whether a volume is compressed.
-    SetCompression = 640 since 2,
+    SetCompression = 640,
     /// Creates or replaces a placement profile, together with its compression setting.
-    SetProfileCompression = 641 since 2,
+    SetProfileCompression = 641,
     /// Asks the devices to compress all data of a volume now.
-    StartCompaction = 642 since 2,
+    StartCompaction = 642,
     /// Records the end of a compaction.
-    EndCompaction = 643 since 2,
+    EndCompaction = 643,
     /// Replaces the QoS limits set directly on a volume.
     SetVolumeLimits = 216,
     /// Applies changed default QoS limits to the next batch of volumes that inherit them.
@@ -861,7 +851,7 @@ commands! {
     /// Creates or changes a tenant.
     SetTenant = 222,
     /// Creates or changes a tenant, together with its quota on backups.
-    SetBackupQuota = 470 since 2,
+    SetBackupQuota = 470,
     /// Deletes a tenant.
     DeleteTenant = 223,
     /// Records that a tenant has reached its quota of used bytes, or is below it again.
@@ -878,14 +868,12 @@ pub enum CommandError {
     /// The bytes are not a valid encoding of a command.
     #[error("corrupt Raft log command: {0}")]
     Damaged(#[from] DecodeError),
-    /// The command was written by a newer program version.
-    #[error("unknown Raft log command (format {format}, tag {tag}): upgrade this server to a newer version")]
-    Unknown {
-        /// Format byte of the unknown command.
-        format: u8,
-        /// Tag of the unknown command.
-        tag: u16,
-    },
+    /// The entry has a layout that this program does not read.
+    #[error("the Raft log command has format {0}, not {COMMAND_FORMAT}: run the version that wrote it")]
+    Format(u8),
+    /// The entry has a feature level that this program does not support.
+    #[error("the Raft log command has feature level {0}: upgrade this server to a newer version")]
+    TooNew(Level),
     /// The encoded command, of the given size in bytes, exceeds `COMMAND_BYTES_MAX`.
     #[error("the Raft log command is too large: {0} bytes, the limit is {COMMAND_BYTES_MAX}")]
     TooLarge(usize),
@@ -908,10 +896,7 @@ impl Logged {
     /// The encoding is too large for the log, or would fail to decode.
     pub fn encode(&self) -> Result<Vec<u8>, CommandError> {
         let mut out = vec![COMMAND_FORMAT];
-        out.put_u16(self.command.tag().0);
-        out.put_u64(self.time_ms);
-        self.by.encode(&mut out);
-        self.command.encode_body(&mut out);
+        out.extend(self.encode_with_level());
         if out.len() > COMMAND_BYTES_MAX {
             return Err(CommandError::TooLarge(out.len()));
         }
@@ -929,15 +914,23 @@ impl Logged {
             return Err(CommandError::TooLarge(bytes.len()));
         }
         let mut reader = Reader::new(bytes);
-        let format = reader.u8()?;
-        let tag = reader.u16()?;
-        if format != COMMAND_FORMAT {
-            return Err(CommandError::Unknown { format, tag });
+        match (reader.u8()?, Level(reader.u32()?)) {
+            (COMMAND_FORMAT, level) if level > Level::TEST_ONLY => Err(CommandError::TooNew(level)),
+            (COMMAND_FORMAT, _) => Ok(Logged::decode_with_level(&bytes[1..])?),
+            (format, _) => Err(CommandError::Format(format)),
         }
-        let time_ms = reader.u64()?;
-        let by = Codec::decode(&mut reader)?;
-        let command = Command::decode_body(tag, &mut reader)?;
-        reader.finish()?;
+    }
+}
+
+impl Codec for Logged {
+    fn encode(&self, out: &mut Encoder) {
+        self.time_ms.encode(out);
+        self.by.encode(out);
+        self.command.encode(out);
+    }
+
+    fn decode(reader: &mut Decoder<'_>) -> Result<Logged, DecodeError> {
+        let ((time_ms, by), command) = Codec::decode(reader)?;
         Ok(Logged { time_ms, by, command })
     }
 }

@@ -3,20 +3,18 @@
 //! A volume's setting is part of its record, so its descriptor carries it through a metadata recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::{fmt, io};
+use std::fmt;
 
 use cairn_api::Code;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::level::Level;
 
 use super::codec::{numbered, record};
-use super::command::{CloneHead, CloneVolume, Command, SetProfileOnFull, VolumeRef};
+use super::command::{SetProfileOnFull, VolumeRef};
 use super::events::{Event, EventDetails};
 use super::map::Map;
 use super::model::{State, Volume};
-use super::parts::{PartReader, PartWriter};
-use super::samples::sample_fields;
-use super::snapshot::StateError;
+use super::parts::tables;
 use super::{Outcome, Refusal};
 use crate::limits::{COMPACTIONS_MAX, TENANT_COMPACTIONS_MAX};
 
@@ -101,34 +99,19 @@ record! {
     }
 }
 
-/// The part of the replicated state that concerns compression, apart from the settings of volumes.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct CompressionState {
-    /// Names of the profiles that have compression off.
-    pub(crate) profiles_off: BTreeSet<String>,
-    /// Ids of the running compactions, at most `COMPACTIONS_MAX`.
-    pub(crate) running: BTreeMap<VolumeId, u64>,
-    /// The last compaction that has ended, for callers that poll for its result.
-    pub(crate) ended: Map<VolumeId, EndedCompaction>,
+tables! {
+    /// The part of the replicated state that concerns compression, apart from the settings of volumes.
+    pub(crate) struct CompressionState {
+        /// Names of the profiles that have compression off.
+        pub(crate) profiles_off: BTreeSet<String>,
+        /// Ids of the running compactions, at most `COMPACTIONS_MAX`.
+        pub(crate) running: BTreeMap<VolumeId, u64>,
+        /// The last compaction that has ended, for callers that poll for its result.
+        pub(crate) ended: Map<VolumeId, EndedCompaction>,
+    }
 }
 
-sample_fields! { CompressionState { profiles_off running ended } }
-
 impl CompressionState {
-    pub(super) fn write(&self, out: &mut PartWriter<'_>) -> io::Result<()> {
-        out.record(&self.profiles_off)?;
-        out.record(&self.running)?;
-        out.map(&self.ended)
-    }
-
-    pub(super) fn read(reader: &mut PartReader<'_>) -> Result<Self, StateError> {
-        Ok(CompressionState {
-            profiles_off: reader.record()?,
-            running: reader.record()?,
-            ended: reader.map()?,
-        })
-    }
-
     pub(super) fn forget_volume(&mut self, id: VolumeId) {
         self.running.remove(&id);
         self.ended.remove(&id);
@@ -167,22 +150,6 @@ impl fmt::Display for CompactionFailure {
 impl From<CompactionFailure> for Refusal {
     fn from(failure: CompactionFailure) -> Refusal {
         Refusal::new(Code::CannotCompact, failure.to_string())
-    }
-}
-
-impl Command {
-    /// Returns the feature level that the compression setting of the command's new volume needs.
-    pub(super) fn compression_level(&self) -> Level {
-        match self {
-            Command::CreateVolume(volume)
-            | Command::CloneVolume(CloneVolume { volume, .. })
-            | Command::CloneHead(CloneHead { volume, .. })
-                if volume.compression != Compression::Auto =>
-            {
-                COMPRESSION_LEVEL
-            }
-            _ => Level::FIRST,
-        }
     }
 }
 
@@ -291,7 +258,6 @@ mod tests {
     use cairn_proto::replication::OnFull;
 
     use super::*;
-    use crate::state::codec::Codec as _;
     use crate::state::command::{CreateVolume, DeleteVolume, SetTenant};
     use crate::state::tests::{Fixture, GIB, by_name, create};
 
@@ -306,23 +272,6 @@ mod tests {
             compression,
             on_full: OnFull::Wait,
             ..create("v", GIB)
-        }
-    }
-
-    #[test]
-    fn a_setting_changes_one_nibble_and_is_refused_at_level_1() {
-        let encode = |compression| {
-            let mut bytes = Vec::new();
-            volume(compression).encode(&mut bytes);
-            bytes
-        };
-        let old = Fixture::new(3).0;
-        assert_eq!(old.check_may_propose(&volume(Compression::Auto).into()), Ok(()));
-        for (compression, byte) in [(Compression::On, 0x11), (Compression::Off, 0x21)] {
-            let pairs = encode(Compression::Auto).into_iter().zip(encode(compression));
-            assert_eq!(Vec::from_iter(pairs.filter(|(old, new)| old != new)), [(0x01, byte)]);
-            let refusal = old.check_may_propose(&volume(compression).into()).unwrap_err();
-            assert!(refusal.message.contains("cairn upgrade finish"), "{refusal}");
         }
     }
 

@@ -7,7 +7,7 @@ mod devices;
 mod tests;
 
 use cairn_api::Code;
-use cairn_proto::codec::{DecodeError, Reader};
+use cairn_proto::codec::DecodeError;
 use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Ruling, Verdict};
 use cairn_proto::ids::{ClaimNumber, ClientId, ExportId, Family, Generation, GuestName, GuestTurn, RingPosition};
 use cairn_proto::limits::{GUEST_MESSAGE_BYTES_MAX, LOST_GUESTS_MAX};
@@ -16,7 +16,7 @@ pub(crate) use self::arbitration::ARBITRATION_LEVEL;
 pub use self::arbitration::{ArbitrateClaim, Liveness, SetTcpTakeover};
 pub use self::devices::EvictVolume;
 use self::devices::FOLLOWER;
-use super::codec::{self, fields, record};
+use super::codec::{self, Decoder, Encoder, fields, record};
 use super::command::VolumeRef;
 use super::events::{Event, EventCause, EventDetails};
 use super::model::{State, Volume};
@@ -598,11 +598,11 @@ fields! {
 }
 
 impl codec::Codec for ClaimKind {
-    fn encode(&self, out: &mut Vec<u8>) {
+    fn encode(&self, out: &mut Encoder) {
         out.push(*self as u8);
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    fn decode(reader: &mut Decoder<'_>) -> Result<Self, DecodeError> {
         ClaimKind::from_number(reader.u8()?.into()).ok_or(DecodeError::Invalid("want"))
     }
 }

@@ -14,13 +14,17 @@ use cairn_proto::layout::Layout;
 use crate::limits::SELF_CHECK_RECORDS_MAX;
 use crate::state::map::{Map, Set};
 use crate::state::model::{Group, State, Volume};
+use crate::state::parts::tables;
 
-/// The groups of all volumes, with their index. Other modules read them as a map, and change them only through
-/// [`State::put_group`] and [`State::remove_groups`].
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Groups {
-    map: Map<GroupId, Group>,
-    index: Index,
+tables! {
+    /// The groups of all volumes, with their index. Other modules read them as a map, and change them only through
+    /// [`State::put_group`] and [`State::remove_groups`].
+    pub(crate) struct Groups {
+        map: Map<GroupId, Group>,
+    }
+    unstored {
+        index: Index,
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -81,16 +85,6 @@ impl Deref for Groups {
     }
 }
 
-impl Groups {
-    /// Wraps `map` with an empty index. The caller must call [`State::reindex`] afterwards.
-    pub(super) fn unindexed(map: Map<GroupId, Group>) -> Groups {
-        Groups {
-            map,
-            index: Index::default(),
-        }
-    }
-}
-
 impl State {
     /// Adds or replaces a group, and updates the index. The group's volume must exist.
     pub(crate) fn put_group(&mut self, id: GroupId, group: Group) {
@@ -128,7 +122,6 @@ impl State {
     /// Rebuilds all derived data that Raft snapshots do not encode: the map of volume names, the group index and the
     /// lookup tables. Every group's volume must exist.
     pub(crate) fn reindex(&mut self) {
-        self.copy_replica_changes();
         self.names = self
             .volumes
             .iter()

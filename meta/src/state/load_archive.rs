@@ -15,7 +15,7 @@ use cairn_proto::level::Level;
 
 use super::codec::record;
 use super::map::Map;
-use super::samples::sample_fields;
+use super::parts::tables;
 use super::{Outcome, Refusal, State};
 use crate::limits::{ARCHIVED_LOAD_SPAN_MS_MAX, ARCHIVED_LOADS_MAX, LOAD_RESOLUTIONS};
 
@@ -74,15 +74,14 @@ record! {
     }
 }
 
-/// The series of the cluster, and of the volumes and devices that had I/O in the last week.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct LoadArchive {
-    pub(crate) cluster: LoadSeries,
-    pub(crate) volumes: Map<VolumeId, LoadSeries>,
-    pub(crate) devices: Map<DeviceId, LoadSeries>,
+tables! {
+    /// The series of the cluster, and of the volumes and devices that had I/O in the last week.
+    pub(crate) struct LoadArchive {
+        pub(crate) cluster: LoadSeries,
+        pub(crate) volumes: Map<VolumeId, LoadSeries>,
+        pub(crate) devices: Map<DeviceId, LoadSeries>,
+    }
 }
-
-sample_fields! { LoadArchive { cluster volumes devices } }
 
 impl IoTotals {
     fn combine(self, other: IoTotals, operation: &impl Fn(u64, u64) -> u64) -> IoTotals {

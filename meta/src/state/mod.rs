@@ -212,6 +212,7 @@ impl State {
             Command::RaiseFeatureLevel(command) => self.raise_feature_level(time_ms, command),
             Command::NoteProgram(command) => self.note_program(time_ms, command),
             Command::NoteVersion(command) => self.add_version(time_ms, command),
+            Command::NoteTestLevel(command) => self.note_test_level(command),
             Command::NoteReady(command) => self.note_ready(time_ms, command),
             Command::ReserveRestart(command) => self.reserve_restart(time_ms, command),
             Command::CancelRestart(command) => self.cancel_restart(time_ms, command),
@@ -389,7 +390,6 @@ impl State {
     /// Checks the invariants that must hold between any two commands. The error describes the first violation.
     pub fn check_invariants(&self) -> Result<(), String> {
         self.backups.check()?;
-        self.check_replica_changes()?;
         self.check_targets()?;
         self.check_mirrors()?;
         let fail = |what: String| Err(what);

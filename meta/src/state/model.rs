@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use cairn_proto::checksum::ChecksumAlgorithm;
-use cairn_proto::codec::{DecodeError, Reader};
+use cairn_proto::codec::DecodeError;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
@@ -12,7 +12,7 @@ use cairn_proto::level::Level;
 use cairn_proto::quorum::Quorums;
 use cairn_proto::replication::{self, GroupConfig, OnFull, Provenance};
 
-use crate::state::codec::{Codec, numbered, record};
+use crate::state::codec::{Codec, Decoder, Encoder, TEST_LEVEL, numbered, record};
 use crate::state::compression::Compression;
 use crate::state::events::Event;
 use crate::state::guests::Guests;
@@ -22,6 +22,7 @@ use crate::state::labels::VolumeAttributes;
 use crate::state::lookup::Lookup;
 use crate::state::map::Map;
 use crate::state::nodes::DeviceAttributes;
+use crate::state::parts::tables;
 use crate::state::principals::Principal;
 use crate::state::qos::VolumeQos;
 use crate::state::recovery::Recovery;
@@ -171,16 +172,12 @@ record! {
         pub write_quorum: u8,
         /// Whether writes continue when only one replica is in sync.
         pub allow_single_replica: bool,
-        high_nibble {
-            /// The volume's part in a mirror, if any. Needs feature level 2.
-            pub mirror: Option<Box<super::mirrors::Membership>>,
-        }
+        /// The volume's part in a mirror, if any.
+        pub mirror: Option<Box<super::mirrors::Membership>>,
         /// Treatment of writes for which the devices have no room.
         pub on_full: OnFull,
-        high_nibble {
-            /// The volume's own compression setting. Values other than `Auto` need feature level 2.
-            pub compression: Compression,
-        }
+        /// The volume's own compression setting.
+        pub compression: Compression,
         /// The volume's QoS settings: rate limits, guaranteed minimum IOPS, and its relative share of a busy device.
         pub qos: VolumeQos,
         /// Algorithm used for the volume's block checksums.
@@ -228,10 +225,7 @@ record! {
         /// attach the volume soon, because devices reject the old writer only once they have seen a newer fencing
         /// token.
         pub holder_revoked: bool,
-    }
-    derived {
-        /// The change of `replicas` and `write_quorum` that is in progress: a copy of the volume's entry in
-        /// `State::replica_changes`, so that the record alone determines the quorums.
+        /// The change of `replicas` and `write_quorum` that is in progress.
         pub replica_change: Option<super::redundancy::ReplicaChange>,
     }
 }
@@ -372,137 +366,142 @@ impl Volume {
     }
 }
 
-/// The replicated state of the metadata service: everything that the Raft group agrees on.
-///
-/// It owns the records of volumes (with their holders, guests and snapshots), groups, devices, storage nodes, metadata
-/// servers, principals, tenants, settings, backup jobs and recent events. It has no record per chunk or block. Liveness
-/// is not stored here either: only the leader tracks heartbeats.
-///
-/// The only input is a committed `Logged` command, passed to [`State::apply`]. The output is an `Outcome` or a
-/// `Refusal`, plus any events appended to the event list. A refused command changes nothing. `apply` reads no clock and
-/// uses no randomness, so the same commands in the same order give byte-identical state on every member. The time, and
-/// the leader's view of which devices are dead, are arguments of the command.
-///
-/// The owner, `MetaNode`, starts from an empty state or a decoded snapshot, and applies each committed log entry in
-/// order. Between commands it serves reads from the state, and clones it so that another thread can write a snapshot. A
-/// clone shares the large maps, and is almost free.
-///
-/// An `Attach` command, for example, goes through these steps:
-///
-/// 1. `apply` checks that the cluster is initialised, and authorizes the caller against the current principals.
-/// 2. The handler checks the preconditions, such as that no generation was granted since the client read the volume.
-/// 3. It increments the volume's generation, records the new `Holder`, and clears `replicas_equal`.
-/// 4. `apply` tags any new events with the caller, and updates the secondary indexes.
-/// 5. `Outcome::Attached` returns the volume and its group configurations to the client.
-///
-/// `names`, `lookup` and the group index are derived data: snapshots omit them, and decoding rebuilds them.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct State {
-    pub(crate) cluster: Option<ClusterId>,
-    pub(crate) incarnation: ClusterIncarnation,
-    pub(crate) recovery: Recovery,
-    pub(crate) feature_level: Level,
-    pub(crate) upgrade: super::upgrade::Upgrade,
-    /// Software versions that the cluster has run, each with the Unix time in milliseconds at which it was recorded.
-    pub(crate) versions: Vec<(u64, super::versions::NoteVersion)>,
-    /// The `on_full` setting of each profile whose setting is not `auto`.
-    pub(crate) profile_on_full: BTreeMap<String, OnFull>,
-    /// The compression settings of profiles, and the compactions. Stored from feature level 2 on.
-    pub(crate) compression: super::compression::CompressionState,
-    /// Maximum bytes of backups in each store, by tenant.
-    pub(crate) backup_quotas: Map<String, u64>,
-    /// Id of the most recently created volume. See [`State::is_deleted`].
-    pub(crate) last_volume: u64,
-    pub(crate) last_node: u64,
-    /// Number of volume deletions so far. When it changes, devices are asked to list their replicas again, so that
-    /// those of deleted volumes can be dropped.
-    pub(crate) deletions: u64,
-    /// Counter of changes that may have made replicas unnecessary: a member of a replica group was replaced, or a group
-    /// regained all its replicas. When it changes, devices are asked to list their replicas again, so that unnecessary
-    /// ones can be dropped.
-    pub(crate) releases: u64,
-    /// Ids of the metadata servers that were removed.
-    pub(crate) former_members: Vec<u64>,
-    pub(crate) principals: Map<String, Principal>,
-    /// The passwords of people, by name. Stored from feature level 2 on.
-    pub(crate) passwords: Map<String, super::logins::Password>,
-    /// The last unused sign-in code of each person. Stored from feature level 2 on.
-    pub(crate) sign_in_codes: Map<String, super::logins::SignInCode>,
-    /// The sessions in shared consoles, by their keys. Stored from feature level 2 on.
-    pub(crate) sessions: Map<Fingerprint, super::logins::Session>,
-    /// Fingerprints of the revoked credential keys, oldest first. Entries are removed only when the cluster's root key
-    /// is replaced.
-    pub(crate) revoked: Vec<Fingerprint>,
-    pub(crate) root: super::root::RootHistory,
-    /// Progress of a root key rotation: the step that each credential file has reached, keyed by the fingerprint of the
-    /// credential's key. Contains only files that have reached the current step.
-    pub(crate) refreshed: Map<Fingerprint, cairn_trust::RootStep>,
-    pub(crate) volumes: Map<VolumeId, Volume>,
-    /// The volumes that a guest over TCP may take from a living guest, each with the Unix time in milliseconds at which
-    /// that was allowed. Stored from feature level 2 on.
-    pub(crate) tcp_takeovers: Map<VolumeId, u64>,
-    /// The remote hosts of each volume that has any. Stored from feature level 2 on.
-    pub(crate) targets: Map<VolumeId, super::targets::Target>,
-    /// The exports that accept remote hosts, by name. Stored from feature level 2 on.
-    pub(crate) portals: Map<String, super::targets::Portal>,
-    /// The changes of the number of replicas that are in progress. Stored from feature level 2 on.
-    pub(crate) replica_changes: Map<VolumeId, super::redundancy::ReplicaChange>,
-    /// The mirrors, by name. Stored from feature level 2 on.
-    pub(crate) mirrors: Map<String, super::mirrors::Mirror>,
-    /// The clients and principals of the last rounds of mirrors that were fenced while writing, numbered in that order.
-    pub(crate) fenced_rounds: Map<(ClientId, String), u64>,
-    /// See [`State::plant`].
-    pub(crate) planted: cairn_proto::planted::Planted,
-    pub(crate) groups: Groups,
-    pub(crate) devices: Map<DeviceId, Device>,
-    pub(crate) nodes: Map<NodeId, Node>,
-    pub(crate) exports: Map<String, super::exports::Export>,
-    /// The I/O errors that guests have received, by volume. No list is empty.
-    pub(crate) guest_errors: Map<VolumeId, Vec<super::guest_errors::GuestError>>,
-    /// For each volume, the last guest that has lost it because it seemed dead. Unlike those of an evicted guest, its
-    /// errors count.
-    pub(crate) displaced_guests: Map<VolumeId, cairn_proto::ids::GuestName>,
-    pub(crate) twins: super::twins::Twins,
-    pub(crate) hosts: super::hosts::Hosts,
-    pub(crate) sets: super::sets::SetState,
-    pub(crate) settings: Settings,
-    pub(crate) upkeep: super::schedules::upkeep::UpkeepState,
-    pub(crate) usage_days: UsageDays,
-    /// The I/O load of the last week. Stored from feature level 2 on.
-    pub(crate) load_archive: super::load_archive::LoadArchive,
-    pub(crate) backups: super::backups::BackupState,
-    /// The bytes that each backup store holds. Stored from feature level 2 on.
-    pub(crate) store_usage: super::backups::usage::Usage,
-    /// The last checkpoint of each open job that has one. Stored from feature level 2 on.
-    pub(crate) job_checkpoints: Map<u64, Vec<u8>>,
-    /// The existing volumes that open restore jobs overwrite. Stored from feature level 2 on.
-    pub(crate) overwrites: Map<VolumeId, super::backups::Overwrite>,
-    /// The open jobs that are instant restores, each with the volume that it resumes. Stored from feature level 2 on.
-    pub(crate) instant_jobs: Map<u64, Option<VolumeId>>,
-    /// The backups from which volumes are being filled. Stored from feature level 2 on.
-    pub(crate) backup_origins: Map<VolumeId, super::backups::instant::BackupOrigin>,
-    pub(crate) tenants: Map<String, super::tenants::Tenant>,
-    /// Monotonic clock by which snapshot deletion locks expire: total time in milliseconds during which the cluster had
-    /// both a leader and a locked snapshot.
-    pub(crate) lock_clock_ms: u64,
-    pub(crate) protection: super::protection::Protection,
-    pub(crate) members: BTreeMap<u64, Member>,
-    pub(crate) notifications: super::notifications::NotificationState,
-    /// The id of the newest event.
-    pub(crate) last_event: u64,
-    /// The retained cluster events, by id.
-    pub(crate) events: Map<u64, Event>,
-    /// Ids of the volumes outside the trash, by name. Derived from `volumes`, and not encoded.
-    pub(crate) names: Map<String, VolumeId>,
-    pub(crate) lookup: Lookup,
+tables! {
+    /// The replicated state of the metadata service: everything that the Raft group agrees on.
+    ///
+    /// It owns the records of volumes (with their holders, guests and snapshots), groups, devices, storage nodes, metadata
+    /// servers, principals, tenants, settings, backup jobs and recent events. It has no record per chunk or block. Liveness
+    /// is not stored here either: only the leader tracks heartbeats.
+    ///
+    /// The only input is a committed `Logged` command, passed to [`State::apply`]. The output is an `Outcome` or a
+    /// `Refusal`, plus any events appended to the event list. A refused command changes nothing. `apply` reads no clock and
+    /// uses no randomness, so the same commands in the same order give byte-identical state on every member. The time, and
+    /// the leader's view of which devices are dead, are arguments of the command.
+    ///
+    /// The owner, `MetaNode`, starts from an empty state or a decoded snapshot, and applies each committed log entry in
+    /// order. Between commands it serves reads from the state, and clones it so that another thread can write a snapshot. A
+    /// clone shares the large maps, and is almost free.
+    ///
+    /// An `Attach` command, for example, goes through these steps:
+    ///
+    /// 1. `apply` checks that the cluster is initialised, and authorizes the caller against the current principals.
+    /// 2. The handler checks the preconditions, such as that no generation was granted since the client read the volume.
+    /// 3. It increments the volume's generation, records the new `Holder`, and clears `replicas_equal`.
+    /// 4. `apply` tags any new events with the caller, and updates the secondary indexes.
+    /// 5. `Outcome::Attached` returns the volume and its group configurations to the client.
+    ///
+    /// `names`, `lookup` and the group index are derived data: snapshots omit them, and decoding rebuilds them.
+    pub struct State {
+        pub(crate) cluster: Option<ClusterId>,
+        pub(crate) incarnation: ClusterIncarnation,
+        pub(crate) recovery: Recovery,
+        pub(crate) upgrade: super::upgrade::Upgrade,
+        /// Software versions that the cluster has run, each with the Unix time in milliseconds at which it was recorded.
+        pub(crate) versions: Vec<(u64, super::versions::NoteVersion)>,
+        /// The `on_full` setting of each profile whose setting is not `auto`.
+        pub(crate) profile_on_full: BTreeMap<String, OnFull>,
+        /// The compression settings of profiles, and the compactions.
+        pub(crate) compression: super::compression::CompressionState,
+        /// Maximum bytes of backups in each store, by tenant.
+        pub(crate) backup_quotas: Map<String, u64>,
+        /// Id of the most recently created volume. See [`State::is_deleted`].
+        pub(crate) last_volume: u64,
+        pub(crate) last_node: u64,
+        /// Number of volume deletions so far. When it changes, devices are asked to list their replicas again, so that
+        /// those of deleted volumes can be dropped.
+        pub(crate) deletions: u64,
+        /// Counter of changes that may have made replicas unnecessary: a member of a replica group was replaced, or a group
+        /// regained all its replicas. When it changes, devices are asked to list their replicas again, so that unnecessary
+        /// ones can be dropped.
+        pub(crate) releases: u64,
+        /// Ids of the metadata servers that were removed.
+        pub(crate) former_members: Vec<u64>,
+        pub(crate) principals: Map<String, Principal>,
+        /// The passwords of people, by name.
+        pub(crate) passwords: Map<String, super::logins::Password>,
+        /// The last unused sign-in code of each person.
+        pub(crate) sign_in_codes: Map<String, super::logins::SignInCode>,
+        /// The sessions in shared consoles, by their keys.
+        pub(crate) sessions: Map<Fingerprint, super::logins::Session>,
+        /// Fingerprints of the revoked credential keys, oldest first. Entries are removed only when the cluster's root key
+        /// is replaced.
+        pub(crate) revoked: Vec<Fingerprint>,
+        pub(crate) root: super::root::RootHistory,
+        /// Progress of a root key rotation: the step that each credential file has reached, keyed by the fingerprint of the
+        /// credential's key. Contains only files that have reached the current step.
+        pub(crate) refreshed: Map<Fingerprint, cairn_trust::RootStep>,
+        pub(crate) volumes: Map<VolumeId, Volume>,
+        /// The volumes that a guest over TCP may take from a living guest, each with the Unix time in milliseconds at which
+        /// that was allowed.
+        pub(crate) tcp_takeovers: Map<VolumeId, u64>,
+        /// The remote hosts of each volume that has any.
+        pub(crate) targets: Map<VolumeId, super::targets::Target>,
+        /// The exports that accept remote hosts, by name.
+        pub(crate) portals: Map<String, super::targets::Portal>,
+        /// The mirrors, by name.
+        pub(crate) mirrors: Map<String, super::mirrors::Mirror>,
+        /// The clients and principals of the last rounds of mirrors that were fenced while writing, numbered in that order.
+        pub(crate) fenced_rounds: Map<(ClientId, String), u64>,
+        pub(crate) groups: Groups,
+        pub(crate) devices: Map<DeviceId, Device>,
+        pub(crate) nodes: Map<NodeId, Node>,
+        pub(crate) exports: Map<String, super::exports::Export>,
+        /// The I/O errors that guests have received, by volume. No list is empty.
+        pub(crate) guest_errors: Map<VolumeId, Vec<super::guest_errors::GuestError>>,
+        /// For each volume, the last guest that has lost it because it seemed dead. Unlike those of an evicted guest, its
+        /// errors count.
+        pub(crate) displaced_guests: Map<VolumeId, cairn_proto::ids::GuestName>,
+        pub(crate) twins: super::twins::Twins,
+        pub(crate) hosts: super::hosts::Hosts,
+        pub(crate) sets: super::sets::SetState,
+        pub(crate) settings: Settings,
+        pub(crate) upkeep: super::schedules::upkeep::UpkeepState,
+        pub(crate) usage_days: UsageDays,
+        /// The I/O load of the last week.
+        pub(crate) load_archive: super::load_archive::LoadArchive,
+        pub(crate) backups: super::backups::BackupState,
+        /// The bytes that each backup store holds.
+        pub(crate) store_usage: super::backups::usage::Usage,
+        /// The last checkpoint of each open job that has one.
+        pub(crate) job_checkpoints: Map<u64, Vec<u8>>,
+        /// The existing volumes that open restore jobs overwrite.
+        pub(crate) overwrites: Map<VolumeId, super::backups::Overwrite>,
+        /// The open jobs that are instant restores, each with the volume that it resumes.
+        pub(crate) instant_jobs: Map<u64, Option<VolumeId>>,
+        /// The backups from which volumes are being filled.
+        pub(crate) backup_origins: Map<VolumeId, super::backups::instant::BackupOrigin>,
+        pub(crate) tenants: Map<String, super::tenants::Tenant>,
+        /// Monotonic clock by which snapshot deletion locks expire: total time in milliseconds during which the cluster had
+        /// both a leader and a locked snapshot.
+        pub(crate) lock_clock_ms: u64,
+        pub(crate) protection: super::protection::Protection,
+        pub(crate) members: BTreeMap<u64, Member>,
+        pub(crate) notifications: super::notifications::NotificationState,
+        /// The id of the newest event.
+        pub(crate) last_event: u64,
+        /// The retained cluster events, by id.
+        pub(crate) events: Map<u64, Event>,
+        /// Unix time in milliseconds of the command `NoteTestLevel`. It exists so that tests upgrade a real format.
+        #[since(TEST_LEVEL)]
+        pub(crate) test_level_noted_ms: Option<u64>,
+    }
+    unstored {
+        /// The cluster's feature level. A snapshot has it in its header, because it determines the other fields.
+        pub(crate) feature_level: Level,
+        /// See [`State::plant`].
+        pub(crate) planted: cairn_proto::planted::Planted,
+        /// Ids of the volumes outside the trash, by name. Derived from `volumes`.
+        pub(crate) names: Map<String, VolumeId>,
+        pub(crate) lookup: Lookup,
+    }
 }
 
 impl Codec for ChecksumAlgorithm {
-    fn encode(&self, out: &mut Vec<u8>) {
+    fn encode(&self, out: &mut Encoder) {
         out.push(*self as u8);
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    fn decode(reader: &mut Decoder<'_>) -> Result<Self, DecodeError> {
         ChecksumAlgorithm::from_u8(reader.u8()?).ok_or(DecodeError::Invalid("checksum algorithm"))
     }
 }

@@ -1,17 +1,12 @@
 //! The `on_full` setting of volumes and profiles: whether a write for which there is no room waits or fails.
-//!
-//! Feature level 1 stored a flag. Its values 0 and 1 now mean `auto` and `wait`, so a volume that had the former
-//! default gets the new one.
 
-use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::level::Level;
 use cairn_proto::replication::OnFull;
 
-use super::codec::{Codec, record};
+use super::codec::{record, variants};
 use super::command::{Command, SetProfile};
 use super::events::{Event, EventDetails};
 use super::model::{State, Volume};
-use super::samples::{Sample, SchemaFacts};
 use super::{Outcome, Refusal};
 
 /// Feature level from which a volume can have the setting `error`, and a profile can have a setting.
@@ -27,43 +22,7 @@ record! {
     }
 }
 
-impl Codec for OnFull {
-    fn encode(&self, out: &mut Vec<u8>) {
-        out.push(*self as u8);
-    }
-
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        match reader.u8()? {
-            0 => Ok(OnFull::Auto),
-            1 => Ok(OnFull::Wait),
-            2 => Ok(OnFull::Error),
-            _ => Err(DecodeError::Invalid("OnFull")),
-        }
-    }
-}
-
-impl Sample for OnFull {
-    fn sample(seed: u8, _: &mut SchemaFacts) -> Self {
-        [OnFull::Auto, OnFull::Wait][usize::from(seed % 2)]
-    }
-}
-
-impl Command {
-    /// Returns the feature level that the command's `on_full` value needs.
-    pub(super) fn on_full_level(&self) -> Level {
-        let value = match self {
-            Command::CreateVolume(command) => Some(command.on_full),
-            Command::CloneVolume(command) => Some(command.volume.on_full),
-            Command::CloneHead(command) => Some(command.volume.on_full),
-            Command::UpdateVolume(command) => command.on_full,
-            _ => None,
-        };
-        match value {
-            Some(OnFull::Error) => ON_FULL_LEVEL,
-            _ => Level::FIRST,
-        }
-    }
-}
+variants! { impl OnFull { Auto = 0, Wait = 1, Error = 2, } }
 
 impl State {
     /// Returns the setting of the profile `name`; `auto` if there is no such profile.
@@ -140,14 +99,6 @@ mod tests {
             spread: Spread::Device,
             ..create_volume(name, 1 << 20)
         }
-    }
-
-    #[test]
-    fn only_values_that_level_1_can_decode_are_proposed_at_level_1() {
-        let level = |on_full| Command::from(volume("v", on_full)).level();
-        assert_eq!([OnFull::Auto, OnFull::Wait].map(level), [Level::FIRST; 2]);
-        assert_eq!(level(OnFull::Error), ON_FULL_LEVEL);
-        assert_eq!(Command::from(gold(OnFull::Wait)).level(), ON_FULL_LEVEL);
     }
 
     #[test]

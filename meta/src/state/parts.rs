@@ -7,16 +7,18 @@
 use std::io::{self, Read, Write};
 
 use cairn_proto::codec::{DecodeError, Reader};
+use cairn_proto::level::Level;
 
 use crate::limits::{PART_BYTES, PART_BYTES_MAX};
-use crate::state::codec::Codec;
+use crate::state::codec::{Codec, Decoder, Encoder};
 use crate::state::map::Map;
 use crate::state::snapshot::{STATE_FORMAT, StateError};
 
 /// Writes a stream of records in checksummed parts.
 pub struct PartWriter<'a> {
     out: &'a mut dyn Write,
-    part: Vec<u8>,
+    level: Level,
+    part: Encoder,
     checksum: crc32fast::Hasher,
 }
 
@@ -26,9 +28,25 @@ impl<'a> PartWriter<'a> {
         out.write_all(&[&magic[..], &STATE_FORMAT.to_le_bytes()].concat())?;
         Ok(PartWriter {
             out,
-            part: Vec::new(),
+            level: Level::FIRST,
+            part: Encoder::new(Level::FIRST),
             checksum: Default::default(),
         })
+    }
+
+    /// Makes the stream use the format of `level` instead of the baseline. Call it before the first record.
+    pub(crate) fn at_level(self, level: Level) -> Self {
+        assert!(self.part.is_empty(), "a record was written at level {}", self.level);
+        PartWriter {
+            level,
+            part: Encoder::new(level),
+            ..self
+        }
+    }
+
+    /// See [`Encoder::has_field`].
+    pub(crate) fn has_field<T: Default + PartialEq>(&mut self, since: u32, value: &T) -> bool {
+        self.part.has_field(since, value)
     }
 
     /// Appends one record.
@@ -58,12 +76,12 @@ impl<'a> PartWriter<'a> {
                 "a metadata record exceeds the maximum size that can be read back",
             ));
         }
-        self.checksum.update(&self.part);
-        self.out.write_all(&(self.part.len() as u32).to_le_bytes())?;
-        self.part.extend(self.checksum.clone().finalize().to_le_bytes());
-        self.out.write_all(&self.part)?;
-        self.part.clear();
-        Ok(())
+        let part = std::mem::replace(&mut self.part, Encoder::new(self.level));
+        let mut part = part.finish().map_err(io::Error::other)?;
+        self.checksum.update(&part);
+        self.out.write_all(&(part.len() as u32).to_le_bytes())?;
+        part.extend(self.checksum.clone().finalize().to_le_bytes());
+        self.out.write_all(&part)
     }
 }
 
@@ -71,6 +89,7 @@ impl<'a> PartWriter<'a> {
 /// stream.
 pub struct PartReader<'a> {
     input: &'a mut dyn Read,
+    level: Level,
     part: Vec<u8>,
     unread: usize,
     checksum: crc32fast::Hasher,
@@ -81,6 +100,7 @@ impl<'a> PartReader<'a> {
     pub fn new(input: &'a mut dyn Read, magic: &[u8; 8]) -> Result<Self, StateError> {
         let mut reader = PartReader {
             input,
+            level: Level::FIRST,
             part: Vec::new(),
             unread: 0,
             checksum: Default::default(),
@@ -96,12 +116,22 @@ impl<'a> PartReader<'a> {
         }
     }
 
+    /// Makes the reader decode the following records in the format of `level` instead of the baseline.
+    pub(crate) fn at_level(self, level: Level) -> Self {
+        PartReader { level, ..self }
+    }
+
+    /// See [`Decoder::has`].
+    pub(crate) fn has(&self, since: u32) -> bool {
+        self.level >= Level(since)
+    }
+
     /// Decodes the next record.
     pub fn record<T: Codec>(&mut self) -> Result<T, StateError> {
         if self.unread == 0 {
             self.next_part()?;
         }
-        let mut reader = Reader::new(&self.part[self.part.len() - self.unread..]);
+        let mut reader = Decoder::new(&self.part[self.part.len() - self.unread..], self.level);
         let record = T::decode(&mut reader)?;
         self.unread = reader.remaining();
         Ok(record)
@@ -148,6 +178,80 @@ impl<'a> PartReader<'a> {
         Ok(bytes)
     }
 }
+
+/// A piece of the state that is written as any number of records, so that it may be larger than one part.
+pub(crate) trait Section: Sized {
+    fn write_to(&self, out: &mut PartWriter<'_>) -> io::Result<()>;
+    fn read_from(reader: &mut PartReader<'_>) -> Result<Self, StateError>;
+}
+
+impl<T: Codec> Section for T {
+    fn write_to(&self, out: &mut PartWriter<'_>) -> io::Result<()> {
+        out.record(self)
+    }
+
+    fn read_from(reader: &mut PartReader<'_>) -> Result<Self, StateError> {
+        reader.record()
+    }
+}
+
+impl<K: Codec + Ord + Clone, V: Codec + Clone> Section for Map<K, V> {
+    fn write_to(&self, out: &mut PartWriter<'_>) -> io::Result<()> {
+        out.map(self)
+    }
+
+    fn read_from(reader: &mut PartReader<'_>) -> Result<Self, StateError> {
+        reader.map()
+    }
+}
+
+/// Defines a struct whose fields are [`Section`]s, which a snapshot stores in declaration order. They take
+/// `#[since(LEVEL)]` like the fields of a `record!`. The fields in the block `unstored` are read as their defaults.
+macro_rules! tables {
+    (@write $out:ident, $value:expr) => { $crate::state::parts::Section::write_to($value, $out)? };
+    (@write $out:ident, $value:expr, $since:expr) => {
+        if $out.has_field($since, $value) {
+            $crate::state::parts::Section::write_to($value, $out)?
+        }
+    };
+    (@read $reader:ident) => { $crate::state::parts::Section::read_from($reader)? };
+    (@read $reader:ident, $since:expr) => {
+        match $reader.has($since) {
+            true => $crate::state::parts::Section::read_from($reader)?,
+            false => Default::default(),
+        }
+    };
+    ($(#[$attribute:meta])* $vis:vis struct $name:ident {
+        $($(#[doc = $doc:literal])* $(#[since($since:expr)])? $field_vis:vis $field:ident: $type:ty,)*
+     }
+     $(unstored { $($(#[$other_doc:meta])* $other_vis:vis $other:ident: $other_type:ty,)* })?) => {
+        $(#[$attribute])*
+        #[derive(Clone, PartialEq, Eq, Debug, Default)]
+        $vis struct $name {
+            $($(#[doc = $doc])* $field_vis $field: $type,)*
+            $($($(#[$other_doc])* $other_vis $other: $other_type,)*)?
+        }
+
+        $crate::state::samples::sample_fields! { $name { $($(#[since($since)])? $field)* } $($($other)*)? }
+
+        impl $crate::state::parts::Section for $name {
+            fn write_to(&self, out: &mut $crate::state::parts::PartWriter<'_>) -> std::io::Result<()> {
+                $($crate::state::parts::tables!(@write out, &self.$field $(, $since)?);)*
+                Ok(())
+            }
+
+            fn read_from(
+                reader: &mut $crate::state::parts::PartReader<'_>,
+            ) -> Result<Self, $crate::state::snapshot::StateError> {
+                Ok($name {
+                    $($field: $crate::state::parts::tables!(@read reader $(, $since)?),)*
+                    $($($other: Default::default(),)*)?
+                })
+            }
+        }
+    };
+}
+pub(crate) use tables;
 
 #[cfg(test)]
 mod tests {

@@ -342,13 +342,11 @@ proptest! {
     }
 
     #[test]
-    fn nonsense_is_refused_without_a_panic(mut bytes: Vec<u8>, tag in 0..17u8) {
+    fn nonsense_is_refused_without_a_panic(bytes: Vec<u8>, tag in 0..17u8) {
         let _ = Logged::decode(&bytes);
         let _ = State::decode(&bytes);
-        if bytes.len() > 2 {
-            (bytes[0], bytes[1], bytes[2]) = (1, tag, 0);
-            let _ = Logged::decode(&bytes);
-        }
+        let header = [&[COMMAND_FORMAT][..], &FEATURE_LEVEL.0.to_le_bytes(), &[0; 9], &[tag, 0]];
+        let _ = Logged::decode(&[header.concat(), bytes].concat());
     }
 
     /// Checks that replacing a lost member of a replica group with a spare changes neither the in-sync set nor the

@@ -7,7 +7,6 @@
 //! per command.
 
 use cairn_api::Code;
-use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::qos::{Qos, Rate, Rates, Share};
 

@@ -201,7 +201,7 @@ impl SetReplicas {
 impl State {
     /// Iterates over the volumes whose redundancy is changing.
     pub fn changing_volumes(&self) -> impl Iterator<Item = VolumeId> {
-        self.replica_changes.keys().copied()
+        self.watchlist().changing.iter().copied()
     }
 
     pub(super) fn set_replicas(&mut self, time_ms: u64, command: &SetReplicas) -> Result<Outcome, Refusal> {
@@ -406,38 +406,11 @@ impl State {
         self.releases += 1;
     }
 
-    /// Stores the change of volume `id`, and updates the copy in the volume's record.
     fn put_replica_change(&mut self, id: VolumeId, change: Option<ReplicaChange>) {
-        if let Some(change) = change {
-            self.replica_changes.insert(id, change);
-        } else {
-            self.replica_changes.remove(&id);
-        }
         self.volumes
             .get_mut(&id)
             .expect("the caller has found it")
             .replica_change = change;
-    }
-
-    /// Rebuilds the copies of the changes in the volumes' records, which a snapshot of the state omits.
-    pub(super) fn copy_replica_changes(&mut self) {
-        for (id, change) in self.replica_changes.iter() {
-            if let Some(volume) = self.volumes.get_mut(id) {
-                volume.replica_change = Some(*change);
-            }
-        }
-    }
-
-    /// Checks that each change belongs to a volume, whose record has a copy of it.
-    pub(super) fn check_replica_changes(&self) -> Result<(), String> {
-        let copies = self
-            .volumes
-            .iter()
-            .filter_map(|(id, it)| Some((*id, it.replica_change?)));
-        match copies.eq(self.replica_changes.iter().map(|(id, change)| (*id, *change))) {
-            true => Ok(()),
-            false => Err("a change of the number of replicas does not match its volume".to_string()),
-        }
     }
 
     pub(super) fn add_replica(&mut self, command: &AddReplica) -> Result<Outcome, Refusal> {

@@ -4,13 +4,12 @@
 use std::collections::BTreeSet;
 
 use cairn_api::Code;
-use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 use cairn_proto::level::Level;
 use cairn_trust::Role;
 
 use super::access::{Access, Rpc};
-use super::codec::{self, record};
+use super::codec::{record, variants};
 use super::events::{Event, EventCause, EventDetails};
 use super::outage::Outage;
 use super::upgrade::ProcessRef;
@@ -20,30 +19,15 @@ use super::{Outcome, Refusal, State};
 /// so diverge.
 const OWN_RESTART_LEVEL: Level = Level(2);
 
-/// A metadata server or storage node. During a rolling upgrade its restart must be reserved first, so that too many do
-/// not go down at once.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Server {
-    /// A metadata server, by Raft member id.
-    Meta(u64),
-    /// A storage node.
-    Node(NodeId),
-}
-
-impl codec::Codec for Server {
-    fn encode(&self, out: &mut Vec<u8>) {
-        match *self {
-            Server::Meta(id) => (1_u8, id).encode(out),
-            Server::Node(id) => (2_u8, id).encode(out),
-        }
-    }
-
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        match (reader.u8()?, reader.u64()?) {
-            (1, id) => Ok(Server::Meta(id)),
-            (2, id) => Ok(Server::Node(NodeId(id))),
-            _ => Err(DecodeError::Invalid("server")),
-        }
+variants! {
+    /// A metadata server or storage node. During a rolling upgrade its restart must be reserved first, so that too many do
+    /// not go down at once.
+    #[derive(Copy, PartialOrd, Ord)]
+    pub enum Server {
+        /// A metadata server, by Raft member id.
+        Meta(id: u64) = 1,
+        /// A storage node.
+        Node(id: NodeId) = 2,
     }
 }
 

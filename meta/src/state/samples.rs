@@ -15,22 +15,55 @@ use cairn_proto::guests::ClaimKind;
 use cairn_proto::ids::*;
 use cairn_proto::keys::ClusterKey;
 use cairn_proto::layout::Layout;
-use cairn_proto::level::Level;
+use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::replication::{GroupConfig, Provenance};
 use cairn_proto::views::{StampedTable, ViewTable};
 use cairn_proto::volume_report::VolumeReport;
 
-use super::backups::BackupState;
-use super::command::{Command, CreateVolume, DeviceRegistration, InitCluster, Logged, RegisterNode, VolumeRef};
-use super::index::Groups;
+use super::command::{Command, CreateVolume, DeviceRegistration, InitCluster, Logged, RegisterNode};
 use super::map::Map;
 use super::model::{FailureDomain, Member, Spread, State, Volume};
-use super::recovery::Recovery;
-use super::restarts::Server;
 
 /// Lines of text that describe the parts of the format which sample bytes do not reveal: the field order of each
 /// record, and the number of each enum variant. Compared with golden files to detect format changes.
-pub type SchemaFacts = BTreeSet<String>;
+pub struct SchemaFacts {
+    level: Level,
+    lines: BTreeSet<String>,
+}
+
+impl SchemaFacts {
+    /// Starts the description of the format of `level`. Samples that are built with it use nothing of a later level.
+    pub fn at(level: Level) -> SchemaFacts {
+        SchemaFacts {
+            level,
+            lines: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the description.
+    pub fn into_lines(self) -> BTreeSet<String> {
+        self.lines
+    }
+
+    /// Returns whether the format has a field or variant. `since` has the argument of its `#[since]`, or is empty.
+    pub(crate) fn has(&self, since: &[u32]) -> bool {
+        since.iter().all(|since| Level(*since) <= self.level)
+    }
+
+    /// Adds a line with `name` and those of its `fields` that the format [`has`](Self::has).
+    pub(crate) fn add_layout(&mut self, name: &str, fields: &[(&str, &[u32])]) {
+        let fields = Vec::from_iter(
+            fields
+                .iter()
+                .filter(|(_, since)| self.has(since))
+                .map(|(field, _)| *field),
+        );
+        self.lines.insert(match fields.is_empty() {
+            true => name.to_string(),
+            false => format!("{name}: {}", fields.join(" ")),
+        });
+    }
+}
 
 /// Returns one sample of each command, for the golden files that detect format changes. Adds the field order and
 /// variant numbers of their types to `facts`.
@@ -44,49 +77,14 @@ pub fn commands(facts: &mut SchemaFacts) -> Vec<Logged> {
     Command::samples(facts).into_iter().map(logged).collect()
 }
 
-/// Returns a sample state at feature level `level` that contains every kind of record, for the golden files that detect
-/// format changes. The sample violates the state's invariants, so it can be encoded but not decoded.
-pub fn state(level: Level, facts: &mut SchemaFacts) -> State {
-    let mut state = State {
-        feature_level: level,
-        groups: Groups::unindexed(Sample::sample(1, facts)),
-        ..State::default()
-    };
-    let mut seed = 0;
-    macro_rules! fill {
-        ($($field:ident)*) => { $(seed += 1; state.$field = Sample::sample(seed, facts);)* };
+/// Returns a sample state that contains every kind of record, for the golden files that detect format changes. The
+/// sample violates the state's invariants, so it can be encoded but not decoded.
+pub fn state(facts: &mut SchemaFacts) -> State {
+    State {
+        feature_level: facts.level,
+        events: super::events::samples(1, facts),
+        ..State::sample(1, facts)
     }
-    fill! { cluster incarnation recovery last_volume last_node deletions releases former_members principals revoked }
-    fill! { root refreshed volumes devices nodes exports settings usage_days tenants backups lock_clock_ms members }
-    fill! { last_event }
-    seed += 1;
-    state.events = super::events::samples(seed, facts);
-    fill! { upgrade versions }
-    fill! { notifications }
-    fill! { guest_errors displaced_guests }
-    fill! { tcp_takeovers }
-    fill! { upkeep }
-    fill! { profile_on_full }
-    fill! { twins }
-    fill! { passwords sign_in_codes sessions }
-    fill! { load_archive }
-    fill! { backup_quotas }
-    fill! { sets }
-    fill! { protection }
-    fill! { job_checkpoints overwrites }
-    fill! { store_usage }
-    fill! { hosts }
-    fill! { replica_changes }
-    fill! { compression }
-    fill! { targets portals }
-    fill! { mirrors fenced_rounds }
-    if level >= super::mirrors::MIRRORS_LEVEL {
-        state
-            .volumes
-            .change_range(.., |_, volume| volume.mirror = Sample::sample(seed, facts));
-    }
-    fill! { instant_jobs backup_origins }
-    state
 }
 
 /// Returns a sample volume descriptor (the signed summary of a volume's record that devices store), for the golden
@@ -110,7 +108,7 @@ pub fn with_nodes(members: BTreeMap<u64, Member>, nodes: u8) -> State {
     let init = InitCluster {
         incarnation: Default::default(),
         cluster: ClusterId([9; 16]),
-        feature_level: 1,
+        feature_level: FEATURE_LEVEL.0,
     };
     let registrations =
         (1..=nodes).map(|number| node(&format!("n{number}"), [""; 3], vec![registration(device(number))]).into());
@@ -153,7 +151,7 @@ pub(crate) fn node(name: &str, domain: [&str; 3], devices: Vec<DeviceRegistratio
         run: [1; 16],
         domain: FailureDomain { room, rack, host },
         version: "1".into(),
-        feature_level: 1,
+        feature_level: FEATURE_LEVEL.0,
         devices,
     }
 }
@@ -197,20 +195,32 @@ pub(crate) trait Sample: Sized {
 /// Adds the name and number of each variant of the enum `name` to `facts`, and returns the variant with the lowest
 /// number as its sample.
 pub(crate) fn variant<T: Copy + Debug>(name: &str, facts: &mut SchemaFacts, all: &[(u8, T)]) -> T {
-    facts.extend(all.iter().map(|(number, it)| format!("{name}::{it:?} = {number}")));
+    facts
+        .lines
+        .extend(all.iter().map(|(number, it)| format!("{name}::{it:?} = {number}")));
     all.iter().min_by_key(|it| it.0).expect("an enum has variants").1
 }
 
 macro_rules! sample_fields {
-    ($name:ident { $($field:ident)* } $($derived:ident)*) => {
+    (@value $seed:ident, $facts:ident) => { $crate::state::samples::Sample::sample($seed, $facts) };
+    (@value $seed:ident, $facts:ident, $since:expr) => {
+        match $facts.has(&[$since]) {
+            true => $crate::state::samples::Sample::sample($seed, $facts),
+            false => Default::default(),
+        }
+    };
+    ($name:ident { $($(#[since($since:expr)])? $field:ident)* } $($unstored:ident)*) => {
         impl $crate::state::samples::Sample for $name {
             fn sample(seed: u8, facts: &mut $crate::state::samples::SchemaFacts) -> Self {
-                facts.insert(concat!(stringify!($name), ":", $(" ", stringify!($field),)*).to_string());
+                facts.add_layout(stringify!($name), &[$((stringify!($field), &[$($since)?]),)*]);
                 let mut seed = seed;
                 $name { $($field: {
-                    seed = seed % 100 + 1;
-                    $crate::state::samples::Sample::sample(seed, facts)
-                },)* $($derived: Default::default(),)* }
+                    // A field of a later level must not change the samples of this one.
+                    if facts.has(&[$($since)?]) {
+                        seed = seed % 100 + 1;
+                    }
+                    $crate::state::samples::sample_fields!(@value seed, facts $(, $since)?)
+                },)* $($unstored: Default::default(),)* }
             }
         }
     };
@@ -221,11 +231,6 @@ sample_fields! { DeviceId { uuid incarnation } }
 sample_fields! { GroupId { volume index } }
 sample_fields! { Provenance { incarnation found loss_accepted } }
 sample_fields! { VolumeReport { volume sealed descriptor groups table } }
-sample_fields! { BackupState { stores series last_job open ended } }
-sample_fields! { Recovery {
-    has_begun is_active has_new_root former_roots unconfirmed source_ms generation_step unknown discovered last_grants reported lost
-    newer returned
-} }
 
 macro_rules! samples {
     ($([$($generics:tt)*] $type:ty => |$seed:pat_param, $facts:pat_param| $value:expr;)*) => {
@@ -255,11 +260,6 @@ samples! {
     [] Descriptor => |_, _| {
         Descriptor::sign(&ClusterKey([1; 32]).root(), ClusterId([2; 16]), VolumeId(3), Default::default(), b"body")
     };
-    [] VolumeRef => |seed, facts| match seed % 2 {
-        0 => VolumeRef::Id(Sample::sample(seed, facts)),
-        _ => VolumeRef::Name(Sample::sample(seed, facts)),
-    };
-    [] Server => |seed, _| [Server::Meta(1), Server::Node(NodeId(2))][usize::from(seed % 2)];
     [] ClaimKind => |_, facts| {
         let all = (0..=u8::MAX).filter_map(|number| Some((number, ClaimKind::from_number(number.into())?)));
         variant("Want", facts, &Vec::from_iter(all))

@@ -574,13 +574,12 @@ fn later_formats_and_unknown_tags_are_refused_with_message() {
     .encode()
     .unwrap();
     let mut unknown = bytes.clone();
-    unknown[1..3].copy_from_slice(&999u16.to_le_bytes());
-    assert_eq!(
-        Logged::decode(&unknown),
-        Err(CommandError::Unknown { format: 1, tag: 999 })
-    );
+    unknown[14..16].copy_from_slice(&999u16.to_le_bytes());
+    assert!(matches!(Logged::decode(&unknown), Err(CommandError::Damaged(_))));
+    unknown[0] = 1;
+    assert_eq!(Logged::decode(&unknown), Err(CommandError::Format(1)));
     let mut later = bytes.clone();
-    later[0] = 2;
+    later[1] = 99;
     let error = Logged::decode(&later).unwrap_err();
     assert!(error.to_string().contains("upgrade this server"), "{error}");
     let mut longer = bytes;
@@ -652,7 +651,7 @@ fn an_attachment_that_was_asked_for_long_ago_takes_nothing_from_who_came_since()
 
 #[test]
 fn the_encoding_of_commands_does_not_change() {
-    // One byte more or less here means that older members can't read the log any more: give the command a new tag.
+    // One byte more or less here means that older members can't read the log any more: use `#[since]`.
     let attach = Attach {
         volume: VolumeRef::Id(VolumeId(0x0102)),
         client: ClientId([0xcc; 16]),
@@ -675,7 +674,9 @@ fn the_encoding_of_commands_does_not_change() {
     }
     .encode()
     .unwrap();
-    let mut expected = vec![1, 7, 0, 3, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 1, 0, 0, 0, 0, 0, 0];
+    let mut expected = vec![
+        2, 3, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 0, 7, 0, 1, 2, 1, 0, 0, 0, 0, 0, 0,
+    ];
     expected.extend([0xcc; 16]);
     expected.extend([2, 0, 0, 0, b'a', b'b', 1, 1, 1, 5, 0, 0, 0, 1, 4, 0, 0, 0, 0]);
     expected.extend([1, 0, 0, 0, b'p', 1, 0, 0, 0, 0]);

@@ -74,6 +74,15 @@ record! {
     }
 }
 
+record! {
+    /// Command of [`Level::TEST_ONLY`], which sets that level's field of the state. A leader that supports the level
+    /// proposes it once, so that each test of an upgrade writes a new command and a new field.
+    pub struct NoteTestLevel {
+        /// Unix time in milliseconds to record.
+        pub time_ms: u64,
+    }
+}
+
 /// Identifies a process of the cluster in upgrade reports and messages.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ProcessRef<'a> {
@@ -129,7 +138,7 @@ impl Command {
     /// If this command lets a process join the cluster (a node, export, client or metadata server) and states the
     /// highest feature level that the process supports, returns that level.
     fn joining_level(&self) -> Option<Level> {
-        let reported = |level: Level| Some(level).filter(|level| *level >= Level::FIRST);
+        let reported = |level: Level| Some(level).filter(|level| *level != Level::default());
         match self {
             Command::RegisterNode(it) => Some(Level(it.feature_level)),
             Command::RegisterExport(it) => reported(it.export.level),
@@ -251,6 +260,16 @@ impl State {
         let is_due = self.finish_ms()? <= now_ms && self.upgrade.reserved.is_empty();
         let level = self.feature_level.next();
         is_due.then(|| RaiseFeatureLevel { level }.into())
+    }
+
+    /// Returns the command of the test-only level, if a leader with the level `program` has yet to propose it.
+    pub(crate) fn due_test_level(&self, program: Level, time_ms: u64) -> Option<NoteTestLevel> {
+        (program == Level::TEST_ONLY && self.test_level_noted_ms.is_none()).then_some(NoteTestLevel { time_ms })
+    }
+
+    pub(super) fn note_test_level(&mut self, command: &NoteTestLevel) -> Result<Outcome, Refusal> {
+        self.test_level_noted_ms = Some(command.time_ms);
+        Ok(Outcome::Done)
     }
 
     pub(super) fn note_program(&mut self, time_ms: u64, command: &NoteProgram) -> Result<Outcome, Refusal> {

@@ -244,7 +244,6 @@ impl State {
         self.remove_from_sets(id);
         self.forget_tcp_takeover(id);
         self.targets.remove(&id);
-        self.replica_changes.remove(&id);
         self.compression.forget_volume(id);
         self.protection.forget_volume(id);
         if volume.trash.is_none() {

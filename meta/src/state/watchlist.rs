@@ -27,6 +27,8 @@ pub(crate) struct Watchlist {
     /// Volumes that an import, copy or restore is filling, or has left incomplete.
     pub(crate) unfinished: Set<VolumeId>,
     pub(crate) unclaimed: Set<VolumeId>,
+    /// Volumes whose number of replicas or write quorum is changing.
+    pub(crate) changing: Set<VolumeId>,
     /// Volumes that are in the trash, or have expiring or scheduled snapshots.
     pub(crate) ageing: Set<VolumeId>,
     /// Volumes with a locked snapshot.
@@ -80,6 +82,7 @@ impl Watchlist {
         follow(&mut self.unconfirmed, |it| {
             it.history.snapshots.values().any(|it| it.is_unconfirmed())
         });
+        follow(&mut self.changing, |it| it.replica_change.is_some());
         follow(&mut self.public, Volume::has_public);
         follow(&mut self.live, |it| it.trash.is_none());
         follow(&mut self.scheduled, |it| !it.attributes.schedules.is_empty());

@@ -23,37 +23,37 @@ use raft::eraftpb::{Entry, Message, MessageType};
 
 use crate::golden;
 
-#[test]
-fn commands_are_written_as_before_and_name_the_level_that_brought_them() {
-    let mut layouts = SchemaFacts::new();
-    let commands = samples::commands(&mut layouts);
-    let mut written = facts(layouts);
-    written.extend(
-        commands
-            .iter()
-            .map(|it| (it.command.tag().1.to_string(), it.encode().unwrap())),
-    );
-    let all = golden().exact("commands", &written);
-    for logged in commands {
-        let name = logged.command.tag().1;
-        let (first, kept) = all.iter().find(|(_, kept)| kept.contains_key(name)).unwrap();
-        assert_eq!(Logged::decode(&kept[name]).unwrap(), logged);
-        assert_eq!(logged.command.level(), *first, "`Command::level` is wrong for {name}");
+/// Returns the samples of each level up to this program's, together with the layouts of their records.
+fn samples_of_all_levels(of_level: impl Fn(&mut SchemaFacts) -> Samples) -> Samples {
+    let mut written = Samples::new();
+    for level in (Level::FIRST.0..=FEATURE_LEVEL.0).map(Level) {
+        let mut layouts = SchemaFacts::at(level);
+        let samples = of_level(&mut layouts).into_iter();
+        written.extend(samples.map(|(name, bytes)| (format!("{name} at level {level}"), bytes)));
+        written.extend(facts(layouts.into_lines()));
     }
+    written
+}
+
+#[test]
+fn commands_are_written_and_read_as_each_level_wrote_them() {
+    let encode = |logged: Logged| {
+        let bytes = logged.encode().unwrap();
+        assert_eq!(Logged::decode(&bytes).as_ref(), Ok(&logged));
+        (logged.command.tag().1.to_string(), bytes)
+    };
+    let written = samples_of_all_levels(|layouts| samples::commands(layouts).into_iter().map(encode).collect());
+    golden().exact("commands", &written);
 }
 
 #[test]
 fn the_state_is_written_as_each_level_wrote_it() {
-    let mut layouts = SchemaFacts::new();
-    let mut written = Samples::new();
-    for level in (1..=FEATURE_LEVEL.0).map(Level) {
-        written.insert(
-            format!("state at level {level}"),
-            samples::state(level, &mut layouts).encode(),
-        );
-    }
-    written.insert("descriptor".into(), samples::descriptor(&mut layouts).body().to_vec());
-    written.extend(facts(layouts));
+    let written = samples_of_all_levels(|layouts| {
+        Samples::from([
+            ("state".into(), samples::state(layouts).encode()),
+            ("descriptor".into(), samples::descriptor(layouts).body().to_vec()),
+        ])
+    });
     golden().exact("state", &written);
 }
 

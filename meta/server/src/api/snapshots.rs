@@ -42,8 +42,7 @@ service! {
 
 /// Derives a request id from the snapshot names (128-bit FNV-1a), for callers that supply no id.
 fn id_of_names(names: &[(VolumeId, String)]) -> [u8; 16] {
-    let mut bytes = Vec::new();
-    names.iter().for_each(|name| name.encode(&mut bytes));
+    let bytes = names.to_vec().encode_with_level();
     let step = |hash: u128, byte: u8| (hash ^ u128::from(byte)).wrapping_mul((1 << 88) + 0x13b);
     bytes
         .into_iter()

@@ -45,6 +45,7 @@ use super::codec::{numbered, record};
 use super::history::RequestId;
 use super::map::Map;
 use super::model::{State, Volume};
+use crate::state::parts::tables;
 
 /// Pseudo volume id that denotes the cluster's metadata in backup jobs and backup records. No real volume has this id.
 pub const METADATA_ID: VolumeId = VolumeId(0);
@@ -53,15 +54,16 @@ pub const METADATA_ID: VolumeId = VolumeId(0);
 /// backup store.
 pub type SeriesKey = (VolumeId, u64);
 
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct BackupState {
-    pub stores: Map<String, Store>,
-    /// Record of each volume's backups in each store. Records of deleted volumes and removed stores remain until the
-    /// leader cleans them up.
-    pub series: Map<SeriesKey, Series>,
-    pub(crate) last_job: u64,
-    pub open: Map<u64, Job>,
-    pub ended: Map<u64, Job>,
+tables! {
+    pub struct BackupState {
+        pub stores: Map<String, Store>,
+        /// Record of each volume's backups in each store. Records of deleted volumes and removed stores remain until the
+        /// leader cleans them up.
+        pub series: Map<SeriesKey, Series>,
+        pub(crate) last_job: u64,
+        pub open: Map<u64, Job>,
+        pub ended: Map<u64, Job>,
+    }
 }
 
 record! {

@@ -4,7 +4,6 @@
 //! backups do. Only a sweep that no longer finds the series, or the removal of the store, removes a record.
 
 use std::collections::BTreeMap;
-use std::io;
 
 use cairn_proto::level::Level;
 
@@ -13,26 +12,23 @@ use crate::limits::{MEASURED_SERIES_MAX, STORE_FREE_BYTES_MIN, STORE_FREE_PERCEN
 use crate::state::codec::record;
 use crate::state::history::RequestId;
 use crate::state::map::Map;
-use crate::state::parts::{PartReader, PartWriter};
-use crate::state::samples::sample_fields;
-use crate::state::snapshot::StateError;
+use crate::state::parts::tables;
 use crate::state::{Outcome, Refusal, State};
 
 /// Feature level from which the state has the sizes of stores, and a sweep can have its own grace period.
 pub const USAGE_LEVEL: Level = Level(2);
 
-/// The sizes of all backup stores, and the requests to free their space early.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Usage {
-    /// Totals by store name.
-    stores: Map<String, StoreUsage>,
-    /// Sizes by store name and series id, each with the id of the newest job at the time of the measurement.
-    series: Map<(String, String), (SeriesUsage, u64)>,
-    /// Grace periods in milliseconds that override those of the stores, by the id of the sweep job.
-    graces: BTreeMap<u64, u64>,
+tables! {
+    /// The sizes of all backup stores, and the requests to free their space early.
+    pub struct Usage {
+        /// Totals by store name.
+        stores: Map<String, StoreUsage>,
+        /// Sizes by store name and series id, each with the id of the newest job at the time of the measurement.
+        series: Map<(String, String), (SeriesUsage, u64)>,
+        /// Grace periods in milliseconds that override those of the stores, by the id of the sweep job.
+        graces: BTreeMap<u64, u64>,
+    }
 }
-
-sample_fields! { Usage { stores series graces } }
 
 record! {
     /// The totals of one backup store.
@@ -192,20 +188,6 @@ impl Usage {
     pub(super) fn forget(&mut self, store: &str) {
         self.remove_older(store, u64::MAX);
         self.stores.remove(store);
-    }
-
-    pub(in crate::state) fn write(&self, out: &mut PartWriter<'_>) -> io::Result<()> {
-        out.map(&self.stores)?;
-        out.map(&self.series)?;
-        out.record(&self.graces)
-    }
-
-    pub(in crate::state) fn read(reader: &mut PartReader<'_>) -> Result<Usage, StateError> {
-        Ok(Usage {
-            stores: reader.map()?,
-            series: reader.map()?,
-            graces: reader.record()?,
-        })
     }
 }
 

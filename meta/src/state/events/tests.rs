@@ -1,14 +1,14 @@
-use cairn_proto::codec::Reader;
+use cairn_proto::level::FEATURE_LEVEL;
 
 use super::render::format_groups;
 use super::*;
-use crate::state::codec::Codec;
+use crate::state::codec::{Codec, Decoder, Encoder};
 use crate::state::tests::{Fixture, attach, create};
 
 fn encoded(value: &impl Codec) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    value.encode(&mut bytes);
-    bytes
+    let mut out = Encoder::new(FEATURE_LEVEL);
+    value.encode(&mut out);
+    out.finish().unwrap()
 }
 
 /// Returns a state in which a volume was created, attached, and taken over by force.
@@ -38,12 +38,12 @@ fn a_stored_event_contains_no_prose() {
 #[test]
 fn every_variant_is_rendered_and_survives_encoding() {
     let mut rendered = std::collections::BTreeSet::new();
-    for (_, event) in samples(1, &mut SchemaFacts::new()).iter() {
+    for (_, event) in samples(1, &mut SchemaFacts::at(FEATURE_LEVEL)).iter() {
         assert!(!event.message().is_empty(), "{event:?}");
         assert_eq!(event.cause().is_empty(), event.cause.is_none(), "{event:?}");
         assert!(rendered.insert((event.message(), event.cause())), "{event:?}");
         let bytes = encoded(event);
-        let mut reader = Reader::new(&bytes);
+        let mut reader = Decoder::new(&bytes, FEATURE_LEVEL);
         assert_eq!(Event::decode(&mut reader).as_ref(), Ok(event));
         assert_eq!(reader.remaining(), 0);
     }
@@ -114,7 +114,7 @@ fn a_flood_pushes_out_only_its_own_older_events() {
 #[test]
 fn routine_events_evict_no_other_event_of_the_same_caller() {
     let mut state = State::default();
-    let samples = EventDetails::samples(&mut SchemaFacts::new());
+    let samples = EventDetails::samples(&mut SchemaFacts::at(FEATURE_LEVEL));
     let sample = |kind| samples.iter().find(|it| it.kind() == kind).unwrap();
     let rare = [EventKind::TakenOver, EventKind::Ejected];
     let routine = [EventKind::Attached, EventKind::Detached, EventKind::Probed].map(sample);

@@ -36,28 +36,33 @@ macro_rules! truncate_fields {
 }
 
 /// Defines an enum that is encoded as the variant's two-byte number, followed by its fields in declaration order.
-/// Numbers must never be reused, and a new variant needs a new feature level, because older programs cannot decode it.
+/// Numbers must never be reused, and a new variant or field takes `#[since(LEVEL)]`, as in `record!`.
 macro_rules! variants {
     ($(#[$doc:meta])* pub enum $name:ident {
-        $($(#[$variant_doc:meta])* $variant:ident $({ $($field:ident: $type:ty),* })? = $number:literal,)*
+        $($(#[doc = $variant_doc:literal])* $(#[since($since:expr)])? $variant:ident
+          $({ $($(#[since($field_since:expr)])? $field:ident: $type:ty),* })? = $number:literal,)*
     }) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, Debug)]
         pub enum $name {
-            $($(#[$variant_doc])* $variant $({ $($field: $type),* })?,)*
+            $($(#[doc = $variant_doc])* $variant $({ $($field: $type),* })?,)*
         }
 
         impl $name {
             /// Returns one sample of each variant, and adds the variant's number and field order to `facts`.
             pub(super) fn samples(facts: &mut $crate::state::samples::SchemaFacts) -> Vec<$name> {
-                let layouts = [$(concat!(
-                    stringify!($name), "::", stringify!($variant), " = ", $number, $(":", $(" ", stringify!($field),)*)?
-                ),)*];
-                facts.extend(layouts.map(str::to_string));
-                let seed = |number: u16| (number % 100 + 1) as u8;
-                vec![$($name::$variant $({
-                    $($field: $crate::state::samples::Sample::sample(seed($number), facts)),*
-                })?,)*]
+                let mut all = Vec::new();
+                $(if facts.has(&[$($since)?]) {
+                    facts.add_layout(
+                        concat!(stringify!($name), "::", stringify!($variant), " = ", $number),
+                        &[$($((stringify!($field), &[$($field_since)?]),)*)?],
+                    );
+                    all.push($name::$variant $({$($field: {
+                        let seed = (all.len() % 100 + 1) as u8;
+                        $crate::state::samples::sample_fields!(@value seed, facts $(, $field_since)?)
+                    }),*})?);
+                })*
+                all
             }
         }
 
@@ -68,21 +73,22 @@ macro_rules! variants {
         }
 
         impl $crate::state::codec::Codec for $name {
-            fn encode(&self, out: &mut Vec<u8>) {
+            fn encode(&self, out: &mut $crate::state::codec::Encoder) {
                 match self {
                     $($name::$variant $({ $($field),* })? => {
+                        $(out.require($since);)?
                         <u16 as $crate::state::codec::Codec>::encode(&$number, out);
-                        $($($crate::state::codec::Codec::encode($field, out);)*)?
+                        $($($crate::state::codec::fields!(@encode out, $field $(, $field_since)?);)*)?
                     })*
                 }
             }
 
             // A number that is used twice must not compile.
             #[deny(unreachable_patterns)]
-            fn decode(reader: &mut cairn_proto::codec::Reader<'_>) -> Result<Self, cairn_proto::codec::DecodeError> {
+            fn decode(reader: &mut $crate::state::codec::Decoder<'_>) -> Result<Self, cairn_proto::codec::DecodeError> {
                 match reader.u16()? {
-                    $($number => Ok($name::$variant $({
-                        $($field: $crate::state::codec::Codec::decode(reader)?),*
+                    $($number $(if reader.has($since))? => Ok($name::$variant $({
+                        $($field: $crate::state::codec::fields!(@decode reader $(, $field_since)?)),*
                     })?),)*
                     _ => Err(cairn_proto::codec::DecodeError::Invalid(stringify!($name))),
                 }

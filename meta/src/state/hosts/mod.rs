@@ -13,7 +13,6 @@ mod removal;
 pub(crate) mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 
 use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, NodeId};
@@ -28,38 +27,34 @@ use crate::state::access::{Access, Rpc};
 use crate::state::codec::record;
 use crate::state::events::{Event, EventDetails};
 use crate::state::map::Map;
-use crate::state::parts::{PartReader, PartWriter};
+use crate::state::parts::tables;
 use crate::state::principals::check_name;
-use crate::state::snapshot::StateError;
 use crate::state::{Outcome, Refusal, State};
 
 /// Lowest feature level at which the state includes the records of this module.
 pub const HOSTS_LEVEL: Level = Level(2);
 
-/// The replicated records about hosts.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Hosts {
-    /// The recorded host of each credential, by the credential's name.
-    pub(crate) credentials: Map<String, String>,
-    /// The name of the credential that each metadata server runs with, by member id.
-    pub(crate) members: BTreeMap<u64, String>,
-    /// The hosts in maintenance.
-    pub(crate) maintenance: Map<String, MaintenanceWindow>,
-    /// The hosts that are being drained for their removal.
-    pub(crate) drains: Map<String, HostDrain>,
-    /// The latest removals, so that a repeated request gets the result.
-    pub(crate) removed: Map<String, RemovedHost>,
-    /// The nodes of removed hosts that groups still list. The leader removes each once it is empty.
-    pub(crate) retired_nodes: BTreeSet<NodeId>,
-    /// The metadata servers of removed hosts that are still members. The leader removes them one at a time.
-    pub(crate) retired_members: BTreeSet<u64>,
-    /// The removed hosts and revoked credentials that had the cluster key, each with the number of former roots at
-    /// which the newest key that it may have is replaced.
-    pub(crate) exposures: Map<String, u32>,
-}
-
-crate::state::samples::sample_fields! {
-    Hosts { credentials members maintenance drains removed retired_nodes retired_members exposures }
+tables! {
+    /// The replicated records about hosts.
+    pub(crate) struct Hosts {
+        /// The recorded host of each credential, by the credential's name.
+        pub(crate) credentials: Map<String, String>,
+        /// The name of the credential that each metadata server runs with, by member id.
+        pub(crate) members: BTreeMap<u64, String>,
+        /// The hosts in maintenance.
+        pub(crate) maintenance: Map<String, MaintenanceWindow>,
+        /// The hosts that are being drained for their removal.
+        pub(crate) drains: Map<String, HostDrain>,
+        /// The latest removals, so that a repeated request gets the result.
+        pub(crate) removed: Map<String, RemovedHost>,
+        /// The nodes of removed hosts that groups still list. The leader removes each once it is empty.
+        pub(crate) retired_nodes: BTreeSet<NodeId>,
+        /// The metadata servers of removed hosts that are still members. The leader removes them one at a time.
+        pub(crate) retired_members: BTreeSet<u64>,
+        /// The removed hosts and revoked credentials that had the cluster key, each with the number of former roots at
+        /// which the newest key that it may have is replaced.
+        pub(crate) exposures: Map<String, u32>,
+    }
 }
 
 record! {
@@ -97,30 +92,6 @@ record! {
 }
 
 impl Hosts {
-    pub(super) fn write(&self, out: &mut PartWriter<'_>) -> io::Result<()> {
-        out.map(&self.credentials)?;
-        out.record(&self.members)?;
-        out.map(&self.maintenance)?;
-        out.map(&self.drains)?;
-        out.map(&self.removed)?;
-        out.record(&self.retired_nodes)?;
-        out.record(&self.retired_members)?;
-        out.map(&self.exposures)
-    }
-
-    pub(super) fn read(reader: &mut PartReader<'_>) -> Result<Hosts, StateError> {
-        Ok(Hosts {
-            credentials: reader.map()?,
-            members: reader.record()?,
-            maintenance: reader.map()?,
-            drains: reader.map()?,
-            removed: reader.map()?,
-            retired_nodes: reader.record()?,
-            retired_members: reader.record()?,
-            exposures: reader.map()?,
-        })
-    }
-
     /// Drops what a metadata recovery invalidates. Member ids may be used again, and a removal that was cancelled
     /// after the backup must not resume.
     pub(super) fn reset_for_recovery(&mut self) {

@@ -48,6 +48,7 @@ use super::history::RequestId;
 use super::map::Map;
 use super::model::{State, Volume};
 use super::{Outcome, Refusal};
+use crate::state::codec::Encoder;
 
 /// Lowest feature level that has mirrors.
 pub const MIRRORS_LEVEL: Level = Level(2);
@@ -370,7 +371,7 @@ impl State {
 
     /// Derives a non-zero id that neither cluster has used. `salt` distinguishes the ids of one command.
     fn derive_id(&self, time_ms: u64, mirror: &Mirror, salt: u64) -> u64 {
-        let mut bytes = Vec::new();
+        let mut bytes = Encoder::new(self.feature_level);
         (self.cluster, self.incarnation).encode(&mut bytes);
         (mirror.peer.clone(), mirror.last_request).encode(&mut bytes);
         vec![mirror.id, mirror.generation, self.last_event, time_ms, salt].encode(&mut bytes);

@@ -48,12 +48,6 @@ impl Volume {
 }
 
 impl State {
-    /// Returns whether the encoded state has mirrors. A recovery without a backup begins one feature level lower than
-    /// the lost cluster (U4), whose processes have all known mirrors if a descriptor has one.
-    pub(in crate::state) fn encodes_mirrors(&self) -> bool {
-        self.feature_level >= MIRRORS_LEVEL || self.volumes.values().any(|it| it.mirror.is_some())
-    }
-
     /// Reduces each mirror to its settings, at the start of a recovery.
     pub(in crate::state) fn reset_mirrors(&mut self, time_ms: u64) {
         for mut mirror in Vec::from_iter(std::mem::take(&mut self.mirrors).values().cloned()) {

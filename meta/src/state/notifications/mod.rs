@@ -9,8 +9,6 @@ mod receivers;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::io;
-
 use cairn_proto::level::Level;
 
 pub use self::outbox::{NoteDelivery, Notification, Transition};
@@ -20,45 +18,26 @@ pub use self::receivers::{
 };
 use crate::state::State;
 use crate::state::map::Map;
-use crate::state::parts::{PartReader, PartWriter};
-use crate::state::samples::sample_fields;
-use crate::state::snapshot::StateError;
+use crate::state::parts::tables;
 
 /// Lowest feature level at which the state includes open problems and receivers.
 pub(crate) const NOTIFICATIONS_LEVEL: Level = Level(2);
 
-/// The part of the replicated state that reports health problems.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct NotificationState {
-    /// The problems whose start is an event, and whose end is not yet.
-    pub(crate) open: Map<ProblemKey, OpenProblem>,
-    /// The receivers, by name.
-    pub(crate) receivers: Map<String, Receiver>,
-    /// The notifications that await delivery, by receiver and notification id.
-    outbox: Map<(ReceiverId, u64), Notification>,
-    /// The last id that was given to a receiver or a notification.
-    last_id: u64,
+tables! {
+    /// The part of the replicated state that reports health problems.
+    pub(crate) struct NotificationState {
+        /// The problems whose start is an event, and whose end is not yet.
+        pub(crate) open: Map<ProblemKey, OpenProblem>,
+        /// The receivers, by name.
+        pub(crate) receivers: Map<String, Receiver>,
+        /// The notifications that await delivery, by receiver and notification id.
+        outbox: Map<(ReceiverId, u64), Notification>,
+        /// The last id that was given to a receiver or a notification.
+        last_id: u64,
+    }
 }
 
-sample_fields! { NotificationState { open receivers outbox last_id } }
-
 impl NotificationState {
-    pub(super) fn write(&self, out: &mut PartWriter<'_>) -> io::Result<()> {
-        out.map(&self.open)?;
-        out.map(&self.receivers)?;
-        out.map(&self.outbox)?;
-        out.record(&self.last_id)
-    }
-
-    pub(super) fn read(reader: &mut PartReader<'_>) -> Result<NotificationState, StateError> {
-        Ok(NotificationState {
-            open: reader.map()?,
-            receivers: reader.map()?,
-            outbox: reader.map()?,
-            last_id: reader.record()?,
-        })
-    }
-
     fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id

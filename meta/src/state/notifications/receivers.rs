@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use cairn_api::Code;
-use cairn_proto::codec::{DecodeError, Reader};
+use cairn_proto::codec::DecodeError;
 
 use super::ProblemKey;
 use crate::limits::{
     HEARTBEAT_INTERVAL_MS_RANGE, MAIL_RECIPIENTS_MAX, RECEIVER_CA_BYTES_MAX, RECEIVER_NAME_BYTES_MAX,
     RECEIVER_SECRET_BYTES_MAX, RECEIVERS_MAX, TEXT_BYTES_MAX,
 };
-use crate::state::codec::{Codec, numbered, record};
+use crate::state::codec::{Codec, Decoder, Encoder, numbered, record};
 use crate::state::events::{Event, EventDetails};
 use crate::state::labels::check_text;
 use crate::state::samples::{Sample, SchemaFacts};
@@ -41,11 +41,11 @@ impl fmt::Debug for Secret {
 }
 
 impl Codec for Secret {
-    fn encode(&self, out: &mut Vec<u8>) {
+    fn encode(&self, out: &mut Encoder) {
         self.0.encode(out);
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    fn decode(reader: &mut Decoder<'_>) -> Result<Self, DecodeError> {
         Codec::decode(reader).map(Secret)
     }
 }

@@ -11,8 +11,6 @@ mod places;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::io;
-
 use cairn_api::Code;
 use cairn_proto::ids::{Revision, VolumeId};
 use cairn_proto::keys::Fingerprint;
@@ -25,44 +23,26 @@ use crate::limits::ORIGINS_MAX;
 use crate::state::Refusal;
 use crate::state::map::Map;
 use crate::state::model::State;
-use crate::state::parts::{PartReader, PartWriter};
-use crate::state::snapshot::StateError;
+use crate::state::parts::tables;
 
 /// Lowest feature level at which the state includes the records of this module, and `apply` enforces its rules.
 pub const PROTECTION_LEVEL: Level = Level(2);
 
-/// The replicated records that protect locked snapshots and volume keys.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Protection {
-    /// The longest lock in milliseconds, by tenant. The cluster's limit has the empty name.
-    pub(crate) lock_limits: Map<String, u64>,
-    /// The valid keys of node credentials that are not admitted, each with the name of its principal.
-    pub(crate) unadmitted: Map<Fingerprint, String>,
-    /// The wrapped keys that rekeys have replaced. An undo returns to the last entry of a list. No list is empty.
-    pub(crate) former_keys: Map<VolumeId, Vec<FormerKey>>,
-    /// For each volume that has had a lock, the first revision of its descriptor after the latest end of a lock.
-    pub(crate) lock_ends: Map<VolumeId, Revision>,
+tables! {
+    /// The replicated records that protect locked snapshots and volume keys.
+    pub(crate) struct Protection {
+        /// The longest lock in milliseconds, by tenant. The cluster's limit has the empty name.
+        pub(crate) lock_limits: Map<String, u64>,
+        /// The valid keys of node credentials that are not admitted, each with the name of its principal.
+        pub(crate) unadmitted: Map<Fingerprint, String>,
+        /// The wrapped keys that rekeys have replaced. An undo returns to the last entry of a list. No list is empty.
+        pub(crate) former_keys: Map<VolumeId, Vec<FormerKey>>,
+        /// For each volume that has had a lock, the first revision of its descriptor after the latest end of a lock.
+        pub(crate) lock_ends: Map<VolumeId, Revision>,
+    }
 }
 
-crate::state::samples::sample_fields! { Protection { lock_limits unadmitted former_keys lock_ends } }
-
 impl Protection {
-    pub(super) fn write(&self, out: &mut PartWriter<'_>) -> io::Result<()> {
-        out.map(&self.lock_limits)?;
-        out.map(&self.unadmitted)?;
-        out.map(&self.former_keys)?;
-        out.map(&self.lock_ends)
-    }
-
-    pub(super) fn read(reader: &mut PartReader<'_>) -> Result<Protection, StateError> {
-        Ok(Protection {
-            lock_limits: reader.map()?,
-            unadmitted: reader.map()?,
-            former_keys: reader.map()?,
-            lock_ends: reader.map()?,
-        })
-    }
-
     /// Removes the records of a volume that no longer exists.
     pub(super) fn forget_volume(&mut self, id: VolumeId) {
         self.former_keys.remove(&id);

@@ -1,7 +1,6 @@
 //! Builds and parses volume descriptors, and tracks their revision. A descriptor is a signed summary of a volume's
 //! record that devices store for metadata recovery.
 
-use cairn_proto::codec::Reader;
 use cairn_proto::descriptor::{BODY_BYTES_MAX, Descriptor};
 use cairn_proto::ids::{ClusterId, ClusterIncarnation, ExportId, Family, Generation, GuestName, Revision, VolumeId};
 use cairn_proto::keys::SecretKey;
@@ -84,7 +83,6 @@ impl Volume {
         cluster: ClusterId,
         incarnation: ClusterIncarnation,
     ) -> Descriptor {
-        let mut body = Vec::new();
         let lasting = Volume {
             generation: Generation::NONE,
             holder: None,
@@ -97,12 +95,11 @@ impl Volume {
             ..self.for_recovery()
         };
         let mut content = (lasting, self.guests.for_descriptor());
-        content.encode(&mut body);
+        let mut body = content.encode_with_level();
         if self.history.locked_until_ms().is_some() {
             let spans_max = BODY_BYTES_MAX.saturating_sub(body.len()) / LockSpan::BYTES;
             content.0.history.described_locks = self.history.lock_spans(spans_max);
-            body.clear();
-            content.encode(&mut body);
+            body = content.encode_with_level();
         }
         Descriptor::sign(root, cluster, id, (incarnation, self.revision), &body)
     }
@@ -110,15 +107,13 @@ impl Volume {
     /// Decodes the volume record from `descriptor`, the copy that a device stored for metadata recovery. Returns `None`
     /// if it is malformed or has invalid values. Does not check the signature, which may be from a lost root key.
     pub(in crate::state) fn from_descriptor(descriptor: &Descriptor) -> Option<Volume> {
-        let mut reader = Reader::new(descriptor.body());
-        let (volume, guests) = <(Volume, DescriptorGuests)>::decode(&mut reader).ok()?;
+        let (volume, guests) = <(Volume, DescriptorGuests)>::decode_with_level(descriptor.body()).ok()?;
         let volume = Volume {
             guests: guests.restored(),
             attributes: Default::default(),
             ..volume
         };
-        let is_sound = reader.finish().is_ok()
-            && check_volume_name(&volume.name, &volume.tenant).is_ok()
+        let is_sound = check_volume_name(&volume.name, &volume.tenant).is_ok()
             && (volume.profile.is_empty() || is_name(&volume.profile, PROFILE_NAME_BYTES_MAX))
             && volume.revision == descriptor.revision()
             && volume.key.as_ref().is_none_or(|key| key.check().is_ok())

@@ -5,7 +5,6 @@
 //! and then has a [`Selector`].
 
 mod check;
-mod encoding;
 #[cfg(test)]
 pub(crate) mod tests;
 mod timing;
@@ -18,7 +17,7 @@ use cairn_proto::level::Level;
 pub use timing::Timing;
 
 use super::backups::METADATA_ID;
-use super::codec::record;
+use super::codec::{record, variants};
 use super::events::{Event, EventDetails};
 use super::labels::{Edits, check_count, edited};
 use super::map::Set;
@@ -29,26 +28,28 @@ use crate::limits::CLUSTER_SCHEDULES_MAX;
 /// Feature level from which a schedule can have [`ScheduleOptions`], or select all volumes.
 pub const SCHEDULE_OPTIONS_LEVEL: Level = Level(2);
 
-/// A schedule that regularly takes snapshots or makes backups, and deletes old ones.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Schedule {
-    /// Interval between two runs, in milliseconds. With a start time, it is measured in local time.
-    pub every_ms: u64,
-    /// Number of newest snapshots or backups to retain. May be 0 if `options` has another rule; the newest one is
-    /// retained even then.
-    pub keep: u32,
-    /// Time in milliseconds for which each snapshot is locked against deletion; `None` for no lock.
-    pub lock_ms: Option<u64>,
-    /// Whether the guest's file systems are frozen for each snapshot.
-    pub freeze: bool,
-    /// If set, the schedule makes backups in the backup store of this name instead of keeping snapshots.
-    pub store: Option<String>,
-    /// The settings that need [`SCHEDULE_OPTIONS_LEVEL`].
-    pub options: ScheduleOptions,
+record! {
+    /// A schedule that regularly takes snapshots or makes backups, and deletes old ones.
+    #[derive(Default)]
+    pub struct Schedule {
+        /// Interval between two runs, in milliseconds. With a start time, it is measured in local time.
+        pub every_ms: u64,
+        /// Number of newest snapshots or backups to retain. May be 0 if `options` has another rule; the newest one is
+        /// retained even then.
+        pub keep: u32,
+        /// Time in milliseconds for which each snapshot is locked against deletion; `None` for no lock.
+        pub lock_ms: Option<u64>,
+        /// Whether the guest's file systems are frozen for each snapshot.
+        pub freeze: bool,
+        /// If set, the schedule makes backups in the backup store of this name instead of keeping snapshots.
+        pub store: Option<String>,
+        /// The calendar, further rules of retention, and upkeep.
+        pub options: ScheduleOptions,
+    }
 }
 
 record! {
-    /// The settings of a schedule that feature level 1 lacks. The default behaves as that level does.
+    /// The optional settings of a schedule. The default sets none of them.
     #[derive(Default)]
     pub struct ScheduleOptions {
         /// The local times at which runs may start. With `None`, each volume has its own time within the interval.
@@ -87,29 +88,31 @@ record! {
     }
 }
 
-/// The objects to which a schedule of the cluster applies.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Selector {
-    /// The cluster's metadata.
-    Metadata,
-    /// The present and future volumes that have a label.
-    Label {
-        /// Key of the label.
-        key: String,
-        /// Value that the label must have.
-        value: String,
-    },
-    /// All present and future volumes, of all tenants.
-    All,
+variants! {
+    /// The objects to which a schedule of the cluster applies.
+    pub enum Selector {
+        /// The cluster's metadata.
+        Metadata = 1,
+        /// The present and future volumes that have a label.
+        Label {
+            /// Key of the label.
+            key: String,
+            /// Value that the label must have.
+            value: String,
+        } = 2,
+        /// All present and future volumes, of all tenants.
+        All = 3,
+    }
 }
 
-/// A schedule that belongs to the cluster instead of one volume.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ClusterSchedule {
-    /// The objects to which the schedule applies.
-    pub selector: Selector,
-    /// The schedule of each of these objects.
-    pub schedule: Schedule,
+record! {
+    /// A schedule that belongs to the cluster instead of one volume.
+    pub struct ClusterSchedule {
+        /// The objects to which the schedule applies.
+        pub selector: Selector,
+        /// The schedule of each of these objects.
+        pub schedule: Schedule,
+    }
 }
 
 record! {

@@ -2,14 +2,10 @@
 
 use cairn_api::{Code, admin};
 use cairn_calendar::{DAY_MS, HOUR_MS};
-use cairn_proto::codec::Reader;
-use cairn_proto::level::Level;
 
 use super::*;
 use crate::convert::{from_cluster_schedule, from_schedule, to_cluster_schedule};
 use crate::state::codec::Codec;
-use crate::state::command::Command;
-use crate::state::labels::tests::update;
 use crate::state::tests::{Fixture, GIB, create};
 
 /// Returns the message for a schedule that backs all volumes up to store `s3` at 02:30 in Berlin.
@@ -54,39 +50,11 @@ fn a_schedule_survives_its_encoding_and_its_message() {
         ..nightly()
     };
     let schedule = from_cluster_schedule(&message).unwrap();
-    let mut bytes = Vec::new();
-    schedule.encode(&mut bytes);
-    assert_eq!(ClusterSchedule::decode(&mut Reader::new(&bytes)).unwrap(), schedule);
+    assert_eq!(
+        ClusterSchedule::decode_with_level(&schedule.encode_with_level()).unwrap(),
+        schedule
+    );
     assert_eq!(to_cluster_schedule("nightly", &schedule), message);
-}
-
-#[test]
-fn only_schedules_that_level_1_can_decode_are_proposed_at_level_1() {
-    let plain = admin::Schedule {
-        label: Some("tier=gold".into()),
-        every_ms: DAY_MS,
-        keep: 1,
-        ..Default::default()
-    };
-    let all = admin::Schedule {
-        label: None,
-        all: true,
-        ..plain.clone()
-    };
-    let daily = admin::Schedule {
-        keep_daily: 1,
-        ..plain.clone()
-    };
-    for (message, level) in [(&plain, 1), (&all, 2), (&daily, 2)] {
-        assert_eq!(Command::from(set(message)).level(), Level(level));
-        assert_eq!(message.needs_level_2(), level == 2);
-    }
-    for (message, level) in [(&plain, 1), (&daily, 2)] {
-        let own = update("v", |it| {
-            it.schedules = [("s".into(), from_schedule(message).ok())].into()
-        });
-        assert_eq!(Command::from(own).level(), Level(level));
-    }
 }
 
 #[test]

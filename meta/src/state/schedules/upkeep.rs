@@ -14,7 +14,7 @@ use crate::state::backups::{Job, JobFailureReason, JobKind, JobResult, JobSpec};
 use crate::state::codec::record;
 use crate::state::events::{Event, EventDetails};
 use crate::state::map::Map;
-use crate::state::samples::sample_fields;
+use crate::state::parts::tables;
 use crate::state::{Outcome, Refusal, State};
 
 record! {
@@ -55,18 +55,17 @@ record! {
     }
 }
 
-/// The results of upkeep tasks, and the backups of deleted volumes that will expire.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct UpkeepState {
-    /// Unix time in milliseconds at which each task last completed.
-    pub done: Map<UpkeepTask, u64>,
-    /// Unix time in milliseconds and cause of the failure, for each task whose last job has failed.
-    pub failed: Map<UpkeepTask, (u64, JobFailureReason)>,
-    /// The tasks that will delete the backups of deleted volumes.
-    pub deleted: Map<UpkeepTask, DeletedBackups>,
+tables! {
+    /// The results of upkeep tasks, and the backups of deleted volumes that will expire.
+    pub struct UpkeepState {
+        /// Unix time in milliseconds at which each task last completed.
+        pub done: Map<UpkeepTask, u64>,
+        /// Unix time in milliseconds and cause of the failure, for each task whose last job has failed.
+        pub failed: Map<UpkeepTask, (u64, JobFailureReason)>,
+        /// The tasks that will delete the backups of deleted volumes.
+        pub deleted: Map<UpkeepTask, DeletedBackups>,
+    }
 }
-
-sample_fields! { UpkeepState { done failed deleted } }
 
 impl UpkeepTask {
     /// Returns the task that verifies the backups of `volume` in `store`.

@@ -14,45 +14,44 @@ use std::str::FromStr;
 
 use cairn_api::Code;
 use cairn_api::names::full_name;
-use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::ids::{Family, VolumeId};
 use cairn_proto::level::Level;
 pub use domains::{Domain, DomainKey, NoteDomain};
 pub use progress::{OpenSet, SetHistory};
 
 use super::Refusal;
-use super::codec::Codec;
+use super::codec::variants;
 use super::history::RequestId;
 use super::map::Map;
 use super::model::{State, Volume};
-use super::samples::{Sample, SchemaFacts, sample_fields};
 use crate::limits::VOLUMES_AT_ONCE_MAX;
+use crate::state::parts::tables;
 
 /// Feature level from which the state stores [`SetState`].
 pub(crate) const SETS_LEVEL: Level = Level(2);
 
-/// The property by which a schedule recognises the volumes of one VM.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum GroupBy {
-    /// The libvirt domain that uses the volumes, or that last used them.
-    Domain,
-    /// The value of the label with this key.
-    Label(String),
+variants! {
+    /// The property by which a schedule recognises the volumes of one VM.
+    pub enum GroupBy {
+        /// The libvirt domain that uses the volumes, or that last used them.
+        Domain = 1,
+        /// The value of the label with this key.
+        Label(key: String) = 2,
+    }
 }
 
-/// The replicated state of backup sets.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct SetState {
-    pub(crate) domains: Map<DomainKey, Domain>,
-    /// Index of `Domain::volumes`: the domain that lists each volume.
-    pub(crate) domain_of: Map<VolumeId, DomainKey>,
-    /// The sets that have an open job, by the request that took their snapshots.
-    pub(crate) open: Map<RequestId, OpenSet>,
-    /// The sets of each volume, by schedule name.
-    pub(crate) history: Map<VolumeId, BTreeMap<String, SetHistory>>,
+tables! {
+    /// The replicated state of backup sets.
+    pub(crate) struct SetState {
+        pub(crate) domains: Map<DomainKey, Domain>,
+        /// Index of `Domain::volumes`: the domain that lists each volume.
+        pub(crate) domain_of: Map<VolumeId, DomainKey>,
+        /// The sets that have an open job, by the request that took their snapshots.
+        pub(crate) open: Map<RequestId, OpenSet>,
+        /// The sets of each volume, by schedule name.
+        pub(crate) history: Map<VolumeId, BTreeMap<String, SetHistory>>,
+    }
 }
-
-sample_fields! { SetState { domains domain_of open history } }
 
 /// The volumes that one schedule backs up at the same instant.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -86,33 +85,6 @@ impl fmt::Display for GroupBy {
             GroupBy::Domain => write!(f, "domain"),
             GroupBy::Label(key) => write!(f, "label:{key}"),
         }
-    }
-}
-
-/// Encoded as the byte 1 for a domain, or as the byte 2 followed by the key of the label.
-impl Codec for GroupBy {
-    fn encode(&self, out: &mut Vec<u8>) {
-        match self {
-            GroupBy::Domain => out.push(1),
-            GroupBy::Label(key) => {
-                out.push(2);
-                key.encode(out);
-            }
-        }
-    }
-
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        match reader.u8()? {
-            1 => Ok(GroupBy::Domain),
-            2 => Codec::decode(reader).map(GroupBy::Label),
-            _ => Err(DecodeError::Invalid("grouping")),
-        }
-    }
-}
-
-impl Sample for GroupBy {
-    fn sample(seed: u8, facts: &mut SchemaFacts) -> Self {
-        GroupBy::Label(Sample::sample(seed, facts))
     }
 }
 

@@ -3,11 +3,11 @@
 
 use std::net::IpAddr;
 
-use cairn_proto::codec::{DecodeError, Reader};
+use cairn_proto::codec::DecodeError;
 use ipnet::IpNet;
 
 use super::Initiator;
-use crate::state::codec::Codec;
+use crate::state::codec::{Codec, Decoder, Encoder};
 use crate::state::samples::{Sample, SchemaFacts};
 
 /// Length of the IPv6 prefix under which IPv4 addresses are mapped.
@@ -32,7 +32,7 @@ impl Initiator {
 }
 
 impl Codec for IpNet {
-    fn encode(&self, out: &mut Vec<u8>) {
+    fn encode(&self, out: &mut Encoder) {
         match self.addr() {
             IpAddr::V4(address) => (false, address.octets()).encode(out),
             IpAddr::V6(address) => (true, address.octets()).encode(out),
@@ -40,7 +40,7 @@ impl Codec for IpNet {
         self.prefix_len().encode(out);
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    fn decode(reader: &mut Decoder<'_>) -> Result<Self, DecodeError> {
         let address = match reader.bool("address family")? {
             false => IpAddr::from(<[u8; 4]>::decode(reader)?),
             true => IpAddr::from(<[u8; 16]>::decode(reader)?),
@@ -69,9 +69,7 @@ mod tests {
         ] {
             let network = parse_network(text).unwrap();
             assert_eq!(network.to_string(), canonical);
-            let mut bytes = Vec::new();
-            network.encode(&mut bytes);
-            assert_eq!(IpNet::decode(&mut Reader::new(&bytes)), Ok(network));
+            assert_eq!(IpNet::decode_with_level(&network.encode_with_level()), Ok(network));
         }
         for text in ["", "host", "10.0.0.0/33", "::ffff:10.0.0.7/24"] {
             assert_eq!(parse_network(text), None, "{text}");

@@ -14,7 +14,6 @@ use cairn_meta::limits::{RELAY_BATCH_MAX, RELAY_INTERVAL_MS, RELAY_SHARE_MAX, RE
 use cairn_meta::state::Refusal;
 use cairn_meta::state::access::{Caller, Rpc};
 use cairn_meta::state::codec::Codec as _;
-use cairn_proto::codec::Reader;
 use cairn_proto::keys::Fingerprint;
 use cairn_trust::Identity;
 use prost::Message as _;
@@ -113,7 +112,7 @@ pub(super) async fn forward(call: Call, request: HeartbeatRequest) -> Result<Hea
         caller: Vec::new(),
         request: Some(request),
     };
-    call.caller.encode(&mut relayed.caller);
+    relayed.caller = call.caller.encode_with_level();
     let relay = &call.calls.relay;
     let (sender, response) = oneshot::channel();
     {
@@ -148,7 +147,7 @@ pub(super) async fn process_batch(call: Call, request: RelayRequest) -> Result<R
             cx.check_leader()?;
             Ok(Vec::from_iter(part.into_iter().filter_map(|(place, relayed)| {
                 let access = leader
-                    .admit(cx, &Caller::decode(&mut Reader::new(&relayed.caller)).ok()?)
+                    .admit(cx, &Caller::decode_with_level(&relayed.caller).ok()?)
                     .ok()?;
                 access.check(Rpc::Heartbeat).ok()?;
                 Some((

@@ -22,10 +22,9 @@ use crate::leader::heal::condition::{GroupCondition, Repair, RepairState, Volume
 use crate::leader::heal::{AttachmentReport, GroupReport, Progress};
 use crate::limits::{PAGE_MAX, REPORTED_MEMBERS_MAX, TEXT_BYTES_MAX};
 use crate::state::command::{DeviceReport, VolumeRef};
-use crate::state::compression::{COMPRESSION_LEVEL, Compression};
+use crate::state::compression::Compression;
 pub use crate::state::invalid;
 use crate::state::model::{DeviceState, Group, Holder, Node, Spread, Volume};
-use crate::state::on_full::ON_FULL_LEVEL;
 use crate::state::principals::Principal;
 use crate::state::{Refusal, State, events, model};
 
@@ -233,7 +232,7 @@ pub fn to_compression(compression: Compression) -> admin::Compression {
 
 /// Returns whether devices compress `volume`, as `on` or `off`.
 pub fn effective_compression(state: &State, volume: &Volume) -> admin::Compression {
-    match state.feature_level() >= COMPRESSION_LEVEL && state.may_compress(volume) {
+    match state.may_compress(volume) {
         true => admin::Compression::On,
         false => admin::Compression::Off,
     }
@@ -264,16 +263,15 @@ pub fn to_on_full(on_full: OnFull) -> admin::OnFull {
     }
 }
 
-/// Parses the `on_full` field of a request from a caller at feature level `caller`; `None` if it is unspecified. For a
-/// caller at level 1, `error` is the default, which it sends unrequested, and so it means `auto`.
+/// Parses the `on_full` field of a request; `None` if it is unspecified.
 ///
 /// # Errors
 /// The value is unknown.
-pub fn on_full(number: i32, caller: cairn_proto::level::Level) -> Result<Option<OnFull>, Refusal> {
+pub fn on_full(number: i32) -> Result<Option<OnFull>, Refusal> {
     match admin::OnFull::try_from(number) {
         Ok(admin::OnFull::Unspecified) => Ok(None),
-        Ok(admin::OnFull::Error) if caller >= ON_FULL_LEVEL => Ok(Some(OnFull::Error)),
-        Ok(admin::OnFull::Auto | admin::OnFull::Error) => Ok(Some(OnFull::Auto)),
+        Ok(admin::OnFull::Error) => Ok(Some(OnFull::Error)),
+        Ok(admin::OnFull::Auto) => Ok(Some(OnFull::Auto)),
         Ok(admin::OnFull::Wait) => Ok(Some(OnFull::Wait)),
         Err(_) => Err(invalid(
             "invalid value for `on_full`: expected `auto`, `wait` or `error`",

@@ -11,7 +11,6 @@ use crate::state::State;
 use crate::state::access::Access;
 use crate::state::command::Command;
 use crate::state::exports::{RegisterExport, RemoveExport};
-use crate::state::guests::{ARBITRATION_LEVEL, ArbitrateClaim, ClaimVolume};
 use crate::state::model::Volume;
 use crate::state::profiles::Profile;
 use crate::state::recovery::holder_unknown;
@@ -29,15 +28,6 @@ impl Leader {
         if let Command::ArbitrateClaim(arbitrate) = command {
             self.view(cx).check_claim_decidable(arbitrate)?;
         }
-        if let Command::ArbitrateClaim(ArbitrateClaim { volume, claim, .. }) = command
-            && state.feature_level() < ARBITRATION_LEVEL
-        {
-            *command = Command::ClaimVolume(ClaimVolume {
-                volume: volume.clone(),
-                claim: claim.clone(),
-                dead: None,
-            });
-        }
         let dead_guest = |volume| {
             self.term
                 .observations
@@ -45,7 +35,6 @@ impl Leader {
         };
         match command {
             Command::Attach(attach) => self.prepare_attach(cx, access, attach)?,
-            Command::ClaimVolume(claim) => claim.dead = dead_guest(&claim.volume),
             Command::ArbitrateClaim(arbitrate) => self.prepare_claim(cx, access, arbitrate)?,
             Command::AllowInitiator(allow) => self.view(cx).prepare_allow(allow)?,
             Command::DenyInitiator(deny) => self.view(cx).prepare_deny(deny)?,
@@ -221,13 +210,11 @@ mod tests {
     use super::*;
     use crate::leader::testing::Rig;
     use crate::state::labels::tests::update;
-    use crate::state::redundancy::REDUNDANCY_LEVEL;
     use crate::state::redundancy::tests::{create_with, profile, set};
 
     #[test]
     fn known_corruption_refuses_fewer_replicas_by_each_way() {
         let mut rig = Rig::new(3);
-        rig.fixture.0.feature_level = REDUNDANCY_LEVEL;
         rig.apply(create_with(3));
         rig.apply(profile(3));
         rig.apply(command::SetProfile {

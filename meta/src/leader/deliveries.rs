@@ -262,12 +262,10 @@ fn no_leader(cx: &Context<'_>, kind: NotificationKind, since_ms: u64) -> admin::
 mod tests {
     use super::*;
     use crate::leader::testing::{OWN_ID, Rig};
-    use crate::state::notifications::NOTIFICATIONS_LEVEL;
     use crate::state::notifications::tests::receiver;
 
     fn rig(receivers: &[(&str, ReceiverKind)]) -> Rig {
         let mut rig = Rig::new(3);
-        rig.fixture.0.feature_level = NOTIFICATIONS_LEVEL;
         for (name, kind) in receivers {
             rig.apply(receiver(name, *kind));
         }

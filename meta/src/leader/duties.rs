@@ -118,7 +118,7 @@ impl Leader {
             }
             if cx.is_leader
                 && !self.duties.is_waiting(Proposer::GuestErrors)
-                && let Some(command) = self.term.errors.due(cx.state, cx.now)
+                && let Some(command) = self.term.errors.due(cx.now)
             {
                 self.propose(cx, Proposer::GuestErrors, None, command.into());
             }

@@ -16,10 +16,9 @@ use cairn_proto::units::utc;
 use crate::convert::{live_devices, uuid};
 use crate::leader::{ClusterView, Context, Leader};
 use crate::limits::{ERROR_REPORT_SILENCE_MS, ERRORS_PER_COMMAND_MAX, NEARLY_FULL_PERCENT, REPORTERS_PER_VOLUME_MAX};
-use crate::state::State;
 use crate::state::access::{Access, Rpc};
 use crate::state::command::{NoteGuestErrors, VolumeRef};
-use crate::state::guest_errors::{ErrorCause, GUEST_ERRORS_LEVEL, GuestError};
+use crate::state::guest_errors::{ErrorCause, GuestError};
 use crate::state::space::percent;
 
 /// The sender of a report about a guest.
@@ -52,12 +51,9 @@ enum Stage {
 
 impl ErrorReports {
     /// Returns the command that commits the pending reports, if there are any. [`Self::applied`] must follow.
-    pub(super) fn due(&mut self, state: &State, now: Time) -> Option<NoteGuestErrors> {
+    pub(super) fn due(&mut self, now: Time) -> Option<NoteGuestErrors> {
         let silence = Duration::from_millis(ERROR_REPORT_SILENCE_MS);
         self.0.retain(|_, it| now.saturating_since(it.last_seen) < silence);
-        if state.feature_level() < GUEST_ERRORS_LEVEL {
-            return None;
-        }
         let mut pending = Vec::from_iter(self.0.iter_mut().filter(|(_, it)| it.stage == Stage::Pending));
         pending.sort_by_key(|(_, it)| !it.error.is_critical);
         let mut errors = Vec::new();
@@ -173,21 +169,13 @@ pub(super) fn is_limited_by_quota(cluster: &ClusterView<'_>, id: VolumeId) -> bo
 impl ClusterView<'_> {
     /// Iterates over the errors that the guests of volume `id` have received, oldest first.
     pub(crate) fn errors_of(&self, id: VolumeId) -> impl Iterator<Item = &GuestError> {
-        let committed = self.state.guest_errors().get(&id).into_iter().flatten();
-        // Until an upgrade is finished, the state can't hold errors, so the clients keep repeating their reports.
-        let is_uncommitted = self.state.feature_level() < GUEST_ERRORS_LEVEL;
-        let reported = self.leader.term.errors.of_volume(id).filter(move |_| is_uncommitted);
-        committed.chain(reported.map(|(_, received)| &received.error))
+        self.state.guest_errors().get(&id).into_iter().flatten()
     }
 
     /// Returns the volumes whose guests have received errors, and that the caller may see, sorted by id.
     pub(crate) fn volumes_with_errors(&self, access: &Access) -> Vec<VolumeId> {
-        let reported = self.leader.term.errors.0.keys().map(|(id, ..)| id);
-        let mut ids = Vec::from_iter(self.state.guest_errors().keys().chain(reported).copied());
-        ids.sort_unstable();
-        ids.dedup();
-        ids.retain(|id| self.may_access(access, Rpc::GetVolume, *id) && self.errors_of(*id).next().is_some());
-        ids
+        let ids = self.state.guest_errors().keys().copied();
+        ids.filter(|id| self.may_access(access, Rpc::GetVolume, *id)).collect()
     }
 }
 

@@ -16,7 +16,7 @@ use crate::queries::hosts::combined_state;
 use crate::state::Refusal;
 use crate::state::access::{Access, Caller};
 use crate::state::command::{Command, RemoveMember, RemoveNode};
-use crate::state::hosts::{DrainHost, FinishHostDrain, HOSTS_LEVEL, HostParts, Inventory, RemoveHost};
+use crate::state::hosts::{DrainHost, FinishHostDrain, HostParts, Inventory, RemoveHost};
 
 /// Fewest metadata servers that keep their quorum when one fails.
 const TOLERANT_MEMBERS: usize = 3;
@@ -25,9 +25,6 @@ impl Leader {
     /// Returns the commands that the hosts' records need now. Each round decides again, so a refusal is harmless.
     pub(super) fn plan_hosts(&self, cx: &Context<'_>) -> Vec<Command> {
         let state = cx.state;
-        if state.feature_level() < HOSTS_LEVEL {
-            return Vec::new();
-        }
         let cluster = self.view(cx);
         let others = self.members.iter().map(|(id, seen)| (*id, &seen.credential));
         let credentials = others

@@ -15,7 +15,7 @@ use crate::limits::{
     FLAP_MEMORY_MS, FLAPS_TRACKED_MAX, NO_LEADER_REPORTED_MS, PROBLEM_CHANGES_MAX, PROBLEM_END_DELAY_MS,
     PROBLEM_MESSAGE_BYTES_MAX, PROBLEM_RELEARN_MS, PROBLEMS_PER_CODE_MAX,
 };
-use crate::state::notifications::{NOTIFICATIONS_LEVEL, NoteProblems, OpenProblem, ProblemKey};
+use crate::state::notifications::{NoteProblems, OpenProblem, ProblemKey};
 
 /// A period in which a metadata server has known no leader.
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +72,7 @@ impl ProblemLog {
     /// Compares `problems`, which are all problems of the cluster with the most severe first, with the open ones.
     pub(super) fn review(&mut self, cluster: &ClusterView<'_>, problems: &[&Problem]) {
         let past_outage = self.track_outage(cluster);
-        if !cluster.is_leader || cluster.state.feature_level() < NOTIFICATIONS_LEVEL {
+        if !cluster.is_leader {
             return;
         }
         let current = BTreeSet::from_iter(problems.iter().map(|it| ProblemKey::from(*it)));
@@ -207,9 +207,7 @@ mod tests {
     use crate::state::events::EventDetails;
 
     fn rig(nodes: u8) -> Rig {
-        let mut rig = Rig::new(nodes);
-        rig.fixture.0.feature_level = NOTIFICATIONS_LEVEL;
-        rig
+        Rig::new(nodes)
     }
 
     fn changes(rig: &Rig) -> Vec<String> {
@@ -306,12 +304,5 @@ mod tests {
             rig.pass(45);
             assert_eq!(changes(&rig), expected);
         }
-    }
-
-    #[test]
-    fn nothing_is_recorded_at_level_1() {
-        let mut rig = Rig::new(3);
-        run_node(&mut rig, false, 30);
-        assert!(changes(&rig).is_empty());
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_proto::ids::ClusterId;
-use cairn_proto::level::Level;
+use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::time::Time;
 
 use super::*;
@@ -221,7 +221,7 @@ impl World {
         self.apply(InitCluster {
             incarnation: Default::default(),
             cluster: ClusterId([1; 16]),
-            feature_level: 1,
+            feature_level: FEATURE_LEVEL.0,
         })
         .unwrap();
     }
@@ -253,12 +253,16 @@ fn a_single_member_leads_and_survives_its_crash() {
 #[test]
 fn the_old_program_can_start_on_a_log_until_the_level_rises() {
     let mut world = World::new(1, 1);
-    let level = Level(2);
+    let level = Level::TEST_ONLY;
+    let log = MemoryLogStore::new(world.nodes[&1].log().durable().clone());
+    world
+        .nodes
+        .insert(1, MetaNode::new(NodeConfig { level, ..config(1, 8) }, log).unwrap());
     let start_old = |world: &World| {
         let log = MemoryLogStore::new(world.nodes[&1].log().durable().clone());
         MetaNode::new(
             NodeConfig {
-                level: Level(1),
+                level: level.previous(),
                 ..config(1, 9)
             },
             log,
@@ -270,7 +274,7 @@ fn the_old_program_can_start_on_a_log_until_the_level_rises() {
         ..Program::default()
     };
     world.apply(NoteProgram { member: 1, program }).unwrap();
-    let new = world.nodes[&1].state().due_version().unwrap();
+    let new = world.nodes[&1].state().due_test_level(level, 1).unwrap();
     let early = world.send(1, new.clone());
     assert!(matches!(world.answer(early), RequestOutcome::Refused(it) if it.code == Code::FeatureLevel));
     (0..20).for_each(|value| world.write(value));

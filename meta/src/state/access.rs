@@ -612,7 +612,6 @@ impl State {
             Command::SetTcpTakeover(set) => on(Rpc::UpdateVolume, &set.volume, false),
             Command::SetCompression(set) => on(Rpc::UpdateVolume, &set.volume, false),
             Command::StartCompaction(start) => on(Rpc::CompactVolume, &start.volume, false),
-            Command::ClaimVolume(claim) => on(Rpc::ClaimVolume, &claim.volume, false),
             Command::DeleteVolume(delete) => on(Rpc::DeleteVolume, &delete.volume, false),
             Command::RekeyVolume(rekey) => on(Rpc::RekeyVolume, &rekey.volume, false),
             Command::NoteProbe(probe) => on(Rpc::Attach, &probe.volume, false),
@@ -648,10 +647,6 @@ impl State {
                 access.check(Rpc::SetProfile)
             }
             Command::SetVolumeLimits(_) if access.roles.has(Role::Operator) => Ok(()),
-            // A member of level 1 would refuse the command of a mover, and so diverge.
-            Command::SetVolumeLimits(_) if self.feature_level < super::backups::SETTINGS_LEVEL => {
-                Err(access.denied("change the limits of volumes: use a credential with role operator"))
-            }
             Command::SetVolumeLimits(set) => on(Rpc::SetVolumeLimits, &set.volume, false),
             Command::SetTenant(_) => access.check(Rpc::SetTenant),
             Command::SetBackupQuota(_) => access.check(Rpc::SetTenant),

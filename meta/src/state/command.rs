@@ -29,7 +29,7 @@ pub use crate::state::compression::{EndCompaction, SetCompression, SetProfileCom
 pub use crate::state::events::NoteWaits;
 pub use crate::state::exports::{RegisterExport, RemoveExport};
 pub use crate::state::guest_errors::{AcknowledgeGuestErrors, NoteGuestErrors};
-pub use crate::state::guests::{ArbitrateClaim, ClaimVolume, EvictVolume, SetTcpTakeover, SetVolume};
+pub use crate::state::guests::{ArbitrateClaim, EvictVolume, SetTcpTakeover, SetVolume};
 pub use crate::state::history::{
     CloneHead, CloneVolume, CloseSpans, CreateSnapshots, DeleteSnapshots, EndAttempt, EndOrigin, EvictGuests,
     FlattenVolume, NumberLayers, RollBack,
@@ -538,8 +538,6 @@ commands! {
     Attach = 7,
     /// Releases a client's right to write to a volume.
     Detach = 8,
-    /// Decides whether a VM may use a volume, given which VMs use it or have used it.
-    ClaimVolume = 90,
     /// Sets whether a volume is shared, that is, writable by all VMs that one export process serves.
     SetVolume = 91,
     /// Takes a volume away from the guest that is using it.

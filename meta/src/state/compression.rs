@@ -7,7 +7,6 @@ use std::fmt;
 
 use cairn_api::Code;
 use cairn_proto::ids::VolumeId;
-use cairn_proto::level::Level;
 
 use super::codec::{numbered, record};
 use super::command::{SetProfileOnFull, VolumeRef};
@@ -17,9 +16,6 @@ use super::model::{State, Volume};
 use super::parts::tables;
 use super::{Outcome, Refusal};
 use crate::limits::{COMPACTIONS_MAX, TENANT_COMPACTIONS_MAX};
-
-/// Feature level from which devices compress data, and from which volumes and profiles have a setting for that.
-pub const COMPRESSION_LEVEL: Level = Level(2);
 
 numbered! {
     /// A volume's own compression setting.
@@ -262,9 +258,7 @@ mod tests {
     use crate::state::tests::{Fixture, GIB, by_name, create};
 
     fn cluster() -> Fixture {
-        let mut fixture = Fixture::new(3);
-        fixture.0.feature_level = COMPRESSION_LEVEL;
-        fixture
+        Fixture::new(3)
     }
 
     fn volume(compression: Compression) -> CreateVolume {

@@ -2,7 +2,6 @@
 
 use cairn_api::Code;
 use cairn_proto::ids::*;
-use cairn_proto::level::Level;
 
 use crate::limits::{
     ADDRESSES_MAX, DEVICES_MAX, DEVICES_PER_NODE_MAX, DEVICES_PER_PRINCIPAL_MAX, NAME_BYTES_MAX, NODES_MAX,
@@ -15,9 +14,6 @@ use crate::state::nodes::DeviceAttributes;
 use crate::state::recovery::{NO_NODE, NO_RUN};
 use crate::state::upgrade::ProcessRef;
 use crate::state::{DeviceOutcome, Outcome, Refusal, is_name};
-
-/// Lowest feature level that has the event `device-grown`.
-const GROWTH_EVENT_LEVEL: Level = Level(2);
 
 impl DeviceReport {
     /// Returns the beginning of the device's error, which is all that the replicated state keeps of it. The leader
@@ -323,7 +319,7 @@ impl State {
     /// size of the device's index.
     fn log_growth(&mut self, time_ms: u64, report: &DeviceReport, old_bytes: u64) {
         let has_grown = old_bytes > 0 && report.capacity_bytes.saturating_sub(old_bytes) >= old_bytes.div_ceil(20);
-        if has_grown && self.feature_level >= GROWTH_EVENT_LEVEL {
+        if has_grown {
             let details = EventDetails::DeviceGrown {
                 device: self.device_name(&report.id),
                 old_bytes,

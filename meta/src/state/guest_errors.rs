@@ -9,7 +9,6 @@
 use cairn_api::Code;
 use cairn_proto::guests::{Claim, ClaimKind};
 use cairn_proto::ids::{ClientId, GuestName, VolumeId};
-use cairn_proto::level::Level;
 
 use super::codec::{numbered, record};
 use super::command::{Command, VolumeRef};
@@ -19,9 +18,6 @@ use super::map::Map;
 use super::model::Volume;
 use super::{Outcome, Refusal, State};
 use crate::limits::{GUEST_ERRORS_PER_VOLUME_MAX, WAIT_EVENTS_MAX};
-
-/// Lowest feature level at which the state includes the errors of guests.
-pub const GUEST_ERRORS_LEVEL: Level = Level(2);
 
 numbered! {
     /// The reason why a guest's request has failed.
@@ -172,10 +168,6 @@ impl State {
             let Some(old) = old else { continue };
             let has_new_turn = new.guests.turn != old.guests.turn;
             match command {
-                Command::ClaimVolume(claim) if has_new_turn => {
-                    self.follow_grant(*id, old, &claim.claim, claim.dead == Some(old.guests.turn));
-                }
-                Command::ClaimVolume(claim) => self.follow_departure(*id, old, &claim.claim),
                 // An initiator that changes its path has not restarted, so its errors remain.
                 Command::ArbitrateClaim(claim) if has_new_turn && claim.claim.kind != ClaimKind::Path => {
                     let is_dead = claim.liveness == Liveness::Dead && claim.turn == old.guests.turn;

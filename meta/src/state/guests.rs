@@ -12,7 +12,6 @@ use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Ruling, Verdict};
 use cairn_proto::ids::{ClaimNumber, ClientId, ExportId, Family, Generation, GuestName, GuestTurn, RingPosition};
 use cairn_proto::limits::{GUEST_MESSAGE_BYTES_MAX, LOST_GUESTS_MAX};
 
-pub(crate) use self::arbitration::ARBITRATION_LEVEL;
 pub use self::arbitration::{ArbitrateClaim, Liveness, SetTcpTakeover};
 pub use self::devices::EvictVolume;
 use self::devices::FOLLOWER;
@@ -21,20 +20,6 @@ use super::command::VolumeRef;
 use super::events::{Event, EventCause, EventDetails};
 use super::model::{State, Volume};
 use super::{Outcome, Refusal};
-
-record! {
-    /// Command that decides whether a VM may use a volume, by rules D1 to D8. Proposed only at feature level 1, in
-    /// place of [`ArbitrateClaim`].
-    pub struct ClaimVolume {
-        /// The volume being claimed.
-        pub volume: VolumeRef,
-        /// The request to use the volume, including the identity of the VM and what it intends to do.
-        pub claim: Claim,
-        /// Set if the leader considers the VM that owns the volume dead (D7). The value is the sequence number of that
-        /// VM's ownership, so that the finding is ignored if the volume has since been granted again.
-        pub dead: Option<GuestTurn>,
-    }
-}
 
 record! {
     /// Command that changes whether a volume is shared, that is, writable by all VMs that one export process serves.
@@ -472,23 +457,6 @@ impl Volume {
 }
 
 impl State {
-    pub(super) fn claim_volume(&mut self, time_ms: u64, by: &str, command: &ClaimVolume) -> Result<Outcome, Refusal> {
-        let claim = &command.claim;
-        // A leader that has not applied the end of an upgrade yet still proposes this command.
-        if self
-            .find(&command.volume)
-            .is_ok_and(|(id, _)| self.is_target_claim(id, claim))
-        {
-            let command = ArbitrateClaim::new(command.volume.clone(), claim.clone(), ClaimTerms::default());
-            return self.arbitrate_claim(time_ms, by, &command);
-        }
-        let ruling = self.rule_on_claim(time_ms, by, &command.volume, claim, |guests, held| {
-            let is_dead = command.dead == Some(guests.turn);
-            guests.decide_claim(time_ms, claim, held, is_dead)
-        });
-        ruling.map(Outcome::ClaimDecided)
-    }
-
     /// Checks that `claim` is valid, and that it can be decided now.
     fn check_claim(&self, selector: &VolumeRef, claim: &Claim) -> Result<(), Refusal> {
         if claim.guest.description.len() > GUEST_MESSAGE_BYTES_MAX {

@@ -11,16 +11,12 @@
 use std::collections::BTreeMap;
 
 use cairn_proto::ids::{DeviceId, VolumeId};
-use cairn_proto::level::Level;
 
 use super::codec::record;
 use super::map::Map;
 use super::parts::tables;
 use super::{Outcome, Refusal, State};
 use crate::limits::{ARCHIVED_LOAD_SPAN_MS_MAX, ARCHIVED_LOADS_MAX, LOAD_RESOLUTIONS};
-
-/// The feature level from which the state has a load archive.
-pub(crate) const LOAD_ARCHIVE_LEVEL: Level = Level(2);
 
 record! {
     /// The sums of the reads, or of the writes, of a period.

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_proto::keys::Fingerprint;
-use cairn_proto::level::Level;
 use cairn_trust::throttle::Throttle;
 use cairn_trust::{Claims, Role, Roles};
 
@@ -21,9 +20,6 @@ use crate::state::command::Command;
 use crate::state::events::{Event, EventDetails};
 use crate::state::principals::{Principal, PrincipalProfile};
 use crate::state::{Outcome, Refusal, State};
-
-/// The feature level from which the state has logins, and credentials may have the role `console`.
-pub const LOGINS_LEVEL: Level = Level(2);
 
 /// The roles that a person who signs in to a console may have.
 const PERSON_ROLES: [Role; 4] = [Role::Operator, Role::Observer, Role::Provisioner, Role::Backup];
@@ -138,21 +134,6 @@ impl State {
             .principals_by_key
             .of(key)
             .any(|name| self.has_password(name))
-    }
-
-    /// Checks that the cluster's feature level has logins, and the role `console`.
-    ///
-    /// # Errors
-    /// `feature-level`.
-    pub fn check_logins_available(&self) -> Result<(), Refusal> {
-        let message = format!(
-            "the shared console requires feature level {LOGINS_LEVEL}: upgrade all hosts, and run `cairn upgrade \
-             finish`"
-        );
-        match self.feature_level >= LOGINS_LEVEL {
-            true => Ok(()),
-            false => Err(Refusal::new(Code::FeatureLevel, message)),
-        }
     }
 
     /// Returns the key with which to register the person `name`, who gets no credential file. `random` makes it unique.

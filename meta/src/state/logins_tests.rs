@@ -10,7 +10,6 @@ use cairn_trust::{Role, Roles};
 use super::State;
 use super::access_tests::{apply, caller, cluster, principal, revoke, rotate};
 use super::command::*;
-use super::logins::LOGINS_LEVEL;
 use crate::limits::{SESSION_LIFETIME_MS, SESSIONS_PER_PERSON_MAX, SIGN_IN_CODE_LIFETIME_MS};
 
 const CONSOLE: Option<(&str, u8)> = Some(("console", 10));
@@ -21,7 +20,6 @@ const WRONG: u8 = 3;
 
 fn team() -> State {
     let mut state = cluster();
-    state.feature_level = LOGINS_LEVEL;
     apply(&mut state, None, principal("console", 10, &[Role::Console])).unwrap();
     apply(&mut state, None, principal("anna", 11, &[Role::Observer])).unwrap();
     apply(&mut state, None, set_password("anna", Some(PASSWORD))).unwrap();

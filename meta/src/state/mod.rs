@@ -173,23 +173,17 @@ impl State {
         let time_ms = logged.time_ms;
         if let Some(caller) = &logged.by {
             self.authorize(caller, time_ms, &logged.command)?;
-            if self.feature_level >= protection::PROTECTION_LEVEL {
-                self.check_locks(caller, &self.access(caller, time_ms)?, &logged.command)?;
-            }
+            self.check_locks(caller, &self.access(caller, time_ms)?, &logged.command)?;
         }
         let by = logged.by.as_ref().map_or("", |caller| &caller.name);
         let first_event = self.last_event + 1;
-        let volumes = (self.feature_level >= guest_errors::GUEST_ERRORS_LEVEL).then(|| self.volumes.clone());
-        let principals = (self.feature_level >= protection::PROTECTION_LEVEL).then(|| self.principals.clone());
+        let volumes = self.volumes.clone();
+        let principals = self.principals.clone();
         let outcome = self.admit(time_ms, by, &logged.command);
-        if let Some(principals) = principals {
-            self.follow_admissions(&principals, logged);
-        }
-        if let Some(volumes) = volumes {
-            self.follow_guests(&volumes, &logged.command);
-            if let Ok(Outcome::Volume(id, _)) = &outcome {
-                self.follow_settings(*id, volumes.get(id), &logged.command);
-            }
+        self.follow_admissions(&principals, logged);
+        self.follow_guests(&volumes, &logged.command);
+        if let Ok(Outcome::Volume(id, _)) = &outcome {
+            self.follow_settings(*id, volumes.get(id), &logged.command);
         }
         if let (Command::CreateVolume(_), Some(caller), Ok(Outcome::Volume(id, _))) =
             (&logged.command, &logged.by, &outcome)
@@ -230,7 +224,6 @@ impl State {
             Command::PurgeVolume(command) => self.purge_volume(time_ms, command),
             Command::CancelExpiry(command) => self.cancel_expiry(time_ms, command),
             Command::ChangeSchedules(command) => self.change_schedules(time_ms, command),
-            Command::ClaimVolume(command) => self.claim_volume(time_ms, by, command),
             Command::ArbitrateClaim(command) => self.arbitrate_claim(time_ms, by, command),
             Command::SetTcpTakeover(command) => self.set_tcp_takeover(time_ms, command),
             Command::AllowInitiator(command) => self.allow_initiator(time_ms, command),

@@ -1,6 +1,5 @@
 //! The `on_full` setting of volumes and profiles: whether a write for which there is no room waits or fails.
 
-use cairn_proto::level::Level;
 use cairn_proto::replication::OnFull;
 
 use super::codec::{record, variants};
@@ -8,9 +7,6 @@ use super::command::{Command, SetProfile};
 use super::events::{Event, EventDetails};
 use super::model::{State, Volume};
 use super::{Outcome, Refusal};
-
-/// Feature level from which a volume can have the setting `error`, and a profile can have a setting.
-pub const ON_FULL_LEVEL: Level = Level(2);
 
 record! {
     /// Command that creates or replaces a placement profile, and sets its `on_full`.
@@ -104,7 +100,6 @@ mod tests {
     #[test]
     fn a_volume_with_auto_follows_its_profile() {
         let mut state = with_nodes(Default::default(), 3);
-        state.feature_level = ON_FULL_LEVEL;
         apply(&mut state, gold(OnFull::Wait)).unwrap();
         apply(&mut state, volume("follows", OnFull::Auto)).unwrap();
         apply(&mut state, volume("own", OnFull::Error)).unwrap();

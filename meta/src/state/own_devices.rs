@@ -5,21 +5,16 @@
 //! node can't cancel a drain, because an operator may have ordered it.
 
 use cairn_proto::ids::DeviceId;
-use cairn_proto::level::Level;
 use cairn_trust::Role;
 
 use super::access::{Access, Rpc};
 use super::{Refusal, State};
 
-/// First feature level at which a node may retire its devices. A member of level 1 would refuse the command, and so
-/// diverge.
-const OWN_DEVICES_LEVEL: Level = Level(2);
-
 impl State {
     /// Checks that the caller may drain or remove device `id`: as its node, or with the right to call `rpc`.
     pub(super) fn check_may_retire(&self, access: &Access, rpc: Rpc, id: &DeviceId) -> Result<(), Refusal> {
         let is_owner = self.devices.get(id).is_some_and(|it| it.principal == access.name);
-        if self.feature_level >= OWN_DEVICES_LEVEL && is_owner && access.roles.has(Role::Node) {
+        if is_owner && access.roles.has(Role::Node) {
             return Ok(());
         }
         access.check(rpc)
@@ -37,7 +32,7 @@ mod tests {
     use crate::state::tests::{device, node, registration};
 
     #[test]
-    fn a_node_retires_only_its_own_devices_and_only_from_level_2() {
+    fn a_node_retires_only_its_own_devices() {
         let drain = |number, drain| DrainDevice {
             device: device(number),
             drain,
@@ -48,11 +43,6 @@ mod tests {
         let own = Some(("n9", 9));
         apply(&mut state, None, principal("n9", 9, &[Role::Node])).unwrap();
         apply(&mut state, own, node("n9", [""; 3], vec![registration(device(9))])).unwrap();
-        state.feature_level = Level(1);
-        assert_eq!(apply(&mut state, own, drain(9, true)).err(), Some(Code::Denied));
-        assert_eq!(apply(&mut state, own, remove(9)).err(), Some(Code::Denied));
-
-        state.feature_level = OWN_DEVICES_LEVEL;
         let other = Some(("n1", 1));
         assert_eq!(apply(&mut state, other, drain(9, true)).err(), Some(Code::Denied));
         assert_eq!(apply(&mut state, other, remove(9)).err(), Some(Code::Denied));

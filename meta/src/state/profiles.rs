@@ -20,7 +20,6 @@ use super::model::{Device, Spread, State, Volume};
 use super::placement::{Obstacles, PlacementRule};
 use super::principals::check_name;
 use super::qos::check_qos;
-use super::redundancy::REDUNDANCY_LEVEL;
 use super::volumes::check_copies;
 use super::{Outcome, Refusal};
 use crate::limits::{PROFILE_NAME_BYTES_MAX, PROFILES_MAX, WEIGHT_MAX};
@@ -220,8 +219,7 @@ impl State {
             return Err(Refusal::new(Code::TooMany, text));
         }
         // Volumes that get the profile's new number of replicas need no place for their present number.
-        let is_followed =
-            self.feature_level >= REDUNDANCY_LEVEL && old.is_some_and(|it| it.redundancy() != profile.redundancy());
+        let is_followed = old.is_some_and(|it| it.redundancy() != profile.redundancy());
         let replicas = self
             .profile_counts(name)
             .map(|(replicas, _)| replicas)
@@ -270,14 +268,6 @@ impl State {
         volume.spread = self.spread_of(volume);
         if !name.is_empty() {
             let profile = self.profile(name)?;
-            if profile.redundancy() != volume.redundancy() && self.feature_level < REDUNDANCY_LEVEL {
-                let text = format!(
-                    "profile `{name}` has {} replicas and a write quorum of {}, but the volume's replica count ({}) \
-                     and write quorum ({}) cannot be changed yet: upgrade all hosts, and run `cairn upgrade finish`",
-                    profile.replicas, profile.write_quorum, volume.replicas, volume.write_quorum
-                );
-                return Err(Refusal::new(Code::InvalidArgument, text));
-            }
             self.check_fit(name, profile, profile.medium.or(self.medium_of(id)), profile.replicas)?;
             volume.spread = profile.spread;
         }

@@ -1,6 +1,7 @@
 //! Property tests: invariants of the state machine that must hold for any sequence of commands.
 
 use cairn_proto::ids::*;
+use cairn_proto::level::FEATURE_LEVEL;
 use proptest::prelude::*;
 
 use super::command::*;
@@ -103,7 +104,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         any::<[u8; 16]>().prop_map(|id| InitCluster {
             incarnation: Default::default(),
             cluster: ClusterId(id),
-            feature_level: 1
+            feature_level: FEATURE_LEVEL.0
         }
         .into()),
         (

@@ -24,7 +24,6 @@ use std::collections::BTreeSet;
 
 use cairn_api::Code;
 use cairn_proto::ids::VolumeId;
-use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 
 use super::access::Caller;
@@ -32,9 +31,6 @@ use super::command::{CloneHead, CloneVolume, Command, Logged, PurgeVolume, RollB
 use super::history::SnapshotOptions;
 use super::model::State;
 use crate::limits::RECLAIM_CANDIDATES_MAX;
-
-/// Lowest feature level at which a trash record keeps `when_unused` although the volume has no snapshots.
-pub const RECLAIM_LEVEL: Level = Level(2);
 
 /// A request that may need resources which volumes in the trash hold.
 #[derive(Clone, Debug)]
@@ -103,7 +99,7 @@ impl State {
         let is_released = self.volumes.get(&id).is_some_and(|volume| {
             !volume.unclaimed && volume.trash.is_some_and(|it| it.when_unused && it.until_ms.is_some())
         });
-        self.feature_level >= RECLAIM_LEVEL && is_released && !self.is_protected(id)
+        is_released && !self.is_protected(id)
     }
 }
 
@@ -253,7 +249,6 @@ mod tests {
     /// The tenants `a` and `b` may each provision 8 GiB. The volumes get the ids 1, 2 and so on.
     fn cluster(volumes: &[(&str, u64)]) -> Fixture {
         let mut fixture = Fixture::new(3);
-        fixture.0.feature_level = RECLAIM_LEVEL;
         for name in ["a", "b"] {
             let quotas = Quotas {
                 provisioned_bytes: Some(8 * GIB),
@@ -303,15 +298,6 @@ mod tests {
         for (size_gib, ids) in expected {
             assert_eq!(victims(&fixture, &demand(volume("a/new", size_gib))), ids, "{size_gib}");
         }
-    }
-
-    #[test]
-    fn a_volume_deleted_at_level_1_stays() {
-        let mut fixture = cluster(&[("a/x", 8)]);
-        fixture.0.feature_level = Level::FIRST;
-        fixture.apply(retain("a/x")).unwrap();
-        fixture.0.feature_level = RECLAIM_LEVEL;
-        assert!(plan(&fixture, &demand(volume("a/new", 1))).is_empty());
     }
 
     #[test]
@@ -380,7 +366,6 @@ mod tests {
     #[test]
     fn a_snapshot_takes_the_place_of_the_oldest_deleted_clone() {
         let mut fixture = Fixture::with_volume();
-        fixture.0.feature_level = RECLAIM_LEVEL;
         fixture.apply(create("unrelated", GIB)).unwrap();
         fixture.apply(retain("unrelated")).unwrap();
         for _ in 0..ORDINARY_SNAPSHOTS_MAX {

@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 
 use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, Epoch, Generation, GroupId, Revision, VolumeId};
-use cairn_proto::level::Level;
 use cairn_proto::replication::ReplicaPolicy;
 
 use crate::state::codec::record;
@@ -29,9 +28,6 @@ use crate::state::{Outcome, Refusal};
 
 #[cfg(test)]
 pub(crate) mod tests;
-
-/// Lowest feature level at which the number of replicas of a volume can change.
-pub const REDUNDANCY_LEVEL: Level = Level(2);
 
 record! {
     /// A number of replicas with its write quorum.
@@ -284,7 +280,7 @@ impl State {
     pub(super) fn plan_profile_redundancy(&self, name: &str, new: &Profile) -> Result<Vec<VolumeId>, Refusal> {
         let target = new.redundancy();
         let old = self.settings.profiles.get(name);
-        if self.feature_level < REDUNDANCY_LEVEL || old.is_none_or(|old| old.redundancy() == target) {
+        if old.is_none_or(|old| old.redundancy() == target) {
             return Ok(Vec::new());
         }
         let mut ids = Vec::new();

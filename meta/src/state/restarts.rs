@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
-use cairn_proto::level::Level;
 use cairn_trust::Role;
 
 use super::access::{Access, Rpc};
@@ -15,13 +14,9 @@ use super::outage::Outage;
 use super::upgrade::ProcessRef;
 use super::{Outcome, Refusal, State};
 
-/// First feature level at which a node may reserve its own restart. A member of level 1 would refuse the command, and
-/// so diverge.
-const OWN_RESTART_LEVEL: Level = Level(2);
-
 variants! {
-    /// A metadata server or storage node. During a rolling upgrade its restart must be reserved first, so that too many do
-    /// not go down at once.
+    /// A metadata server or storage node. During a rolling upgrade its restart must be reserved first, so that too many
+    /// do not go down at once.
     #[derive(Copy, PartialOrd, Ord)]
     pub enum Server {
         /// A metadata server, by Raft member id.
@@ -87,8 +82,7 @@ impl State {
             Server::Node(id) => self.nodes.get(id).is_some_and(|node| node.principal == access.name),
             Server::Meta(_) => false,
         };
-        let is_allowed = access.roles.has(Role::Operator)
-            || (self.feature_level >= OWN_RESTART_LEVEL && request.servers.iter().all(is_own));
+        let is_allowed = access.roles.has(Role::Operator) || request.servers.iter().all(is_own);
         match is_allowed {
             true => Ok(()),
             false => Err(access.denied("reserve this restart: use a credential with role operator")),
@@ -211,7 +205,7 @@ mod tests {
     use crate::state::tests::{device, node, registration};
 
     #[test]
-    fn a_node_reserves_only_its_own_restart_and_only_from_level_2() {
+    fn a_node_reserves_only_its_own_restart() {
         let mut state = cluster();
         let caller = Some(("n9", 9));
         apply(&mut state, None, principal("n9", 9, &[Role::Node])).unwrap();
@@ -224,10 +218,6 @@ mod tests {
             duration_ms: 1000,
             ..ReserveRestart::default()
         };
-        state.feature_level = Level(1);
-        assert_eq!(apply(&mut state, caller, reserve(&[own])).err(), Some(Code::Denied));
-
-        state.feature_level = OWN_RESTART_LEVEL;
         for servers in [&[other][..], &[own, other], &[Server::Meta(1), own]] {
             assert_eq!(apply(&mut state, caller, reserve(servers)).err(), Some(Code::Denied));
         }

@@ -173,7 +173,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use cairn_proto::level::Level;
+    use cairn_proto::level::FEATURE_LEVEL;
     use cairn_trust::Role::{Hypervisor, Mover, Node, Operator};
 
     use super::*;
@@ -185,7 +185,7 @@ mod tests {
 
     fn register_node() -> RegisterNode {
         RegisterNode {
-            feature_level: 2,
+            feature_level: FEATURE_LEVEL.0,
             ..node("h", [""; 3], vec![registration(device(10))])
         }
     }
@@ -193,7 +193,6 @@ mod tests {
     /// Returns a cluster with the credential `h`, which `creator` has created, and whose node has a device.
     fn with_host(creator: Option<(&str, u8)>) -> State {
         let mut state = cluster();
-        state.feature_level = Level(2);
         apply(&mut state, None, principal("anna", 9, &[Operator])).unwrap();
         let mut host = principal("h", 10, &[Node, Hypervisor]);
         host.profile.hosts = vec!["h.example".to_string()];

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_api::Code as ErrorCode;
+use cairn_proto::guests::{Claim, ClaimTerms};
 use cairn_proto::ids::*;
+use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::limits::VOLUME_BYTES_MAX;
 
 use super::command::*;
@@ -15,6 +17,15 @@ use crate::limits::*;
 pub(crate) const GIB: u64 = 1 << 30;
 
 pub(crate) use super::samples::{create_volume as create, device, node, registration};
+
+/// Returns `claim` for volume `v`, with terms that do not protect a living guest (D10).
+pub(crate) fn forced_claim(claim: Claim) -> ArbitrateClaim {
+    let terms = ClaimTerms {
+        is_forced: true,
+        ..ClaimTerms::default()
+    };
+    ArbitrateClaim::new(by_name("v"), claim, terms)
+}
 
 pub(crate) fn by_name(name: &str) -> VolumeRef {
     VolumeRef::Name(name.into())
@@ -112,14 +123,14 @@ fn nothing_happens_before_the_cluster_has_its_id() {
         .apply(InitCluster {
             incarnation: Default::default(),
             cluster: ClusterId([1; 16]),
-            feature_level: 1,
+            feature_level: FEATURE_LEVEL.0,
         })
         .unwrap();
     fixture
         .apply(InitCluster {
             incarnation: Default::default(),
             cluster: ClusterId([2; 16]),
-            feature_level: 1,
+            feature_level: FEATURE_LEVEL.0,
         })
         .unwrap();
     assert_eq!(fixture.0.cluster(), Some(ClusterId([1; 16])), "the first one counts");

@@ -19,7 +19,6 @@ use super::command::{DeleteVolume, VolumeRef};
 use super::events::{ClientName, Event, EventCause, EventDetails};
 use super::history::SnapshotKind;
 use super::model::{State, Volume};
-use super::reclaim::RECLAIM_LEVEL;
 use super::tenants::check_volume_name;
 use super::{Outcome, Refusal};
 
@@ -33,7 +32,7 @@ record! {
         /// which may have missed that the volume was restored.
         pub until_ms: Option<u64>,
         /// Whether the deleted volume is kept, with its snapshots still usable, for as long as it has snapshots. The
-        /// countdown to its purge restarts when the last one is deleted. From [`RECLAIM_LEVEL`] on, the flag remains
+        /// countdown to its purge restarts when the last one is deleted. The flag remains
         /// set without snapshots, and allows an early purge (rule TR1).
         pub when_unused: bool,
     }
@@ -170,23 +169,22 @@ impl State {
     /// Returns whether the deletion of a snapshot or clone of volume `id` must be followed by
     /// [`end_retention`](Self::end_retention). Call it before the deletion.
     pub(super) fn may_end_retention(&self, id: VolumeId) -> bool {
-        self.feature_level < RECLAIM_LEVEL || self.volumes.get(&id).is_some_and(Volume::is_retained)
+        self.volumes.get(&id).is_some_and(Volume::is_retained)
     }
 
     /// Called after a snapshot of volume `id` was deleted. If the volume itself was deleted earlier and kept only for
     /// its snapshots, and this was the last of them, starts the normal countdown to its purge from the trash.
     pub(super) fn end_retention(&mut self, time_ms: u64, id: VolumeId) {
-        let is_reclaimable = self.feature_level >= RECLAIM_LEVEL;
         if let Some(volume) = self.volumes.get_mut(&id)
             && let Some(stay) = volume.trash.filter(|stay| stay.when_unused && !volume.is_retained())
         {
             volume.trash = Some(TrashRecord {
                 // Early purges follow the order of the deletions.
-                since_ms: if is_reclaimable { stay.since_ms } else { time_ms },
+                since_ms: stay.since_ms,
                 until_ms: stay
                     .until_ms
                     .and(Some(time_ms.saturating_add(self.settings.trash_keep_ms))),
-                when_unused: is_reclaimable,
+                when_unused: true,
             });
             volume.revise();
             let event = Event::new(time_ms, EventDetails::RetentionEnded).of_volume(id, &volume.name);
@@ -209,7 +207,7 @@ impl State {
             volume.check_unused(&format!(", or run `cairn volume evict {}`", volume.name))?;
         }
         let is_retained = command.when_unused && volume.has_lasting_snapshots();
-        let when_unused = is_retained || (command.when_unused && self.feature_level >= RECLAIM_LEVEL);
+        let when_unused = command.when_unused;
         let until_ms = Some(time_ms.saturating_add(self.settings.trash_keep_ms));
         self.deny_initiators(time_ms, id, None);
         self.leave_mirror(time_ms, id);
@@ -354,7 +352,7 @@ pub(crate) mod tests {
         assert_eq!(fixture.refused(purge(&fixture, V)), Code::SnapshotInUse);
         assert_eq!(State::decode(&fixture.0.encode()).as_ref(), Ok(&fixture.0));
         fixture.apply(purge(&fixture, W)).unwrap();
-        assert!(!fixture.0.volumes[&V].trash.unwrap().when_unused);
+        assert!(!fixture.0.volumes[&V].is_retained());
         fixture.apply(purge(&fixture, V)).unwrap();
     }
 

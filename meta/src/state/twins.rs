@@ -10,14 +10,10 @@
 use std::collections::BTreeSet;
 
 use cairn_proto::ids::DeviceUuid;
-use cairn_proto::level::Level;
 
 use super::codec::{numbered, record};
 use super::{Outcome, Refusal, State};
 use crate::limits::{TWINS_MAX, TWINS_PER_PRINCIPAL_MAX};
-
-/// Lowest feature level at which the state includes the twins.
-pub const TWINS_LEVEL: Level = Level(2);
 
 numbered! {
     /// The kind of identity that a process claims.
@@ -83,10 +79,9 @@ impl State {
         &self.twins.known
     }
 
-    /// Whether device `uuid` may move to another node or address although it lacks commits (rule W3). Below
-    /// [`TWINS_LEVEL`] it may, because an operator could not confirm the move.
+    /// Whether device `uuid` may move to another node or address although it lacks commits (rule W3).
     pub(crate) fn may_move_behind(&self, uuid: DeviceUuid) -> bool {
-        self.feature_level < TWINS_LEVEL || self.twins.confirmed_moves.contains(&uuid)
+        self.twins.confirmed_moves.contains(&uuid)
     }
 
     /// Returns the identities whose twins are forgotten when an operator declares device `uuid` moved: the device's
@@ -122,7 +117,7 @@ impl State {
             self.forget_twins(kind, &subject);
         }
         let mut moves = std::mem::take(&mut self.twins.confirmed_moves);
-        moves.extend((self.feature_level >= TWINS_LEVEL).then_some(uuid));
+        moves.insert(uuid);
         moves.retain(|uuid| self.devices_with(*uuid).any(|(_, device)| device.is_in_use()));
         self.twins.confirmed_moves = moves;
     }

@@ -322,9 +322,6 @@ impl State {
         self.check_ready()?;
         self.await_restart(self.upgrade.reserved.keys().next().copied())?;
         (self.feature_level, self.upgrade.ready_ms) = (level, None);
-        if level == super::protection::PROTECTION_LEVEL {
-            self.distrust_recovered_nodes();
-        }
         self.log_event(Event::new(time_ms, EventDetails::UpgradeFinished { level }));
         Ok(Outcome::Done)
     }

@@ -10,7 +10,9 @@ use super::tests::{Fixture, GIB, attach, create, device, node, registration};
 use super::upgrade::Program;
 use crate::limits::FINISH_UPGRADE_AFTER_MS;
 
-const FINISH: RaiseFeatureLevel = RaiseFeatureLevel { level: Level(2) };
+const OLD: u32 = FEATURE_LEVEL.0;
+const NEW: u32 = Level::TEST_ONLY.0;
+const FINISH: RaiseFeatureLevel = RaiseFeatureLevel { level: Level(NEW) };
 
 fn node_at(number: u8, level: u32) -> Command {
     let first = node(&format!("n{number}"), [""; 3], vec![registration(device(number))]);
@@ -62,11 +64,11 @@ fn joiners(level: u32) -> [(&'static str, Command); 4] {
     ]
 }
 
-/// A cluster at level 1 whose processes all have level 2.
+/// A cluster at the old level whose processes all have the new one.
 fn ready() -> Fixture {
     let mut fixture = Fixture::new(3);
     fixture.apply(create("v", GIB)).unwrap();
-    for command in (1..=3).map(|number| node_at(number, 2)).chain([member_at(1, 2)]) {
+    for command in (1..=3).map(|number| node_at(number, NEW)).chain([member_at(1, NEW)]) {
         assert_eq!(fixture.refused(FINISH), Code::FeatureLevel);
         fixture.apply(command).unwrap();
     }
@@ -89,7 +91,7 @@ const fn storage(id: u64) -> Server {
 
 #[test]
 fn an_old_process_that_comes_before_the_finish_is_applied_keeps_the_level_and_stops_the_clock() {
-    for (name, command) in joiners(1).into_iter().chain([("meta/1", member_at(1, 1))]) {
+    for (name, command) in joiners(OLD).into_iter().chain([("meta/1", member_at(1, OLD))]) {
         let mut fixture = ready();
         assert!(fixture.0.finish_ms().is_some());
         fixture.apply(command).unwrap();
@@ -102,16 +104,16 @@ fn an_old_process_that_comes_before_the_finish_is_applied_keeps_the_level_and_st
 fn a_program_that_is_too_old_or_skips_a_level_does_not_get_in() {
     let mut fixture = ready();
     assert_eq!(
-        fixture.refused(RaiseFeatureLevel { level: Level(3) }),
+        fixture.refused(RaiseFeatureLevel { level: Level(NEW + 1) }),
         Code::FeatureLevel
     );
     fixture.apply(FINISH).unwrap();
-    for (level, words) in [(1, "too old"), (4, "would skip level 3")] {
+    for (level, words) in [(OLD, "too old"), (NEW + 2, "would skip level")] {
         for (name, command) in joiners(level) {
             assert!(fixture.apply(command).unwrap_err().message.contains(words), "{name}");
         }
     }
-    for (_, command) in joiners(3) {
+    for (_, command) in joiners(NEW + 1) {
         fixture.apply(command).unwrap();
     }
 }
@@ -162,7 +164,7 @@ fn no_upgrade_finishes_while_a_host_may_be_on_its_way_back() {
 fn the_state_of_a_later_level_is_refused_in_words() {
     let mut state = ready().0;
     assert_eq!(State::decode(&state.encode()).as_ref(), Ok(&state));
-    state.feature_level = FEATURE_LEVEL.next();
+    state.feature_level = Level(NEW + 1);
     assert!(
         State::decode(&state.encode())
             .unwrap_err()
@@ -182,7 +184,7 @@ fn two_callers_never_get_two_replicas_two_members_or_the_same_host() {
             ..create("v", GIB)
         })
         .unwrap();
-    fixture.apply(joiner(2, 1)).unwrap();
+    fixture.apply(joiner(2, OLD)).unwrap();
     let host = |id| [Server::Meta(id), storage(id)];
     fixture.apply(reserve(7, &host(1))).unwrap();
     fixture.apply(reserve(7, &host(1))).unwrap();
@@ -190,9 +192,9 @@ fn two_callers_never_get_two_replicas_two_members_or_the_same_host() {
     for server in [host(1), host(2)].concat() {
         assert_eq!(fixture.refused(reserve(8, &[server])), Code::WouldStop, "{server:?}");
     }
-    fixture.apply(node_at(1, 2)).unwrap();
+    fixture.apply(node_at(1, NEW)).unwrap();
     assert_eq!(fixture.refused(reserve(8, &host(2))), Code::WouldStop);
-    fixture.apply(member_at(1, 2)).unwrap();
+    fixture.apply(member_at(1, NEW)).unwrap();
     fixture.apply(reserve(8, &host(2))).unwrap();
 
     fixture
@@ -236,12 +238,20 @@ fn only_a_volume_with_all_its_replicas_may_pause() {
 }
 
 #[test]
-fn the_history_of_versions_begins_with_level_2() {
+fn command_and_field_of_the_next_level_wait_for_the_end_of_the_upgrade() {
     let mut fixture = ready();
-    let note = Command::from(fixture.0.due_version().unwrap());
+    assert_eq!(fixture.0.due_test_level(FEATURE_LEVEL, 7), None);
+    let note = Command::from(fixture.0.due_test_level(Level::TEST_ONLY, 7).unwrap());
     assert!(fixture.0.check_may_propose(&note).is_err());
     fixture.apply(FINISH).unwrap();
     fixture.0.check_may_propose(&note).unwrap();
     fixture.apply(note).unwrap();
+    assert_eq!(State::decode(&fixture.0.encode()).unwrap().test_level_noted_ms, Some(7));
+}
+
+#[test]
+fn version_of_a_member_is_recorded_once() {
+    let mut fixture = ready();
+    fixture.apply(fixture.0.due_version().unwrap()).unwrap();
     assert_eq!(State::decode(&fixture.0.encode()).unwrap().due_version(), None);
 }

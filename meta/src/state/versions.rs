@@ -7,9 +7,6 @@ use super::codec::record;
 use super::{Outcome, Refusal, State};
 use crate::limits::{META_MEMBERS_MAX, VERSIONS_MAX};
 
-/// Lowest feature level at which the state includes the version history.
-pub(super) const HISTORY_LEVEL: Level = Level(2);
-
 // The history must fit one version per member, or the members' versions could evict each other forever.
 const _: () = assert!(VERSIONS_MAX >= META_MEMBERS_MAX);
 

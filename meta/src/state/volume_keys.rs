@@ -15,7 +15,6 @@ use cairn_proto::limits::{KEK_NAME_BYTES_MAX, WRAPPED_KEY_BYTES_MAX};
 use crate::state::command::{RekeyVolume, SetVolumeKey};
 use crate::state::events::{Event, EventDetails};
 use crate::state::model::{State, Volume, VolumeKey};
-use crate::state::protection::PROTECTION_LEVEL;
 use crate::state::{Outcome, Refusal, invalid, is_name};
 
 impl VolumeKey {
@@ -84,12 +83,7 @@ impl State {
     pub(super) fn rekey_volume(&mut self, time_ms: u64, command: &RekeyVolume) -> Result<Outcome, Refusal> {
         // Refuse while a snapshot is locked: the new wrapping cannot be verified here, and may be garbage or need an
         // attacker's key.
-        match self.feature_level >= PROTECTION_LEVEL {
-            true => self.check_may_rekey(command, true)?,
-            false => self.find(&command.volume)?.1.check_unlocked(
-                "the volume cannot be rekeyed until then. `cairn volume copy` creates a copy with a different key",
-            )?,
-        }
+        self.check_may_rekey(command, true)?;
         let RekeyVolume { volume, old, new } = command;
         new.check()?;
         if old.is_generated() != new.is_generated() {

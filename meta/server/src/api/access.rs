@@ -171,9 +171,6 @@ async fn create_principal(call: Call, request: CreatePrincipalRequest) -> Result
                 .collect::<Result<_, Refusal>>()?,
             hosts: request.hosts,
         };
-        if without_key || profile.roles.has(Role::Console) {
-            cluster.state.check_logins_available()?;
-        }
         let key = match without_key {
             true => cluster
                 .state

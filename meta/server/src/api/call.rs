@@ -326,10 +326,8 @@ impl Call {
         make: impl FnOnce(&ClusterView<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
         then: impl FnOnce(Outcome, &mut Leader, &Context<'_>) -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Status>> + Send {
-        let caller = self.caller.clone();
         let make: AuthorizedFn<Command> = Box::new(move |leader, cx, access| {
             let mut command = make(&leader.view(cx), access)?;
-            cx.state.check_locks_early(&caller, access, &command)?;
             leader.prepare_command(cx, access, &mut command)?;
             Ok(command)
         });

@@ -6,7 +6,7 @@ use cairn_meta::convert::invalid;
 use cairn_meta::limits::PRINCIPAL_LIST_MAX;
 use cairn_meta::queries::hosts;
 use cairn_meta::state::Refusal;
-use cairn_meta::state::hosts::{HOSTS_LEVEL, RegisterHost};
+use cairn_meta::state::hosts::RegisterHost;
 use tonic::Status;
 
 use crate::api::call::{Call, dry_run_status, refusal_status};
@@ -36,9 +36,6 @@ async fn register_host(call: Call, request: RegisterHostRequest) -> Result<Regis
         return Err(refusal_status(invalid(format!(
             "at most {PRINCIPAL_LIST_MAX} credentials can be assigned per request"
         ))));
-    }
-    if call.read(|cluster, _| Ok(cluster.state.feature_level())).await? < HOSTS_LEVEL {
-        return Ok(RegisterHostResponse { recorded: false });
     }
     let command = RegisterHost {
         host: request.name,

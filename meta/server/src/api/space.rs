@@ -8,7 +8,6 @@ use cairn_meta::limits::DEFAULT_REPLICAS;
 use cairn_meta::queries;
 use cairn_meta::state::labels::edited;
 use cairn_meta::state::model::Spread;
-use cairn_meta::state::on_full::ON_FULL_LEVEL;
 use cairn_meta::state::profiles::Medium;
 use cairn_meta::state::{Refusal, State, command, profiles};
 use tonic::Status;
@@ -113,7 +112,7 @@ fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command:
     } else {
         old_on_full
     };
-    let on_full = on_full(request.on_full, ON_FULL_LEVEL)?.unwrap_or(unspecified);
+    let on_full = on_full(request.on_full)?.unwrap_or(unspecified);
     let compresses = compression(request.compression)?.map(|it| it != cairn_meta::state::compression::Compression::Off);
     let has_other_compression = compresses.unwrap_or(true) != state.profile_compresses(&name);
     if request.create

@@ -23,7 +23,6 @@ use cairn_meta::state::{Outcome, Refusal, command, history};
 use cairn_meta::{health, queries};
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::layout::Layout;
-use cairn_proto::level::Level;
 use cairn_proto::limits::CHUNK_BYTES;
 use prost::Message as _;
 use tonic::Status;
@@ -71,14 +70,12 @@ pub(crate) async fn change_volume(call: &Call, command: impl Into<Command>) -> R
 }
 
 async fn create_volume(call: Call, request: CreateVolumeRequest) -> Result<Volume, Status> {
-    let level = call.level();
     let first = request.clone();
-    let create =
-        move |cluster: &ClusterView<'_>, access: &Access| creation(first, level, cluster, access).map(Command::from);
+    let create = move |cluster: &ClusterView<'_>, access: &Access| creation(first, cluster, access).map(Command::from);
     // Only a request that lacks resources pays for the additional read.
     match call.propose(create, created).await {
         Err(status) if cairn_api::client::code_of(&status).is_some_and(is_shortage) => {
-            let read = call.read(move |cluster, access| creation(request, level, cluster, access));
+            let read = call.read(move |cluster, access| creation(request, cluster, access));
             let command = read.await?.into();
             propose_with_reclaim(&call, command, created).await
         }
@@ -101,7 +98,6 @@ async fn propose_with_reclaim(
 
 fn creation(
     mut request: CreateVolumeRequest,
-    level: Level,
     cluster: &ClusterView<'_>,
     access: &Access,
 ) -> Result<command::CreateVolume, Refusal> {
@@ -144,7 +140,7 @@ fn creation(
         replicas: to_u8(replicas, "number of replicas")?,
         write_quorum: to_u8(quorum, "write quorum")?,
         allow_single_replica: request.allow_single_replica,
-        on_full: on_full(request.on_full, level)?.unwrap_or_default(),
+        on_full: on_full(request.on_full)?.unwrap_or_default(),
         compression: compression(request.compression)?.unwrap_or_default(),
         kek: request.kek,
         spread: spread(request.failure_domain)?,
@@ -184,7 +180,6 @@ pub(super) fn to_u8(number: u32, what: &str) -> Result<u8, Refusal> {
 async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume, Status> {
     let wanted = request.source.unwrap_or_default();
     let mut new = request.volume.unwrap_or_default();
-    let level = call.level();
     let read = call.read(move |cluster, access| {
         let (id, source) = cluster.volume_of(access, Rpc::CloneVolume, &wanted)?;
         let is_named = !request.present_state || wanted.layer.is_some() || !wanted.name.is_empty();
@@ -210,7 +205,7 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
         let spread = cluster.state.spread_of(source);
         let inherits_on_full = new.on_full == 0;
         let inherits_compression = new.compression == 0;
-        let mut volume = creation(new, level, cluster, access)?;
+        let mut volume = creation(new, cluster, access)?;
         if inherits_on_full {
             volume.on_full = source.on_full;
         }
@@ -458,7 +453,7 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
         volume: call.target_volume(request.volume)?,
         name: request.name,
         force: request.force,
-        on_full: on_full(request.on_full, call.level()).map_err(refusal_status)?,
+        on_full: on_full(request.on_full).map_err(refusal_status)?,
         profile: request.profile,
         description: request.description,
         labels: edits(request.set_labels.into_iter(), request.remove_labels),

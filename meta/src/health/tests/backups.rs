@@ -11,9 +11,9 @@ use crate::leader::testing::{Rig, VERSION};
 use crate::limits::MOVER_LEASE_MS;
 use crate::state::access::Caller;
 use crate::state::backups::usage::tests::measured;
-use crate::state::backups::usage::{NoteUsage, StoreSpace, USAGE_LEVEL};
+use crate::state::backups::usage::{NoteUsage, StoreSpace};
 
-use crate::state::backups::full_backups::{FULL_BACKUPS_LEVEL, full_backup_key};
+use crate::state::backups::full_backups::full_backup_key;
 use crate::state::backups::tests::{backup, done, failed, order, queue};
 
 use crate::state::backups::{Damage, FinishJob, JobKind};
@@ -101,8 +101,7 @@ pub(super) fn a_store_is_nearly_full_until_a_job_finds_more_space(case: Case) ->
         finish_job(rig, done);
         rig.pass(2);
     };
-    let mut rig = with_volume();
-    rig.fixture.0.feature_level = USAGE_LEVEL;
+    let rig = with_volume();
     case.given(rig)
         .caused_by("s3", |rig| measure(rig, 900))
         .mentions("free")
@@ -169,7 +168,6 @@ fn a_verification_that_cannot_open_the_store_is_a_problem_until_one_succeeds() {
 #[test]
 fn damage_that_the_catalog_does_not_name_forces_one_full_backup() {
     let mut rig = with_volume();
-    rig.fixture.0.feature_level = FULL_BACKUPS_LEVEL;
     back_up(&mut rig, done);
     let damage = Damage {
         volume: "v".into(),

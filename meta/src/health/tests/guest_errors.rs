@@ -5,7 +5,7 @@ use cairn_api::internal::{ErrorReport, ReportAttachmentsRequest, WaitReport};
 use cairn_api::{Code, ProblemCode};
 use cairn_proto::guests::{Claim, ClaimKind, Guest};
 use cairn_proto::ids::{ClaimNumber, ClientId, GuestName, VolumeId};
-use cairn_proto::level::Level;
+use cairn_proto::level::FEATURE_LEVEL;
 use cairn_trust::Role;
 
 use super::{Case, Cured, all_problems, problems, stop_nodes, with_volume};
@@ -17,18 +17,17 @@ use crate::state::State;
 use crate::state::access::Caller;
 use crate::state::access_tests::{caller, principal};
 use crate::state::command::{
-    AcknowledgeGuestErrors, ClaimVolume, ConfigureGroups, CreateVolume, EvictVolume, GroupChange, SetTenant,
+    AcknowledgeGuestErrors, ConfigureGroups, CreateVolume, EvictVolume, GroupChange, SetTenant,
 };
 use crate::state::exports::Export;
-use crate::state::guest_errors::GUEST_ERRORS_LEVEL;
+use crate::state::guests::{ArbitrateClaim, Liveness};
 use crate::state::history::tests::V;
 use crate::state::tenants::Quotas;
-use crate::state::tests::{GIB, attach, by_name, create};
+use crate::state::tests::{GIB, attach, by_name, create, forced_claim};
 
 /// Returns a cluster in which guest 1 has volume `v`, and the credential of its export.
 fn with_guest() -> (Rig, Caller) {
     let mut rig = with_volume();
-    rig.fixture.0.feature_level = GUEST_ERRORS_LEVEL;
     let export = rig.add_principal("hypervisor", 100, Role::Hypervisor);
     claim(&mut rig, 1, ClaimKind::Take, false);
     (rig, export)
@@ -37,7 +36,6 @@ fn with_guest() -> (Rig, Caller) {
 /// Returns a cluster with the volume `acme/v` of a tenant that has a quota, and the credential of the tenant's export.
 fn with_tenant() -> (Rig, Caller) {
     let mut rig = Rig::new(3);
-    rig.fixture.0.feature_level = GUEST_ERRORS_LEVEL;
     rig.apply(SetTenant {
         name: "acme".into(),
         create: true,
@@ -75,10 +73,10 @@ fn claim(rig: &mut Rig, guest: u8, kind: ClaimKind, is_dead: bool) {
         rings: None,
         may_wait: false,
     };
-    let command = ClaimVolume {
-        volume: by_name("v"),
-        claim,
-        dead: is_dead.then_some(turn),
+    let command = ArbitrateClaim {
+        liveness: if is_dead { Liveness::Dead } else { Liveness::Unknown },
+        turn,
+        ..forced_claim(claim)
     };
     rig.fixture.apply(command).unwrap();
 }
@@ -217,20 +215,6 @@ fn a_guest_that_seemed_dead_counts_and_an_evicted_one_does_not() {
 }
 
 #[test]
-fn at_level_1_an_error_is_shown_while_its_client_repeats_it() {
-    let (mut rig, export) = with_guest();
-    rig.fixture.0.feature_level = Level::FIRST;
-    for _ in 0..20 {
-        assert!(!send(&mut rig, &export, error(1, GuestErrorCause::Damaged)));
-        assert!(has_errors(&mut rig) && rig.state().guest_errors().is_empty());
-    }
-    rig.fixture.0.feature_level = GUEST_ERRORS_LEVEL;
-    rig.pass(1);
-    assert!(send(&mut rig, &export, error(1, GuestErrorCause::Damaged)));
-    assert!(has_errors(&mut rig));
-}
-
-#[test]
 fn volumes_beyond_those_that_the_status_names_are_listed() {
     let (mut rig, export) = with_guest();
     let mut errors = Vec::new();
@@ -321,7 +305,7 @@ fn a_tenant_that_stops_its_export_or_ejects_a_replica_raises_nothing_critical() 
         listen: "/run/cairn".into(),
         from: String::new(),
         version: VERSION.into(),
-        level: GUEST_ERRORS_LEVEL,
+        level: FEATURE_LEVEL,
         ids: vec![[1; 16]],
     };
     let command = rig.call(|leader, cx| registration(&leader.view(cx), export));

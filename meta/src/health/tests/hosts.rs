@@ -8,13 +8,11 @@ use super::{Case, Cured, all_problems, eject_device_1, with_volume};
 use crate::leader::testing::Rig;
 use crate::limits::HOST_SETTLE_MS;
 use crate::state::command::{EndRootStep, NoteMemberCredential, RegisterHost, RotateRoot};
-use crate::state::hosts::HOSTS_LEVEL;
 use crate::state::hosts::tests::{remove, request_removal};
 
 /// Returns a cluster with volume `v`, in which host `n1` has a node and metadata server 3.
 fn with_metadata_host() -> Rig {
     let mut rig = with_volume();
-    rig.fixture.0.feature_level = HOSTS_LEVEL;
     rig.add_principal("m3", 50, Role::Meta);
     rig.apply(RegisterHost {
         host: "n1".into(),
@@ -100,7 +98,6 @@ fn a_host_in_maintenance_raises_no_problem_until_the_time_is_over() {
 #[test]
 fn maintenance_ends_only_when_the_restarted_host_has_caught_up() {
     let mut rig = with_volume();
-    rig.fixture.0.feature_level = HOSTS_LEVEL;
     let settle = 2 * HOST_SETTLE_MS / 1000;
     let is_open = |rig: &Rig| rig.state().hosts.maintenance.contains_key("n1");
     start_maintenance(&mut rig, 3600);
@@ -109,10 +106,7 @@ fn maintenance_ends_only_when_the_restarted_host_has_caught_up() {
 
     rig.stop_node(1);
     eject_device_1(&mut rig);
-    // The nodes of the rig have feature level 1.
-    rig.fixture.0.feature_level = HOSTS_LEVEL.previous();
     rig.start_node(1);
-    rig.fixture.0.feature_level = HOSTS_LEVEL;
     rig.pass(settle);
     assert!(is_open(&rig), "the replica is out of sync");
     assert_eq!(codes(&mut rig), [""; 0]);

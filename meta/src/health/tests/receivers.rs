@@ -2,8 +2,8 @@
 
 use super::{Case, Cured};
 use crate::leader::testing::{OWN_ID, Rig};
+use crate::state::notifications::ReceiverKind;
 use crate::state::notifications::tests::receiver;
-use crate::state::notifications::{NOTIFICATIONS_LEVEL, ReceiverKind};
 
 fn deliver(rig: &mut Rig, seconds: u64, result: Result<(), &str>) {
     rig.pass_with(seconds, |rig| {
@@ -15,7 +15,6 @@ fn deliver(rig: &mut Rig, seconds: u64, result: Result<(), &str>) {
 
 pub(super) fn a_receiver_is_failing_from_its_third_failure_until_a_delivery_succeeds(case: Case) -> Cured {
     let mut rig = Rig::new(3);
-    rig.fixture.0.feature_level = NOTIFICATIONS_LEVEL;
     rig.apply(receiver("pulse", ReceiverKind::Heartbeat));
     deliver(&mut rig, 2, Err("refused"));
     case.given(rig)

@@ -9,7 +9,6 @@ use crate::leader::testing::Rig;
 use crate::limits::{COMMAND_SILENCE_MS, SCHEDULE_PAUSE_MS, SNAPSHOT_FREE_PERCENT_MIN};
 use crate::state::command::{Attach, ChangeSettings, DeleteVolume};
 use crate::state::history::tests::{V, clone};
-use crate::state::redundancy::REDUNDANCY_LEVEL;
 use crate::state::redundancy::tests::{create_with, set};
 use crate::state::tests::{GIB, attach, by_name, create};
 
@@ -134,7 +133,6 @@ pub(super) fn a_volume_has_few_replicas_from_when_more_fit_until_it_has_them(cas
         .caused_by("v", |rig| {
             // The nodes of the rig register with the first feature level.
             rig.add_node(2);
-            rig.fixture.0.feature_level = REDUNDANCY_LEVEL;
             rig.pass(2);
         })
         .mentions("cairn volume set v --replicas 2")

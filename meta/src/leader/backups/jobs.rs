@@ -19,7 +19,7 @@ use crate::limits::{PAGE_MAX, TEXT_BYTES_MAX};
 use crate::queries::backups::to_jobs;
 use crate::queries::snapshots::is_unconfirmed;
 use crate::state::access::{Access, Caller};
-use crate::state::backups::full_backups::{FULL_BACKUPS_LEVEL, full_backup_key};
+use crate::state::backups::full_backups::full_backup_key;
 use crate::state::backups::{
     Damage, FinishJob, JobFailureReason, JobKind, JobResult, check_store_name, no_job, tenant_of,
 };
@@ -194,7 +194,7 @@ impl ClusterView<'_> {
             let message = single_line(&it.message, JOB_TEXT_BYTES_MAX);
             let damage = Damage { volume, message };
             let series = name(&it.series);
-            let forces_full = it.needs_full_backup && self.state.feature_level() >= FULL_BACKUPS_LEVEL;
+            let forces_full = it.needs_full_backup;
             let full = forces_full.then(|| (full_backup_key(&series), damage.clone()));
             [(series, damage)].into_iter().chain(full)
         });

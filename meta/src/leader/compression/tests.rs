@@ -8,16 +8,14 @@ use crate::limits::{COMPACTION_STALL_MS, COMPRESSION_VISITS_MAX};
 use crate::queries::volumes::with_usage;
 use crate::state::State;
 use crate::state::command::*;
-use crate::state::compression::{COMPRESSION_LEVEL, CompactionFailure, Compression};
+use crate::state::compression::{CompactionFailure, Compression};
 use crate::state::redundancy::tests::profile;
 use crate::state::tests::{Fixture, GIB, by_name, create, device};
 
 const V: VolumeId = VolumeId(1);
 
 fn cluster() -> Rig {
-    let mut rig = Rig::new(3);
-    rig.fixture.0.feature_level = COMPRESSION_LEVEL;
-    rig
+    Rig::new(3)
 }
 
 fn compacting() -> Rig {

@@ -14,7 +14,7 @@ use crate::limits::{
     LOAD_RESOLUTIONS, LOAD_STEP_MS, LOAD_STEPS, LOAD_VOLUMES_MAX,
 };
 use crate::state::State;
-use crate::state::load_archive::{IoTotals, LOAD_ARCHIVE_LEVEL, LoadSeries, LoadTotals, NoteLoad};
+use crate::state::load_archive::{IoTotals, LoadSeries, LoadTotals, NoteLoad};
 use crate::state::map::Map;
 
 /// The I/O that was reported since the leader's last `NoteLoad`.
@@ -87,7 +87,7 @@ impl PendingLoad {
         self.proposed_at = now;
         let span_ms = span.as_millis() as u64;
         // The state would squeeze a longer period into the maximum, and show a peak that never happened.
-        let can_store = state.feature_level() >= LOAD_ARCHIVE_LEVEL && span_ms <= ARCHIVED_LOAD_SPAN_MS_MAX;
+        let can_store = span_ms <= ARCHIVED_LOAD_SPAN_MS_MAX;
         can_store.then(|| NoteLoad {
             span_ms,
             cluster: totals.cluster,
@@ -215,7 +215,6 @@ mod tests {
     #[test]
     fn the_history_survives_a_change_of_leader_and_a_snapshot() {
         let mut rig = Rig::new(3);
-        rig.fixture.0.feature_level = LOAD_ARCHIVE_LEVEL;
         let id = write(&mut rig, "vm", 300);
         rig.fixture.0 = State::decode(&rig.state().encode()).unwrap();
         rig.elect(OWN_ID);
@@ -237,11 +236,8 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_cluster_and_one_at_level_1_propose_nothing() {
+    fn an_idle_cluster_proposes_nothing() {
         let mut rig = Rig::new(3);
-        write(&mut rig, "vm", 30);
-        rig.pass(30);
-        rig.fixture.0.feature_level = LOAD_ARCHIVE_LEVEL;
         rig.pass(60);
         assert_eq!(archivals(&rig), 0);
         write(&mut rig, "other", 5);

@@ -9,14 +9,12 @@ use crate::leader::testing::Rig;
 use crate::limits::{MIRROR_BURST_MAX, MIRROR_PACE_MS, MIRROR_SLICE_MS, MIRROR_TICKET_MS};
 use crate::queries;
 use crate::state::history::tests::V;
+use crate::state::mirrors::ReleasePoints;
 use crate::state::mirrors::tests::{NAME, PEER, create_follower, create_primary};
-use crate::state::mirrors::{MIRRORS_LEVEL, ReleasePoints};
 use crate::state::tests::{GIB, create};
 
 fn empty() -> Rig {
-    let mut rig = Rig::new(3);
-    rig.fixture.0.feature_level = MIRRORS_LEVEL;
-    rig
+    Rig::new(3)
 }
 
 impl Rig {

@@ -14,7 +14,7 @@ use crate::state::Refusal;
 use crate::state::access::Access;
 use crate::state::exports::Export;
 use crate::state::guests::{ArbitrateClaim, Liveness};
-use crate::state::targets::{Initiator, TARGETS_LEVEL};
+use crate::state::targets::Initiator;
 
 /// The export through which an initiator has claimed in vain, and the time of its first such claim.
 #[derive(Debug)]
@@ -68,19 +68,12 @@ impl Leader {
 }
 
 impl ClusterView<'_> {
-    /// Refuses the claims that the state can't decide: those for initiators below their feature level, and those of
-    /// other guests on a volume whose initiators a recovery has lost.
+    /// Refuses the claims that the state can't decide: those of other guests on a volume whose initiators a recovery
+    /// has lost.
     pub(in crate::leader) fn check_claim_decidable(&self, command: &ArbitrateClaim) -> Result<(), Refusal> {
         let kind = command.claim.kind;
         if matches!(kind, ClaimKind::Path | ClaimKind::Drained) {
-            // A recovery without a backup lowers the level, and the initiators have to wait for the upgrade.
-            let code = match self.state.recovery().has_begun {
-                _ if self.state.feature_level() >= TARGETS_LEVEL => return Ok(()),
-                true => Code::Recovering,
-                false => Code::FeatureLevel,
-            };
-            let message = format!("remote hosts require feature level {TARGETS_LEVEL}: run `cairn upgrade finish`");
-            return Err(Refusal::new(code, message));
+            return Ok(());
         }
         match self.state.find(&command.volume) {
             Ok((id, volume)) if !kind.is_leaving() && !self.strays(id).is_empty() => {

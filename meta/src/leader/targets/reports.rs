@@ -16,7 +16,7 @@ use crate::limits::{DENIALS_PER_UPDATE_MAX, EXPORT_IDS_MAX, EXPORT_SILENCE_MS, P
 use crate::state::Refusal;
 use crate::state::access::{Access, Rpc};
 use crate::state::model::Volume;
-use crate::state::targets::{RegisterPortal, TARGETS_LEVEL, Target};
+use crate::state::targets::{RegisterPortal, Target};
 
 /// The last report of one process of an export.
 #[derive(Debug)]
@@ -145,7 +145,7 @@ impl ClusterView<'_> {
             .portals
             .get(&export)
             .is_none_or(|old| old.address != address && is_registered);
-        Ok((is_due && self.state.feature_level() >= TARGETS_LEVEL).then_some(RegisterPortal { export, address }))
+        Ok(is_due.then_some(RegisterPortal { export, address }))
     }
 
     pub(super) fn calling_export(&self, access: &Access, ids: &[Vec<u8>]) -> Result<&String, Refusal> {

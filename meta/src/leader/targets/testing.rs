@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use cairn_api::internal::{ConnectedInitiators, ReportInitiatorsRequest, TargetUpdate};
 use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Verdict};
 use cairn_proto::ids::{ClaimNumber, ClientId, GuestName};
+use cairn_proto::level::FEATURE_LEVEL;
 use cairn_trust::Role;
 
 use crate::leader::testing::{Rig, VERSION};
@@ -15,7 +16,6 @@ use crate::state::command::*;
 use crate::state::exports::Export;
 use crate::state::history::tests::V;
 use crate::state::recovery::tests::{finish, holding, told};
-use crate::state::targets::TARGETS_LEVEL;
 use crate::state::tests::{GIB, attach, by_name, create, device};
 use crate::state::{Outcome, State};
 
@@ -26,7 +26,7 @@ pub(crate) fn exporter(export: u8) -> Caller {
 /// Returns a forced attachment of volume `v`, as clients send it.
 pub(crate) fn forced_attach(client: u8) -> Attach {
     let mut command = attach("v", client, true);
-    command.process.level = TARGETS_LEVEL;
+    command.process.level = FEATURE_LEVEL;
     command
 }
 
@@ -34,7 +34,6 @@ impl Rig {
     /// Returns a cluster with volume `v`, and the exports 1 and 2.
     pub(crate) fn with_portals(shared: bool) -> Rig {
         let mut rig = Rig::new(3);
-        rig.fixture.0.feature_level = TARGETS_LEVEL;
         rig.apply(CreateVolume {
             shared,
             ..create("v", GIB)
@@ -52,7 +51,7 @@ impl Rig {
             listen: "/run/cairn".into(),
             from: String::new(),
             version: VERSION.into(),
-            level: TARGETS_LEVEL,
+            level: FEATURE_LEVEL,
             ids: vec![[number; 16]],
         };
         self.apply_as(&by, RegisterExport { export, evict: None });
@@ -166,7 +165,7 @@ impl Rig {
         self.apply_as(
             &exporter(1),
             NoteHolding {
-                level: TARGETS_LEVEL,
+                level: FEATURE_LEVEL,
                 ..holding(1, &replica)
             },
         );

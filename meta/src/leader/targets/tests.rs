@@ -3,7 +3,6 @@ use cairn_api::internal::{AdmitInitiatorRequest, DiscoverTargetsRequest, Initiat
 use cairn_proto::guests::ClaimKind::{self, Disconnect, Drained, Path, Take};
 use cairn_proto::guests::Verdict::{Busy, Contested, Granted, Lost};
 use cairn_proto::ids::{Epoch, GroupIndex, GuestName};
-use cairn_proto::level::Level;
 use cairn_proto::replication::GroupPhase;
 use proptest::prelude::*;
 
@@ -342,16 +341,6 @@ fn a_host_that_a_recovery_has_lost_keeps_the_volume_until_allow_or_deny_fences_i
         assert_eq!(rig.report_initiators(1, &[a]).denied, [a.to_string()]);
         rig.claim_as(1, a, Drained);
         assert!(!is_listed(&rig, a));
-    }
-}
-
-#[test]
-fn level_1_refuses_the_claims_for_hosts() {
-    let mut rig = Rig::with_portals(false);
-    rig.fixture.0.feature_level = Level::FIRST;
-    for kind in [Path, Drained] {
-        let claim = rig.new_claim(1, GuestName::NONE, kind);
-        assert_eq!(attempt(&mut rig, claim), Err(Code::FeatureLevel));
     }
 }
 

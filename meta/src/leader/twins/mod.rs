@@ -25,7 +25,7 @@ use crate::limits::{
     NODE_SILENCE_MS, RIVAL_KEPT_MS, TEXT_BYTES_MAX, TWIN_OVERLAP_WAIT_MS, TWIN_PROOF_MS, TWIN_PROOF_REPORTS, TWINS_MAX,
     TWINS_PER_PRINCIPAL_MAX,
 };
-use crate::state::twins::{Claimant, IdentityKind, NoteTwin, TWINS_LEVEL};
+use crate::state::twins::{Claimant, IdentityKind, NoteTwin};
 use crate::state::{Refusal, State};
 
 /// The origin of a request that claims an identity.
@@ -147,9 +147,7 @@ impl TwinTracker {
 
     /// Whether the proof that `claimant` is a twin still waits for its commit, so that a new leader would not know it.
     fn is_uncommitted(&self, state: &State, claimant: &Claimant, is_elsewhere: bool) -> bool {
-        state.feature_level() >= TWINS_LEVEL
-            && lists(&self.unrecorded, claimant, is_elsewhere)
-            && !lists(state.twins(), claimant, is_elsewhere)
+        lists(&self.unrecorded, claimant, is_elsewhere) && !lists(state.twins(), claimant, is_elsewhere)
     }
 
     /// Returns the history of `claimant`, including the claim that it makes `now`.
@@ -216,10 +214,10 @@ impl TwinTracker {
         self.rivals.retain(|_, it| it.is_current(now));
     }
 
-    /// Returns the command that records a proven twin, if the state lacks one and can store it.
+    /// Returns the command that records a proven twin, if the state lacks one.
     pub(super) fn due(&mut self, state: &State) -> Option<NoteTwin> {
         self.unrecorded.retain(|twin| !state.twins().contains(twin));
-        let twin = self.unrecorded.first().filter(|_| state.feature_level() >= TWINS_LEVEL);
+        let twin = self.unrecorded.first();
         twin.map(|twin| NoteTwin { twin: twin.clone() })
     }
 }

@@ -1,7 +1,7 @@
 use cairn_api::Code;
 use cairn_api::internal::PollJobsRequest;
 use cairn_proto::ids::CommitSeq;
-use cairn_proto::level::Level;
+use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_trust::Role;
 
 use super::{Screening, Sender};
@@ -11,7 +11,6 @@ use crate::state::Refusal;
 use crate::state::access::Caller;
 use crate::state::command::{AssignDevice, DeviceRegistration, RegisterNode};
 use crate::state::tests::{GIB, create, device, node, registration};
-use crate::state::twins::TWINS_LEVEL;
 use crate::state::upgrade::Program;
 
 const COMMIT: u64 = 100;
@@ -22,7 +21,6 @@ const ELSEWHERE: &str = "10.0.0.9:7000";
 fn cluster() -> Rig {
     let mut rig = Rig::new(3);
     rig.apply(create("v", GIB));
-    rig.fixture.0.feature_level = TWINS_LEVEL;
     rig.disk(1).commit_seq = COMMIT;
     rig.node(1).heartbeat.instance_id = 1;
     rig.elect(OWN_ID);
@@ -68,7 +66,7 @@ impl Process {
         };
         RegisterNode {
             run: [100 + self.instance_id as u8; 16],
-            feature_level: TWINS_LEVEL.0,
+            feature_level: FEATURE_LEVEL.0,
             ..node(self.name, [""; 3], vec![disk])
         }
     }

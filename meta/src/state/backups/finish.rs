@@ -119,8 +119,7 @@ impl State {
         }
         store.is_written |= !command.run.is_empty();
         let number = store.number;
-        let deletes_series =
-            order.kind == JobKind::Delete && order.backup.is_empty() && self.feature_level >= super::SETTINGS_LEVEL;
+        let deletes_series = order.kind == JobKind::Delete && order.backup.is_empty();
         if deletes_series {
             store.damaged.remove(&order.series);
         }
@@ -231,7 +230,7 @@ impl State {
                 .map(|(name, ..)| name.to_string()),
         );
         // A manual backup must not erase the evidence that the scheduled ones have stopped (rule ID5).
-        let keeps_former = schedules.is_empty() && self.feature_level >= super::SETTINGS_LEVEL;
+        let keeps_former = schedules.is_empty();
         let series = self
             .backups
             .series_mut(&job.spec.store, owner)

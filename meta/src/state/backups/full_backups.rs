@@ -4,13 +4,9 @@
 //! The request is an additional entry in [`Store::damaged`](super::Store::damaged). A backup that is queued while the
 //! entry exists is a full one, and its success removes the entry.
 
-use cairn_proto::level::Level;
-
 use super::{JobKind, JobSpec};
 use crate::state::State;
 
-/// The feature level from which the cluster forces full backups.
-pub(crate) const FULL_BACKUPS_LEVEL: Level = Level(2);
 const SUFFIX: &str = "/full";
 
 /// Returns the key of the entry that requests a full backup of `series`.
@@ -43,6 +39,6 @@ impl State {
 
     fn full_backup_key_of(&self, spec: &JobSpec) -> Option<String> {
         let series = self.backups.series_in(&spec.store, spec.owner?)?;
-        (self.feature_level >= FULL_BACKUPS_LEVEL && spec.kind == JobKind::Backup).then(|| full_backup_key(&series.id))
+        (spec.kind == JobKind::Backup).then(|| full_backup_key(&series.id))
     }
 }

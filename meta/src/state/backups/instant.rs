@@ -4,7 +4,6 @@
 
 use cairn_api::Code;
 use cairn_proto::ids::{ClientId, VolumeId};
-use cairn_proto::level::Level;
 use cairn_proto::tasks::CloneOrigin;
 
 use super::{Damage, FinishJob, JobSpec, no_job};
@@ -15,9 +14,6 @@ use crate::state::events::EventDetails;
 use crate::state::history::{Import, RequestId};
 use crate::state::model::{Volume, VolumeKey};
 use crate::state::{Outcome, Refusal, State};
-
-/// Lowest feature level that has instant restores.
-pub const INSTANT_RESTORE_LEVEL: Level = Level(2);
 
 record! {
     /// Command that queues an instant restore. Idempotent by request id.

@@ -36,7 +36,6 @@ fn link(job: u64, tag: u64) -> FinishInstantRestore {
 
 fn created(kek: Option<&str>) -> Fixture {
     let mut fixture = Fixture::with_volume();
-    fixture.0.feature_level = INSTANT_RESTORE_LEVEL;
     fixture.apply(principal("mover", 9, &[Role::Mover])).unwrap();
     fixture.apply(instant(1, false)).unwrap();
     let create = CreateVolume {
@@ -160,14 +159,6 @@ fn zeroes_need_the_consent_of_the_user() {
     assert_eq!(fixture.refused(damage(true)), Code::JobNotFound);
     apply(&mut fixture.0, MOVER, damage(false)).unwrap();
     assert_eq!(fixture.0.backups.stores["s3"].damaged["old"].message, "bytes 0 to 4095");
-}
-
-#[test]
-fn level_1_has_no_instant_restores() {
-    let mut fixture = Fixture::with_volume();
-    fixture.0.feature_level = cairn_proto::level::Level::FIRST;
-    let refusal = fixture.0.check_may_propose(&instant(1, false).into()).unwrap_err();
-    assert_eq!(refusal.code, Code::FeatureLevel);
 }
 
 #[test]

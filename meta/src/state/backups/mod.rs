@@ -36,8 +36,8 @@ pub use queue::QueueJob;
 pub use queue::check_store_name;
 pub use queue::snapshot_name;
 pub(crate) use resume::check_checkpoint;
-pub use resume::{CHECKPOINTS_LEVEL, ClaimTarget, SaveCheckpoint};
-pub use settings::{ExpectBackups, SETTINGS_LEVEL};
+pub use resume::{ClaimTarget, SaveCheckpoint};
+pub use settings::ExpectBackups;
 
 use super::Refusal;
 use super::access::{Access, Caller, Rpc};
@@ -157,7 +157,7 @@ numbered! {
         Verify = 4,
         /// Garbage-collects the store: deletes data that no backup needs.
         Sweep = 5,
-        /// Deletes the backups of a schedule that are too old, or whose volume is deleted. Needs feature level 2.
+        /// Deletes the backups of a schedule that are too old, or whose volume is deleted.
         Expire = 55,
     }
 }

@@ -5,7 +5,6 @@ use cairn_api::limits::{STORE_NAME_BYTES_MAX, STORES_MAX};
 use cairn_api::names::{METADATA, RESTORING};
 use cairn_proto::ids::{Layer, VolumeId};
 
-use super::quota::BACKUP_SHARES_LEVEL;
 use super::{Job, JobKind, JobSpec, METADATA_ID, RestoreOptions, Series, Store, tenant_of};
 use crate::limits::{JOBS_PER_SHARE_MAX, MANUAL_JOBS_MAX, TEXT_BYTES_MAX};
 use crate::state::codec::record;
@@ -98,11 +97,10 @@ impl State {
         if !spec.schedule.is_empty() {
             return alike.filter(|it| it.store == spec.store).count() + volumes.len() > JOBS_PER_SHARE_MAX;
         }
-        let has_shares = self.feature_level >= BACKUP_SHARES_LEVEL;
         let tenants = std::collections::BTreeSet::from_iter(volumes.iter().map(|name| tenant_of(name)));
-        let is_own = |it: &&JobSpec| tenants.contains(tenant_of(&it.volume)) && (it.store == spec.store || !has_shares);
+        let is_own = |it: &&JobSpec| tenants.contains(tenant_of(&it.volume)) && it.store == spec.store;
         let own = alike.clone().filter(is_own).count();
-        let total_max = match has_shares && own == 0 {
+        let total_max = match own == 0 {
             true => 2 * MANUAL_JOBS_MAX,
             false => MANUAL_JOBS_MAX,
         };

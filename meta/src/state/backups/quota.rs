@@ -6,7 +6,6 @@
 //! 3. The backups of deleted volumes count. Otherwise a tenant escapes by deleting each volume after its backup.
 
 use cairn_api::Code;
-use cairn_proto::level::Level;
 use cairn_proto::units::ByteSize;
 
 use super::{JobKind, JobSpec, tenant_of};
@@ -14,9 +13,6 @@ use crate::state::codec::record;
 use crate::state::events::EventDetails;
 use crate::state::tenants::{NO_QUOTA, SetTenant};
 use crate::state::{Outcome, Refusal, State};
-
-/// Feature level from which a tenant can have a backup quota, and has a share of the job queue in each store.
-pub const BACKUP_SHARES_LEVEL: Level = Level(2);
 
 record! {
     /// Command that creates or changes a tenant, and sets its backup quota. Idempotent.
@@ -109,7 +105,6 @@ mod tests {
     #[test]
     fn a_quota_stops_only_the_backups_of_its_tenant_and_ends_with_it() {
         let mut fixture = Fixture::new(3);
-        fixture.0.feature_level = BACKUP_SHARES_LEVEL;
         fixture.apply(quota(true, 0)).unwrap();
         fixture.apply(quota(true, 0)).unwrap();
         assert_eq!(fixture.apply(quota(true, 1)).unwrap_err().code, Code::NameTaken);

@@ -3,16 +3,12 @@
 
 use cairn_api::Code;
 use cairn_proto::ids::{ClientId, VolumeId};
-use cairn_proto::level::Level;
 
 use super::no_job;
 use crate::limits::JOB_CHECKPOINT_BYTES_MAX;
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
 use crate::state::{Outcome, Refusal, State};
-
-/// Lowest feature level that has checkpoints of jobs, and restores in place.
-pub const CHECKPOINTS_LEVEL: Level = Level(2);
 
 record! {
     /// Command that replaces the checkpoint of an open job.
@@ -71,7 +67,7 @@ impl State {
     /// Returns whether an open restore job fills volume `id`, so that the leader must not undo its import (rule JC2).
     pub(crate) fn is_restore_target(&self, id: VolumeId) -> bool {
         let is_partial = || self.volumes.get(&id).is_some_and(|it| self.is_being_restored(id, it));
-        self.feature_level >= CHECKPOINTS_LEVEL && (self.overwrites.contains_key(&id) || is_partial())
+        self.overwrites.contains_key(&id) || is_partial()
     }
 
     /// Drops the checkpoint of a job that has ended, and releases the volume that it was overwriting.

@@ -17,7 +17,6 @@ const MOVER: Option<(&str, u8)> = Some(("mover", 9));
 
 fn with_mover() -> Fixture {
     let mut fixture = Fixture::with_volume();
-    fixture.0.feature_level = CHECKPOINTS_LEVEL;
     fixture.apply(principal("mover", 9, &[Role::Mover])).unwrap();
     fixture
 }

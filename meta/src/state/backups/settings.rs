@@ -3,17 +3,12 @@
 
 use cairn_api::names::NO_BACKUP_LABEL;
 use cairn_proto::ids::VolumeId;
-use cairn_proto::level::Level;
 
 use super::{BackupRecord, JobKind, Series, no_job};
 use crate::state::codec::record;
 use crate::state::command::Command;
 use crate::state::model::Volume;
 use crate::state::{Outcome, Refusal, State};
-
-/// Feature level from which the state follows the settings of volumes with backups, and from which a job can delete an
-/// entire series.
-pub const SETTINGS_LEVEL: Level = Level(2);
 
 record! {
     /// Command with which a mover reports that the volume of a restore job replaces one that had scheduled backups.

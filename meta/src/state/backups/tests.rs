@@ -180,7 +180,6 @@ fn only_a_success_moves_the_bookmark_and_no_name_repeats() {
 #[test]
 fn a_change_of_settings_makes_a_schedule_back_up_an_unchanged_volume() {
     let mut fixture = Fixture::with_volume();
-    fixture.0.feature_level = super::SETTINGS_LEVEL;
     let job = fixture.back_up(&[V]);
     fixture.apply(done(job)).unwrap();
     let series = fixture.0.backups.series_mut("s3", V).unwrap();
@@ -196,14 +195,12 @@ fn a_change_of_settings_makes_a_schedule_back_up_an_unchanged_volume() {
 }
 
 #[test]
-fn a_mover_sets_limits_only_on_its_restore_and_only_from_level_2() {
+fn a_mover_sets_limits_only_on_its_restore() {
     let (Fixture(mut state), _) = restoring();
     let limit = |name: &str| crate::state::command::SetVolumeLimits {
         volume: by_name(name),
         own: Default::default(),
     };
-    assert_eq!(apply(&mut state, MOVER, limit("new.restoring")), Err(Code::Denied));
-    state.feature_level = super::SETTINGS_LEVEL;
     assert_eq!(apply(&mut state, MOVER, limit("v")), Err(Code::VolumeNotFound));
     apply(&mut state, MOVER, limit("new.restoring")).unwrap();
 }
@@ -351,7 +348,6 @@ fn nobody_crowds_out_the_jobs_or_the_results_of_others() {
 #[test]
 fn full_queues_leave_room_for_another_store_and_another_tenant() {
     let mut state = Fixture::with_volume().0;
-    state.feature_level = quota::BACKUP_SHARES_LEVEL;
     state
         .queue_job(0, "a", &queue(0, order(JobKind::Verify, "0/v")))
         .unwrap();

@@ -5,8 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use cairn_proto::level::Level;
-
 use super::{JobKind, JobSpec, QueueJob, no_job, tenant_of};
 use crate::limits::{MEASURED_SERIES_MAX, STORE_FREE_BYTES_MIN, STORE_FREE_PERCENT_MIN};
 use crate::state::codec::record;
@@ -14,9 +12,6 @@ use crate::state::history::RequestId;
 use crate::state::map::Map;
 use crate::state::parts::tables;
 use crate::state::{Outcome, Refusal, State};
-
-/// Feature level from which the state has the sizes of stores, and a sweep can have its own grace period.
-pub const USAGE_LEVEL: Level = Level(2);
 
 tables! {
     /// The sizes of all backup stores, and the requests to free their space early.

@@ -1,9 +1,8 @@
 //! Protects a living guest from a new one (D10), lets the target of a live migration follow its source (D11), and keeps
-//! a shared volume on one export (D12). These rules apply from feature level 2 on, in addition to D1 to D8.
+//! a shared volume on one export (D12). These rules apply in addition to D1 to D8.
 
 use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Ruling, Verdict};
 use cairn_proto::ids::{Generation, GuestName, GuestTurn, VolumeId};
-use cairn_proto::level::Level;
 
 use super::{CurrentGuest, FOLLOWER, Guests, LastClaim};
 use crate::limits::{REFUSAL_EVENT_PAUSE_MS, REFUSAL_EVENTS_SEARCHED};
@@ -12,9 +11,6 @@ use crate::state::command::VolumeRef;
 use crate::state::events::{Event, EventDetails};
 use crate::state::model::State;
 use crate::state::{Outcome, Refusal};
-
-/// Lowest feature level that has [`ArbitrateClaim`] and [`SetTcpTakeover`].
-pub(crate) const ARBITRATION_LEVEL: Level = Level(2);
 
 numbered! {
     /// The leader's finding about the guest that has a volume, at the time when another guest claims the volume.
@@ -29,8 +25,7 @@ numbered! {
 }
 
 record! {
-    /// Command that decides a guest's claim by all rules. It replaces [`ClaimVolume`](super::ClaimVolume) from feature
-    /// level 2 on.
+    /// Command that decides a guest's claim by all rules.
     pub struct ArbitrateClaim {
         /// The volume being claimed.
         pub volume: VolumeRef,

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::state::command::{Attach, DeleteVolume, Detach, Logged};
 use crate::state::events::EventKind;
-use crate::state::tests::{Fixture, GIB, attach, by_name, create};
+use crate::state::tests::{Fixture, GIB, attach, by_name, create, forced_claim};
 
 /// A cluster with volume `v`. Runs 1 and 3 belong to one export, run 2 to another.
 struct Story {
@@ -24,7 +24,8 @@ impl Story {
         self.fixture.0.find(&by_name("v")).unwrap().1.guests.clone()
     }
 
-    fn claim(&mut self, run: u8, guest: u8, want: ClaimKind) -> ClaimVolume {
+    /// Returns a forced claim, which skips D10 to D12, so that D1 to D8 alone decide it.
+    fn claim(&mut self, run: u8, guest: u8, want: ClaimKind) -> ArbitrateClaim {
         self.claims += 1;
         let claim = Claim {
             run: ClientId([run; 16]),
@@ -43,15 +44,11 @@ impl Story {
             rings: None,
             may_wait: false,
         };
-        ClaimVolume {
-            volume: by_name("v"),
-            claim,
-            dead: None,
-        }
+        forced_claim(claim)
     }
 
     /// Applies the command, and checks the encodings on its way.
-    fn send(&mut self, command: &ClaimVolume) -> Verdict {
+    fn send(&mut self, command: &ArbitrateClaim) -> Verdict {
         let wire = internal::ClaimVolumeRequest::of(None, command.claim.clone(), ClaimTerms::default());
         assert_eq!(wire.to_claim().as_ref(), Some(&command.claim));
         let logged = Logged {
@@ -300,12 +297,12 @@ fn a_follower_outlasts_restarts_but_no_other_guest() {
     assert_eq!(story.ask(4, 3, ClaimKind::Resume), Verdict::Following);
 
     let mut other = story.claim(2, 4, ClaimKind::Plug);
-    other.dead = Some(plug.claim.turn);
+    (other.liveness, other.turn) = (Liveness::Dead, plug.claim.turn);
     assert!(
         matches!(story.send(&other), Verdict::Busy(_)),
         "the guest has come back since"
     );
-    other.dead = Some(other.claim.turn);
+    (other.liveness, other.turn) = (Liveness::Dead, other.claim.turn);
     assert_eq!(story.send(&other), Verdict::Granted);
     story.ask(2, 4, ClaimKind::Exited);
     assert_eq!(
@@ -413,7 +410,6 @@ impl Story {
 #[test]
 fn a_connecting_guest_is_refused_without_a_trace_unless_the_volume_allows_tcp_takeovers() {
     let mut story = Story::new();
-    story.fixture.0.feature_level = ARBITRATION_LEVEL;
     story.ask(1, 1, ClaimKind::Take);
     let before = story.guests();
     let tcp = ClaimTerms {
@@ -572,7 +568,7 @@ fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, a
             assert!(before.lost_names().contains(&name) || (claim.rings.is_some() && claim.rings != before.handover));
             assert_eq!(after.guest, before.guest);
         }
-        Verdict::Following | Verdict::Busy(_) | Verdict::Contested => panic!("{verdict:?} needs feature level 2"),
+        Verdict::Following | Verdict::Busy(_) | Verdict::Contested => panic!("{verdict:?} for a forced claim"),
         Verdict::NotGranted => assert_eq!(after.turn, before.turn),
     }
 }

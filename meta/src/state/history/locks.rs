@@ -25,7 +25,6 @@ use crate::state::codec::record;
 use crate::state::command::VolumeRef;
 use crate::state::events::EventDetails;
 use crate::state::model::{State, Volume};
-use crate::state::protection::PROTECTION_LEVEL;
 use crate::state::{Outcome, Refusal};
 
 record! {
@@ -193,9 +192,7 @@ impl State {
         let lock = self.new_lock(time_ms, command.length_ms);
         let (_, volume) = self.find(&VolumeRef::Id(id))?;
         let mut snapshot = volume.snapshot(layer)?.clone();
-        if self.feature_level >= PROTECTION_LEVEL {
-            self.check_lock_limit(&volume.tenant, command.length_ms)?;
-        }
+        self.check_lock_limit(&volume.tenant, command.length_ms)?;
         self.check_ordinary_place(id, layer, "locked")?;
         let (_, volume) = self.find_mut(&VolumeRef::Id(id))?;
         if snapshot.lock.is_some_and(|old| old.until_ms > lock.until_ms) {
@@ -228,7 +225,7 @@ impl State {
                 .is_some();
         }
         volume.revise();
-        if has_ended && self.feature_level >= PROTECTION_LEVEL {
+        if has_ended {
             self.note_lock_end(command.volume);
         }
         Ok(Outcome::Done)
@@ -284,9 +281,6 @@ impl State {
     /// Takes note that a recovery has found a newer descriptor of volume `id` than the record `old`. Drops the locks
     /// from the metadata backup that have ended since, and keeps the old wrapping of a key that was changed since.
     pub(in crate::state) fn note_newer_record(&mut self, time_ms: u64, id: VolumeId, old: &Volume) {
-        if self.feature_level < PROTECTION_LEVEL {
-            return;
-        }
         let found = self
             .recovery
             .discovered

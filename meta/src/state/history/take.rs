@@ -17,7 +17,6 @@ use crate::state::events::EventDetails;
 use crate::state::labels::check_labels;
 use crate::state::model::{State, Volume};
 use crate::state::principals::check_name;
-use crate::state::protection::PROTECTION_LEVEL;
 use crate::state::tenants::QuotaUsage;
 use crate::state::volumes::check_size;
 use crate::state::{Outcome, Refusal};
@@ -213,7 +212,7 @@ impl State {
                 return Err(Refusal::new(Code::NameTaken, message));
             }
             volume.check_snapshot_count()?;
-            if details.lock_ms.is_some() && self.feature_level >= PROTECTION_LEVEL {
+            if details.lock_ms.is_some() {
                 self.check_not_flattening(*id)?;
             }
             volume

@@ -1,7 +1,6 @@
 //! Snapshots, rollbacks and clones in the state machine.
 
 use cairn_proto::ids::{Epoch, Seq};
-use cairn_proto::limits::SNAPSHOTS_PER_VOLUME_MAX;
 
 use super::*;
 use crate::limits::ORIGINS_MAX;
@@ -186,15 +185,16 @@ fn a_list_is_taken_as_a_whole_and_within_the_limits() {
     both.snapshots.extend(fixture.ready(W, "s").snapshots);
     fixture.hold("w");
     assert_eq!(fixture.refused(both), Code::Busy);
-    for number in 0..SNAPSHOTS_PER_VOLUME_MAX {
+    for number in 0..crate::limits::ORDINARY_SNAPSHOTS_MAX {
         fixture.take(V, &number.to_string());
     }
+    let one_more = fixture.ready(V, "s");
+    assert_eq!(fixture.refused(one_more), Code::TooMany);
     let full = fixture.0.devices.get_mut(&device(1)).unwrap();
     full.used_bytes = full.capacity_bytes / 100 * 96;
     for (id, name, code) in [
         (V, "0", Code::NameTaken),
         (V, "a@b", Code::InvalidName),
-        (V, "s", Code::TooMany),
         (W, "s", Code::NoSpace),
     ] {
         let command = fixture.ready(id, name);

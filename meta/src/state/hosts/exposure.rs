@@ -1,6 +1,5 @@
 //! Tracks the former owners of the cluster key, until a rotation of the root has made their copies useless (rule HO5).
 
-use super::HOSTS_LEVEL;
 use crate::state::State;
 
 impl State {
@@ -10,9 +9,6 @@ impl State {
 
     /// Records that `owner`, a host or a credential, has left the cluster with the cluster key.
     pub(in crate::state) fn expose_root(&mut self, owner: &str) {
-        if self.feature_level < HOSTS_LEVEL {
-            return;
-        }
         // During a rotation the owner may have the new key too, so finishing that rotation is not enough.
         let rotations = 1 + u32::from(self.root.change.is_some());
         self.hosts

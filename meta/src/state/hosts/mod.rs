@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, NodeId};
-use cairn_proto::level::Level;
 use cairn_trust::Role;
 
 pub(crate) use self::inventory::{Inventory, host_of, hosts_of_node};
@@ -30,9 +29,6 @@ use crate::state::map::Map;
 use crate::state::parts::tables;
 use crate::state::principals::check_name;
 use crate::state::{Outcome, Refusal, State};
-
-/// Lowest feature level at which the state includes the records of this module.
-pub const HOSTS_LEVEL: Level = Level(2);
 
 tables! {
     /// The replicated records about hosts.

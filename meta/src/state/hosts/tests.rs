@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use cairn_api::Code;
 use cairn_api::admin::{RemoveHostRequest, SetHostMaintenanceRequest};
 use cairn_proto::ids::NodeId;
-use cairn_proto::level::Level;
+use cairn_proto::level::FEATURE_LEVEL;
 use cairn_trust::Role;
 
 use super::*;
@@ -47,7 +47,6 @@ fn cluster(nodes: u8) -> Rig {
     (4..=nodes).for_each(|number| rig.add_node(number));
     rig.add_principal("n1-export", 101, Role::Hypervisor);
     rig.add_principal("n1-mover", 102, Role::Mover);
-    rig.fixture.0.feature_level = HOSTS_LEVEL;
     rig.pass(1);
     rig
 }
@@ -59,7 +58,7 @@ fn export(principal: &str, host: &str, from: &str) -> RegisterExport {
         listen: "/run/cairn".into(),
         from: from.into(),
         version: VERSION.into(),
-        level: Level(2),
+        level: FEATURE_LEVEL,
         ids: vec![[1; 16]],
     };
     RegisterExport { export, evict: None }
@@ -140,9 +139,7 @@ fn a_running_host_stays_if_its_replicas_have_no_other_place_or_its_guests_run() 
     assert_eq!(refusal.code, Code::NotEnoughDevices);
 
     let mut rig = cluster(4);
-    rig.fixture.0.feature_level = Level::FIRST;
     rig.apply_as(&caller("n1-export", 101), attach("v", 1, false));
-    rig.fixture.0.feature_level = HOSTS_LEVEL;
     let refusal = request_removal(&mut rig, remove("n1")).unwrap_err();
     assert!(refusal.message.contains("still serves volume `v`"), "{refusal}");
     assert_eq!(
@@ -235,8 +232,7 @@ fn a_dead_host_is_revoked_at_once_and_its_names_are_free() {
     assert!(!Inventory::of(rig.state(), &[]).hosts.contains_key("n1"));
 
     rig.apply(principal("n1", 11, &[Role::Node]));
-    let mut successor = node("n1", [""; 3], vec![registration(device(11))]);
-    successor.feature_level = HOSTS_LEVEL.0;
+    let successor = node("n1", [""; 3], vec![registration(device(11))]);
     rig.apply_as(&caller("n1", 11), successor);
     let state = rig.state();
     assert_eq!(state.devices[&device(11)].node, NodeId(4));
@@ -259,7 +255,6 @@ fn the_last_replica_is_given_up_only_with_accept_loss() {
         write_quorum: 1,
         ..create("single", GIB)
     });
-    rig.fixture.0.feature_level = HOSTS_LEVEL;
     rig.stop_node(1);
     rig.pass(10);
     let mut request = RemoveHostRequest {

@@ -7,7 +7,7 @@ use cairn_proto::ids::{ClientId, Layer, VolumeId};
 use cairn_proto::planted::Planted;
 
 use crate::state::Refusal;
-use crate::state::command::{ArbitrateClaim, ClaimVolume, Command, VolumeRef};
+use crate::state::command::{ArbitrateClaim, Command, VolumeRef};
 use crate::state::events::{Event, EventCause, EventKind};
 use crate::state::model::{State, Volume};
 
@@ -55,10 +55,7 @@ impl State {
         };
         match command {
             Command::Attach(attach) if !attach.repair_worker => self.check_writer(&attach.volume, attach.client, by),
-            Command::ClaimVolume(ClaimVolume { volume, claim, .. })
-            | Command::ArbitrateClaim(ArbitrateClaim { volume, claim, .. })
-                if !claim.kind.is_leaving() =>
-            {
+            Command::ArbitrateClaim(ArbitrateClaim { volume, claim, .. }) if !claim.kind.is_leaving() => {
                 self.check_writer(volume, claim.run, by)
             }
             Command::AllowInitiator(it) => not_follower(&it.volume),

@@ -7,7 +7,7 @@ use cairn_api::limits::{MIRROR_NAME_BYTES_MAX, MIRROR_VOLUMES_MAX};
 use cairn_proto::ids::{DeviceId, Family, VolumeId};
 
 use super::settings::default_size_limit;
-use super::{MIRRORS_LEVEL, Membership, Mirror, MirrorEdits, MirrorRef, MirrorRole};
+use super::{Membership, Mirror, MirrorEdits, MirrorRef, MirrorRole};
 use crate::limits::{MIRROR_EVERY_DEFAULT_MS, MIRRORS_MAX};
 use crate::state::codec::record;
 use crate::state::command::{TrashVolume, VolumeRef};
@@ -400,10 +400,6 @@ impl State {
             self.abandon_copy(&mut mirror, id);
         }
         self.unlink_member(time_ms, &mut mirror, id);
-        // Below this level a mirror is encoded only if it has members.
-        match mirror.members.is_empty() && self.feature_level < MIRRORS_LEVEL {
-            true => drop(self.mirrors.remove(&mirror.name)),
-            false => self.store_mirror(time_ms, mirror),
-        }
+        self.store_mirror(time_ms, mirror);
     }
 }

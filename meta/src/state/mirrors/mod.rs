@@ -29,7 +29,6 @@ use std::collections::BTreeMap;
 use cairn_api::Code;
 use cairn_proto::ids::{ClientId, Layer, VolumeId};
 use cairn_proto::keys::sha256;
-use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 
 pub use self::churn::ChurnBucket;
@@ -49,9 +48,6 @@ use super::map::Map;
 use super::model::{State, Volume};
 use super::{Outcome, Refusal};
 use crate::state::codec::Encoder;
-
-/// Lowest feature level that has mirrors.
-pub const MIRRORS_LEVEL: Level = Level(2);
 
 numbered! {
     /// The role of this cluster in a mirror.

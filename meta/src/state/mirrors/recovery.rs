@@ -8,7 +8,7 @@ use cairn_proto::ids::VolumeId;
 
 use super::points::point_name;
 use super::settings::default_size_limit;
-use super::{MIRRORS_LEVEL, Membership, Mirror, MirrorRole, MirrorSettings};
+use super::{Membership, Mirror, MirrorRole, MirrorSettings};
 use crate::limits::MIRROR_EVERY_DEFAULT_MS;
 use crate::state::history::POINT_SCHEDULE;
 use crate::state::is_name;
@@ -53,9 +53,7 @@ impl State {
         for mut mirror in Vec::from_iter(std::mem::take(&mut self.mirrors).values().cloned()) {
             mirror.members.clear();
             self.mark_recovered(&mut mirror);
-            if self.feature_level >= MIRRORS_LEVEL {
-                self.store_mirror(time_ms, mirror);
-            }
+            self.store_mirror(time_ms, mirror);
         }
     }
 

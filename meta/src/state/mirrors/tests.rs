@@ -38,7 +38,6 @@ pub(crate) fn create_follower(name: &str) -> CreateMirror {
 /// Returns a primary with the volumes `v` and `w`.
 fn primary() -> Fixture {
     let mut site = Fixture::with_volume();
-    site.0.feature_level = MIRRORS_LEVEL;
     site.apply(create("w", GIB)).unwrap();
     site.apply(create_primary(&[V, W])).unwrap();
     site
@@ -47,7 +46,6 @@ fn primary() -> Fixture {
 /// Returns a follower whose volumes `v` and `w` have the complete point 1.
 fn follower() -> Fixture {
     let mut site = Fixture::new(3);
-    site.0.feature_level = MIRRORS_LEVEL;
     site.apply(create_follower(NAME)).unwrap();
     site.copy_point(1, &["v", "w"]);
     site
@@ -513,8 +511,7 @@ fn a_ticket_expires_only_until_its_offer_arrives() {
 fn recovered(backup: &State, told_by: [&Fixture; 2], accept_loss: &[VolumeId]) -> Fixture {
     let mut site = Fixture(backup.clone().recover(restart(10)).unwrap());
     for number in 1..=3 {
-        let mut register = node(&format!("n{number}"), [""; 3], vec![registration(device(number))]);
-        register.feature_level = MIRRORS_LEVEL.0;
+        let register = node(&format!("n{number}"), [""; 3], vec![registration(device(number))]);
         site.apply(register).unwrap();
         let volumes = vec![told(told_by[0], V), told(told_by[1], W)];
         site.apply(NoteFound {
@@ -528,7 +525,6 @@ fn recovered(backup: &State, told_by: [&Fixture; 2], accept_loss: &[VolumeId]) -
     site.apply(finish(&[], accept_loss)).unwrap();
     assert_eq!(State::decode(&site.0.encode()).as_ref(), Ok(&site.0));
     assert_eq!(site.mirror().role, MirrorRole::Recovered);
-    site.0.feature_level = MIRRORS_LEVEL;
     site.settle_all();
     site
 }

@@ -9,8 +9,6 @@ mod receivers;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use cairn_proto::level::Level;
-
 pub use self::outbox::{NoteDelivery, Notification, Transition};
 pub use self::problems::{NoteProblems, OpenProblem, ProblemKey};
 pub use self::receivers::{
@@ -19,9 +17,6 @@ pub use self::receivers::{
 use crate::state::State;
 use crate::state::map::Map;
 use crate::state::parts::tables;
-
-/// Lowest feature level at which the state includes open problems and receivers.
-pub(crate) const NOTIFICATIONS_LEVEL: Level = Level(2);
 
 tables! {
     /// The part of the replicated state that reports health problems.

@@ -29,7 +29,6 @@ pub(crate) fn receiver(name: &str, kind: ReceiverKind) -> AddReceiver {
 
 fn with_hook() -> Fixture {
     let mut fixture = Fixture::new(1);
-    fixture.0.feature_level = NOTIFICATIONS_LEVEL;
     fixture.apply(receiver("hook", ReceiverKind::Webhook)).unwrap();
     fixture
 }

@@ -2,8 +2,7 @@
 //! admitted nodes receive replicas of protected volumes (rule LK5).
 //!
 //! Admission belongs to keys, not to names, because an operator can give a name a new key. The state lists the keys
-//! that are *not* admitted. So the credentials of a cluster that is upgraded from feature level 1 are admitted, and its
-//! rebuilds continue.
+//! that are *not* admitted.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +11,6 @@ use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_trust::Role;
 
-use super::PROTECTION_LEVEL;
 use crate::state::codec::record;
 use crate::state::command::{Command, Logged};
 use crate::state::events::{Event, EventCause, EventDetails};
@@ -49,7 +47,7 @@ impl State {
 
     /// Returns whether only admitted nodes may receive replicas of volume `id`.
     pub(crate) fn needs_admission(&self, id: VolumeId) -> bool {
-        self.feature_level >= PROTECTION_LEVEL && self.is_protected(id)
+        self.is_protected(id)
     }
 
     /// Returns whether `device` may not receive a replica of volume `id`, because its node is not admitted.
@@ -143,17 +141,6 @@ impl State {
                 if was_admitted && !is_readmission {
                     self.set_last_event_cause(EventCause::AdmissionEnded);
                 }
-            }
-        }
-    }
-
-    /// Ends the admission of the nodes that a recovery below [`PROTECTION_LEVEL`] has registered from their
-    /// certificates. Called when the cluster reaches that level.
-    pub(in crate::state) fn distrust_recovered_nodes(&mut self) {
-        for name in &self.recovery.returned {
-            if let Some(principal) = self.principals.get(name).filter(|it| it.profile.roles.has(Role::Node)) {
-                let keys = principal.keys().map(|key| (key, name.clone()));
-                self.protection.unadmitted.extend(keys);
             }
         }
     }

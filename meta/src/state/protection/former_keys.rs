@@ -8,7 +8,6 @@ use cairn_api::Code;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::units::utc;
 
-use super::PROTECTION_LEVEL;
 use crate::limits::FORMER_KEYS_MAX;
 use crate::state::codec::record;
 use crate::state::command::RekeyVolume;
@@ -68,7 +67,7 @@ impl State {
         old: &VolumeKey,
         new: &VolumeKey,
     ) -> Result<(), Refusal> {
-        if self.feature_level < PROTECTION_LEVEL || !old.is_generated() {
+        if !old.is_generated() {
             return Ok(());
         }
         let mut keys = self.former_keys(id).to_vec();

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, DeviceUuid, Layer, VolumeId};
 
-use super::PROTECTION_LEVEL;
 use crate::limits::ORIGINS_MAX;
 use crate::state::Refusal;
 use crate::state::access::{Access, Caller, Rpc};
@@ -33,18 +32,6 @@ impl Caller {
 }
 
 impl State {
-    /// Runs the checks of locks before `command` is proposed, at the feature levels at which `apply` does not run them.
-    /// A recovery without a backup begins at such a level.
-    ///
-    /// # Errors
-    /// `snapshot-locked`, `snapshot-in-use`, `denied`, or `invalid-argument` for a lock that is too long.
-    pub fn check_locks_early(&self, caller: &Caller, access: &Access, command: &Command) -> Result<(), Refusal> {
-        match self.feature_level < PROTECTION_LEVEL {
-            true => self.check_locks(caller, access, command),
-            false => Ok(()),
-        }
-    }
-
     /// Checks that no lock forbids `command`, which `caller` is authorized to send.
     pub(in crate::state) fn check_locks(
         &self,
@@ -54,8 +41,6 @@ impl State {
     ) -> Result<(), Refusal> {
         match command {
             Command::RekeyVolume(rekey) => self.check_may_rekey(rekey, caller.has_cluster_key()),
-            // Below this level the longest lock can't be raised, so the cluster key is exempt from it.
-            _ if caller.has_cluster_key() && self.feature_level < PROTECTION_LEVEL => Ok(()),
             Command::UpdateVolume(update) => self.check_volume_schedules(access, update),
             Command::ChangeSchedules(change) => self.check_cluster_schedules(change),
             _ if caller.has_cluster_key() => Ok(()),

@@ -4,7 +4,6 @@
 use cairn_api::Code;
 use cairn_proto::ids::VolumeId;
 
-use super::PROTECTION_LEVEL;
 use crate::limits::LOCK_LIMIT_MS;
 use crate::state::codec::record;
 use crate::state::events::{Event, EventDetails};
@@ -63,10 +62,7 @@ impl State {
     /// the schedule was set, and a shorter lock is better than no snapshot.
     pub(in crate::state) fn granted_lock_ms(&self, id: VolumeId, details: &SnapshotOptions) -> Option<u64> {
         let length_ms = details.lock_ms?;
-        Some(match self.feature_level >= PROTECTION_LEVEL {
-            true => length_ms.min(self.lock_limit_ms(&self.volumes[&id].tenant)),
-            false => length_ms,
-        })
+        Some(length_ms.min(self.lock_limit_ms(&self.volumes[&id].tenant)))
     }
 
     pub(in crate::state) fn set_lock_limit(

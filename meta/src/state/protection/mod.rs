@@ -14,7 +14,6 @@ pub(crate) mod tests;
 use cairn_api::Code;
 use cairn_proto::ids::{Revision, VolumeId};
 use cairn_proto::keys::Fingerprint;
-use cairn_proto::level::Level;
 
 pub use self::admission::AdmitPrincipal;
 pub use self::former_keys::{DropFormerKeys, FormerKey};
@@ -24,9 +23,6 @@ use crate::state::Refusal;
 use crate::state::map::Map;
 use crate::state::model::State;
 use crate::state::parts::tables;
-
-/// Lowest feature level at which the state includes the records of this module, and `apply` enforces its rules.
-pub const PROTECTION_LEVEL: Level = Level(2);
 
 tables! {
     /// The replicated records that protect locked snapshots and volume keys.

@@ -7,7 +7,6 @@
 use cairn_api::Code;
 use cairn_proto::ids::{Layer, VolumeId};
 
-use super::PROTECTION_LEVEL;
 use crate::limits::{MANUAL_BACKUP_SNAPSHOTS_MAX, ORDINARY_SNAPSHOTS_MAX};
 use crate::state::Refusal;
 use crate::state::backups::{JobKind, JobSpec};
@@ -17,7 +16,7 @@ impl State {
     /// Returns whether the snapshots for `job` may use the reserved places, and exceed the limits of their tenant and
     /// of the cluster. The limits on jobs bound their number.
     pub(in crate::state) fn has_reserved_places(&self, job: &JobSpec) -> bool {
-        self.feature_level >= PROTECTION_LEVEL && job.kind == JobKind::Backup
+        job.kind == JobKind::Backup
     }
 
     /// Checks that volume `id` has a place for one more snapshot: for the backup `job`, or else for an ordinary one.
@@ -28,7 +27,7 @@ impl State {
             Some(_) => return Ok(()),
         };
         let volume = &self.volumes[&id];
-        if self.feature_level < PROTECTION_LEVEL || volume.history.snapshots.len() < limit {
+        if volume.history.snapshots.len() < limit {
             return Ok(());
         }
         let message = format!(
@@ -48,7 +47,7 @@ impl State {
     ) -> Result<(), Refusal> {
         let volume = &self.volumes[&id];
         let position = volume.history.snapshots.range(..layer).count();
-        if self.feature_level < PROTECTION_LEVEL || position < ORDINARY_SNAPSHOTS_MAX {
+        if position < ORDINARY_SNAPSHOTS_MAX {
             return Ok(());
         }
         let message = format!(

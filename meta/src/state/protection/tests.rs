@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, Layer, NodeId, VolumeId};
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::limits::SNAPSHOTS_PER_VOLUME_MAX;
 use cairn_trust::{Role, Roles};
 
-use super::PROTECTION_LEVEL;
 use crate::leader::testing::Rig;
 use crate::limits::*;
 use crate::state::access::Caller;
@@ -77,7 +77,7 @@ impl Fixture {
         let name = format!("n{number}");
         self.send(by, principal(&name, number, &[Role::Node])).unwrap();
         let register = RegisterNode {
-            feature_level: PROTECTION_LEVEL.0,
+            feature_level: FEATURE_LEVEL.0,
             ..node(&name, [""; 3], vec![registration(device(number))])
         };
         self.send(&caller(&name, number), register).unwrap();
@@ -122,7 +122,6 @@ fn wrapping(byte: u8) -> VolumeKey {
 /// Returns a cluster with the admitted nodes 1 to 3, and the encrypted volume `v`, whose key has the wrapping 0.
 fn cluster() -> Fixture {
     let mut fixture = Fixture::new(0);
-    fixture.0.feature_level = PROTECTION_LEVEL;
     fixture.apply(principal("eve", 100, &[Role::Operator])).unwrap();
     fixture.apply(principal("tool", 101, &[Role::Backup])).unwrap();
     (1..=3).for_each(|number| fixture.add_node_of(&key_owner(), number));
@@ -202,11 +201,10 @@ fn no_origin_of_a_locked_snapshot_is_rekeyed_or_flattened() {
 }
 
 #[test]
-fn the_leader_guards_locks_at_a_level_at_which_apply_does_not() {
+fn lock_on_a_clone_refuses_longer_locks_rekeys_and_rotations() {
     let mut fixture = cluster();
     let last = clone_twice(&mut fixture);
     let layer = fixture.take_locked(last);
-    fixture.0.feature_level = PROTECTION_LEVEL.previous();
     let rekey = RekeyVolume {
         volume: by_name("v"),
         old: wrapping(0),
@@ -219,12 +217,8 @@ fn the_leader_guards_locks_at_a_level_at_which_apply_does_not() {
         (operator(), rotate("n1", 50).into(), Code::SnapshotLocked),
     ];
     for (by, command, code) in attacks {
-        let access = fixture.0.access(&by, 0).unwrap();
-        let refusal = fixture.0.check_locks_early(&by, &access, &command).unwrap_err();
-        assert_eq!(refusal.code, code);
-        fixture.send(&by, command).unwrap();
+        assert_eq!(fixture.send(&by, command), Err(code));
     }
-    assert_eq!(fixture.0.protection, Default::default());
 }
 
 #[test]
@@ -253,7 +247,6 @@ fn no_series_of_rekeys_and_undos_displaces_a_wrapping() {
 #[test]
 fn the_leader_drops_a_former_key_when_the_trash_would() {
     let mut rig = Rig::new(3);
-    rig.fixture.0.feature_level = PROTECTION_LEVEL;
     rig.apply(create("v", GIB));
     rig.fixture.0.volumes.get_mut(&V).unwrap().key = Some(wrapping(0));
     rig.apply(ChangeSettings {
@@ -501,7 +494,6 @@ fn a_move_that_overtakes_a_lock_costs_no_admitted_replica() {
 /// Returns a cluster with `nodes` admitted nodes and volume `v`, and with an operator who lacks the cluster key.
 pub(crate) fn rig_with_operator(nodes: u8) -> Rig {
     let mut rig = Rig::new(nodes);
-    rig.fixture.0.feature_level = PROTECTION_LEVEL;
     rig.apply(principal("eve", 100, &[Role::Operator]));
     rig.apply(create("v", GIB));
     rig.apply(ChangeSettings {
@@ -514,10 +506,7 @@ pub(crate) fn rig_with_operator(nodes: u8) -> Rig {
 /// Starts node `number` with a credential that the operator has created.
 pub(crate) fn add_unadmitted_node(rig: &mut Rig, number: u8) {
     rig.apply_as(&operator(), principal(&format!("n{number}"), number, &[Role::Node]));
-    // The rig's nodes report the first feature level.
-    rig.fixture.0.feature_level = PROTECTION_LEVEL.previous();
     rig.add_node(number);
-    rig.fixture.0.feature_level = PROTECTION_LEVEL;
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The rules of recovery, one story each.
 
 use cairn_proto::keys::{Fingerprint, SecretKey};
+use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::limits::*;
 use cairn_proto::views::{StampedTable, TableStamp};
 use cairn_proto::volume_report::VolumeReport;
@@ -15,7 +16,6 @@ use crate::state::command::{
 };
 use crate::state::history::tests::{clone, delete};
 use crate::state::model::VolumeKey;
-use crate::state::protection::PROTECTION_LEVEL;
 use crate::state::protection::tests::lock;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
 use crate::state::trash::tests::{retain, trash};
@@ -477,7 +477,6 @@ fn no_lock_gets_shorter_and_a_locked_volume_is_not_discarded() {
 /// Returns a cluster at the level of unlocks, whose volume has `count` locked snapshots.
 fn with_locks(count: u64) -> Fixture {
     let mut old = cluster();
-    old.0.feature_level = PROTECTION_LEVEL;
     lock_many(&mut old, count);
     old
 }
@@ -599,10 +598,7 @@ fn a_node_that_a_recovery_knows_only_from_its_certificate_is_not_admitted() {
         let mut new = recovered(&from, 10);
         new.send(&server, readmit()).unwrap();
         new.0.recovery.is_active = false;
-        new.apply(RaiseFeatureLevel {
-            level: PROTECTION_LEVEL,
-        })
-        .unwrap();
+        new.apply(RaiseFeatureLevel { level: FEATURE_LEVEL }).unwrap();
         assert!(!new.0.is_admitted(&new.0.principals["n7"]));
     }
 }
@@ -834,7 +830,7 @@ fn a_retained_volume_comes_back_with_usable_snapshots_and_is_never_purged_unaske
     .unwrap();
     new.apply(delete(layer)).unwrap();
     let stay = new.0.volumes[&V].trash.unwrap();
-    assert_eq!((stay.when_unused, stay.until_ms), (false, None));
+    assert_eq!((new.0.volumes[&V].is_retained(), stay.until_ms), (false, None));
 }
 
 #[test]

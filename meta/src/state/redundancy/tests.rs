@@ -50,7 +50,6 @@ pub(crate) fn profile(replicas: u8) -> SetProfile {
 /// Returns a cluster of three nodes with the attached volume `v`.
 fn attached(replicas: u8) -> Fixture {
     let mut fixture = Fixture::new(3);
-    fixture.0.feature_level = REDUNDANCY_LEVEL;
     fixture.apply(create_with(replicas)).unwrap();
     fixture.apply(attach("v", 1, false)).unwrap();
     fixture
@@ -94,7 +93,6 @@ fn admit(fixture: &mut Fixture, spare: DeviceId) {
 /// Returns a healthy cluster whose leader has assigned the spares for raising volume `v` from 1 to 3 replicas.
 fn being_raised() -> Rig {
     let mut rig = Rig::new(3);
-    rig.fixture.0.feature_level = REDUNDANCY_LEVEL;
     rig.apply(create_with(1));
     rig.apply(attach("v", 1, false));
     rig.apply(set(3));
@@ -217,13 +215,10 @@ fn a_lock_refuses_fewer_replicas_by_each_way() {
 }
 
 #[test]
-fn a_volume_follows_its_profile_from_the_second_feature_level_on() {
+fn a_volume_follows_its_profile() {
     let assignment = || update("v", |it| it.profile = Some("p".into()));
     let mut fixture = attached(1);
     fixture.apply(profile(2)).unwrap();
-    fixture.0.feature_level = Level::FIRST;
-    assert_eq!(fixture.refused(assignment()), Code::InvalidArgument);
-    fixture.0.feature_level = REDUNDANCY_LEVEL;
     fixture.apply(assignment()).unwrap();
     assert_eq!(volume(&fixture).target_redundancy(), Redundancy::majority(2));
     fixture.apply(profile(3)).unwrap();

@@ -13,7 +13,6 @@ pub mod upkeep;
 use std::collections::BTreeMap;
 
 use cairn_proto::ids::VolumeId;
-use cairn_proto::level::Level;
 pub use timing::Timing;
 
 use super::backups::METADATA_ID;
@@ -24,9 +23,6 @@ use super::map::Set;
 use super::model::{State, Volume};
 use super::{Outcome, Refusal};
 use crate::limits::CLUSTER_SCHEDULES_MAX;
-
-/// Feature level from which a schedule can have [`ScheduleOptions`], or select all volumes.
-pub const SCHEDULE_OPTIONS_LEVEL: Level = Level(2);
 
 record! {
     /// A schedule that regularly takes snapshots or makes backups, and deletes old ones.

@@ -1,5 +1,5 @@
 //! The state of the jobs that backup schedules run besides backups: regular verification, and the expiry of backups.
-//! Stored from feature level 2 on, and empty before. Invariants:
+//! Invariants:
 //!
 //! 1. `deleted` has only volumes that are permanently deleted. A volume in the trash still exists (rule SC5).
 //! 2. A record of a deleted volume ends when its backups have expired, when its schedule no longer says that they
@@ -8,7 +8,7 @@
 use cairn_api::{Code, FreeText};
 use cairn_proto::ids::VolumeId;
 
-use super::{SCHEDULE_OPTIONS_LEVEL, Schedule};
+use super::Schedule;
 use crate::limits::SERIES_FAILURE_BYTES_MAX;
 use crate::state::backups::{Job, JobFailureReason, JobKind, JobResult, JobSpec};
 use crate::state::codec::record;
@@ -212,9 +212,6 @@ impl State {
     /// Records the result of a job, if it performs an upkeep task or has taken a series over.
     pub(in crate::state) fn note_upkeep(&mut self, job: &Job, end: &JobResult) {
         let spec = &job.spec;
-        if self.feature_level < SCHEDULE_OPTIONS_LEVEL {
-            return;
-        }
         if end.failure.is_none() && spec.restore.as_ref().is_some_and(|it| it.take_over) {
             self.upkeep
                 .cancel(|task, backups| task.store == spec.store && backups.series == spec.series);

@@ -15,7 +15,6 @@ use std::str::FromStr;
 use cairn_api::Code;
 use cairn_api::names::full_name;
 use cairn_proto::ids::{Family, VolumeId};
-use cairn_proto::level::Level;
 pub use domains::{Domain, DomainKey, NoteDomain};
 pub use progress::{OpenSet, SetHistory};
 
@@ -26,9 +25,6 @@ use super::map::Map;
 use super::model::{State, Volume};
 use crate::limits::VOLUMES_AT_ONCE_MAX;
 use crate::state::parts::tables;
-
-/// Feature level from which the state stores [`SetState`].
-pub(crate) const SETS_LEVEL: Level = Level(2);
 
 variants! {
     /// The property by which a schedule recognises the volumes of one VM.

@@ -15,7 +15,6 @@ use std::collections::BTreeSet;
 
 use cairn_api::Code;
 use cairn_proto::ids::{ClusterIncarnation, GuestName, VolumeId};
-use cairn_proto::level::Level;
 use ipnet::IpNet;
 
 pub use self::allow::AllowInitiator;
@@ -26,9 +25,6 @@ pub use self::portals::{Portal, RegisterPortal};
 use super::codec::record;
 use super::notifications::Secret;
 use super::{Refusal, State};
-
-/// Lowest feature level that has targets and portals.
-pub(crate) const TARGETS_LEVEL: Level = Level(2);
 
 record! {
     /// The initiators of one volume, and the exports through which they reach it.

@@ -15,7 +15,7 @@ use cairn_meta::leader::snapshot_jobs::JobRequest;
 use cairn_meta::limits::VOLUMES_AT_ONCE_MAX;
 use cairn_meta::queries;
 use cairn_meta::queries::backups::to_jobs;
-use cairn_meta::state::backups::{JobKind, JobSpec, RestoreOptions, SETTINGS_LEVEL, snapshot_name, tenant_of};
+use cairn_meta::state::backups::{JobKind, JobSpec, RestoreOptions, snapshot_name, tenant_of};
 use cairn_meta::state::command::VolumeRef;
 use cairn_meta::state::history::{RequestId, SnapshotOptions};
 use cairn_meta::state::tenants::QuotaUsage;
@@ -339,11 +339,6 @@ async fn delete_backup(
 async fn series_deletion(call: &Call, selector: BackupSelector) -> Result<JobSpec, Status> {
     if !selector.name.is_empty() {
         return Err(refusal_status(invalid("specify either a backup name or `all`")));
-    }
-    let level = call.read(|cluster, _| Ok(cluster.state.feature_level())).await?;
-    if level < SETTINGS_LEVEL {
-        let message = "deleting a series requires feature level 2: upgrade all hosts, and run `cairn upgrade finish`";
-        return Err(refusal_status(Refusal::new(Code::FeatureLevel, message)));
     }
     Ok(JobSpec {
         backup: String::new(),

@@ -7,7 +7,7 @@ use cairn_api::internal::*;
 use cairn_api::limits::JOB_TEXT_BYTES_MAX;
 use cairn_meta::limits::{MOVER_POLL_MS, MOVER_WAIT_MS, PAGE_MAX, SCHEDULE_NAME_BYTES_MAX};
 use cairn_meta::state::Outcome;
-use cairn_meta::state::backups::{ExpectBackups, METADATA_ID, SETTINGS_LEVEL};
+use cairn_meta::state::backups::{ExpectBackups, METADATA_ID};
 use cairn_meta::state::command::NoteOriginDamage;
 use cairn_proto::ids::VolumeId;
 use tokio::time::Instant;
@@ -112,7 +112,7 @@ async fn expect_backups(call: &Call, request: FinishJobRequest) -> Result<(), St
     let job = request.id;
     let is_needed = call.read(move |cluster, _| {
         let state = cluster.state;
-        Ok(state.feature_level() >= SETTINGS_LEVEL && state.backups().open.contains_key(&job))
+        Ok(state.backups().open.contains_key(&job))
     });
     if !is_needed.await? {
         return Ok(());

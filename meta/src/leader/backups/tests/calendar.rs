@@ -7,7 +7,6 @@ use crate::leader::backups::jobs::to_job;
 use crate::leader::backups::upkeep::UpkeepPlanner;
 use crate::state::State;
 use crate::state::command::{CancelExpiry, DeleteVolume, VolumeRef};
-use crate::state::schedules::SCHEDULE_OPTIONS_LEVEL;
 use crate::state::schedules::tests::{nightly, set};
 use crate::state::trash::tests::trash;
 
@@ -18,7 +17,6 @@ const START: u64 = DAY + 90 * 60_000;
 impl Leader {
     fn with_schedule(volumes: usize, schedule: &admin::Schedule) -> Leader {
         let mut leader = Leader::with_volumes(volumes);
-        leader.fixture.0.feature_level = SCHEDULE_OPTIONS_LEVEL;
         leader.apply(set(schedule)).unwrap();
         leader
     }

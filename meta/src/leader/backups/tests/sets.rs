@@ -8,7 +8,7 @@ use super::*;
 use crate::state::State;
 use crate::state::command::DeleteVolume;
 use crate::state::guests::CurrentGuest;
-use crate::state::sets::{Domain, GroupBy, NoteDomain, SETS_LEVEL};
+use crate::state::sets::{Domain, GroupBy, NoteDomain};
 use crate::state::tests::by_name;
 
 const XML: &str = "<domain><name>web</name></domain>";
@@ -17,7 +17,6 @@ impl Leader {
     /// The first `members` of `count` volumes have the label `vm=web`. An hourly schedule selects all of them.
     fn with_sets(count: usize, members: usize, group_by: GroupBy) -> Leader {
         let mut leader = Leader::with_volumes(count).hourly("gold");
-        leader.fixture.0.feature_level = SETS_LEVEL;
         (0..members).for_each(|number| leader.join(number));
         let mut hourly = leader.fixture.0.cluster_schedules()["hourly"].clone();
         hourly.schedule.options.group_by = Some(group_by);

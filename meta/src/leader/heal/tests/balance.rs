@@ -210,7 +210,6 @@ fn a_drained_member_without_a_target_does_not_hold_up_another() {
 #[test]
 fn only_a_clear_rise_of_the_capacity_is_logged_as_growth() {
     let mut story = Story::filled(&["a", "b", "c"], 1);
-    story.fixture.0.feature_level = cairn_proto::level::Level(2);
     for (capacity_bytes, events) in [(TIB + GIB, 0), (2 * TIB, 1), (2 * TIB, 1), (TIB, 1)] {
         let mut report = Story::uses(1, 0);
         report.devices[0].capacity_bytes = capacity_bytes;

@@ -6,6 +6,7 @@ use cairn_proto::ids::Family;
 use super::*;
 use crate::leader::heal::liveness::ExportEvidence;
 use crate::state::guests::Liveness;
+use crate::state::tests::forced_claim;
 
 const DEAD_AFTER_S: u64 = HOLDER_SILENCE_MS / 1000;
 
@@ -28,14 +29,7 @@ impl Story {
             rings: None,
             may_wait: false,
         };
-        story
-            .fixture
-            .apply(ClaimVolume {
-                volume: by_name("v"),
-                claim,
-                dead: None,
-            })
-            .unwrap();
+        story.fixture.apply(forced_claim(claim)).unwrap();
         let generation = story.attach(1, false);
         (story, generation)
     }
@@ -216,11 +210,7 @@ fn only_the_next_migration_waits_for_a_follower_and_not_forever() {
         (2, ClaimKind::Plug, 1),
         (1, ClaimKind::Exited, 1),
     ] {
-        let command = ClaimVolume {
-            volume: by_name("v"),
-            claim: claim(device, 1, kind, turn),
-            dead: None,
-        };
+        let command = forced_claim(claim(device, 1, kind, turn));
         story.fixture.apply(command).unwrap();
     }
     let mut contest = |claim| story.contest_with(&claim, |_| ExportEvidence::default());

@@ -59,10 +59,7 @@ impl Leader {
                 unresponsive.extend(self.recently_unresponsive(state, cx.now)?);
             }
             Command::SetReplicas(set) => self.prepare_replicas(cx, set)?,
-            Command::SetProfile(set) | Command::SetProfileOnFull(command::SetProfileOnFull { set, .. }) => {
-                self.check_profile_change(state, set)?;
-            }
-            Command::SetProfileCompression(set) => self.check_profile_change(state, &set.profile.set)?,
+            Command::SetProfile(set) => self.check_profile_change(state, set)?,
             Command::StartCompaction(start) => self.check_compactable(cx, state.find(&start.volume)?.0)?,
             Command::UpdateVolume(update) => self.check_profile_assignment(state, update)?,
             Command::AssignDevice(assign) => self.term.twins.forget(&state.identities_of_device(assign.device)),

@@ -643,9 +643,7 @@ impl State {
             Command::ReserveRestart(reserve) => self.check_may_reserve(&access, reserve),
             Command::CancelRestart(_) => access.check(Rpc::CancelRestart),
             Command::RaiseFeatureLevel(_) => access.check(Rpc::FinishUpgrade),
-            Command::SetProfile(_) | Command::SetProfileOnFull(_) | Command::SetProfileCompression(_) => {
-                access.check(Rpc::SetProfile)
-            }
+            Command::SetProfile(_) => access.check(Rpc::SetProfile),
             Command::SetVolumeLimits(_) if access.roles.has(Role::Operator) => Ok(()),
             Command::SetVolumeLimits(set) => on(Rpc::SetVolumeLimits, &set.volume, false),
             Command::SetTenant(_) => access.check(Rpc::SetTenant),

@@ -25,7 +25,7 @@ pub use crate::state::backups::{CancelJob, DropSeries, ExpectBackups, FinishJob,
 pub use crate::state::backups::{ClaimTarget, QueueRestoreInPlace, SaveCheckpoint};
 use crate::state::codec::{Codec, Decoder, Encoder, TEST_LEVEL, record, variants};
 use crate::state::compression::Compression;
-pub use crate::state::compression::{EndCompaction, SetCompression, SetProfileCompression, StartCompaction};
+pub use crate::state::compression::{EndCompaction, SetCompression, StartCompaction};
 pub use crate::state::events::NoteWaits;
 pub use crate::state::exports::{RegisterExport, RemoveExport};
 pub use crate::state::guest_errors::{AcknowledgeGuestErrors, NoteGuestErrors};
@@ -48,7 +48,6 @@ use crate::state::model::{FailureDomain, MovePurpose, Spread, VolumeKey};
 pub use crate::state::mutes::{EndMute, MuteProblem};
 pub use crate::state::nodes::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
 pub use crate::state::notifications::{AddReceiver, NoteDelivery, NoteProblems, RemoveReceiver};
-pub use crate::state::on_full::SetProfileOnFull;
 pub use crate::state::principals::{
     AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
 };
@@ -832,12 +831,8 @@ commands! {
     /// Creates, replaces or deletes a placement profile: a named set of replication and device-selection settings for
     /// volumes.
     SetProfile = 181,
-    /// Creates or replaces a placement profile, together with its treatment of writes on full devices.
-    SetProfileOnFull = 184,
     /// Sets whether a volume is compressed.
     SetCompression = 640,
-    /// Creates or replaces a placement profile, together with its compression setting.
-    SetProfileCompression = 641,
     /// Asks the devices to compress all data of a volume now.
     StartCompaction = 642,
     /// Records the end of a compaction.

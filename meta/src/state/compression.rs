@@ -2,15 +2,15 @@
 //!
 //! A volume's setting is part of its record, so its descriptor carries it through a metadata recovery.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 
 use cairn_api::Code;
 use cairn_proto::ids::VolumeId;
 
 use super::codec::{numbered, record};
-use super::command::{SetProfileOnFull, VolumeRef};
-use super::events::{Event, EventDetails};
+use super::command::VolumeRef;
+use super::events::EventDetails;
 use super::map::Map;
 use super::model::{State, Volume};
 use super::parts::tables;
@@ -58,16 +58,6 @@ record! {
 }
 
 record! {
-    /// Command that creates or replaces a placement profile, and sets its compression.
-    pub struct SetProfileCompression {
-        /// The profile's name and other settings.
-        pub profile: SetProfileOnFull,
-        /// Whether the profile's volumes whose own setting is `Auto` are compressed.
-        pub is_on: bool,
-    }
-}
-
-record! {
     /// Command that starts a compaction. Does nothing if one is running for the volume.
     pub struct StartCompaction {
         /// The volume to compact.
@@ -96,10 +86,8 @@ record! {
 }
 
 tables! {
-    /// The part of the replicated state that concerns compression, apart from the settings of volumes.
+    /// The part of the replicated state that concerns compression, apart from the settings of volumes and profiles.
     pub(crate) struct CompressionState {
-        /// Names of the profiles that have compression off.
-        pub(crate) profiles_off: BTreeSet<String>,
         /// Ids of the running compactions, at most `COMPACTIONS_MAX`.
         pub(crate) running: BTreeMap<VolumeId, u64>,
         /// The last compaction that has ended, for callers that poll for its result.
@@ -151,8 +139,8 @@ impl From<CompactionFailure> for Refusal {
 
 impl State {
     /// Returns whether the profile `name` has compression on; true if there is no such profile.
-    pub fn profile_compresses(&self, name: &str) -> bool {
-        !self.compression.profiles_off.contains(name)
+    fn profile_compresses(&self, name: &str) -> bool {
+        self.settings.profiles.get(name).is_none_or(|it| it.compresses)
     }
 
     /// Returns whether the settings of `volume` and of its profile let devices compress it.
@@ -187,28 +175,6 @@ impl State {
             self.log_volume_event(id, time_ms, EventDetails::VolumeCompressionSet { value });
         }
         Ok(self.outcome_of(id))
-    }
-
-    pub(super) fn set_profile_compression(
-        &mut self,
-        time_ms: u64,
-        command: &SetProfileCompression,
-    ) -> Result<Outcome, Refusal> {
-        let set = &command.profile.set;
-        let last_event = self.last_event;
-        let outcome = self.set_profile_on_full(time_ms, &command.profile)?;
-        let has_changed = match command.is_on || set.profile.is_none() {
-            true => self.compression.profiles_off.remove(&set.name),
-            false => self.compression.profiles_off.insert(set.name.clone()),
-        };
-        if has_changed && self.last_event == last_event {
-            let details = EventDetails::ProfileSet {
-                profile: set.name.clone(),
-                is_new: false,
-            };
-            self.log_event(Event::new(time_ms, details));
-        }
-        Ok(outcome)
     }
 
     pub(super) fn start_compaction(&mut self, time_ms: u64, command: &StartCompaction) -> Result<Outcome, Refusal> {

@@ -398,9 +398,7 @@ tables! {
         pub(crate) upgrade: super::upgrade::Upgrade,
         /// Software versions that the cluster has run, each with the Unix time in milliseconds at which it was recorded.
         pub(crate) versions: Vec<(u64, super::versions::NoteVersion)>,
-        /// The `on_full` setting of each profile whose setting is not `auto`.
-        pub(crate) profile_on_full: BTreeMap<String, OnFull>,
-        /// The compression settings of profiles, and the compactions.
+        /// The running and the last ended compactions.
         pub(crate) compression: super::compression::CompressionState,
         /// Maximum bytes of backups in each store, by tenant.
         pub(crate) backup_quotas: Map<String, u64>,

@@ -2,28 +2,15 @@
 
 use cairn_proto::replication::OnFull;
 
-use super::codec::{record, variants};
-use super::command::{Command, SetProfile};
-use super::events::{Event, EventDetails};
+use super::codec::variants;
 use super::model::{State, Volume};
-use super::{Outcome, Refusal};
-
-record! {
-    /// Command that creates or replaces a placement profile, and sets its `on_full`.
-    pub struct SetProfileOnFull {
-        /// The profile's name and other settings.
-        pub set: SetProfile,
-        /// The setting for the profile's volumes whose own setting is `auto`.
-        pub on_full: OnFull,
-    }
-}
 
 variants! { impl OnFull { Auto = 0, Wait = 1, Error = 2, } }
 
 impl State {
     /// Returns the setting of the profile `name`; `auto` if there is no such profile.
-    pub fn profile_on_full(&self, name: &str) -> OnFull {
-        self.profile_on_full.get(name).copied().unwrap_or_default()
+    fn profile_on_full(&self, name: &str) -> OnFull {
+        self.settings.profiles.get(name).map_or(OnFull::Auto, |it| it.on_full)
     }
 
     /// Returns the setting that applies to `volume`: its own, or its profile's if its own is `auto`.
@@ -33,36 +20,16 @@ impl State {
             own => own,
         }
     }
-
-    pub(super) fn set_profile_on_full(&mut self, time_ms: u64, command: &SetProfileOnFull) -> Result<Outcome, Refusal> {
-        let name = &command.set.name;
-        let last_event = self.last_event;
-        let outcome = self.set_profile(time_ms, &command.set)?;
-        if command.set.profile.is_none() || self.profile_on_full(name) == command.on_full {
-            return Ok(outcome);
-        }
-        match command.on_full {
-            OnFull::Auto => self.profile_on_full.remove(name),
-            value => self.profile_on_full.insert(name.clone(), value),
-        };
-        if self.last_event == last_event {
-            let details = EventDetails::ProfileSet {
-                profile: name.clone(),
-                is_new: false,
-            };
-            self.log_event(Event::new(time_ms, details));
-        }
-        Ok(outcome)
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::command::{CreateVolume, Logged};
+    use crate::state::command::{Command, CreateVolume, Logged, SetProfile};
     use crate::state::model::Spread;
     use crate::state::profiles::Profile;
     use crate::state::samples::{create_volume, with_nodes};
+    use crate::state::{Outcome, Refusal};
 
     fn apply(state: &mut State, command: impl Into<Command>) -> Result<Outcome, Refusal> {
         state.apply(&Logged {
@@ -72,7 +39,7 @@ mod tests {
         })
     }
 
-    fn gold(on_full: OnFull) -> SetProfileOnFull {
+    fn gold(on_full: OnFull) -> SetProfile {
         let profile = Profile {
             medium: None,
             labels: Default::default(),
@@ -80,12 +47,13 @@ mod tests {
             write_quorum: 2,
             spread: Spread::Device,
             qos: Default::default(),
+            on_full,
+            compresses: true,
         };
-        let set = SetProfile {
+        SetProfile {
             name: "gold".into(),
             profile: Some(profile),
-        };
-        SetProfileOnFull { set, on_full }
+        }
     }
 
     fn volume(name: &str, on_full: OnFull) -> CreateVolume {

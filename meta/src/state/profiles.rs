@@ -12,6 +12,7 @@ use std::fmt;
 use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 use cairn_proto::qos::Qos;
+use cairn_proto::replication::OnFull;
 
 use super::codec::{numbered, record};
 use super::events::{Event, EventDetails};
@@ -80,6 +81,10 @@ record! {
         pub spread: Spread,
         /// Default QoS limits for the profile's volumes.
         pub qos: Qos,
+        /// Treatment of writes without room, for the profile's volumes whose own setting is `auto`.
+        pub on_full: OnFull,
+        /// Whether devices compress the profile's volumes whose own setting is `auto`.
+        pub compresses: bool,
     }
 }
 
@@ -225,7 +230,17 @@ impl State {
             .map(|(replicas, _)| replicas)
             .filter(|_| !is_followed)
             .fold(profile.replicas, u8::max);
-        self.check_fit(name, profile, profile.medium, replicas)?;
+        // A cluster that has lost hosts must still accept the settings that place nothing.
+        let differs_in_placement = |old: &Profile| {
+            *old != Profile {
+                on_full: old.on_full,
+                compresses: old.compresses,
+                ..profile.clone()
+            }
+        };
+        if old.is_none_or(differs_in_placement) {
+            self.check_fit(name, profile, profile.medium, replicas)?;
+        }
         let followers = self.plan_profile_redundancy(name, profile)?;
         let details = EventDetails::ProfileSet {
             profile: name.clone(),
@@ -253,8 +268,6 @@ impl State {
             return Err(Refusal::new(Code::ProfileInUse, text));
         }
         self.settings.profiles.remove(name);
-        self.profile_on_full.remove(name);
-        self.compression.profiles_off.remove(name);
         let details = EventDetails::ProfileDeleted {
             profile: name.to_string(),
         };

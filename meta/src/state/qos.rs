@@ -271,6 +271,8 @@ mod tests {
             write_quorum: 2,
             spread: Spread::Host,
             qos,
+            on_full: Default::default(),
+            compresses: true,
         };
         SetProfile {
             name: "gold".into(),

@@ -45,8 +45,8 @@ fn to_profiles(state: &State) -> Profiles {
         failure_domain: to_failure_domain(profile.spread).into(),
         volumes: state.volumes_in_profile(name),
         limits: Limits::of(profile.qos),
-        on_full: to_on_full(state.profile_on_full(name)).into(),
-        compression: match state.profile_compresses(name) {
+        on_full: to_on_full(profile.on_full).into(),
+        compression: match profile.compresses {
             true => Compression::On.into(),
             false => Compression::Off.into(),
         },
@@ -81,6 +81,8 @@ fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command:
         write_quorum: DEFAULT_REPLICAS / 2 + 1,
         spread: Spread::Host,
         qos: Default::default(),
+        on_full: Default::default(),
+        compresses: true,
     };
     let old = if request.create {
         &default
@@ -105,36 +107,19 @@ fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command:
             number => spread(number)?,
         },
         qos: request.limits.unwrap_or_default().applied_to(old.qos),
+        on_full: on_full(request.on_full)?.unwrap_or(old.on_full),
+        compresses: compression(request.compression)?.map_or(old.compresses, |it| {
+            it != cairn_meta::state::compression::Compression::Off
+        }),
     };
-    let old_on_full = state.profile_on_full(&name);
-    let unspecified = if request.create {
-        Default::default()
-    } else {
-        old_on_full
-    };
-    let on_full = on_full(request.on_full)?.unwrap_or(unspecified);
-    let compresses = compression(request.compression)?.map(|it| it != cairn_meta::state::compression::Compression::Off);
-    let has_other_compression = compresses.unwrap_or(true) != state.profile_compresses(&name);
-    if request.create
-        && state
-            .profile(&name)
-            .is_ok_and(|known| *known != new || on_full != old_on_full || has_other_compression)
-    {
+    if request.create && state.profile(&name).is_ok_and(|known| *known != new) {
         let message = format!(
             "profile `{name}` already exists with different settings: change it with `cairn profile set {name}`"
         );
         return Err(Refusal::new(Code::NameTaken, message));
     }
     let profile = Some(new);
-    let set = command::SetProfile { name, profile };
-    if let Some(is_on) = compresses {
-        let profile = command::SetProfileOnFull { set, on_full };
-        return Ok(command::SetProfileCompression { profile, is_on }.into());
-    }
-    Ok(match on_full == old_on_full {
-        true => set.into(),
-        false => command::SetProfileOnFull { set, on_full }.into(),
-    })
+    Ok(command::SetProfile { name, profile }.into())
 }
 
 async fn delete_profile(call: Call, DeleteProfileRequest { name }: DeleteProfileRequest) -> Result<Profiles, Status> {

@@ -69,6 +69,8 @@ pub(super) fn a_replica_on_the_wrong_medium_is_misplaced_until_a_suitable_device
             write_quorum: 2,
             spread: Spread::Host,
             qos: Default::default(),
+            on_full: Default::default(),
+            compresses: true,
         }),
     });
     rig.apply(CreateVolume {

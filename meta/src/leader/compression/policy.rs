@@ -33,6 +33,8 @@ pub(crate) struct CompressionPolicies {
 /// The inputs of the policies at the last update.
 #[derive(Debug)]
 struct Seen {
+    /// Names of the profiles that have compression off.
+    profiles_off: Vec<String>,
     volumes: Map<VolumeId, Volume>,
     groups: Map<GroupId, Group>,
     compression: CompressionState,
@@ -126,15 +128,15 @@ impl CompressionPolicies {
     }
 
     fn collect_changes(&mut self, state: &State) {
+        let profiles = state.settings.profiles.iter().filter(|(_, it)| !it.compresses);
+        let profiles_off = Vec::from_iter(profiles.map(|(name, _)| name.clone()));
         let seen = self.seen.replace(Seen {
+            profiles_off: profiles_off.clone(),
             volumes: state.volumes().clone(),
             groups: state.groups().clone(),
             compression: state.compression.clone(),
         });
-        if seen
-            .as_ref()
-            .is_none_or(|it| it.compression.profiles_off != state.compression.profiles_off)
-        {
+        if seen.as_ref().is_none_or(|it| it.profiles_off != profiles_off) {
             self.scan_from = Some(VolumeId(0));
         }
         let Some(seen) = seen else { return };

@@ -75,12 +75,10 @@ fn report_progress(rig: &mut Rig, number: u8, id: u64, percent: u64) {
 
 #[test]
 fn the_policy_follows_settings_profiles_and_deletions() {
-    let set_profile = |is_on| SetProfileCompression {
-        profile: SetProfileOnFull {
-            set: profile(3),
-            on_full: Default::default(),
-        },
-        is_on,
+    let set_profile = |is_on| {
+        let mut set = profile(3);
+        set.profile.as_mut().unwrap().compresses = is_on;
+        set
     };
     let mut rig = cluster();
     rig.apply(set_profile(true));

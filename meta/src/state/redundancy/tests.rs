@@ -40,6 +40,8 @@ pub(crate) fn profile(replicas: u8) -> SetProfile {
         write_quorum: replicas / 2 + 1,
         spread: Spread::Host,
         qos: Default::default(),
+        on_full: Default::default(),
+        compresses: true,
     };
     SetProfile {
         name: "p".into(),

@@ -319,6 +319,8 @@ fn a_volume_stays_on_its_medium_until_its_profile_names_another() {
             write_quorum: 2,
             spread,
             qos: Default::default(),
+            on_full: Default::default(),
+            compresses: true,
         }),
     };
     assert_eq!(

@@ -249,6 +249,7 @@ impl World {
                 create: true,
                 qos: None,
                 quotas,
+                max_lock_ms: None,
             };
             return Some(tenant.into());
         }

@@ -28,7 +28,12 @@ pub(super) fn check(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem> 
         };
         messages.entry(&volume.tenant).or_insert_with(message);
     }
-    for name in cluster.state.backup_quotas.keys() {
+    for (name, _) in cluster
+        .state
+        .tenants
+        .iter()
+        .filter(|(_, it)| it.quotas.backup_bytes.is_some())
+    {
         let mut stores = cluster.state.backups.stores.keys();
         if let Some(refusal) = stores.find_map(|store| cluster.state.check_backup_quota(store, name).err()) {
             messages.entry(name).or_insert(refusal.message);

@@ -29,6 +29,7 @@ pub fn to_tenant(cluster: &ClusterView<'_>, name: &str, is_usage_known: bool) ->
         provisioned_bytes,
         used_bytes,
         floor_iops,
+        backup_bytes,
     } = tenant.quotas;
     Some(Tenant {
         name: name.to_string(),
@@ -38,7 +39,7 @@ pub fn to_tenant(cluster: &ClusterView<'_>, name: &str, is_usage_known: bool) ->
             provisioned_bytes,
             used_bytes,
             floor_iops,
-            backup_bytes: cluster.state.backup_quota(name),
+            backup_bytes,
         }),
         backup_bytes: cluster.state.largest_backup_usage(name),
         volumes: has.volumes,

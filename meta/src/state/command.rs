@@ -19,7 +19,6 @@ use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::access::Caller;
 pub use crate::state::audit_events::{NoteBackup, NoteRead};
 pub use crate::state::backups::instant::{FinishInstantRestore, NoteOriginDamage, QueueInstantRestore};
-pub use crate::state::backups::quota::SetBackupQuota;
 pub use crate::state::backups::usage::{NoteUsage, QueueSweep};
 pub use crate::state::backups::{CancelJob, DropSeries, ExpectBackups, FinishJob, ForgetStore, QueueJob};
 pub use crate::state::backups::{ClaimTarget, QueueRestoreInPlace, SaveCheckpoint};
@@ -52,7 +51,7 @@ pub use crate::state::principals::{
     AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
 };
 pub use crate::state::profiles::{SetProfile, UpdateDevice, UpdateNode};
-pub use crate::state::protection::{AdmitPrincipal, DropFormerKeys, SetLockLimit};
+pub use crate::state::protection::{AdmitPrincipal, DropFormerKeys};
 pub use crate::state::qos::{InheritLimits, SetVolumeLimits};
 pub use crate::state::recovery::{
     AdoptVolume, ConfirmPrincipal, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal,
@@ -803,8 +802,6 @@ commands! {
     EndLocks = 227,
     /// Ends snapshot locks before their time.
     UnlockSnapshots = 50,
-    /// Sets the longest snapshot lock of the cluster or of a tenant.
-    SetLockLimit = 51,
     /// Admits the credential of a storage node, which may then receive replicas of locked snapshots.
     AdmitPrincipal = 52,
     /// Drops the replaced wrappings of a volume's key whose time is over.
@@ -843,8 +840,6 @@ commands! {
     InheritLimits = 217,
     /// Creates or changes a tenant.
     SetTenant = 222,
-    /// Creates or changes a tenant, together with its quota on backups.
-    SetBackupQuota = 470,
     /// Deletes a tenant.
     DeleteTenant = 223,
     /// Records that a tenant has reached its quota of used bytes, or is below it again.

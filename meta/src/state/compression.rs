@@ -266,6 +266,7 @@ mod tests {
                 create: true,
                 qos: None,
                 quotas: Default::default(),
+                max_lock_ms: None,
             })
             .unwrap();
         let start = |name: &str| StartCompaction { volume: by_name(name) };

@@ -400,8 +400,6 @@ tables! {
         pub(crate) versions: Vec<(u64, super::versions::NoteVersion)>,
         /// The running and the last ended compactions.
         pub(crate) compression: super::compression::CompressionState,
-        /// Maximum bytes of backups in each store, by tenant.
-        pub(crate) backup_quotas: Map<String, u64>,
         /// Id of the most recently created volume. See [`State::is_deleted`].
         pub(crate) last_volume: u64,
         pub(crate) last_node: u64,

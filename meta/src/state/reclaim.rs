@@ -259,6 +259,7 @@ mod tests {
                 create: true,
                 qos: None,
                 quotas,
+                max_lock_ms: None,
             };
             fixture.apply(tenant).unwrap();
         }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use cairn_api::Code;
 
 use crate::limits::{
-    CLUSTER_NAME_BYTES_MAX, DEAD_AFTER_MS_RANGE, FINISH_UPGRADE_AFTER_MS, HOLDER_SILENCE_MS, OVERCOMMIT_PERCENT,
-    OVERCOMMIT_PERCENT_RANGE, REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX, SLOW_AFTER_MS, SLOW_AFTER_MS_RANGE,
-    TRASH_KEEP_MS, TRASH_KEEP_MS_MAX,
+    CLUSTER_NAME_BYTES_MAX, DEAD_AFTER_MS_RANGE, FINISH_UPGRADE_AFTER_MS, HOLDER_SILENCE_MS, LOCK_LIMIT_MS,
+    LOCK_MS_MAX, OVERCOMMIT_PERCENT, OVERCOMMIT_PERCENT_RANGE, REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX, SLOW_AFTER_MS,
+    SLOW_AFTER_MS_RANGE, TRASH_KEEP_MS, TRASH_KEEP_MS_MAX,
 };
 use crate::state::codec::record;
 use crate::state::events::{Event, EventDetails};
@@ -27,6 +27,8 @@ record! {
         pub trash_keep_ms: u64,
         /// Time in milliseconds for which a device must be slow before that is reported as a problem.
         pub slow_after_ms: u64,
+        /// The longest lock of a snapshot in milliseconds (rule LK3).
+        pub max_lock_ms: u64,
         /// Time in milliseconds for which a client that has a volume attached for a VM must be unresponsive before it
         /// is considered dead.
         pub dead_after_ms: u64,
@@ -61,6 +63,7 @@ impl Default for Settings {
             rebuild_after_ms: REBUILD_AFTER_MS.0,
             trash_keep_ms: TRASH_KEEP_MS,
             slow_after_ms: SLOW_AFTER_MS,
+            max_lock_ms: LOCK_LIMIT_MS,
             dead_after_ms: HOLDER_SILENCE_MS,
             finish_upgrade_after_ms: FINISH_UPGRADE_AFTER_MS.0,
             purge_when_full: false,
@@ -89,6 +92,8 @@ record! {
         /// New time in milliseconds for which a device must be slow before that is reported as a problem. See
         /// [`Settings::slow_after_ms`].
         pub slow_after_ms: Option<u64>,
+        /// New value of [`Settings::max_lock_ms`].
+        pub max_lock_ms: Option<u64>,
         /// New time in milliseconds after which an unresponsive client that has a volume attached is considered dead.
         /// See [`Settings::dead_after_ms`].
         pub dead_after_ms: Option<u64>,
@@ -158,6 +163,12 @@ impl State {
                 &mut new.slow_after_ms,
                 command.slow_after_ms,
                 SLOW_AFTER_MS_RANGE,
+            ),
+            (
+                "max-lock",
+                &mut new.max_lock_ms,
+                command.max_lock_ms,
+                1000..=LOCK_MS_MAX,
             ),
             (
                 "dead-after",

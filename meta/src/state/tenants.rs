@@ -17,6 +17,7 @@ use cairn_proto::units::ByteSize;
 
 use super::codec::record;
 use super::events::{Event, EventDetails};
+use super::history::check_lock_length;
 use super::map::Map;
 use super::model::{State, Volume};
 use super::principals::check_name;
@@ -34,6 +35,8 @@ record! {
         pub qos: Qos,
         /// Whether the tenant has reached its quota of used bytes, so that devices refuse its new data.
         pub is_full: bool,
+        /// The longest lock of the tenant's snapshots in milliseconds; `None` for the cluster's limit (rule LK3).
+        pub max_lock_ms: Option<u64>,
     }
 }
 
@@ -52,6 +55,8 @@ record! {
         pub used_bytes: Option<u64>,
         /// Maximum total of guaranteed IOPS (floors) over the tenant's volumes.
         pub floor_iops: Option<u64>,
+        /// Maximum bytes of the tenant's backups in each store.
+        pub backup_bytes: Option<u64>,
     }
 }
 
@@ -67,6 +72,8 @@ record! {
         pub qos: Option<Qos>,
         /// The quotas to change. `None` leaves a quota unchanged, and [`NO_QUOTA`] removes it.
         pub quotas: Quotas,
+        /// New value of [`Tenant::max_lock_ms`]; `None` leaves it unchanged.
+        pub max_lock_ms: Option<Option<u64>>,
     }
 }
 
@@ -140,6 +147,7 @@ impl Quotas {
             provisioned_bytes: one(change.provisioned_bytes, self.provisioned_bytes),
             used_bytes: one(change.used_bytes, self.used_bytes),
             floor_iops: one(change.floor_iops, self.floor_iops),
+            backup_bytes: one(change.backup_bytes, self.backup_bytes),
         }
     }
 }
@@ -148,11 +156,12 @@ impl std::fmt::Display for Quotas {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let [volumes, snapshots, floors] =
             [self.volumes, self.snapshots, self.floor_iops].map(|it| it.map_or("none".into(), |it| it.to_string()));
-        let [provisioned, used] =
-            [self.provisioned_bytes, self.used_bytes].map(|it| it.map_or("none".into(), |it| size(it.into())));
+        let [provisioned, used, backups] = [self.provisioned_bytes, self.used_bytes, self.backup_bytes]
+            .map(|it| it.map_or("none".into(), |it| size(it.into())));
         write!(
             f,
-            "volumes {volumes}, snapshots {snapshots}, provisioned {provisioned}, used {used}, floors {floors}"
+            "volumes {volumes}, snapshots {snapshots}, provisioned {provisioned}, used {used}, floors {floors}, \
+             backups {backups}"
         )
     }
 }
@@ -260,6 +269,8 @@ impl State {
         new.quotas = new.quotas.changed(command.quotas);
         new.qos = command.qos.unwrap_or(new.qos);
         check_qos(new.qos)?;
+        new.max_lock_ms = command.max_lock_ms.unwrap_or(new.max_lock_ms);
+        new.max_lock_ms.map_or(Ok(()), check_lock_length)?;
         new.is_full = old.is_some_and(|old| old.is_full) && new.quotas.used_bytes.is_some();
         if old == Some(&new) {
             return Ok(Outcome::Done);
@@ -277,13 +288,21 @@ impl State {
             quotas: new.quotas,
             limits: new.qos,
         };
+        let limit_ms = new.max_lock_ms;
+        let events = [
+            old.is_none_or(|old| (old.quotas, old.qos) != (new.quotas, new.qos))
+                .then_some(details),
+            (old.and_then(|old| old.max_lock_ms) != limit_ms).then_some(EventDetails::TenantLockLimitSet { limit_ms }),
+        ];
         let has_other_limits = old.is_some_and(|old| old.qos != new.qos);
         let insert = |state: &mut State| drop(state.tenants.insert(name.clone(), new));
         match has_other_limits {
             true => self.change_defaults(|volume| volume.tenant == *name, insert)?,
             false => insert(self),
         }
-        self.log_tenant_event(time_ms, name, details);
+        for details in events.into_iter().flatten() {
+            self.log_tenant_event(time_ms, name, details);
+        }
         Ok(Outcome::Done)
     }
 
@@ -307,8 +326,6 @@ impl State {
             return Err(Refusal::new(Code::TenantInUse, message));
         }
         self.tenants.remove(name);
-        self.backup_quotas.remove(name);
-        self.protection.lock_limits.remove(name);
         self.log_tenant_event(time_ms, name, EventDetails::TenantDeleted);
         Ok(Outcome::Done)
     }

@@ -12,7 +12,6 @@ use tonic::Status;
 use crate::api::call::Call;
 use crate::api::problems::{acknowledge_guest_errors, list_affected_volumes, mute_problem, unmute_problem};
 use crate::api::recovery::{adopt_volume, discard_found, finish_recovery, get_recovery};
-use crate::api::tenants::validate_lock_limit;
 use crate::driver::unix_ms;
 use crate::streams;
 
@@ -107,18 +106,10 @@ async fn change_settings(call: Call, request: ChangeSettingsRequest) -> Result<S
         overcommit_percent,
         refuse_overcommit,
         balance_paused,
+        max_lock_ms,
     };
-    let limit = max_lock_ms.map(|limit_ms| command::SetLockLimit {
-        tenant: String::new(),
-        limit_ms: Some(limit_ms),
-    });
-    let limit = validate_lock_limit(&call, limit).await?;
     let shown = |_, cluster: &ClusterView<'_>| convert::to_settings(cluster.state);
-    let settings = call.propose(|_, _| Ok(change.into()), shown).await?;
-    match limit {
-        Some(limit) => call.propose(|_, _| Ok(limit.into()), shown).await,
-        None => Ok(settings),
-    }
+    call.propose(|_, _| Ok(change.into()), shown).await
 }
 
 type BackupStream = streams::PieceStream<BackupPiece>;

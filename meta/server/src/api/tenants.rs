@@ -28,7 +28,7 @@ async fn set_tenant(call: Call, request: SetTenantRequest) -> Result<Tenant, Sta
         provisioned_bytes,
         used_bytes,
         floor_iops,
-        mut backup_bytes,
+        backup_bytes,
     } = request.set_quotas.unwrap_or_default();
     let mut quotas = tenants::Quotas {
         volumes,
@@ -36,6 +36,7 @@ async fn set_tenant(call: Call, request: SetTenantRequest) -> Result<Tenant, Sta
         provisioned_bytes,
         used_bytes,
         floor_iops,
+        backup_bytes,
     };
     for name in &request.remove_quotas {
         let quota = match name.as_str() {
@@ -44,7 +45,7 @@ async fn set_tenant(call: Call, request: SetTenantRequest) -> Result<Tenant, Sta
             "provisioned_bytes" => &mut quotas.provisioned_bytes,
             "used_bytes" => &mut quotas.used_bytes,
             "floor_iops" => &mut quotas.floor_iops,
-            "backup_bytes" => &mut backup_bytes,
+            "backup_bytes" => &mut quotas.backup_bytes,
             _ => {
                 return Err(refusal_status(invalid(
                     "unknown quota to remove: use the field names of `Quotas`",
@@ -53,11 +54,7 @@ async fn set_tenant(call: Call, request: SetTenantRequest) -> Result<Tenant, Sta
         };
         *quota = Some(NO_QUOTA);
     }
-    let lock_limit = request.max_lock_ms.map(|limit_ms| command::SetLockLimit {
-        tenant: request.name.clone(),
-        limit_ms: Some(limit_ms).filter(|ms| *ms > 0),
-    });
-    let lock_limit = validate_lock_limit(&call, lock_limit).await?;
+    let max_lock_ms = request.max_lock_ms.map(|ms| (ms > 0).then_some(ms));
     let name = request.name.clone();
     let create = request.create;
     let limits = request.limits;
@@ -69,36 +66,14 @@ async fn set_tenant(call: Call, request: SetTenantRequest) -> Result<Tenant, Sta
             create,
             qos,
             quotas,
+            max_lock_ms,
         };
-        Ok(match backup_bytes {
-            Some(bytes) => Command::from(command::SetBackupQuota { set, bytes }),
-            None => Command::from(set),
-        })
+        Ok(Command::from(set))
     };
     let shown = move |_, cluster: &ClusterView<'_>| {
         to_tenant(cluster, &request.name, is_usage_known(cluster)).unwrap_or_default()
     };
-    let tenant = call.propose(set, shown.clone()).await?;
-    match lock_limit {
-        Some(limit) => call.propose(|_, _| Ok(limit.into()), shown).await,
-        None => Ok(tenant),
-    }
-}
-
-/// Validates the longest lock in a request that also changes other settings. The limit has a command of its own, so it
-/// is checked before anything changes. Returns the command, unless it would only repeat the cluster's limit.
-pub(super) async fn validate_lock_limit(
-    call: &Call,
-    limit: Option<command::SetLockLimit>,
-) -> Result<Option<command::SetLockLimit>, Status> {
-    let Some(limit) = limit else { return Ok(None) };
-    let read = call.read(move |cluster, _| {
-        if limit.tenant.is_empty() && limit.limit_ms == Some(cluster.state.lock_limit_ms("")) {
-            return Ok(None);
-        }
-        limit.check(cluster.state).map(|()| Some(limit))
-    });
-    read.await
+    call.propose(set, shown).await
 }
 
 async fn get_tenant(call: Call, GetTenantRequest { name }: GetTenantRequest) -> Result<Tenant, Status> {

@@ -44,6 +44,7 @@ fn with_tenant() -> (Rig, Caller) {
             used_bytes: Some(GIB),
             ..Quotas::default()
         },
+        max_lock_ms: None,
     });
     rig.apply(CreateVolume {
         tenant: "acme".into(),

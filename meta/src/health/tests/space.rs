@@ -106,6 +106,7 @@ pub(super) fn a_tenant_is_full_while_it_uses_its_whole_quota(case: Case) -> Cure
             used_bytes: Some(QUOTA_BLOCKS * BLOCK_BYTES as u64),
             ..Quotas::default()
         },
+        max_lock_ms: None,
     });
     rig.apply(CreateVolume {
         tenant: "acme".into(),

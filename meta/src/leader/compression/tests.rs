@@ -210,6 +210,7 @@ fn a_quota_counts_raw_bytes_and_a_rebuild_counts_stored_bytes() {
         create: true,
         qos: None,
         quotas: Default::default(),
+        max_lock_ms: None,
     });
     rig.apply(CreateVolume {
         tenant: "t".into(),

@@ -190,6 +190,7 @@ mod tests {
                     create: true,
                     qos: None,
                     quotas,
+                    max_lock_ms: None,
                 })
                 .unwrap();
             let volume = create(&format!("{tenant}/v"), GIB);

@@ -9,25 +9,12 @@ use cairn_api::Code;
 use cairn_proto::units::ByteSize;
 
 use super::{JobKind, JobSpec, tenant_of};
-use crate::state::codec::record;
-use crate::state::events::EventDetails;
-use crate::state::tenants::{NO_QUOTA, SetTenant};
-use crate::state::{Outcome, Refusal, State};
-
-record! {
-    /// Command that creates or changes a tenant, and sets its backup quota. Idempotent.
-    pub struct SetBackupQuota {
-        /// The tenant's name and other settings.
-        pub set: SetTenant,
-        /// Maximum bytes of the tenant's backups in each store. [`NO_QUOTA`] removes the quota.
-        pub bytes: u64,
-    }
-}
+use crate::state::{Refusal, State};
 
 impl State {
     /// Returns the maximum bytes of the backups of `tenant` in each store; `None` if there is no limit.
     pub fn backup_quota(&self, tenant: &str) -> Option<u64> {
-        self.backup_quotas.get(tenant).copied()
+        self.tenants.get(tenant)?.quotas.backup_bytes
     }
 
     /// Returns the bytes that `tenant` keeps in the store in which it keeps the most.
@@ -62,28 +49,6 @@ impl State {
         );
         Err(Refusal::new(Code::QuotaExceeded, message))
     }
-
-    pub(in crate::state) fn set_backup_quota(
-        &mut self,
-        time_ms: u64,
-        command: &SetBackupQuota,
-    ) -> Result<Outcome, Refusal> {
-        let name = &command.set.name;
-        let quota_bytes = Some(command.bytes).filter(|bytes| *bytes != NO_QUOTA);
-        let is_changed = self.backup_quota(name) != quota_bytes;
-        if is_changed && command.set.create && self.tenants.contains_key(name) {
-            return Err(crate::state::tenants::tenant_exists(name));
-        }
-        let outcome = self.set_tenant(time_ms, &command.set)?;
-        if is_changed {
-            match quota_bytes {
-                Some(bytes) => _ = self.backup_quotas.insert(name.clone(), bytes),
-                None => _ = self.backup_quotas.remove(name),
-            }
-            self.log_tenant_event(time_ms, name, EventDetails::BackupQuotaSet { quota_bytes });
-        }
-        Ok(outcome)
-    }
 }
 
 #[cfg(test)]
@@ -91,15 +56,36 @@ mod tests {
     use super::*;
     use crate::state::backups::tests::order;
     use crate::state::command::DeleteTenant;
+    use crate::state::tenants::{NO_QUOTA, Quotas, SetTenant};
     use crate::state::tests::Fixture;
 
-    fn quota(create: bool, bytes: u64) -> SetBackupQuota {
-        let set = SetTenant {
+    fn quota(create: bool, bytes: u64) -> SetTenant {
+        SetTenant {
             name: "a".into(),
             create,
+            quotas: Quotas {
+                backup_bytes: Some(bytes),
+                ..Quotas::default()
+            },
             ..SetTenant::default()
+        }
+    }
+
+    #[test]
+    fn invalid_lock_limit_leaves_the_quota_of_the_same_command_unset() {
+        let mut fixture = Fixture::new(3);
+        fixture.apply(quota(true, 1)).unwrap();
+        let both = |limit_ms| SetTenant {
+            max_lock_ms: Some(Some(limit_ms)),
+            ..quota(false, 2)
         };
-        SetBackupQuota { set, bytes }
+        assert_eq!(fixture.refused(both(u64::MAX)), Code::InvalidArgument);
+        assert_eq!(fixture.0.backup_quota("a"), Some(1));
+        fixture.apply(both(9)).unwrap();
+        assert_eq!(
+            (fixture.0.backup_quota("a"), fixture.0.lock_limit_ms("a")),
+            (Some(2), 9)
+        );
     }
 
     #[test]

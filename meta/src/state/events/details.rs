@@ -358,7 +358,6 @@ events! {
     TenantChanged: "tenant-changed", Notice, Other {
         TenantSet { is_new: bool, quotas: Quotas, limits: Qos } = 93,
         TenantDeleted = 94,
-        BackupQuotaSet { quota_bytes: Option<u64> } = 95,
         TenantLockLimitSet { limit_ms: Option<u64> } = 96,
     }
     /// A tenant reached its quota of used space.

@@ -323,10 +323,6 @@ impl fmt::Display for Message<'_> {
                 "tenant `{tenant}` {} (quotas: {quotas}; limits: {limits})",
                 created_or_changed(*is_new)
             ),
-            BackupQuotaSet { quota_bytes } => match quota_bytes {
-                Some(bytes) => write!(f, "backup quota of tenant `{tenant}` set to {}", ByteSize(*bytes)),
-                None => write!(f, "backup quota of tenant `{tenant}` removed"),
-            },
             TenantDeleted => write!(f, "tenant `{tenant}` deleted"),
             TenantFull {
                 used_bytes,

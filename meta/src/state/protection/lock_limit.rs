@@ -4,41 +4,16 @@
 use cairn_api::Code;
 use cairn_proto::ids::VolumeId;
 
-use crate::limits::LOCK_LIMIT_MS;
-use crate::state::codec::record;
-use crate::state::events::{Event, EventDetails};
-use crate::state::history::{SnapshotOptions, check_lock_length};
+use crate::state::Refusal;
+use crate::state::history::SnapshotOptions;
 use crate::state::model::State;
-use crate::state::{Outcome, Refusal};
-
-record! {
-    /// Command that sets the longest lock of the cluster or of one tenant. Idempotent.
-    pub struct SetLockLimit {
-        /// Name of the tenant; empty for the cluster.
-        pub tenant: String,
-        /// The longest lock in milliseconds. `None` returns to the default: for a tenant, the cluster's limit.
-        pub limit_ms: Option<u64>,
-    }
-}
-
-impl SetLockLimit {
-    /// Checks the command's value, and that the cluster's feature level has the command.
-    ///
-    /// # Errors
-    /// `invalid-argument` or `feature-level`.
-    pub fn check(&self, state: &State) -> Result<(), Refusal> {
-        self.limit_ms.map_or(Ok(()), check_lock_length)?;
-        state.check_may_propose(&self.clone().into())
-    }
-}
 
 impl State {
     /// Returns the longest lock in milliseconds for the volumes of `tenant`: the lower of its own limit and the
     /// cluster's. The empty name gives the cluster's limit.
     pub fn lock_limit_ms(&self, tenant: &str) -> u64 {
-        let limits = &self.protection.lock_limits;
-        let of_cluster = limits.get("").copied().unwrap_or(LOCK_LIMIT_MS);
-        limits.get(tenant).map_or(of_cluster, |own| of_cluster.min(*own))
+        let own = self.tenants.get(tenant).and_then(|it| it.max_lock_ms);
+        own.unwrap_or(u64::MAX).min(self.settings.max_lock_ms)
     }
 
     /// Fails if a lock of `length_ms` is too long for the volumes of `tenant`.
@@ -63,39 +38,6 @@ impl State {
     pub(in crate::state) fn granted_lock_ms(&self, id: VolumeId, details: &SnapshotOptions) -> Option<u64> {
         let length_ms = details.lock_ms?;
         Some(length_ms.min(self.lock_limit_ms(&self.volumes[&id].tenant)))
-    }
-
-    pub(in crate::state) fn set_lock_limit(
-        &mut self,
-        time_ms: u64,
-        command: &SetLockLimit,
-    ) -> Result<Outcome, Refusal> {
-        let tenant = &command.tenant;
-        command.check(self)?;
-        if !tenant.is_empty() {
-            self.tenant(tenant)?;
-        }
-        if self.protection.lock_limits.get(tenant).copied() == command.limit_ms {
-            return Ok(Outcome::Done);
-        }
-        let old_ms = self.lock_limit_ms(tenant);
-        self.protection.lock_limits.remove(tenant);
-        let limit = command.limit_ms.map(|limit_ms| (tenant.clone(), limit_ms));
-        self.protection.lock_limits.extend(limit);
-        let details = match tenant.is_empty() {
-            true => EventDetails::DurationSet {
-                setting: "max-lock".to_string(),
-                old_ms: Some(old_ms),
-                new_ms: Some(self.lock_limit_ms(tenant)),
-            },
-            false => EventDetails::TenantLockLimitSet {
-                limit_ms: command.limit_ms,
-            },
-        };
-        let mut event = Event::new(time_ms, details);
-        event.tenant.clone_from(tenant);
-        self.log_event(event);
-        Ok(Outcome::Done)
     }
 }
 

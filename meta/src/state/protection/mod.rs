@@ -17,7 +17,6 @@ use cairn_proto::keys::Fingerprint;
 
 pub use self::admission::AdmitPrincipal;
 pub use self::former_keys::{DropFormerKeys, FormerKey};
-pub use self::lock_limit::SetLockLimit;
 use crate::limits::ORIGINS_MAX;
 use crate::state::Refusal;
 use crate::state::map::Map;
@@ -27,8 +26,6 @@ use crate::state::parts::tables;
 tables! {
     /// The replicated records that protect locked snapshots and volume keys.
     pub(crate) struct Protection {
-        /// The longest lock in milliseconds, by tenant. The cluster's limit has the empty name.
-        pub(crate) lock_limits: Map<String, u64>,
         /// The valid keys of node credentials that are not admitted, each with the name of its principal.
         pub(crate) unadmitted: Map<Fingerprint, String>,
         /// The wrapped keys that rekeys have replaced. An undo returns to the last entry of a list. No list is empty.

@@ -167,10 +167,18 @@ fn replace(name: &str, key: u8) -> CreatePrincipal {
     }
 }
 
-fn limit(tenant: &str, days: Option<u64>) -> SetLockLimit {
-    SetLockLimit {
-        tenant: tenant.into(),
-        limit_ms: days.map(|days| days * DAY_MS),
+fn limit(tenant: &str, days: Option<u64>) -> Command {
+    let max_lock_ms = days.map(|days| days * DAY_MS);
+    match tenant {
+        "" => Command::from(ChangeSettings {
+            max_lock_ms,
+            ..ChangeSettings::default()
+        }),
+        name => Command::from(SetTenant {
+            name: name.into(),
+            max_lock_ms: Some(max_lock_ms),
+            ..SetTenant::default()
+        }),
     }
 }
 

@@ -11,7 +11,6 @@ use crate::leader::ClusterView;
 use crate::leader::backups::survey::Finding;
 use crate::limits::JOB_STALL_S;
 use crate::state::access::{Access, Rpc};
-use crate::state::backups::full_backups::series_of_full_backup_key;
 use crate::state::backups::usage::StoreUsage;
 use crate::state::backups::{Series, tenant_of};
 
@@ -68,10 +67,7 @@ pub(super) fn check<'a>(cluster: &'a ClusterView<'_>, access: &Access) -> Vec<Pr
         report(ProblemCode::BackupFailing, &it.task.store, it.volume, &|| it.message());
     }
     for (name, store) in &backups.stores {
-        for (series, damage) in &store.damaged {
-            if series_of_full_backup_key(series).is_some_and(|series| store.damaged.contains_key(series)) {
-                continue;
-            }
+        for (series, damage) in BTreeMap::from_iter(store.needs_full_backup.iter().chain(&store.damaged)) {
             let which = if damage.volume.is_empty() {
                 series
             } else {

@@ -462,8 +462,6 @@ tables! {
         pub(crate) job_checkpoints: Map<u64, Vec<u8>>,
         /// The existing volumes that open restore jobs overwrite.
         pub(crate) overwrites: Map<VolumeId, super::backups::Overwrite>,
-        /// The open jobs that are instant restores, each with the volume that it resumes.
-        pub(crate) instant_jobs: Map<u64, Option<VolumeId>>,
         /// The backups from which volumes are being filled.
         pub(crate) backup_origins: Map<VolumeId, super::backups::instant::BackupOrigin>,
         pub(crate) tenants: Map<String, super::tenants::Tenant>,

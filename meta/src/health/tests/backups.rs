@@ -13,7 +13,6 @@ use crate::state::access::Caller;
 use crate::state::backups::usage::tests::measured;
 use crate::state::backups::usage::{NoteUsage, StoreSpace};
 
-use crate::state::backups::full_backups::full_backup_key;
 use crate::state::backups::tests::{backup, done, failed, order, queue};
 
 use crate::state::backups::{Damage, FinishJob, JobKind};
@@ -173,14 +172,10 @@ fn damage_that_the_catalog_does_not_name_forces_one_full_backup() {
         volume: "v".into(),
         message: "differs".into(),
     };
-    let damage = [
-        ("series".to_string(), damage.clone()),
-        (full_backup_key("series"), damage),
-    ]
-    .into();
     rig.apply(queue(1, order(JobKind::Verify, "")));
     finish_job(&mut rig, |id| FinishJob {
-        damage,
+        damage: [("series".into(), damage)].into(),
+        needs_full_backup: ["series".into()].into(),
         ..failed(id, Code::BackupDamaged)
     });
     assert_eq!(super::problems(&mut rig, ProblemCode::BackupDamaged)[0].extent, 1);

@@ -19,7 +19,6 @@ use crate::limits::{PAGE_MAX, TEXT_BYTES_MAX};
 use crate::queries::backups::to_jobs;
 use crate::queries::snapshots::is_unconfirmed;
 use crate::state::access::{Access, Caller};
-use crate::state::backups::full_backups::full_backup_key;
 use crate::state::backups::{
     Damage, FinishJob, JobFailureReason, JobKind, JobResult, check_store_name, no_job, tenant_of,
 };
@@ -189,17 +188,16 @@ impl ClusterView<'_> {
         let mover = (access.name.clone(), request.mover);
         let name = |text: &str| single_line(text, TEXT_BYTES_MAX);
         let result = request.result.unwrap_or_default();
-        let damage = request.damage.iter().take(DAMAGED_SERIES_MAX).flat_map(|it| {
+        let reported = request.damage.iter().take(DAMAGED_SERIES_MAX);
+        let needs_full = reported.clone().filter(|it| it.needs_full_backup);
+        let damage = reported.map(|it| {
             let volume = name(&it.volume);
             let message = single_line(&it.message, JOB_TEXT_BYTES_MAX);
-            let damage = Damage { volume, message };
-            let series = name(&it.series);
-            let forces_full = it.needs_full_backup;
-            let full = forces_full.then(|| (full_backup_key(&series), damage.clone()));
-            [(series, damage)].into_iter().chain(full)
+            (name(&it.series), Damage { volume, message })
         });
         let finish = FinishJob {
             id,
+            needs_full_backup: needs_full.map(|it| name(&it.series)).collect(),
             end: Box::new(JobResult {
                 time_ms: 0,
                 failure: request
@@ -316,10 +314,10 @@ pub(super) fn to_job(state: &State, id: u64, now_ms: Option<u64>) -> MoverJob {
     let volume = order.target().unwrap_or(&order.volume).to_string();
     let backed_up = order.owner.filter(|_| order.kind == JobKind::Backup);
     let history = order.owner.and_then(|id| state.set_history(id, &order.schedule));
-    let instant = state.instant_jobs.get(&id).copied();
+    let instant = job.instant;
     MoverJob {
         id,
-        resumed_volume_id: instant.flatten().unwrap_or_default().0,
+        resumed_volume_id: instant.and_then(|it| it.resumed).unwrap_or_default().0,
         take_back: backed_up.is_some() && !order.series.is_empty(),
         cluster_name: state.cluster_name(),
         cluster_schedules: backed_up.map_or(Vec::new(), |id| cluster_schedules(state, id)),
@@ -349,7 +347,7 @@ pub(super) fn to_job(state: &State, id: u64, now_ms: Option<u64>) -> MoverJob {
             skip_damaged: it.skip_damaged,
             in_place: state.overwritten_by(id).is_some(),
             now: instant.is_some(),
-            resume: instant.flatten().is_some(),
+            resume: instant.and_then(|it| it.resumed).is_some(),
             kek: it.kek,
             profile: it.profile,
         }),

@@ -1,6 +1,6 @@
 //! Finishes and cancels backup-store jobs, and records their results in the stores and series.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_api::limits::DAMAGED_SERIES_MAX;
 use cairn_api::names::RESTORING;
@@ -34,6 +34,8 @@ record! {
         pub run: String,
         /// Damaged backups that the job found, keyed by the id of the backup series (one volume's backups).
         pub damage: BTreeMap<String, Damage>,
+        /// The keys of `damage` whose series needs a full backup (rule BI4).
+        pub needs_full_backup: BTreeSet<String>,
         /// For a restore job: the temporary volume that the backup was restored into.
         pub restored: VolumeId,
     }
@@ -97,6 +99,7 @@ impl State {
         }
         let is_read = end.failure.as_ref().is_none_or(|it| it.is(Code::BackupDamaged));
         self.note_damage(&job.spec, is_read, &command.damage);
+        self.request_full_backups(&job.spec, is_read, command);
         self.end_job(command.id, end);
         Ok(Outcome::Done)
     }
@@ -122,6 +125,7 @@ impl State {
         let deletes_series = order.kind == JobKind::Delete && order.backup.is_empty();
         if deletes_series {
             store.damaged.remove(&order.series);
+            store.needs_full_backup.remove(&order.series);
         }
         if self.is_resumption(command)? {
             return Ok(());

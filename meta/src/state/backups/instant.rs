@@ -16,6 +16,15 @@ use crate::state::model::{Volume, VolumeKey};
 use crate::state::{Outcome, Refusal, State};
 
 record! {
+    /// The details of a restore job whose volume is usable before it is filled.
+    #[derive(Copy)]
+    pub struct InstantJob {
+        /// The existing volume that only gets the location of its backup again; `None` if the job creates a volume.
+        pub resumed: Option<VolumeId>,
+    }
+}
+
+record! {
     /// Command that queues an instant restore. Idempotent by request id.
     pub struct QueueInstantRestore {
         /// Request id, used to recognise retries.
@@ -148,17 +157,23 @@ impl State {
             self.check_filling_limits(&spec)?;
         }
         self.queue(time_ms, by, command.request, vec![(spec, None)]);
-        self.instant_jobs.insert(self.backups.last_job, resumed);
+        let job = self.backups.open.get_mut(&self.backups.last_job);
+        job.expect("it was just queued").instant = Some(InstantJob { resumed });
         Ok(Outcome::Done)
+    }
+
+    fn instant_job(&self, id: u64) -> Option<InstantJob> {
+        self.backups.open.get(&id)?.instant
     }
 
     /// Fails if the cluster, or the tenant of the target of `spec`, can't fill one more volume.
     pub(super) fn check_filling_limits(&self, spec: &JobSpec) -> Result<(), Refusal> {
         let tenant = spec.target_tenant();
         let queued = self
-            .instant_jobs
-            .keys()
-            .filter_map(|id| Some(&self.backups.open.get(id)?.spec));
+            .backups
+            .open
+            .values()
+            .filter_map(|job| job.instant.map(|_| &job.spec));
         let all = Vec::from_iter(self.filling_volumes().map(|(_, it)| &it.spec).chain(queued));
         let own = all.iter().filter(|it| it.target_tenant() == tenant).count();
         let volumes = if all.len() >= BACKUP_ORIGINS_MAX {
@@ -189,7 +204,7 @@ impl State {
 
     /// Makes the volume `id`, which a mover has just created for `job`, a clone that no client can attach (rule IR1).
     pub(super) fn reserve_instant_target(&mut self, job: u64, id: VolumeId) {
-        if self.instant_jobs.contains_key(&job)
+        if self.instant_job(job).is_some()
             && let Some(volume) = self.volumes.get_mut(&id)
         {
             let client = ClientId(self.backups.open[&job].request.0);
@@ -233,7 +248,7 @@ impl State {
     /// Returns the record that the target of the open job `spec` has after `command`.
     fn linked_volume(&self, spec: &JobSpec, command: &FinishInstantRestore) -> Result<Volume, Refusal> {
         let job = command.finish.id;
-        let resumed = *self.instant_jobs.get(&job).ok_or_else(|| no_job(job))?;
+        let resumed = self.instant_job(job).ok_or_else(|| no_job(job))?.resumed;
         let refusal = |why: &str| Refusal::new(Code::JobFailed, format!("{why}: run the command again"));
         let target = resumed.or_else(|| self.partial_volume(spec.target()?));
         let target = target.filter(|id| *id == command.finish.restored);
@@ -265,11 +280,16 @@ impl State {
     /// Returns whether the successful job of `command` only resumes a volume. Fails if the job is an instant restore
     /// whose volume has not been linked to its backup.
     pub(super) fn is_resumption(&self, command: &FinishJob) -> Result<bool, Refusal> {
-        let Some(resumed) = self.instant_jobs.get(&command.id) else {
+        let Some(InstantJob { resumed }) = self.instant_job(command.id) else {
             return Ok(false);
         };
         let linked = self.backup_origin(command.restored).map(|_| resumed.is_some());
-        linked.ok_or_else(|| Refusal::new(Code::JobFailed, "the mover does not support --now: upgrade it"))
+        linked.ok_or_else(|| {
+            Refusal::new(
+                Code::JobFailed,
+                "the mover has not linked the volume to its backup: run the command again",
+            )
+        })
     }
 
     pub(in crate::state) fn note_origin_damage(

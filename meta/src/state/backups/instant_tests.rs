@@ -60,7 +60,7 @@ fn a_volume_is_unusable_until_it_is_linked_to_its_backup() {
     assert!(fixture.0.volumes[&NEW].is_filling());
     assert_eq!(fixture.refused(attach("new.restoring", 1, true)), Code::Recovering);
     fixture.apply(*link(1, TAG).finish).unwrap();
-    assert!(fixture.0.is_deleted(NEW) && fixture.0.instant_jobs.is_empty());
+    assert!(fixture.0.is_deleted(NEW) && fixture.0.backups.open.is_empty());
 }
 
 #[test]

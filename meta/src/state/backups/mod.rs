@@ -85,6 +85,9 @@ record! {
         /// Damaged backups that jobs have found in the store, keyed by the id under which the store keeps the affected
         /// volume's backups.
         pub damaged: BTreeMap<String, Damage>,
+        /// The series whose next backup must be a full one, by id, each with the damage that requires it (rule BI4).
+        /// The store has this record, because it must outlast a volume whose series another volume takes over.
+        pub needs_full_backup: BTreeMap<String, Damage>,
     }
 }
 
@@ -233,6 +236,8 @@ record! {
         /// For a restore job: the temporary volume that the backup is being restored into. If the job was retried, this
         /// is the most recently created one.
         pub partial: Option<VolumeId>,
+        /// Set if the job is an instant restore.
+        pub instant: Option<instant::InstantJob>,
         /// Name of the principal that requested the job; empty if the leader did.
         pub creator: String,
         /// Time at which the job was queued, as the proposer's Unix time in milliseconds.

@@ -251,6 +251,7 @@ impl State {
                 creator: by.to_string(),
                 created_ms: time_ms,
                 end: None,
+                instant: None,
             };
             self.backups.open.insert(id, job);
         }

@@ -73,7 +73,6 @@ impl State {
     /// Drops the checkpoint of a job that has ended, and releases the volume that it was overwriting.
     pub(super) fn release_job(&mut self, job: u64) {
         self.job_checkpoints.remove(&job);
-        self.instant_jobs.remove(&job);
         if let Some(id) = self.overwritten_by(job) {
             self.overwrites.remove(&id);
         }

@@ -373,7 +373,7 @@ pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
         health: None,
         placement: None,
         shared: volume.guests.shared,
-        tcp_takeover: None,
+        tcp_takeover: Some(volume.tcp_takeover),
         nvme: None,
         guest_turn: volume.guests.turn.0,
         guest: volume.guests.named().cloned().map(admin::Guest::from),

@@ -15,7 +15,7 @@ use cairn_meta::leader::heal::{AttachmentReport, HealSettings, Observations, dec
 use cairn_meta::limits::{NODES_MAX, VOLUMES_MAX};
 use cairn_meta::state::State;
 use cairn_meta::state::command::*;
-use cairn_meta::state::model::{FailureDomain, Spread};
+use cairn_meta::state::model::FailureDomain;
 use cairn_proto::ids::*;
 use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::time::Time;
@@ -184,18 +184,13 @@ fn creation(number: u32) -> CreateVolume {
         tenant: String::new(),
         size_bytes: VOLUME_BYTES,
         layout: None,
-        replicas: 3,
-        write_quorum: 2,
-        allow_single_replica: false,
-        on_full: Default::default(),
-        compression: Default::default(),
-        kek: None,
-        spread: Spread::Host,
-        profile: String::new(),
         force: true,
-        shared: false,
+        settings: VolumeSettings {
+            replicas: 3,
+            write_quorum: 2,
+            ..Default::default()
+        },
         unresponsive: vec![],
-        labels: Default::default(),
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_client::fencing::api::SessionId;
-use cairn_meta::state::command::{SetVolume, VolumeRef};
+use cairn_meta::state::command::{SettingsPatch, UpdateVolume, VolumeRef};
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
@@ -146,11 +146,13 @@ impl World {
         let shared = Some(self.initiators.rng.permille(500));
         let volume = VolumeRef::Id(self.volumes[0].created.id);
         self.tell_leader(Order::Command(
-            SetVolume {
+            UpdateVolume::new(
                 volume,
-                shared,
-                force: false,
-            }
+                SettingsPatch {
+                    shared,
+                    ..Default::default()
+                },
+            )
             .into(),
         ))?;
         (0..self.options.clients).try_for_each(|client| self.start_portal(client))?;

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_meta::state::State;
-use cairn_meta::state::command::VolumeRef;
+use cairn_meta::state::command::{SettingsPatch, UpdateVolume, VolumeRef};
 use cairn_meta::state::model::{DeviceState, Group};
-use cairn_meta::state::redundancy::{Redundancy, SetReplicas};
+use cairn_meta::state::redundancy::Redundancy;
 use cairn_proto::ids::{GroupId, VolumeId};
 use cairn_testkit::rng::Rng;
 
@@ -135,12 +135,17 @@ impl World {
         created.volume.replicas = lowest.replicas;
         created.volume.write_quorum = lowest.write_quorum;
         self.note(format_args!("volume {id} is to have {target:?}"));
-        let command = SetReplicas {
-            volume: VolumeRef::Id(id),
-            replicas: Some(target.replicas),
-            write_quorum: Some(target.write_quorum),
+        let command = UpdateVolume {
             force: true,
             unresponsive: self.gone_devices(),
+            ..UpdateVolume::new(
+                VolumeRef::Id(id),
+                SettingsPatch {
+                    replicas: Some(target.replicas),
+                    write_quorum: Some(target.write_quorum),
+                    ..Default::default()
+                },
+            )
         };
         let request = operator::Wish::Try(Box::new(command.into()));
         self.deliver(Process::Operator, Input::Operator(request))?;

@@ -16,7 +16,8 @@ use cairn_meta::leader::snapshot_jobs::JobRequest;
 use cairn_meta::limits::{CLOCK_TOLERANCE_MS, SCHEDULE_EVERY_MS};
 use cairn_meta::state::backups::JobKind;
 use cairn_meta::state::command::{
-    ChangeSettings, Command, CreateVolume, RestoreVolume, SetTenant, TrashVolume, UpdateVolume, VolumeRef,
+    ChangeSettings, Command, CreateVolume, RestoreVolume, SetTenant, SettingsPatch, TrashVolume, UpdateVolume,
+    VolumeRef,
 };
 use cairn_meta::state::history::{RequestId, SnapshotKind, SnapshotOptions};
 use cairn_meta::state::model::{State, Volume};
@@ -264,17 +265,13 @@ impl World {
             };
             (name.to_string(), Some(schedule))
         };
-        let update = UpdateVolume {
-            volume: VolumeRef::Id(id),
-            name: None,
-            force: false,
-            on_full: None,
-            profile: None,
-            description: None,
-            labels: BTreeMap::new(),
-            schedules: [schedule(SNAPSHOTS, None), schedule(BACKUPS, Some(STORE))].into(),
-            import: None,
-        };
+        let update = UpdateVolume::new(
+            VolumeRef::Id(id),
+            SettingsPatch {
+                schedules: [schedule(SNAPSHOTS, None), schedule(BACKUPS, Some(STORE))].into(),
+                ..Default::default()
+            },
+        );
         Some(update.into())
     }
 

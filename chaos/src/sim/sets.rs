@@ -15,7 +15,7 @@ use cairn_api::admin::JobKind;
 use cairn_api::internal::MoverJob;
 use cairn_backup::{Backup, Catalog, Group, Label, Retention, Uuid};
 use cairn_meta::limits::SCHEDULE_EVERY_MS;
-use cairn_meta::state::command::{ChangeSchedules, Command, UpdateVolume, VolumeRef};
+use cairn_meta::state::command::{ChangeSchedules, Command, SettingsPatch, UpdateVolume, VolumeRef};
 use cairn_meta::state::model::State;
 use cairn_meta::state::schedules::{ClusterSchedule, Schedule, ScheduleOptions, Selector};
 use cairn_meta::state::sets::GroupBy;
@@ -99,17 +99,13 @@ impl World {
         let state = &self.sets.checked.1;
         let mut ids = self.volumes.iter().map(|volume| volume.created.id);
         if let Some(id) = ids.find(|id| state.volumes().get(id).is_none_or(|it| it.attributes.labels.is_empty())) {
-            let update = UpdateVolume {
-                volume: VolumeRef::Id(id),
-                name: None,
-                force: false,
-                on_full: None,
-                profile: None,
-                description: None,
-                labels: [(LABEL.to_string(), Some("web".to_string()))].into(),
-                schedules: BTreeMap::new(),
-                import: None,
-            };
+            let update = UpdateVolume::new(
+                VolumeRef::Id(id),
+                SettingsPatch {
+                    labels: [(LABEL.to_string(), Some("web".to_string()))].into(),
+                    ..Default::default()
+                },
+            );
             return Some(update.into());
         }
         let schedule = Schedule {

@@ -58,10 +58,9 @@ impl Leader {
             | Command::TestMirror(command::TestMirror { unresponsive, .. }) => {
                 unresponsive.extend(self.recently_unresponsive(state, cx.now)?);
             }
-            Command::SetReplicas(set) => self.prepare_replicas(cx, set)?,
             Command::SetProfile(set) => self.check_profile_change(state, set)?,
             Command::StartCompaction(start) => self.check_compactable(cx, state.find(&start.volume)?.0)?,
-            Command::UpdateVolume(update) => self.check_profile_assignment(state, update)?,
+            Command::UpdateVolume(update) => self.prepare_update(cx, update)?,
             Command::AssignDevice(assign) => self.term.twins.forget(&state.identities_of_device(assign.device)),
             Command::RegisterNode(register) => {
                 for device in &mut register.devices {
@@ -75,14 +74,6 @@ impl Leader {
             _ => {}
         }
         Ok(())
-    }
-
-    fn prepare_replicas(&self, cx: &Context<'_>, set: &mut command::SetReplicas) -> Result<(), Refusal> {
-        set.unresponsive.extend(self.known_unresponsive(cx.state, cx.now)?);
-        match cx.state.find(&set.volume) {
-            Ok((id, volume)) => self.check_intact_if_lowered(id, volume, set.target_for(volume)),
-            Err(_) => Ok(()),
-        }
     }
 
     fn check_profile_change(&self, state: &State, set: &command::SetProfile) -> Result<(), Refusal> {
@@ -102,15 +93,16 @@ impl Leader {
         volumes.try_for_each(|(id, volume)| self.check_intact_if_lowered(*id, volume, target))
     }
 
-    fn check_profile_assignment(&self, state: &State, update: &command::UpdateVolume) -> Result<(), Refusal> {
-        let Ok((id, volume)) = state.find(&update.volume) else {
+    fn prepare_update(&self, cx: &Context<'_>, update: &mut command::UpdateVolume) -> Result<(), Refusal> {
+        let Ok((id, volume)) = cx.state.find(&update.volume) else {
             return Ok(());
         };
-        let name = update.profile.as_ref().filter(|name| **name != volume.profile);
-        match name.and_then(|name| state.settings.profiles.get(name)) {
-            Some(profile) => self.check_intact_if_lowered(id, volume, profile.redundancy()),
-            None => Ok(()),
+        let target = cx.state.patched_redundancy(volume, &update.settings);
+        if target == volume.target_redundancy() {
+            return Ok(());
         }
+        update.unresponsive.extend(self.known_unresponsive(cx.state, cx.now)?);
+        self.check_intact_if_lowered(id, volume, target)
     }
 
     /// Refuses a `target` that takes a replica from a volume with corrupt blocks: it may be the only intact one.
@@ -218,9 +210,9 @@ mod tests {
             name: "small".into(),
             ..profile(1)
         });
-        rig.apply(update("v", |it| it.profile = Some("p".into())));
+        rig.apply(update("v", |it| it.settings.profile = Some("p".into())));
         rig.pass(10);
-        let assignment = update("v", |it| it.profile = Some("small".into()));
+        let assignment = update("v", |it| it.settings.profile = Some("small".into()));
         for mut command in [Command::from(set(1)), profile(1).into(), assignment.into()] {
             let refusal = rig.call(|leader, cx| {
                 leader

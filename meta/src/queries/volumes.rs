@@ -19,7 +19,6 @@ pub fn with_usage(cluster: &ClusterView<'_>, id: VolumeId) -> Volume {
         origin.store = Some(backup.spec.store.clone());
         origin.filled_bytes = Some(flattened_bytes(cluster, id).min(origin.size_bytes));
     }
-    volume.tcp_takeover = Some(cluster.state.allows_tcp_takeover(id));
     volume.nvme = cluster.state.target(id).map(|_| super::targets::to_target(cluster, id));
     volume.round_client_id = cluster
         .state

@@ -577,7 +577,6 @@ impl State {
                 as_holder(Rpc::EndOrigin, &end.volume, end.generation).and_then(|()| self.check_flattens(&end.volume))
             }
             Command::ConfirmQuorum(it) => as_holder(Rpc::ConfirmQuorum, &it.volume, it.generation),
-            Command::SetReplicas(set) => on(Rpc::UpdateVolume, &set.volume, false),
             Command::GrowVolume(grow) => on(Rpc::ResizeVolume, &grow.volume, false),
             Command::EvictVolume(evict) => on(Rpc::EvictVolume, &evict.volume, false),
             Command::AllowInitiator(allow) => on(Rpc::AllowHost, &allow.volume, false),
@@ -602,15 +601,12 @@ impl State {
             | Command::FinishSwitchover(_)
             | Command::CloseTicket(_) => access.check(Rpc::StepMirror),
             Command::RegisterPortal(_) => access.check(Rpc::ReportInitiators),
-            Command::SetVolume(set) => on(Rpc::UpdateVolume, &set.volume, false),
             Command::UpdateVolume(update) => on(Rpc::UpdateVolume, &update.volume, false),
             Command::TrashVolume(trash) => on(Rpc::TrashVolume, &trash.volume, false),
             Command::RestoreVolume(restore) => on(Rpc::RestoreVolume, &restore.volume, false),
             Command::PurgeVolume(purge) => on(Rpc::PurgeVolume, &purge.volume, false),
             Command::ChangeSchedules(_) | Command::CancelExpiry(_) => access.check(Rpc::ChangeSchedules),
             Command::ArbitrateClaim(claim) => on(Rpc::ClaimVolume, &claim.volume, false),
-            Command::SetTcpTakeover(set) => on(Rpc::UpdateVolume, &set.volume, false),
-            Command::SetCompression(set) => on(Rpc::UpdateVolume, &set.volume, false),
             Command::StartCompaction(start) => on(Rpc::CompactVolume, &start.volume, false),
             Command::DeleteVolume(delete) => on(Rpc::DeleteVolume, &delete.volume, false),
             Command::RekeyVolume(rekey) => on(Rpc::RekeyVolume, &rekey.volume, false),

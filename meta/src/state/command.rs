@@ -4,13 +4,10 @@
 //! then the command's fields. An entry has the lowest level that can represent it. Tags are never reused. An unknown
 //! level in the log stops the member, because skipping the entry would make the members diverge.
 
-use std::collections::BTreeMap;
-
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::*;
 use cairn_proto::layout::Layout;
 use cairn_proto::level::Level;
-use cairn_proto::replication::OnFull;
 
 pub use super::history::{
     AdvanceLockClock, ConfirmSnapshots, EndLocks, LockSnapshot, PublishSnapshot, UndoImport, UnlockSnapshots,
@@ -23,12 +20,11 @@ pub use crate::state::backups::usage::{NoteUsage, QueueSweep};
 pub use crate::state::backups::{CancelJob, DropSeries, ExpectBackups, FinishJob, ForgetStore, QueueJob};
 pub use crate::state::backups::{ClaimTarget, QueueRestoreInPlace, SaveCheckpoint};
 use crate::state::codec::{Codec, Decoder, Encoder, TEST_LEVEL, record, variants};
-use crate::state::compression::Compression;
-pub use crate::state::compression::{EndCompaction, SetCompression, StartCompaction};
+pub use crate::state::compression::{EndCompaction, StartCompaction};
 pub use crate::state::events::NoteWaits;
 pub use crate::state::exports::{RegisterExport, RemoveExport};
 pub use crate::state::guest_errors::{AcknowledgeGuestErrors, NoteGuestErrors};
-pub use crate::state::guests::{ArbitrateClaim, EvictVolume, SetTcpTakeover, SetVolume};
+pub use crate::state::guests::{ArbitrateClaim, EvictVolume};
 pub use crate::state::history::{
     CloneHead, CloneVolume, CloseSpans, CreateSnapshots, DeleteSnapshots, EndAttempt, EndOrigin, EvictGuests,
     FlattenVolume, NumberLayers, RollBack,
@@ -43,7 +39,7 @@ pub use crate::state::mirrors::{
     DemoteMirror, FenceMirror, FinishSwitchover, MakeOffer, PreparePoint, PromoteMirror, ReleasePoints,
     RemoveMirrorVolumes, SaveCursor, SyncMirror, TakeOffer, TestMirror, UpdateMirror,
 };
-use crate::state::model::{FailureDomain, MovePurpose, Spread, VolumeKey};
+use crate::state::model::{FailureDomain, MovePurpose, VolumeKey};
 pub use crate::state::mutes::{EndMute, MuteProblem};
 pub use crate::state::nodes::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
 pub use crate::state::notifications::{AddReceiver, NoteDelivery, NoteProblems, RemoveReceiver};
@@ -57,7 +53,7 @@ pub use crate::state::recovery::{
     AdoptVolume, ConfirmPrincipal, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal,
     RestoreRevoked,
 };
-pub use crate::state::redundancy::{AddReplica, ConfirmQuorum, SetReplicas};
+pub use crate::state::redundancy::{AddReplica, ConfirmQuorum};
 pub use crate::state::restarts::{CancelRestart, ReserveRestart};
 pub use crate::state::root::{EndRootStep, NoteRootStep, RotateRoot};
 pub use crate::state::schedules::ChangeSchedules;
@@ -71,6 +67,7 @@ pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
 pub use crate::state::twins::NoteTwin;
 pub use crate::state::upgrade::{NoteProgram, NoteReady, NoteTestLevel, RaiseFeatureLevel};
 pub use crate::state::versions::NoteVersion;
+pub use crate::state::volume_settings::{SettingsPatch, VolumeSettings};
 
 /// Version of the command encoding; the first byte of every command. It has never changed.
 pub const COMMAND_FORMAT: u8 = 2;
@@ -187,29 +184,10 @@ record! {
         /// Mapping of the volume's chunks to its replication groups. With `None`, the group size is derived from the
         /// capacities of the devices.
         pub layout: Option<Layout>,
-        /// Replication factor `R`: number of replicas of each group.
-        pub replicas: u8,
-        /// Write quorum `W`: number of replicas that must have a write before it is acknowledged.
-        pub write_quorum: u8,
-        /// Whether writes continue when only one replica is in sync.
-        pub allow_single_replica: bool,
-        /// Treatment of writes for which the devices have no room.
-        pub on_full: OnFull,
-        /// The volume's own compression setting.
-        pub compression: Compression,
-        /// Name of the key-encryption key (KEK) that will wrap the volume's key; `None` for an unencrypted volume.
-        pub kek: Option<String>,
-        /// Smallest failure domain that must separate the replicas of a group.
-        pub spread: Spread,
-        /// Name of the volume's placement profile, which determines the media and nodes that it may use; empty for
-        /// none.
-        pub profile: String,
+        /// The settings of the new volume.
+        pub settings: VolumeSettings,
         /// Whether to create the volume even if that exceeds the overcommit limit.
         pub force: bool,
-        /// Whether several VMs may write to the volume, provided that the same export process serves them all.
-        pub shared: bool,
-        /// Key-value labels for use by external tools.
-        pub labels: BTreeMap<String, String>,
         /// Devices that the proposer considers dead. Placement avoids them.
         pub unresponsive: Vec<DeviceId>,
     }
@@ -536,14 +514,10 @@ commands! {
     Attach = 7,
     /// Releases a client's right to write to a volume.
     Detach = 8,
-    /// Sets whether a volume is shared, that is, writable by all VMs that one export process serves.
-    SetVolume = 91,
     /// Takes a volume away from the guest that is using it.
     EvictVolume = 92,
     /// Decides whether a guest may use a volume, without taking it from a living guest.
     ArbitrateClaim = 93,
-    /// Sets whether a guest that connects over TCP may take a volume from a living guest.
-    SetTcpTakeover = 94,
     /// Allows a remote host to use a volume.
     AllowInitiator = 650,
     /// Begins to fence remote hosts from a volume.
@@ -594,8 +568,6 @@ commands! {
     BookmarkPoints = 739,
     /// Gives a follower the interval of its primary.
     AdoptInterval = 740,
-    /// Starts a change of a volume's number of replicas and write quorum.
-    SetReplicas = 490,
     /// Confirms an announced change of a volume's number of replicas and write quorum.
     ConfirmQuorum = 491,
     /// Assigns one more device to a group whose volume gets more replicas.
@@ -828,8 +800,6 @@ commands! {
     /// Creates, replaces or deletes a placement profile: a named set of replication and device-selection settings for
     /// volumes.
     SetProfile = 181,
-    /// Sets whether a volume is compressed.
-    SetCompression = 640,
     /// Asks the devices to compress all data of a volume now.
     StartCompaction = 642,
     /// Records the end of a compaction.

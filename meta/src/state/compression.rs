@@ -48,16 +48,6 @@ numbered! {
 }
 
 record! {
-    /// Command that changes a volume's compression setting.
-    pub struct SetCompression {
-        /// The volume to change.
-        pub volume: VolumeRef,
-        /// The new setting.
-        pub compression: Compression,
-    }
-}
-
-record! {
     /// Command that starts a compaction. Does nothing if one is running for the volume.
     pub struct StartCompaction {
         /// The volume to compact.
@@ -165,18 +155,6 @@ impl State {
         }
     }
 
-    pub(super) fn set_compression(&mut self, time_ms: u64, command: &SetCompression) -> Result<Outcome, Refusal> {
-        let (id, old) = self.find_live(&command.volume)?;
-        let value = command.compression;
-        if old.compression != value {
-            let volume = self.volumes.get_mut(&id).expect("it was just found");
-            volume.compression = value;
-            volume.revise_urgently();
-            self.log_volume_event(id, time_ms, EventDetails::VolumeCompressionSet { value });
-        }
-        Ok(self.outcome_of(id))
-    }
-
     pub(super) fn start_compaction(&mut self, time_ms: u64, command: &StartCompaction) -> Result<Outcome, Refusal> {
         let (id, volume) = self.find_live(&command.volume)?;
         self.check_compactable(volume)?;
@@ -220,6 +198,9 @@ mod tests {
     use cairn_proto::replication::OnFull;
 
     use super::*;
+    use crate::state::command::SettingsPatch;
+    use crate::state::command::UpdateVolume;
+    use crate::state::command::VolumeSettings;
     use crate::state::command::{CreateVolume, DeleteVolume, SetTenant};
     use crate::state::tests::{Fixture, GIB, by_name, create};
 
@@ -229,8 +210,11 @@ mod tests {
 
     fn volume(compression: Compression) -> CreateVolume {
         CreateVolume {
-            compression,
-            on_full: OnFull::Wait,
+            settings: VolumeSettings {
+                compression,
+                on_full: OnFull::Wait,
+                ..Default::default()
+            },
             ..create("v", GIB)
         }
     }
@@ -242,10 +226,13 @@ mod tests {
         let descriptor = |state: &State| state.descriptor(VolumeId(1), &ClusterKey([1; 32]).root()).unwrap();
         let old = descriptor(&fixture.0);
         fixture
-            .apply(SetCompression {
-                volume: by_name("v"),
-                compression: Compression::Off,
-            })
+            .apply(UpdateVolume::new(
+                by_name("v"),
+                SettingsPatch {
+                    compression: Some(Compression::Off),
+                    ..Default::default()
+                },
+            ))
             .unwrap();
         let new = descriptor(&fixture.0);
         assert!(new.order_key() > old.order_key());

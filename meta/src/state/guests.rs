@@ -9,30 +9,19 @@ mod tests;
 use cairn_api::Code;
 use cairn_proto::codec::DecodeError;
 use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Ruling, Verdict};
-use cairn_proto::ids::{ClaimNumber, ClientId, ExportId, Family, Generation, GuestName, GuestTurn, RingPosition};
+use cairn_proto::ids::{
+    ClaimNumber, ClientId, ExportId, Family, Generation, GuestName, GuestTurn, RingPosition, VolumeId,
+};
 use cairn_proto::limits::{GUEST_MESSAGE_BYTES_MAX, LOST_GUESTS_MAX};
 
-pub use self::arbitration::{ArbitrateClaim, Liveness, SetTcpTakeover};
+pub use self::arbitration::{ArbitrateClaim, Liveness};
 pub use self::devices::EvictVolume;
 use self::devices::FOLLOWER;
+use super::Refusal;
 use super::codec::{self, Decoder, Encoder, fields, record};
 use super::command::VolumeRef;
 use super::events::{Event, EventCause, EventDetails};
 use super::model::{State, Volume};
-use super::{Outcome, Refusal};
-
-record! {
-    /// Command that changes whether a volume is shared, that is, writable by all VMs that one export process serves.
-    /// The volume must not be in use.
-    pub struct SetVolume {
-        /// The volume to change.
-        pub volume: VolumeRef,
-        /// Whether all VMs that one export process serves may write to the volume; `None` keeps the setting.
-        pub shared: Option<bool>,
-        /// Whether to take the volume from a disconnected guest that may still reconnect.
-        pub force: bool,
-    }
-}
 
 record! {
     /// Per-volume record of which VM may use the volume, and of the VMs from which it was taken away and that must not
@@ -532,30 +521,33 @@ impl State {
         Ok(ruling)
     }
 
-    pub(super) fn set_volume(&mut self, time_ms: u64, command: &SetVolume) -> Result<Outcome, Refusal> {
-        let (id, volume) = self.find(&command.volume)?;
-        let shared = command.shared.unwrap_or(volume.guests.shared);
-        if shared == volume.guests.shared && !(command.force && volume.check_no_guest("").is_err()) {
-            return Ok(Outcome::Volume(id, volume.clone()));
+    /// Checks that volume `id` may get the setting `shared`. Returns whether that changes the setting or, with `force`,
+    /// evicts a guest that may still reconnect.
+    pub(super) fn check_sharing(&self, id: VolumeId, shared: bool, force: bool) -> Result<bool, Refusal> {
+        let volume = &self.volumes[&id];
+        if shared == volume.guests.shared && !(force && volume.check_no_guest("").is_err()) {
+            return Ok(false);
         }
-        if !command.force || volume.is_held_for_guest() {
+        if !force || volume.is_held_for_guest() {
             self.check_no_initiators(id)?;
         }
         // `force` does not override this check, because a holder would keep running with the old setting.
         volume.check_no_holder(None, "")?;
-        if !command.force {
+        if !force {
             volume.check_no_guest(", or evict it with --force")?;
         }
-        let evicted_guest = volume.guests.named().map(|guest| guest.description.clone());
+        Ok(true)
+    }
+
+    /// Makes the change that [`check_sharing`](Self::check_sharing) has allowed.
+    pub(super) fn set_sharing(&mut self, time_ms: u64, id: VolumeId, shared: bool) {
+        let evicted_guest = self.volumes[&id].guests.named().map(|guest| guest.description.clone());
         self.deny_initiators(time_ms, id, None);
-        let (_, volume) = self.find_mut(&command.volume)?;
+        let volume = self.volumes.get_mut(&id).expect("the caller has found it");
         volume.guests.take_disk("`cairn volume set --force`", time_ms);
         volume.guests.shared = shared;
         volume.revise_urgently();
-        let volume = volume.clone();
-        let details = EventDetails::VolumeSharingSet { shared, evicted_guest };
-        self.log_event(Event::new(time_ms, details).of_volume(id, &volume.name));
-        Ok(Outcome::Volume(id, volume))
+        self.log_volume_event(id, time_ms, EventDetails::VolumeSharingSet { shared, evicted_guest });
     }
 }
 

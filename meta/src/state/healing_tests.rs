@@ -165,8 +165,11 @@ fn who_is_of_the_rescue_set_stays_named_until_there_is_a_quorum_again() {
     let mut fixture = Fixture::new(4);
     fixture
         .apply(CreateVolume {
-            replicas: 2,
-            allow_single_replica: true,
+            settings: VolumeSettings {
+                replicas: 2,
+                allow_single_replica: true,
+                ..Default::default()
+            },
             ..create("v", GIB)
         })
         .unwrap();
@@ -197,8 +200,11 @@ fn a_new_disk_takes_the_place_of_a_dead_one_of_its_host_though_there_are_two_cop
     for allow_single_replica in [true, false] {
         let mut fixture = Fixture::new(2);
         let volume = CreateVolume {
-            replicas: 2,
-            allow_single_replica,
+            settings: VolumeSettings {
+                replicas: 2,
+                allow_single_replica,
+                ..Default::default()
+            },
             ..create("v", GIB)
         };
         fixture.apply(volume).unwrap();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cairn_api::Code;
 use cairn_api::names::full_name;
-use cairn_proto::replication::OnFull;
+use cairn_proto::ids::{DeviceId, VolumeId};
 
 use super::codec::record;
 use super::command::VolumeRef;
@@ -13,6 +13,7 @@ use super::model::{State, Volume};
 use super::principals::check_name;
 use super::schedules::Schedule;
 use super::tenants::check_volume_name;
+use super::volume_settings::SettingsPatch;
 use super::{Outcome, Refusal, is_name};
 use crate::limits::{
     DESCRIPTION_BYTES_MAX, LABEL_KEY_BYTES_MAX, LABELS_MAX, SCHEDULE_KEEP_MAX, TEXT_BYTES_MAX, VOLUME_SCHEDULES_MAX,
@@ -36,27 +37,35 @@ record! {
 }
 
 record! {
-    /// Command that changes properties of a volume. Fields that are `None` or empty leave the property unchanged.
+    /// Command that changes properties of a volume: all of them, or none if one value is refused.
     pub struct UpdateVolume {
         /// The volume to update.
         pub volume: VolumeRef,
         /// New name for the volume; must not be used by another volume.
         pub name: Option<String>,
-        /// Whether to rename the volume even while it is in use.
+        /// Whether to rename the volume while it is in use, to evict a disconnected guest for `shared`, and to exceed
+        /// the overcommit limit.
         pub force: bool,
-        /// New value of [`Volume::on_full`].
-        pub on_full: Option<OnFull>,
-        /// Name of the new placement profile (a named set of replication and device-selection settings); an empty
-        /// string removes the profile. See [`Volume::profile`].
-        pub profile: Option<String>,
-        /// New description of the volume. See [`VolumeAttributes::description`].
-        pub description: Option<String>,
-        /// Labels to set or remove. See [`VolumeAttributes::labels`].
-        pub labels: Edits<String>,
-        /// Schedules to set or remove. See [`VolumeAttributes::schedules`].
-        pub schedules: Edits<Schedule>,
+        /// The settings to change.
+        pub settings: SettingsPatch,
+        /// Devices that the leader knows to be down, if the redundancy changes.
+        pub unresponsive: Vec<DeviceId>,
         /// Starts or finishes an import into the volume.
         pub import: Option<super::history::ImportStep>,
+    }
+}
+
+impl UpdateVolume {
+    /// Returns the command that only changes `settings`.
+    pub fn new(volume: VolumeRef, settings: SettingsPatch) -> UpdateVolume {
+        Self {
+            volume,
+            name: None,
+            force: false,
+            settings,
+            unresponsive: Vec::new(),
+            import: None,
+        }
     }
 }
 
@@ -81,24 +90,9 @@ impl State {
 
     pub(super) fn update_volume(&mut self, time_ms: u64, command: &UpdateVolume) -> Result<Outcome, Refusal> {
         let (id, old) = self.find_live(&command.volume)?;
-        let mut new = Volume {
-            name: full_name(&old.tenant, command.name.as_ref().unwrap_or(&old.name)),
-            on_full: command.on_full.unwrap_or(old.on_full),
-            attributes: old.attributes.updated(command)?,
-            ..old.clone()
-        };
-        let kept = |volume| {
-            self.snapshot_schedules(volume)
-                .map(|(_, it)| it.max_snapshots())
-                .fold(0, u32::saturating_add)
-        };
-        if kept(&new) > kept(old).max(SCHEDULE_KEEP_MAX) {
-            let message = format!(
-                "the schedules of a volume can keep at most {SCHEDULE_KEEP_MAX} snapshots in total: reduce the \
-                     number to keep"
-            );
-            return Err(Refusal::new(Code::TooMany, message));
-        }
+        let patch = &command.settings;
+        let mut new = self.patched_volume(id, patch)?;
+        new.name = full_name(&old.tenant, command.name.as_ref().unwrap_or(&old.name));
         let growth = command.import.filter(|it| !it.finish && it.size_bytes > old.size_bytes);
         let unresponsive = || Vec::from_iter(self.devices.iter().filter(|(_, it)| it.unresponsive).map(|(id, _)| *id));
         let growth = growth
@@ -108,23 +102,13 @@ impl State {
             new.step_import(step)?;
         }
         let ended = old.history.import.filter(|_| new.history.import.is_none());
-        let mut events = Vec::new();
-        let mut redundancy = old.target_redundancy();
-        if let Some(profile) = command.profile.as_ref().filter(|name| **name != old.profile) {
-            self.assign_profile(id, &mut new, profile)?;
-            redundancy = self
-                .settings
-                .profiles
-                .get(profile)
-                .map_or(redundancy, |it| it.redundancy());
-            self.check_redundancy(id, &new, redundancy, &[], command.force)?;
-            events.push(match profile.is_empty() {
-                true => EventDetails::VolumeProfileCleared,
-                false => EventDetails::VolumeProfileSet {
-                    profile: profile.clone(),
-                },
-            });
-        }
+        let redundancy = self.patched_redundancy(old, patch);
+        self.check_redundancy(id, &new, redundancy, &command.unresponsive, command.force)?;
+        let sharing = match patch.shared {
+            Some(shared) => self.check_sharing(id, shared, command.force)?.then_some(shared),
+            None => None,
+        };
+        let mut events = descriptor_events(old, &new);
         if new.name != old.name {
             check_volume_name(&new.name, &new.tenant)?;
             self.check_name_is_free(&new.name)?;
@@ -133,11 +117,6 @@ impl State {
             old.check_may_rename(command.force || self.target(id).is_some())?;
             events.push(EventDetails::VolumeRenamed {
                 old_name: old.name.clone(),
-            });
-        }
-        if new.on_full != old.on_full {
-            events.push(EventDetails::VolumeOnFullSet {
-                value: new.on_full.to_string(),
             });
         }
         if !events.is_empty() {
@@ -176,9 +155,82 @@ impl State {
         if let Some(undo) = ended.and_then(|import| import.undo) {
             self.drop_undo(time_ms, id, undo);
         }
+        if let Some(shared) = sharing {
+            self.set_sharing(time_ms, id, shared);
+        }
         self.change_redundancy(time_ms, id, redundancy);
         Ok(Outcome::Volume(id, self.volumes[&id].clone()))
     }
+
+    /// Returns the record of volume `id` with those settings of `patch` that change nothing else. The caller applies
+    /// the redundancy and `shared`.
+    fn patched_volume(&self, id: VolumeId, patch: &SettingsPatch) -> Result<Volume, Refusal> {
+        let SettingsPatch {
+            replicas,
+            write_quorum,
+            profile,
+            on_full,
+            compression,
+            shared: _,
+            tcp_takeover,
+            labels,
+            description,
+            schedules,
+        } = patch;
+        if replicas.or(*write_quorum).is_some() && profile.as_ref().is_some_and(|name| !name.is_empty()) {
+            let message = "a profile sets the number of replicas and the write quorum: specify either it or them";
+            return Err(Refusal::new(Code::InvalidArgument, message));
+        }
+        let old = &self.volumes[&id];
+        let mut new = Volume {
+            on_full: on_full.unwrap_or(old.on_full),
+            compression: compression.unwrap_or(old.compression),
+            tcp_takeover: tcp_takeover.unwrap_or(old.tcp_takeover),
+            attributes: VolumeAttributes {
+                labels: edited(&old.attributes.labels, labels),
+                description: description.as_ref().unwrap_or(&old.attributes.description).clone(),
+                schedules: edited(&old.attributes.schedules, schedules),
+            },
+            ..old.clone()
+        };
+        new.attributes.check()?;
+        let kept = |volume| {
+            self.snapshot_schedules(volume)
+                .map(|(_, it)| it.max_snapshots())
+                .fold(0, u32::saturating_add)
+        };
+        if kept(&new) > kept(old).max(SCHEDULE_KEEP_MAX) {
+            let message = format!(
+                "the schedules of a volume can keep at most {SCHEDULE_KEEP_MAX} snapshots in total: reduce the \
+                     number to keep"
+            );
+            return Err(Refusal::new(Code::TooMany, message));
+        }
+        if let Some(profile) = profile.as_ref().filter(|name| **name != old.profile) {
+            self.assign_profile(id, &mut new, profile)?;
+        }
+        Ok(new)
+    }
+}
+
+/// Returns an event for each patched setting that devices store in the volume's descriptor.
+fn descriptor_events(old: &Volume, new: &Volume) -> Vec<EventDetails> {
+    let events = [
+        (new.profile != old.profile).then(|| match new.profile.is_empty() {
+            true => EventDetails::VolumeProfileCleared,
+            false => EventDetails::VolumeProfileSet {
+                profile: new.profile.clone(),
+            },
+        }),
+        (new.on_full != old.on_full).then(|| EventDetails::VolumeOnFullSet {
+            value: new.on_full.to_string(),
+        }),
+        (new.compression != old.compression).then_some(EventDetails::VolumeCompressionSet { value: new.compression }),
+        (new.tcp_takeover != old.tcp_takeover).then_some(EventDetails::TcpTakeoverSet {
+            is_allowed: new.tcp_takeover,
+        }),
+    ];
+    events.into_iter().flatten().collect()
 }
 
 impl Volume {
@@ -196,19 +248,13 @@ impl Volume {
 }
 
 impl VolumeAttributes {
-    fn updated(&self, command: &UpdateVolume) -> Result<VolumeAttributes, Refusal> {
-        let new = VolumeAttributes {
-            labels: edited(&self.labels, &command.labels),
-            description: command.description.as_ref().unwrap_or(&self.description).clone(),
-            schedules: edited(&self.schedules, &command.schedules),
-        };
-        check_labels(&new.labels)?;
-        check_text(&new.description, "a description", DESCRIPTION_BYTES_MAX)?;
-        check_count(new.schedules.len(), VOLUME_SCHEDULES_MAX, "schedules per volume")?;
-        new.schedules
+    pub(super) fn check(&self) -> Result<(), Refusal> {
+        check_labels(&self.labels)?;
+        check_text(&self.description, "a description", DESCRIPTION_BYTES_MAX)?;
+        check_count(self.schedules.len(), VOLUME_SCHEDULES_MAX, "schedules per volume")?;
+        self.schedules
             .iter()
-            .try_for_each(|(name, schedule)| schedule.check(name))?;
-        Ok(new)
+            .try_for_each(|(name, schedule)| schedule.check(name))
     }
 }
 
@@ -265,17 +311,7 @@ pub(crate) mod tests {
     use crate::state::tests::{Fixture, GIB, attach, by_name, create};
 
     pub(crate) fn update(name: &str, change: impl FnOnce(&mut UpdateVolume)) -> UpdateVolume {
-        let mut update = UpdateVolume {
-            import: None,
-            profile: None,
-            volume: by_name(name),
-            name: None,
-            force: false,
-            on_full: None,
-            description: None,
-            labels: Edits::new(),
-            schedules: Edits::new(),
-        };
+        let mut update = UpdateVolume::new(by_name(name), SettingsPatch::default());
         change(&mut update);
         update
     }
@@ -305,7 +341,8 @@ pub(crate) mod tests {
     fn notes_are_bounded_and_the_largest_ones_leave_room_in_the_descriptor() {
         let mut fixture = Fixture::new(3);
         fixture.apply(create("v", GIB)).unwrap();
-        let label = |key: &str, value: &str| update("v", |it| it.labels = [(key.into(), Some(value.into()))].into());
+        let label =
+            |key: &str, value: &str| update("v", |it| it.settings.labels = [(key.into(), Some(value.into()))].into());
         assert_eq!(fixture.refused(label("a b", "")), Code::InvalidName);
         assert_eq!(fixture.refused(label("a", "\x1b[2J")), Code::InvalidArgument);
         for number in 0..LABELS_MAX {
@@ -325,12 +362,12 @@ pub(crate) mod tests {
             )
         });
         assert_eq!(
-            fixture.refused(update("v", |it| it.schedules = large.into())),
+            fixture.refused(update("v", |it| it.settings.schedules = large.into())),
             Code::TooMany
         );
         for (every_ms, keep) in [(0, 1), (60_000, 0)] {
             let set = update("v", |it| {
-                it.schedules = [(
+                it.settings.schedules = [(
                     "s".into(),
                     Some(Schedule {
                         every_ms,

@@ -77,6 +77,7 @@ pub mod upgrade;
 mod upgrade_tests;
 mod versions;
 mod volume_keys;
+pub mod volume_settings;
 mod volumes;
 pub(crate) mod watchlist;
 
@@ -183,7 +184,7 @@ impl State {
         self.follow_admissions(&principals, logged);
         self.follow_guests(&volumes, &logged.command);
         if let Ok(Outcome::Volume(id, _)) = &outcome {
-            self.follow_settings(*id, volumes.get(id), &logged.command);
+            self.follow_settings(*id, volumes.get(id));
         }
         if let (Command::CreateVolume(_), Some(caller), Ok(Outcome::Volume(id, _))) =
             (&logged.command, &logged.by, &outcome)
@@ -217,7 +218,6 @@ impl State {
             Command::CreateVolume(command) => self.create_volume(time_ms, command),
             Command::GrowVolume(command) => self.grow_volume(time_ms, command),
             Command::EvictVolume(command) => self.evict_volume(time_ms, command),
-            Command::SetVolume(command) => self.set_volume(time_ms, command),
             Command::UpdateVolume(command) => self.update_volume(time_ms, command),
             Command::TrashVolume(command) => self.trash_volume(time_ms, command),
             Command::RestoreVolume(command) => self.restore_volume(time_ms, command),
@@ -225,7 +225,6 @@ impl State {
             Command::CancelExpiry(command) => self.cancel_expiry(time_ms, command),
             Command::ChangeSchedules(command) => self.change_schedules(time_ms, command),
             Command::ArbitrateClaim(command) => self.arbitrate_claim(time_ms, by, command),
-            Command::SetTcpTakeover(command) => self.set_tcp_takeover(time_ms, command),
             Command::AllowInitiator(command) => self.allow_initiator(time_ms, command),
             Command::DenyInitiator(command) => self.deny_initiator(time_ms, command),
             Command::AdvanceDenials(command) => self.advance_denials(time_ms, command),
@@ -269,7 +268,6 @@ impl State {
             Command::RemoveMember(command) => self.remove_member(time_ms, command),
             Command::UpdateMember(command) => self.update_member(command),
             Command::ReplaceMember(command) => self.replace_member(time_ms, command),
-            Command::SetReplicas(command) => self.set_replicas(time_ms, command),
             Command::ConfirmQuorum(command) => self.confirm_quorum(time_ms, command),
             Command::AddReplica(command) => self.add_replica(command),
             Command::NoteDevices(command) => self.note_devices(time_ms, command),
@@ -300,7 +298,6 @@ impl State {
             Command::NoteLoad(command) => self.note_load(time_ms, command),
             Command::NoteHardware(command) => self.note_hardware(command),
             Command::SetProfile(command) => self.set_profile(time_ms, command),
-            Command::SetCompression(command) => self.set_compression(time_ms, command),
             Command::StartCompaction(command) => self.start_compaction(time_ms, command),
             Command::EndCompaction(command) => self.end_compaction(time_ms, command),
             Command::SetVolumeLimits(command) => self.set_volume_limits(time_ms, command),

@@ -178,6 +178,8 @@ record! {
         pub on_full: OnFull,
         /// The volume's own compression setting.
         pub compression: Compression,
+        /// Whether a guest that connects over TCP may take the volume from a living guest (rule D10).
+        pub tcp_takeover: bool,
         /// The volume's QoS settings: rate limits, guaranteed minimum IOPS, and its relative share of a busy device.
         pub qos: VolumeQos,
         /// Algorithm used for the volume's block checksums.
@@ -427,9 +429,6 @@ tables! {
         /// credential's key. Contains only files that have reached the current step.
         pub(crate) refreshed: Map<Fingerprint, cairn_trust::RootStep>,
         pub(crate) volumes: Map<VolumeId, Volume>,
-        /// The volumes that a guest over TCP may take from a living guest, each with the Unix time in milliseconds at which
-        /// that was allowed.
-        pub(crate) tcp_takeovers: Map<VolumeId, u64>,
         /// The remote hosts of each volume that has any.
         pub(crate) targets: Map<VolumeId, super::targets::Target>,
         /// The exports that accept remote hosts, by name.

@@ -126,8 +126,11 @@ fn an_outage_tells_single_copies_and_which_nodes_may_stop_too() {
     let mut pair = Fixture::new(2);
     for (name, allow_single_replica) in [("strict", false), ("single", true)] {
         pair.apply(CreateVolume {
-            replicas: 2,
-            allow_single_replica,
+            settings: VolumeSettings {
+                replicas: 2,
+                allow_single_replica,
+                ..Default::default()
+            },
             ..create(name, GIB)
         })
         .unwrap();

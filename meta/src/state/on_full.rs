@@ -25,6 +25,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::command::VolumeSettings;
     use crate::state::command::{Command, CreateVolume, Logged, SetProfile};
     use crate::state::model::Spread;
     use crate::state::profiles::Profile;
@@ -58,9 +59,12 @@ mod tests {
 
     fn volume(name: &str, on_full: OnFull) -> CreateVolume {
         CreateVolume {
-            on_full,
-            profile: "gold".into(),
-            spread: Spread::Device,
+            settings: VolumeSettings {
+                on_full,
+                profile: "gold".into(),
+                spread: Spread::Device,
+                ..Default::default()
+            },
             ..create_volume(name, 1 << 20)
         }
     }

@@ -119,22 +119,20 @@ fn any_command() -> impl Strategy<Value = Command> {
                 let spread = Spread::Device;
                 let kek = (name != "a").then(|| "k".to_string());
                 CreateVolume {
-                    profile: String::new(),
                     force: true,
                     tenant: String::new(),
                     name,
                     size_bytes,
                     layout: None,
-                    replicas,
-                    write_quorum,
-                    allow_single_replica,
-                    on_full: Default::default(),
-                    compression: Default::default(),
-                    kek,
-                    spread,
-                    shared: false,
+                    settings: VolumeSettings {
+                        replicas,
+                        write_quorum,
+                        allow_single_replica,
+                        kek,
+                        spread,
+                        ..Default::default()
+                    },
                     unresponsive,
-                    labels: Default::default(),
                 }
                 .into()
             }
@@ -293,7 +291,10 @@ fn check_replacement(
 fn any_scenario() -> impl Strategy<Value = Vec<Command>> {
     let first: Vec<Command> = vec![
         CreateVolume {
-            allow_single_replica: true,
+            settings: VolumeSettings {
+                allow_single_replica: true,
+                ..Default::default()
+            },
             ..super::tests::create("a", GIB)
         }
         .into(),

@@ -243,6 +243,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::command::VolumeSettings;
     use crate::state::command::{CreateVolume, DeleteVolume, GrowVolume, SetProfile, UpdateDevice};
     use crate::state::labels::tests::update;
     use crate::state::model::Spread;
@@ -282,7 +283,10 @@ mod tests {
 
     fn in_gold(name: &str) -> CreateVolume {
         CreateVolume {
-            profile: "gold".into(),
+            settings: VolumeSettings {
+                profile: "gold".into(),
+                ..Default::default()
+            },
             ..create(name, GIB)
         }
     }
@@ -349,7 +353,7 @@ mod tests {
         assert_eq!(fixture.refused(in_gold("c")), Code::FloorTooHigh);
         fixture.apply(create("c", GIB)).unwrap();
         assert_eq!(
-            fixture.refused(update("c", |it| it.profile = Some("gold".into()))),
+            fixture.refused(update("c", |it| it.settings.profile = Some("gold".into()))),
             Code::FloorTooHigh
         );
         assert_eq!(fixture.refused(gold(share(3001, 50))), Code::FloorTooHigh);
@@ -362,7 +366,7 @@ mod tests {
         );
         assert!(fixture.0.volumes[&VolumeId(2)].revision > before);
         fixture
-            .apply(update("a", |it| it.profile = Some(String::new())))
+            .apply(update("a", |it| it.settings.profile = Some(String::new())))
             .unwrap();
         assert_eq!(
             (effective(&fixture, 1), fixture.0.floors_on(&device(2))),

@@ -56,22 +56,6 @@ record! {
 }
 
 record! {
-    /// Command that starts a change of a volume's redundancy, or gives the change in progress another target.
-    pub struct SetReplicas {
-        /// The volume to change.
-        pub volume: VolumeRef,
-        /// The new number of replicas; `None` keeps it.
-        pub replicas: Option<u8>,
-        /// The new write quorum. With `None` it is a majority, unless the number of replicas stays.
-        pub write_quorum: Option<u8>,
-        /// Whether additional replicas may exceed the overcommit limit.
-        pub force: bool,
-        /// Devices that the leader knows to be down.
-        pub unresponsive: Vec<DeviceId>,
-    }
-}
-
-record! {
     /// Command with which a holder confirms an announced change of redundancy (rules RC3 and RC4).
     pub struct ConfirmQuorum {
         /// The attached volume.
@@ -180,32 +164,10 @@ impl Volume {
     }
 }
 
-impl SetReplicas {
-    /// Returns the redundancy that the command requests for `volume`.
-    pub fn target_for(&self, volume: &Volume) -> Redundancy {
-        let replicas = self.replicas.unwrap_or(volume.target_redundancy().replicas);
-        let known = [volume.target_redundancy(), volume.redundancy()];
-        let kept = known.into_iter().find(|it| it.replicas == replicas);
-        let default = kept.unwrap_or(Redundancy::majority(replicas));
-        Redundancy {
-            replicas,
-            write_quorum: self.write_quorum.unwrap_or(default.write_quorum),
-        }
-    }
-}
-
 impl State {
     /// Iterates over the volumes whose redundancy is changing.
     pub fn changing_volumes(&self) -> impl Iterator<Item = VolumeId> {
         self.watchlist().changing.iter().copied()
-    }
-
-    pub(super) fn set_replicas(&mut self, time_ms: u64, command: &SetReplicas) -> Result<Outcome, Refusal> {
-        let (id, volume) = self.find_live(&command.volume)?;
-        let target = command.target_for(volume);
-        self.check_redundancy(id, volume, target, &command.unresponsive, command.force)?;
-        self.change_redundancy(time_ms, id, target);
-        Ok(Outcome::Volume(id, self.volumes[&id].clone()))
     }
 
     /// Checks that volume `id`, with the placement settings of `volume`, can get the redundancy `target`.

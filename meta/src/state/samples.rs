@@ -22,7 +22,8 @@ use cairn_proto::volume_report::VolumeReport;
 
 use super::command::{Command, CreateVolume, DeviceRegistration, InitCluster, Logged, RegisterNode};
 use super::map::Map;
-use super::model::{FailureDomain, Member, Spread, State, Volume};
+use super::model::{FailureDomain, Member, State, Volume};
+use crate::state::command::VolumeSettings;
 
 /// Lines of text that describe the parts of the format which sample bytes do not reveal: the field order of each
 /// record, and the number of each enum variant. Compared with golden files to detect format changes.
@@ -162,19 +163,14 @@ pub fn create_volume(name: &str, size_bytes: u64) -> CreateVolume {
         name: name.into(),
         size_bytes,
         layout: None,
-        replicas: 3,
-        write_quorum: 2,
-        allow_single_replica: false,
-        on_full: Default::default(),
-        compression: Default::default(),
-        kek: None,
         tenant: String::new(),
-        spread: Spread::Host,
-        profile: String::new(),
         force: true,
-        shared: false,
+        settings: VolumeSettings {
+            replicas: 3,
+            write_quorum: 2,
+            ..Default::default()
+        },
         unresponsive: vec![],
-        labels: Default::default(),
     }
 }
 

@@ -165,8 +165,11 @@ fn volumes_are_created_grown_and_deleted_and_ids_are_never_reused() {
     }
     for (replicas, write_quorum) in [(0, 0), (6, 4), (3, 1), (3, 4), (2, 1)] {
         let command = CreateVolume {
-            replicas,
-            write_quorum,
+            settings: VolumeSettings {
+                replicas,
+                write_quorum,
+                ..Default::default()
+            },
             ..create("v", GIB)
         };
         assert_eq!(fixture.refused(command), ErrorCode::InvalidArgument);
@@ -353,7 +356,10 @@ fn the_rescue_set_is_the_last_one_with_a_quorum_until_there_is_one_again() {
     let mut fixture = Fixture::new(4);
     fixture
         .apply(CreateVolume {
-            allow_single_replica: true,
+            settings: VolumeSettings {
+                allow_single_replica: true,
+                ..Default::default()
+            },
             ..create("v", GIB)
         })
         .unwrap();
@@ -500,7 +506,10 @@ fn too_few_devices_are_counted_in_the_error() {
     assert_eq!(fixture.refused(create("v", GIB)), ErrorCode::NotEnoughDevices);
     fixture
         .apply(CreateVolume {
-            spread: Spread::Device,
+            settings: VolumeSettings {
+                spread: Spread::Device,
+                ..Default::default()
+            },
             ..create("v", GIB)
         })
         .unwrap();
@@ -523,7 +532,10 @@ fn copies_stand_as_far_apart_as_they_can() {
         assert_eq!(racks.len(), 2, "not all replicas in one rack: {group:?}");
     }
     let racks = CreateVolume {
-        spread: Spread::Rack,
+        settings: VolumeSettings {
+            spread: Spread::Rack,
+            ..Default::default()
+        },
         ..create("w", GIB)
     };
     assert_eq!(fixture.refused(racks), ErrorCode::NotEnoughDevices);

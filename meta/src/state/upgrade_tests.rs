@@ -179,8 +179,11 @@ fn two_callers_never_get_two_replicas_two_members_or_the_same_host() {
     let mut fixture = Fixture::new(5);
     fixture
         .apply(CreateVolume {
-            replicas: 5,
-            write_quorum: 3,
+            settings: VolumeSettings {
+                replicas: 5,
+                write_quorum: 3,
+                ..Default::default()
+            },
             ..create("v", GIB)
         })
         .unwrap();
@@ -213,7 +216,10 @@ fn only_a_volume_with_all_its_replicas_may_pause() {
     let mut fixture = Fixture::new(2);
     fixture
         .apply(CreateVolume {
-            replicas: 2,
+            settings: VolumeSettings {
+                replicas: 2,
+                ..Default::default()
+            },
             ..create("v", GIB)
         })
         .unwrap();

@@ -136,6 +136,7 @@ mod tests {
     use cairn_proto::ids::Generation;
 
     use super::*;
+    use crate::state::command::VolumeSettings;
     use crate::state::command::{Attach, CreateVolume};
     use crate::state::tests::{Fixture, GIB, attach, by_name, create};
 
@@ -148,7 +149,10 @@ mod tests {
 
     fn encrypted(kek: &str) -> CreateVolume {
         CreateVolume {
-            kek: Some(kek.into()),
+            settings: VolumeSettings {
+                kek: Some(kek.into()),
+                ..Default::default()
+            },
             ..create("v", GIB)
         }
     }

@@ -8,13 +8,16 @@ use cairn_proto::limits::{REPLICAS_MAX, SECTOR_BYTES, VOLUME_BYTES_MAX};
 use cairn_proto::units::{ByteSize, nearest_sizes};
 
 use crate::limits::{TEXT_BYTES_MAX, VOLUMES_MAX};
-use crate::state::command::{Attach, CreateVolume, DeleteVolume, Detach, GrowVolume, NoteProbe, VolumeRef};
+use crate::state::command::{
+    Attach, CreateVolume, DeleteVolume, Detach, GrowVolume, NoteProbe, VolumeRef, VolumeSettings,
+};
 use crate::state::events::{ClientName, Event, EventCause, EventDetails};
 use crate::state::growth::target_group_bytes;
 use crate::state::guests::Guests;
-use crate::state::labels::{VolumeAttributes, check_labels};
+use crate::state::labels::VolumeAttributes;
 use crate::state::model::{Group, Holder, State, Volume, VolumeKey};
 use crate::state::placement::Placer;
+use crate::state::qos::{VolumeQos, check_qos};
 use crate::state::recovery::holder_unknown;
 use crate::state::tenants::{QuotaUsage, check_volume_name};
 use crate::state::{Outcome, Refusal};
@@ -110,11 +113,33 @@ impl State {
 
     pub(super) fn create_volume(&mut self, time_ms: u64, command: &CreateVolume) -> Result<Outcome, Refusal> {
         let name = &command.name;
+        let VolumeSettings {
+            replicas,
+            write_quorum,
+            allow_single_replica,
+            on_full,
+            compression,
+            kek,
+            spread,
+            profile,
+            shared,
+            labels,
+            tcp_takeover,
+            limits,
+            description,
+            schedules,
+        } = command.settings.clone();
+        let attributes = VolumeAttributes {
+            labels,
+            description,
+            schedules,
+        };
         check_volume_name(name, &command.tenant)?;
         check_size(command.size_bytes)?;
-        check_copies(command.replicas, command.write_quorum)?;
-        check_labels(&command.labels)?;
-        let key = command.kek.as_deref().map(VolumeKey::ungenerated).transpose()?;
+        check_copies(replicas, write_quorum)?;
+        attributes.check()?;
+        check_qos(limits)?;
+        let key = kek.as_deref().map(VolumeKey::ungenerated).transpose()?;
         self.check_name_is_free(name)?;
         let more = QuotaUsage {
             volumes: 1,
@@ -131,30 +156,31 @@ impl State {
                 ),
             ));
         }
-        if !command.profile.is_empty() {
-            self.profile(&command.profile)?;
+        if !profile.is_empty() {
+            self.profile(&profile)?;
         }
         let mut volume = Volume {
             name: name.clone(),
             tenant: command.tenant.clone(),
-            attributes: VolumeAttributes {
-                labels: command.labels.clone(),
-                ..VolumeAttributes::default()
-            },
+            attributes,
             trash: None,
             size_bytes: command.size_bytes,
             // Placeholder: the real layout is chosen below, from the device sizes.
             layout: Layout::choose(command.size_bytes, command.size_bytes),
-            replicas: command.replicas,
-            write_quorum: command.write_quorum,
-            allow_single_replica: command.allow_single_replica,
-            on_full: command.on_full,
-            compression: command.compression,
-            qos: Default::default(),
+            replicas,
+            write_quorum,
+            allow_single_replica,
+            on_full,
+            compression,
+            tcp_takeover,
+            qos: VolumeQos {
+                own: limits,
+                ..VolumeQos::default()
+            },
             checksum: ChecksumAlgorithm::Crc32,
             key,
-            spread: command.spread,
-            profile: command.profile.clone(),
+            spread,
+            profile,
             layer: Layer(0),
             history: Default::default(),
             named: (self.incarnation, self.last_event),
@@ -165,7 +191,7 @@ impl State {
             generation: Generation::NONE,
             holder: None,
             guests: Guests {
-                shared: command.shared,
+                shared,
                 ..Guests::default()
             },
             created_ms: time_ms,
@@ -191,7 +217,7 @@ impl State {
         self.add_groups(id, placed);
         let details = EventDetails::VolumeCreated {
             size_bytes: command.size_bytes,
-            replicas: command.replicas,
+            replicas,
             missing: self.replicas_missing(id) as u64,
         };
         self.log_event(Event::new(time_ms, details).of_volume(id, name));
@@ -242,7 +268,6 @@ impl State {
         self.remove_groups(id);
         let volume = self.volumes.remove(&id).expect("it was just found");
         self.remove_from_sets(id);
-        self.forget_tcp_takeover(id);
         self.targets.remove(&id);
         self.compression.forget_volume(id);
         self.protection.forget_volume(id);

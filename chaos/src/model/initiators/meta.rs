@@ -8,7 +8,7 @@ use cairn_meta::raft::MetaStatus;
 use cairn_meta::state::access::Access;
 use cairn_meta::state::command::{
     ArbitrateClaim, Attach, Command, CreateVolume, Detach, DeviceRegistration, InitCluster, Logged, RegisterNode,
-    VolumeRef,
+    VolumeRef, VolumeSettings,
 };
 use cairn_meta::state::guests::Liveness;
 use cairn_meta::state::model::{FailureDomain, Member, Volume};
@@ -78,7 +78,10 @@ impl Meta {
             feature_level: FEATURE_LEVEL.0,
         };
         let create = CreateVolume {
-            shared,
+            settings: VolumeSettings {
+                shared,
+                ..Default::default()
+            },
             ..samples::create_volume("volume", VOLUME_BYTES)
         };
         let mut commands = [init.into(), node(1), node(2), node(3), create.into()].into_iter();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_meta::state::Outcome;
-use cairn_meta::state::command::{Command, CreateVolume, DrainNode, GrowVolume, VolumeRef};
+use cairn_meta::state::command::{Command, CreateVolume, DrainNode, GrowVolume, VolumeRef, VolumeSettings};
 use cairn_meta::state::model::{Spread, Volume};
 use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 use cairn_proto::time::{Time, earliest};
@@ -144,19 +144,16 @@ impl OperatorActor {
             name: format!("volume-{}", self.count),
             size_bytes: volume.bytes,
             layout: volume.layout(volume.bytes),
-            replicas: volume.copies,
-            write_quorum: volume.write_quorum,
-            allow_single_replica: volume.allow_single_replica,
-            on_full: Default::default(),
-            compression: Default::default(),
-            kek: None,
             tenant: String::new(),
-            spread: self.spread,
-            profile: String::new(),
             force: true,
-            shared: false,
+            settings: VolumeSettings {
+                replicas: volume.copies,
+                write_quorum: volume.write_quorum,
+                allow_single_replica: volume.allow_single_replica,
+                spread: self.spread,
+                ..Default::default()
+            },
             unresponsive: self.unresponsive.clone(),
-            labels: Default::default(),
         };
         let mut calls = Vec::new();
         let request = Request::Command(Command::CreateVolume(command));

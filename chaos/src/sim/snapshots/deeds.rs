@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use cairn_meta::leader::snapshot_jobs::JobRequest;
-use cairn_meta::state::command::{CloneVolume, CreateVolume, DeleteSnapshots, RollBack};
+use cairn_meta::state::command::{CloneVolume, CreateVolume, DeleteSnapshots, RollBack, VolumeSettings};
 use cairn_meta::state::history::{RollbackTarget, SnapshotOptions};
 use cairn_meta::state::model::Volume;
 use cairn_proto::ids::VolumeId;
@@ -223,22 +223,19 @@ impl World {
             .max(source.history.snapshots[&layer].size_bytes)
             .max(more_bytes);
         let volume = CreateVolume {
-            profile: String::new(),
             force: true,
             name: format!("clone-{}", self.users.requests.len()),
             size_bytes,
             layout: self.options.volumes[self.index_of(id)].layout(size_bytes),
-            replicas: source.replicas,
-            write_quorum: source.write_quorum,
-            allow_single_replica: source.allow_single_replica,
-            on_full: Default::default(),
-            compression: Default::default(),
-            kek: None,
             tenant: String::new(),
-            spread: source.spread,
-            shared: false,
+            settings: VolumeSettings {
+                replicas: source.replicas,
+                write_quorum: source.write_quorum,
+                allow_single_replica: source.allow_single_replica,
+                spread: source.spread,
+                ..Default::default()
+            },
             unresponsive: self.gone_devices(),
-            labels: Default::default(),
         };
         Some(
             self.order(

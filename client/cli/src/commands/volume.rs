@@ -277,18 +277,6 @@ pub(crate) struct RenameVolume {
     pub(crate) force: bool,
 }
 
-/// The arguments of `volume set` that can't be changed in one request with the number of replicas or compression.
-const OTHER_SETTINGS: [&str; 8] = [
-    "labels",
-    "remove_labels",
-    "description",
-    "profile",
-    "no_profile",
-    "on_full",
-    "shared",
-    "tcp_takeover",
-];
-
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
 #[command(after_help = "\
@@ -310,36 +298,32 @@ pub(crate) struct SetVolume {
     #[arg(long, group = "change", value_name = "TEXT")]
     pub(crate) description: Option<String>,
     /// Assign this placement profile; replicas are added, removed and moved in the background
-    #[arg(long, group = "change", value_name = "NAME", conflicts_with = "shared")]
+    #[arg(long, group = "change", value_name = "NAME", conflicts_with_all = ["replicas", "write_quorum"])]
     pub(crate) profile: Option<String>,
     /// Remove the volume from its placement profile; it keeps its current medium and failure domain
-    #[arg(long, group = "change", conflicts_with_all = ["profile", "shared"])]
+    #[arg(long, group = "change", conflicts_with = "profile")]
     pub(crate) no_profile: bool,
     /// Handling of writes when devices are full; applies to a running guest within seconds
-    #[arg(long, group = "change", value_enum, conflicts_with = "shared")]
+    #[arg(long, group = "change", value_enum)]
     pub(crate) on_full: Option<OnFullArg>,
     /// Allow concurrent writes from all guests of one export process; only for cluster file systems. The volume must
     /// not be in use when this is changed
     #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
-    #[arg(conflicts_with_all = ["labels", "remove_labels", "description"])]
     pub(crate) shared: Option<bool>,
     /// Let a guest that connects over TCP take the volume from a running guest, which then gets I/O errors. Needed
     /// during a live migration over TCP
     #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
-    #[arg(conflicts_with_all = ["labels", "remove_labels", "description", "shared"])]
-    #[arg(conflicts_with_all = ["profile", "no_profile", "on_full"])]
     pub(crate) tcp_takeover: Option<bool>,
     /// Whether devices compress cold data; turning it off expands nothing
-    #[arg(long, value_enum, group = "change", conflicts_with_all = OTHER_SETTINGS)]
-    #[arg(conflicts_with_all = ["replicas", "write_quorum"])]
+    #[arg(long, value_enum, group = "change")]
     pub(crate) compression: Option<CompressionArg>,
     /// Change the number of replicas, in the background and while the guest runs
     #[arg(long, group = "change", value_name = "N")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64), conflicts_with_all = OTHER_SETTINGS)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
     pub(crate) replicas: Option<u32>,
     /// Change the number of replicas that must persist a write before it is acknowledged [default with --replicas: a
     /// majority]
-    #[arg(long, group = "change", value_name = "N", conflicts_with_all = OTHER_SETTINGS)]
+    #[arg(long, group = "change", value_name = "N")]
     pub(crate) write_quorum: Option<u32>,
     /// With --shared: proceed even if the volume is still attached to a guest that did not disconnect cleanly. With
     /// --replicas or --profile: exceed the overcommit limit if necessary
@@ -883,8 +867,9 @@ async fn rename(
     })
 }
 
-async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(), Failure> {
-    let request = UpdateVolumeRequest {
+/// Returns the one request that makes all changes of `args`.
+fn update_request(args: &SetVolume) -> UpdateVolumeRequest {
+    UpdateVolumeRequest {
         volume: VolumeSelector::name(&args.name),
         on_full: args.on_full.map_or(0, |it| it as i32),
         compression: args.compression.map_or(0, i32::from),
@@ -895,10 +880,14 @@ async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(),
         tcp_takeover: args.tcp_takeover,
         replicas: args.replicas,
         write_quorum: args.write_quorum,
+        shared: args.shared,
         force: args.force,
         ..Default::default()
-    };
-    let volume = update(meta, &args.name, request).await?;
+    }
+}
+
+async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(), Failure> {
+    let volume = update(meta, &args.name, update_request(args)).await?;
     output::show(global.json, &Json(&volume), || facts(&volume).render())
 }
 
@@ -906,9 +895,7 @@ async fn share(global: &Global, ops: &Ops, args: &SetVolume) -> Result<(), Failu
     let before = look_up_settled(ops, "change", &args.name, Obstacle::Holder.unless(args.force)).await?;
     let request = UpdateVolumeRequest {
         volume: VolumeSelector::id(before.id),
-        shared: args.shared,
-        force: args.force,
-        ..Default::default()
+        ..update_request(args)
     };
     let volume = update(&ops.meta, &args.name, request).await?;
     let now = if volume.shared {
@@ -920,7 +907,7 @@ async fn share(global: &Global, ops: &Ops, args: &SetVolume) -> Result<(), Failu
         // The guest may have shut down cleanly in the meantime. Only the event log shows whether it was evicted, so the
         // wording is neutral.
         Some(former) => format!("now; {} has lost access to it", former.description),
-        None if before.shared == volume.shared => "already: nothing was changed".to_string(),
+        None if before.shared == volume.shared => "already".to_string(),
         None => "now".to_string(),
     };
     output::show(global.json, &Json(&volume), || {

@@ -120,7 +120,7 @@ fn a_change_that_the_cluster_cannot_bear_or_that_a_lock_forbids_is_refused() {
     says(
         &dev,
         2,
-        "volume set demo --replicas 2 --label a=b",
+        "volume set demo --replicas 2 --profile p",
         "cannot be used with",
     );
     ends(&dev, 0, "snapshot create kept@s");

@@ -8,11 +8,11 @@ use cairn_api::admin::*;
 
 use cairn_meta::convert::{
     compression, effective_compression, from_cluster_schedule, from_schedule, invalid, on_full, page_size, parse,
-    spread, to_failure_domain, to_on_full, to_placement, to_schedules, to_volume, volume_key,
+    spread, to_on_full, to_placement, to_schedules, to_volume, volume_key,
 };
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::readers::check_not_open;
-use cairn_meta::limits::{DEFAULT_REPLICAS, FLATTEN_FREE_PERCENT_MIN, PAGE_BYTES_MAX, PAGE_MAX, PAGE_VISITS_MAX};
+use cairn_meta::limits::{FLATTEN_FREE_PERCENT_MIN, PAGE_BYTES_MAX, PAGE_MAX, PAGE_VISITS_MAX};
 use cairn_meta::queries::snapshots::layer_of;
 use cairn_meta::queries::volumes::with_usage;
 use cairn_meta::state::access::{Access, Rpc};
@@ -71,11 +71,13 @@ pub(crate) async fn change_volume(call: &Call, command: impl Into<Command>) -> R
 
 async fn create_volume(call: Call, request: CreateVolumeRequest) -> Result<Volume, Status> {
     let first = request.clone();
-    let create = move |cluster: &ClusterView<'_>, access: &Access| creation(first, cluster, access).map(Command::from);
+    let create = move |cluster: &ClusterView<'_>, access: &Access| {
+        creation(first, Default::default(), cluster, access).map(Command::from)
+    };
     // Only a request that lacks resources pays for the additional read.
     match call.propose(create, created).await {
         Err(status) if cairn_api::client::code_of(&status).is_some_and(is_shortage) => {
-            let read = call.read(move |cluster, access| creation(request, cluster, access));
+            let read = call.read(move |cluster, access| creation(request, Default::default(), cluster, access));
             let command = read.await?.into();
             propose_with_reclaim(&call, command, created).await
         }
@@ -96,32 +98,56 @@ async fn propose_with_reclaim(
     with_reclaim(call, Demand::Command(Box::new(command.clone())), attempt).await
 }
 
+/// Returns `base` with the settings that `request` specifies.
+fn requested_settings(
+    request: &CreateVolumeRequest,
+    base: command::VolumeSettings,
+    cluster: &ClusterView<'_>,
+) -> Result<command::VolumeSettings, Refusal> {
+    let mut settings = command::VolumeSettings {
+        allow_single_replica: request.allow_single_replica,
+        on_full: on_full(request.on_full)?.unwrap_or(base.on_full),
+        compression: compression(request.compression)?.unwrap_or(base.compression),
+        kek: request.kek.clone(),
+        shared: request.shared,
+        labels: request.labels.clone(),
+        profile: String::new(),
+        ..base
+    };
+    let has_placement = (request.replicas, request.write_quorum, request.failure_domain) != (0, 0, 0);
+    if has_placement && !request.profile.is_empty() {
+        return Err(invalid(
+            "the number of replicas, write quorum and failure domain can't be specified together with a profile, \
+             which sets them",
+        ));
+    }
+    let profile = [&request.profile, &base.profile]
+        .into_iter()
+        .find(|name| !name.is_empty());
+    if let Some(name) = profile.filter(|_| !has_placement) {
+        return Ok(settings.with_profile(name, cluster.state.profile(name)?));
+    }
+    if request.replicas != 0 {
+        settings.replicas = to_u8(request.replicas, "number of replicas")?;
+        settings.write_quorum = settings.replicas / 2 + 1;
+    }
+    if request.write_quorum != 0 {
+        settings.write_quorum = to_u8(request.write_quorum, "write quorum")?;
+    }
+    if request.failure_domain != 0 {
+        settings.spread = spread(request.failure_domain)?;
+    }
+    Ok(settings)
+}
+
+/// Returns the command for `request`. The settings that it does not specify are those of `base`.
 fn creation(
-    mut request: CreateVolumeRequest,
+    request: CreateVolumeRequest,
+    base: command::VolumeSettings,
     cluster: &ClusterView<'_>,
     access: &Access,
 ) -> Result<command::CreateVolume, Refusal> {
-    if !request.profile.is_empty() {
-        if (request.replicas, request.write_quorum, request.failure_domain) != (0, 0, 0) {
-            return Err(invalid(
-                "the number of replicas, write quorum and failure domain can't be specified together with a profile, \
-                 which sets them",
-            ));
-        }
-        let profile = cluster.state.profile(&request.profile)?;
-        (request.replicas, request.write_quorum) = (profile.replicas.into(), profile.write_quorum.into());
-        request.set_failure_domain(to_failure_domain(profile.spread));
-    }
-    let replicas = if request.replicas == 0 {
-        DEFAULT_REPLICAS.into()
-    } else {
-        request.replicas
-    };
-    let quorum = if request.write_quorum == 0 {
-        replicas / 2 + 1
-    } else {
-        request.write_quorum
-    };
+    let settings = requested_settings(&request, base, cluster)?;
     if !request.group_bytes.is_multiple_of(CHUNK_BYTES) {
         return Err(invalid("the group size must be a multiple of the chunk size, 64 MiB"));
     }
@@ -137,16 +163,7 @@ fn creation(
         tenant,
         size_bytes: request.size_bytes,
         layout: (request.group_bytes > 0).then(|| Layout::choose(request.size_bytes, request.group_bytes)),
-        replicas: to_u8(replicas, "number of replicas")?,
-        write_quorum: to_u8(quorum, "write quorum")?,
-        allow_single_replica: request.allow_single_replica,
-        on_full: on_full(request.on_full)?.unwrap_or_default(),
-        compression: compression(request.compression)?.unwrap_or_default(),
-        kek: request.kek,
-        spread: spread(request.failure_domain)?,
-        shared: request.shared,
-        labels: request.labels,
-        profile: request.profile,
+        settings,
         force: request.force,
         unresponsive: Vec::new(),
     })
@@ -188,33 +205,11 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
             let snapshot = layer.map(|layer| source.snapshot(layer)).transpose()?;
             new.size_bytes = snapshot.map_or(source.size_bytes, |it| it.size_bytes);
         }
-        let is_explicit = !new.profile.is_empty() || (new.replicas, new.write_quorum, new.failure_domain) != (0, 0, 0);
-        if !is_explicit && cluster.state.profile(&source.profile).is_ok() {
-            new.profile.clone_from(&source.profile);
-        }
-        if new.profile.is_empty() && (new.replicas, new.write_quorum) == (0, 0) {
-            let redundancy = source.target_redundancy();
-            new.replicas = redundancy.replicas.into();
-            new.write_quorum = redundancy.write_quorum.into();
-        }
         if new.tenant.is_empty() && !new.name.contains('/') && access.permits(Rpc::CreateVolume, &source.tenant, false)
         {
             new.tenant.clone_from(&source.tenant);
         }
-        let has_spread = new.failure_domain != 0 || !new.profile.is_empty();
-        let spread = cluster.state.spread_of(source);
-        let inherits_on_full = new.on_full == 0;
-        let inherits_compression = new.compression == 0;
-        let mut volume = creation(new, cluster, access)?;
-        if inherits_on_full {
-            volume.on_full = source.on_full;
-        }
-        if inherits_compression {
-            volume.compression = source.compression;
-        }
-        if !has_spread {
-            volume.spread = spread;
-        }
+        let volume = creation(new, cluster.state.settings_for_clone(source), cluster, access)?;
         Ok(match layer {
             Some(layer) if !request.present_state => Command::from(command::CloneVolume {
                 source: (id, layer),
@@ -422,18 +417,6 @@ fn page_of(cluster: &ClusterView<'_>, ids: impl Iterator<Item = VolumeId>, limit
 }
 
 async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<Volume, Status> {
-    if request.replicas.or(request.write_quorum).is_some() {
-        return set_replicas(call, request).await;
-    }
-    if let Some(shared) = request.shared {
-        return set_shared(call, request, shared).await;
-    }
-    if let Some(is_allowed) = request.tcp_takeover {
-        return set_tcp_takeover(call, request, is_allowed).await;
-    }
-    if let Some(value) = compression(request.compression).map_err(refusal_status)? {
-        return set_compression(call, request, value).await;
-    }
     super::backups::check_stores(&call, &request.set_schedules).await?;
     let step = |step: ImportStep| {
         let import = history::Import {
@@ -448,16 +431,25 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
             size_bytes,
         })
     };
+    let count = |number: Option<u32>, what| number.map(|it| to_u8(it, what)).transpose().map_err(refusal_status);
     let update = command::UpdateVolume {
         import: request.import.map(step).transpose().map_err(refusal_status)?,
         volume: call.target_volume(request.volume)?,
         name: request.name,
         force: request.force,
-        on_full: on_full(request.on_full).map_err(refusal_status)?,
-        profile: request.profile,
-        description: request.description,
-        labels: edits(request.set_labels.into_iter(), request.remove_labels),
-        schedules: schedule_edits(&request.set_schedules, request.remove_schedules, from_schedule)?,
+        unresponsive: Vec::new(),
+        settings: command::SettingsPatch {
+            replicas: count(request.replicas, "number of replicas")?,
+            write_quorum: count(request.write_quorum, "write quorum")?,
+            compression: compression(request.compression).map_err(refusal_status)?,
+            shared: request.shared,
+            tcp_takeover: request.tcp_takeover,
+            on_full: on_full(request.on_full).map_err(refusal_status)?,
+            profile: request.profile,
+            description: request.description,
+            labels: edits(request.set_labels.into_iter(), request.remove_labels),
+            schedules: schedule_edits(&request.set_schedules, request.remove_schedules, from_schedule)?,
+        },
     };
     let make = move |cluster: &ClusterView<'_>, _: &Access| {
         if update.name.is_some() && !update.force {
@@ -466,93 +458,6 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
         Ok(update.into())
     };
     call.propose(make, volume_with_profile).await
-}
-
-/// Starts a change of a volume's number of replicas and write quorum. Like `shared`, it has a Raft command of its own.
-async fn set_replicas(mut call: Call, request: UpdateVolumeRequest) -> Result<Volume, Status> {
-    let alone = UpdateVolumeRequest {
-        volume: request.volume.clone(),
-        replicas: request.replicas,
-        write_quorum: request.write_quorum,
-        force: request.force,
-        ..Default::default()
-    };
-    if request != alone {
-        return Err(refusal_status(invalid(
-            "`replicas` and `write_quorum` can't be changed together with other settings: send a separate request",
-        )));
-    }
-    let convert = |number: Option<u32>, what| number.map(|it| to_u8(it, what)).transpose().map_err(refusal_status);
-    let set = command::SetReplicas {
-        volume: call.target_volume(request.volume)?,
-        replicas: convert(request.replicas, "number of replicas")?,
-        write_quorum: convert(request.write_quorum, "write quorum")?,
-        force: request.force,
-        unresponsive: Vec::new(),
-    };
-    call.propose(|_, _| Ok(set.into()), volume_with_profile).await
-}
-
-/// Changes a volume's `shared` flag, which lets all guests of one export write to the volume. The flag has a Raft
-/// command of its own, so a `request` that also changes other fields is rejected: it could not be applied atomically.
-async fn set_shared(mut call: Call, request: UpdateVolumeRequest, shared: bool) -> Result<Volume, Status> {
-    let volume = request.volume.clone();
-    let shared = Some(shared);
-    let force = request.force;
-    if request
-        != (UpdateVolumeRequest {
-            volume,
-            shared,
-            force,
-            ..Default::default()
-        })
-    {
-        return Err(refusal_status(invalid(
-            "`shared` can't be changed together with other settings: send a separate request",
-        )));
-    }
-    let volume = call.target_volume(request.volume)?;
-    change_volume(&call, command::SetVolume { volume, shared, force }).await
-}
-
-/// Changes whether a guest over TCP may take the volume from a running guest. Like `shared`, this setting has a Raft
-/// command of its own.
-async fn set_tcp_takeover(mut call: Call, request: UpdateVolumeRequest, is_allowed: bool) -> Result<Volume, Status> {
-    let alone = UpdateVolumeRequest {
-        volume: request.volume.clone(),
-        tcp_takeover: Some(is_allowed),
-        ..Default::default()
-    };
-    if request != alone {
-        return Err(refusal_status(invalid(
-            "`tcp_takeover` can't be changed together with other settings: send a separate request",
-        )));
-    }
-    let volume = call.target_volume(request.volume)?;
-    let mut changed = change_volume(&call, command::SetTcpTakeover { volume, is_allowed }).await?;
-    changed.tcp_takeover = Some(is_allowed);
-    Ok(changed)
-}
-
-/// Changes a volume's compression setting. Like `shared`, it has a Raft command of its own.
-async fn set_compression(
-    mut call: Call,
-    request: UpdateVolumeRequest,
-    compression: cairn_meta::state::compression::Compression,
-) -> Result<Volume, Status> {
-    let alone = UpdateVolumeRequest {
-        volume: request.volume.clone(),
-        compression: request.compression,
-        ..Default::default()
-    };
-    if request != alone {
-        return Err(refusal_status(invalid(
-            "`compression` can't be changed together with other settings: send a separate request",
-        )));
-    }
-    let volume = call.target_volume(request.volume)?;
-    let set = command::SetCompression { volume, compression };
-    call.propose(|_, _| Ok(set.into()), volume_with_profile).await
 }
 
 async fn trash_volume(mut call: Call, request: TrashVolumeRequest) -> Result<Volume, Status> {

@@ -136,12 +136,12 @@ pub(super) fn a_volume_that_lost_its_schedule_is_reported_until_it_is_exempted(c
     };
     case.given(rig)
         .caused_by("s3", |rig| {
-            change(rig, |it| it.schedules = [("often".into(), None)].into())
+            change(rig, |it| it.settings.schedules = [("often".into(), None)].into())
         })
         .mentions("`v`")
         .cured_by(|rig| {
             change(rig, |it| {
-                it.labels = [("cairn/backup".into(), Some("none".into()))].into()
+                it.settings.labels = [("cairn/backup".into(), Some("none".into()))].into()
             })
         })
 }

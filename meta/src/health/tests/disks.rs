@@ -9,7 +9,7 @@ use super::{Case, Cured, DEVICE_1, problems, stop_nodes};
 use crate::leader::testing::Rig;
 use crate::leader::twins::Sender;
 use crate::limits::RIVAL_KEPT_MS;
-use crate::state::command::{ChangeSettings, CreateVolume, DeviceRegistration, RegisterNode};
+use crate::state::command::{ChangeSettings, CreateVolume, DeviceRegistration, RegisterNode, VolumeSettings};
 use crate::state::model::Spread;
 use crate::state::tests::{GIB, create, device, node, registration};
 
@@ -111,7 +111,10 @@ fn free_space_counts_only_in_failure_domains_that_may_take_the_replica() {
             ..ChangeSettings::default()
         });
         rig.apply(CreateVolume {
-            spread,
+            settings: VolumeSettings {
+                spread,
+                ..Default::default()
+            },
             ..create("v", GIB)
         });
         for number in 4..=6 {

@@ -17,7 +17,7 @@ use crate::state::State;
 use crate::state::access::Caller;
 use crate::state::access_tests::{caller, principal};
 use crate::state::command::{
-    AcknowledgeGuestErrors, ConfigureGroups, CreateVolume, EvictVolume, GroupChange, SetTenant,
+    AcknowledgeGuestErrors, ConfigureGroups, CreateVolume, EvictVolume, GroupChange, SetTenant, VolumeSettings,
 };
 use crate::state::exports::Export;
 use crate::state::guests::{ArbitrateClaim, Liveness};
@@ -294,9 +294,12 @@ fn a_tenant_that_stops_its_export_or_ejects_a_replica_raises_nothing_critical() 
     let (mut rig, tenant) = with_tenant();
     rig.apply(CreateVolume {
         tenant: "acme".into(),
-        replicas: 2,
-        write_quorum: 2,
-        allow_single_replica: true,
+        settings: VolumeSettings {
+            replicas: 2,
+            write_quorum: 2,
+            allow_single_replica: true,
+            ..Default::default()
+        },
         ..create("acme/pair", GIB)
     });
     rig.apply_as(&tenant, attach("acme/pair", 1, false));

@@ -238,5 +238,7 @@ fn schedule(store: Option<&str>) -> UpdateVolume {
         store: store.map(String::from),
         ..Schedule::default()
     };
-    update("v", |it| it.schedules = [("often".into(), Some(schedule))].into())
+    update("v", |it| {
+        it.settings.schedules = [("often".into(), Some(schedule))].into()
+    })
 }

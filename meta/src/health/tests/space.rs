@@ -6,7 +6,7 @@ use cairn_proto::limits::BLOCK_BYTES;
 use super::{Case, Cured, DEVICE_1, fill_device_1, with_volume};
 use crate::leader::testing::Rig;
 use crate::limits::{FULL_PERCENT, NEARLY_FULL_PERCENT};
-use crate::state::command::{CreateVolume, SetProfile, SetTenant, UpdateDevice};
+use crate::state::command::{CreateVolume, SetProfile, SetTenant, UpdateDevice, VolumeSettings};
 use crate::state::history::tests::V;
 use crate::state::model::Spread;
 use crate::state::profiles::{Medium, Profile};
@@ -74,7 +74,10 @@ pub(super) fn a_replica_on_the_wrong_medium_is_misplaced_until_a_suitable_device
         }),
     });
     rig.apply(CreateVolume {
-        profile: "fast".into(),
+        settings: VolumeSettings {
+            profile: "fast".into(),
+            ..Default::default()
+        },
         ..create("v", GIB)
     });
     rig.pass(20);

@@ -72,7 +72,7 @@ impl Leader {
                 .unwrap();
             leader
                 .apply(update(&name, |it| {
-                    it.labels = [("gold".into(), Some(String::new()))].into()
+                    it.settings.labels = [("gold".into(), Some(String::new()))].into()
                 }))
                 .unwrap();
         }

@@ -89,9 +89,12 @@ fn the_policy_follows_settings_profiles_and_deletions() {
         ("secret", Compression::On),
     ] {
         rig.apply(CreateVolume {
-            compression,
-            profile: "p".into(),
-            kek: (name == "secret").then(|| "key".into()),
+            settings: VolumeSettings {
+                compression,
+                profile: "p".into(),
+                kek: (name == "secret").then(|| "key".into()),
+                ..Default::default()
+            },
             ..create(name, GIB)
         });
     }
@@ -114,7 +117,10 @@ fn the_policy_follows_settings_profiles_and_deletions() {
 fn a_spare_learns_of_an_excluded_volume_when_it_is_chosen() {
     let mut rig = Rig::new(3);
     rig.apply(CreateVolume {
-        kek: Some("key".into()),
+        settings: VolumeSettings {
+            kek: Some("key".into()),
+            ..Default::default()
+        },
         ..create("v", GIB)
     });
     rig.add_node(4);
@@ -139,7 +145,10 @@ fn a_new_leader_gives_no_policy_until_it_has_seen_all_volumes() {
     let mut fixture = Fixture::new(3);
     fixture
         .apply(CreateVolume {
-            kek: Some("key".into()),
+            settings: VolumeSettings {
+                kek: Some("key".into()),
+                ..Default::default()
+            },
             ..create("v", 1 << 20)
         })
         .unwrap();
@@ -192,10 +201,13 @@ fn a_compaction_that_cannot_finish_ends_with_its_reason() {
     };
     fails(CompactionFailure::ReplicaDown, |rig| rig.stop_node(2));
     fails(CompactionFailure::CompressionOff, |rig| {
-        rig.apply(SetCompression {
-            volume: by_name("v"),
-            compression: Compression::Off,
-        });
+        rig.apply(UpdateVolume::new(
+            by_name("v"),
+            SettingsPatch {
+                compression: Some(Compression::Off),
+                ..Default::default()
+            },
+        ));
     });
     fails(CompactionFailure::Stalled, |rig| {
         rig.now += std::time::Duration::from_millis(COMPACTION_STALL_MS)

@@ -30,9 +30,12 @@ const NODES: u8 = 5;
 /// Returns the command that creates volume `v` with one replica.
 fn single_replica(size_bytes: u64) -> CreateVolume {
     CreateVolume {
-        replicas: 1,
-        write_quorum: 1,
-        allow_single_replica: true,
+        settings: VolumeSettings {
+            replicas: 1,
+            write_quorum: 1,
+            allow_single_replica: true,
+            ..Default::default()
+        },
         ..create("v", size_bytes)
     }
 }

@@ -35,7 +35,7 @@ impl Leader {
         fixture.take(V, "mine");
         fixture
             .apply(update("v", |it| {
-                it.schedules = [(
+                it.settings.schedules = [(
                     "hourly".into(),
                     Some(Schedule {
                         every_ms: HOUR,
@@ -277,7 +277,9 @@ fn a_lock_outlasts_the_schedule_short_space_and_the_trash_and_then_ends() {
             lock_ms: Some(hours * HOUR),
             ..Schedule::default()
         };
-        update("v", |it| it.schedules = [("hourly".into(), Some(schedule))].into())
+        update("v", |it| {
+            it.settings.schedules = [("hourly".into(), Some(schedule))].into()
+        })
     };
     assert_eq!(leader.fixture.refused(locking(201)), Code::InvalidArgument);
     leader.fixture.apply(locking(48)).unwrap();

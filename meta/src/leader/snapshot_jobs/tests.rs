@@ -10,7 +10,7 @@ use crate::leader::heal::{HealSettings, decide};
 use crate::limits::{
     FREEZE_RESPONSE_MS, HOLD_BACK_MS, HOLDER_SILENCE_MS, UNEQUAL_REPLICAS_PAUSE_MS, URGENT_TASKS_PER_NODE_MAX,
 };
-use crate::state::command::{Attach, CreateVolume, FlattenVolume};
+use crate::state::command::{Attach, CreateVolume, FlattenVolume, VolumeSettings};
 use crate::state::guests::CurrentGuest;
 use crate::state::history::tests::{V, W, clone};
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device};
@@ -253,10 +253,13 @@ fn a_snapshot_covers_more_volumes_of_dead_holders_than_a_node_has_repair_workers
     for number in 0..=URGENT_TASKS_PER_NODE_MAX {
         let name = format!("x{number}");
         let on_node_1 = CreateVolume {
-            replicas: 1,
-            write_quorum: 1,
-            allow_single_replica: true,
             unresponsive: vec![device(2), device(3)],
+            settings: VolumeSettings {
+                replicas: 1,
+                write_quorum: 1,
+                allow_single_replica: true,
+                ..Default::default()
+            },
             ..create(&name, GIB)
         };
         story.fixture.apply(on_node_1).unwrap();
@@ -408,7 +411,7 @@ fn telling_and_flattening_wait_for_an_absent_member_unless_somebody_reads() {
     let snapshot = story.fixture.take(V, "s");
     for (name, kek) in [("plain", None), ("secret", Some("k".to_string()))] {
         let mut command = clone(V, snapshot, name);
-        command.volume.kek = kek;
+        command.volume.settings.kek = kek;
         story.fixture.apply(command).unwrap();
         story.fixture.apply(FlattenVolume { volume: by_name(name) }).unwrap();
     }

@@ -35,7 +35,10 @@ impl Rig {
     pub(crate) fn with_portals(shared: bool) -> Rig {
         let mut rig = Rig::new(3);
         rig.apply(CreateVolume {
-            shared,
+            settings: VolumeSettings {
+                shared,
+                ..Default::default()
+            },
             ..create("v", GIB)
         });
         rig.add_portal(1, "e1");

@@ -156,10 +156,15 @@ fn an_idle_host_keeps_the_volume_in_use_unless_it_is_forced_out() {
             .into()
         },
         |_, force| {
-            SetVolume {
-                volume: by_name("v"),
-                shared: Some(true),
+            UpdateVolume {
                 force,
+                ..UpdateVolume::new(
+                    by_name("v"),
+                    SettingsPatch {
+                        shared: Some(true),
+                        ..Default::default()
+                    },
+                )
             }
             .into()
         },

@@ -197,19 +197,14 @@ impl State {
             return Err(Refusal::new(Code::JobFailed, message));
         };
         let update = UpdateVolume {
-            volume: VolumeRef::Id(id),
             name: Some(target.to_string()),
             force: true,
-            on_full: None,
-            profile: None,
-            description: None,
-            labels: BTreeMap::new(),
-            schedules: BTreeMap::new(),
             import: Some(ImportStep {
                 import,
                 finish: true,
                 size_bytes: 0,
             }),
+            ..UpdateVolume::new(VolumeRef::Id(id), Default::default())
         };
         self.update_volume(time_ms, &update).map(drop)
     }

@@ -8,7 +8,7 @@ use super::tests::{done, failed, order, queue, restore};
 use super::*;
 use crate::limits::TENANT_BACKUP_ORIGINS_MAX;
 use crate::state::access_tests::{apply, principal};
-use crate::state::command::{CreateVolume, EndOrigin, RestoreVolume, TrashVolume, VolumeRef};
+use crate::state::command::{CreateVolume, EndOrigin, RestoreVolume, TrashVolume, VolumeRef, VolumeSettings};
 use crate::state::model::VolumeKey;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create};
 
@@ -39,7 +39,10 @@ fn created(kek: Option<&str>) -> Fixture {
     fixture.apply(principal("mover", 9, &[Role::Mover])).unwrap();
     fixture.apply(instant(1, false)).unwrap();
     let create = CreateVolume {
-        kek: kek.map(String::from),
+        settings: VolumeSettings {
+            kek: kek.map(String::from),
+            ..Default::default()
+        },
         ..create("new.restoring", GIB)
     };
     apply(&mut fixture.0, MOVER, create).unwrap();

@@ -6,7 +6,6 @@ use cairn_proto::ids::VolumeId;
 
 use super::{BackupRecord, JobKind, Series, no_job};
 use crate::state::codec::record;
-use crate::state::command::Command;
 use crate::state::model::Volume;
 use crate::state::{Outcome, Refusal, State};
 
@@ -18,21 +17,6 @@ record! {
         pub job: u64,
         /// Name of a backup schedule of the original volume.
         pub schedule: String,
-    }
-}
-
-impl Volume {
-    /// Returns whether a backup stores the same settings for both volumes.
-    fn has_settings_of(&self, other: &Volume) -> bool {
-        self.name == other.name
-            && self.attributes == other.attributes
-            && self.qos.own == other.qos.own
-            && self.on_full == other.on_full
-            && self.compression == other.compression
-            && self.profile == other.profile
-            && self.target_redundancy() == other.target_redundancy()
-            && self.guests.shared == other.guests.shared
-            && self.key.as_ref().map(|it| &it.kek) == other.key.as_ref().map(|it| &it.kek)
     }
 }
 
@@ -60,14 +44,14 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Makes the schedules of volume `id` back it up again if `command` has changed its settings, which were those of
+    /// Makes the schedules of volume `id` back it up again if a command has changed its settings, which were those of
     /// `before`. Otherwise: (1) A volume gets a label or a schedule. (2) Its schedules skip it, because it is not
     /// written. (3) A restore yields the old settings.
-    pub(in crate::state) fn follow_settings(&mut self, id: VolumeId, before: Option<&Volume>, command: &Command) {
+    pub(in crate::state) fn follow_settings(&mut self, id: VolumeId, before: Option<&Volume>) {
         let Some((before, after)) = before.zip(self.volumes.get(&id)) else {
             return;
         };
-        if after.has_settings_of(before) && !matches!(command, Command::SetTcpTakeover(_)) {
+        if after.name == before.name && after.settings() == before.settings() {
             return;
         }
         let stores = Vec::from_iter(self.backups.series_of(id).map(|(store, _)| store.to_string()));

@@ -186,7 +186,7 @@ fn a_change_of_settings_makes_a_schedule_back_up_an_unchanged_volume() {
     series.scheduled.insert("nightly".into(), series.last.clone().unwrap());
     let mut is_current_after = |description: &str| {
         fixture
-            .apply(update("v", |it| it.description = Some(description.into())))
+            .apply(update("v", |it| it.settings.description = Some(description.into())))
             .unwrap();
         fixture.0.backups.series_in("s3", V).unwrap().scheduled["nightly"].is_current(fixture.0.volumes.get(&V))
     };

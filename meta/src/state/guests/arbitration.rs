@@ -40,16 +40,6 @@ record! {
     }
 }
 
-record! {
-    /// Command that sets whether a guest that connects over TCP may take a volume from a living guest.
-    pub struct SetTcpTakeover {
-        /// The volume to change.
-        pub volume: VolumeRef,
-        /// Whether such a takeover is allowed.
-        pub is_allowed: bool,
-    }
-}
-
 impl ArbitrateClaim {
     /// Creates the command as a caller submits it. The leader adds its finding before it proposes the command.
     pub fn new(volume: VolumeRef, claim: Claim, terms: ClaimTerms) -> ArbitrateClaim {
@@ -202,11 +192,6 @@ impl Guests {
 }
 
 impl State {
-    /// Returns whether a guest that connects over TCP may take volume `id` from a living guest.
-    pub fn allows_tcp_takeover(&self, id: VolumeId) -> bool {
-        self.tcp_takeovers.contains_key(&id)
-    }
-
     pub(in crate::state) fn arbitrate_claim(
         &mut self,
         time_ms: u64,
@@ -217,7 +202,7 @@ impl State {
         let (id, volume) = self.find(&command.volume)?;
         let guests = &volume.guests;
         let terms = ClaimTerms {
-            is_forced: command.terms.is_forced || (command.terms.is_tcp && self.allows_tcp_takeover(id)),
+            is_forced: command.terms.is_forced || (command.terms.is_tcp && volume.tcp_takeover),
             ..command.terms
         };
         let liveness = match command.turn == guests.turn {
@@ -259,28 +244,5 @@ impl State {
         if !self.events.values().rev().take(REFUSAL_EVENTS_SEARCHED).any(is_repeat) {
             self.log_event(event);
         }
-    }
-
-    pub(in crate::state) fn set_tcp_takeover(
-        &mut self,
-        time_ms: u64,
-        command: &SetTcpTakeover,
-    ) -> Result<Outcome, Refusal> {
-        let (id, volume) = self.find_live(&command.volume)?;
-        let volume = volume.clone();
-        let is_allowed = command.is_allowed;
-        if is_allowed != self.allows_tcp_takeover(id) {
-            match is_allowed {
-                true => drop(self.tcp_takeovers.insert(id, time_ms)),
-                false => self.forget_tcp_takeover(id),
-            }
-            let details = EventDetails::TcpTakeoverSet { is_allowed };
-            self.log_event(Event::new(time_ms, details).of_volume(id, &volume.name));
-        }
-        Ok(Outcome::Volume(id, volume))
-    }
-
-    pub(in crate::state) fn forget_tcp_takeover(&mut self, id: VolumeId) {
-        self.tcp_takeovers.remove(&id);
     }
 }

@@ -3,7 +3,8 @@ use cairn_proto::ids::ExportId;
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::command::{Attach, DeleteVolume, Detach, Logged};
+use crate::state::Outcome;
+use crate::state::command::{Attach, DeleteVolume, Detach, Logged, SettingsPatch, UpdateVolume};
 use crate::state::events::EventKind;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, forced_claim};
 
@@ -138,10 +139,15 @@ fn the_oldest_loser_is_pushed_out_and_a_recovery_keeps_the_names() {
 fn a_released_volume_is_in_use_until_its_guest_says_goodbye() {
     let mut story = Story::new();
     let volume = || by_name("v");
-    let set = |shared, force| SetVolume {
-        volume: volume(),
-        shared: Some(shared),
+    let set = |shared, force| UpdateVolume {
         force,
+        ..UpdateVolume::new(
+            volume(),
+            SettingsPatch {
+                shared: Some(shared),
+                ..Default::default()
+            },
+        )
     };
     let delete = || DeleteVolume {
         volume: volume(),
@@ -236,10 +242,15 @@ fn force_takes_the_disk_also_when_no_setting_changes() {
     let mut story = Story::new();
     story.ask(1, 1, ClaimKind::Take);
     assert_eq!(
-        story.refusal(SetVolume {
-            volume: by_name("v"),
-            shared: Some(false),
-            force: true
+        story.refusal(UpdateVolume {
+            force: true,
+            ..UpdateVolume::new(
+                by_name("v"),
+                SettingsPatch {
+                    shared: Some(false),
+                    ..Default::default()
+                }
+            )
         }),
         None
     );
@@ -432,10 +443,13 @@ fn a_connecting_guest_is_refused_without_a_trace_unless_the_volume_allows_tcp_ta
     }
     assert_eq!((story.guests(), story.count_refusals()), (before, 1));
 
-    let allow = SetTcpTakeover {
-        volume: by_name("v"),
-        is_allowed: true,
-    };
+    let allow = UpdateVolume::new(
+        by_name("v"),
+        SettingsPatch {
+            tcp_takeover: Some(true),
+            ..Default::default()
+        },
+    );
     assert_eq!(story.refusal(allow), None);
     assert_eq!(State::decode(&story.fixture.0.encode()).as_ref(), Ok(&story.fixture.0));
     let local = story.claim(2, 3, ClaimKind::Take).claim;
@@ -452,7 +466,6 @@ fn a_connecting_guest_is_refused_without_a_trace_unless_the_volume_allows_tcp_ta
         }),
         None
     );
-    assert!(story.fixture.0.tcp_takeovers.is_empty());
 }
 
 #[test]

@@ -172,7 +172,7 @@ impl State {
             size_bytes: *size_bytes,
         };
         let name = format!("{}@{name}", source.name);
-        create.kek = create.kek.or_else(|| Some(source.key.as_ref()?.kek.clone()));
+        create.settings.kek = create.settings.kek.or_else(|| Some(source.key.as_ref()?.kek.clone()));
         if let Some(id) = self
             .names
             .get(&create.name)
@@ -373,7 +373,8 @@ impl Volume {
     /// has already been attached for use no longer qualifies.
     fn is_clone_like(&self, origin: CloneOrigin, create: &CreateVolume) -> bool {
         (self.history.origin, self.history.guest_generation) == (Some(origin), Generation::NONE)
-            && (&self.tenant, self.size_bytes, self.replicas) == (&create.tenant, create.size_bytes, create.replicas)
-            && self.key.as_ref().map(|key| &key.kek) == create.kek.as_ref()
+            && (&self.tenant, self.size_bytes, self.replicas)
+                == (&create.tenant, create.size_bytes, create.settings.replicas)
+            && self.key.as_ref().map(|key| &key.kek) == create.settings.kek.as_ref()
     }
 }

@@ -4,7 +4,7 @@ use cairn_proto::ids::{Epoch, Seq};
 
 use super::*;
 use crate::limits::ORIGINS_MAX;
-use crate::state::command::{CreateVolume, DeleteVolume, Detach, GrowVolume};
+use crate::state::command::{CreateVolume, DeleteVolume, Detach, GrowVolume, VolumeSettings};
 use crate::state::guests::Guests;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device};
 use crate::state::trash::tests::trash;
@@ -324,7 +324,10 @@ fn clones_of_clones_stay_encrypted_and_their_chain_is_bounded() {
     let mut fixture = Fixture::new(3);
     fixture
         .apply(CreateVolume {
-            kek: Some("k".into()),
+            settings: VolumeSettings {
+                kek: Some("k".into()),
+                ..Default::default()
+            },
             ..create("v", GIB)
         })
         .unwrap();

@@ -12,7 +12,7 @@ use super::*;
 use crate::leader::testing::{Rig, VERSION};
 use crate::state::access::Caller;
 use crate::state::access_tests::{self, caller, principal};
-use crate::state::command::{Command, CreateVolume, RegisterExport};
+use crate::state::command::{Command, CreateVolume, RegisterExport, VolumeSettings};
 use crate::state::exports::Export;
 use crate::state::protection::tests::key_owner;
 use crate::state::tests::{GIB, attach, create, device, node, registration};
@@ -251,8 +251,11 @@ fn a_dead_host_is_revoked_at_once_and_its_names_are_free() {
 fn the_last_replica_is_given_up_only_with_accept_loss() {
     let mut rig = Rig::new(1);
     rig.apply(CreateVolume {
-        replicas: 1,
-        write_quorum: 1,
+        settings: VolumeSettings {
+            replicas: 1,
+            write_quorum: 1,
+            ..Default::default()
+        },
         ..create("single", GIB)
     });
     rig.stop_node(1);

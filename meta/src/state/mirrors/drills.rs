@@ -4,7 +4,7 @@ use cairn_proto::ids::DeviceId;
 
 use super::MirrorRef;
 use crate::state::codec::record;
-use crate::state::command::{CloneVolume, CreateVolume};
+use crate::state::command::{CloneVolume, CreateVolume, VolumeSettings};
 use crate::state::history::RequestId;
 use crate::state::model::State;
 use crate::state::{Outcome, Refusal};
@@ -36,19 +36,12 @@ impl State {
                     tenant: source.tenant.clone(),
                     size_bytes: source.snapshot(layer)?.size_bytes,
                     layout: None,
-                    replicas: source.target_redundancy().replicas,
-                    write_quorum: source.target_redundancy().write_quorum,
-                    allow_single_replica: source.allow_single_replica,
-                    on_full: source.on_full,
-                    compression: source.compression,
-                    kek: None,
-                    spread: state.spread_of(source),
-                    shared: source.guests.shared,
-                    labels: Default::default(),
-                    // A recovery may have lost the profile.
-                    profile: state
-                        .profile(&source.profile)
-                        .map_or(String::new(), |_| source.profile.clone()),
+                    // A drill starts the same guests, so they need the same access.
+                    settings: VolumeSettings {
+                        allow_single_replica: source.allow_single_replica,
+                        shared: source.guests.shared,
+                        ..state.settings_for_clone(source)
+                    },
                     force: false,
                     unresponsive: command.unresponsive.clone(),
                 };

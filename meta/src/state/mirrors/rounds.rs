@@ -10,12 +10,12 @@ use cairn_proto::planted::Planted;
 use cairn_proto::units::ByteSize;
 
 use super::{IncomingPoint, Mirror, MirrorRef, MirrorRole, Point, RoundClaim, SourceVolume};
-use crate::limits::{DEFAULT_REPLICAS, FENCED_ROUNDS_MAX, MIRROR_MEMBERS_MAX, SNAPSHOT_FREE_PERCENT_MIN};
+use crate::limits::{FENCED_ROUNDS_MAX, MIRROR_MEMBERS_MAX, SNAPSHOT_FREE_PERCENT_MIN};
 use crate::state::codec::record;
-use crate::state::command::{CreateVolume, DeleteVolume, VolumeRef};
+use crate::state::command::{CreateVolume, DeleteVolume, VolumeRef, VolumeSettings};
 use crate::state::events::EventDetails;
 use crate::state::labels::check_count;
-use crate::state::model::{Spread, State, Volume};
+use crate::state::model::{State, Volume};
 use crate::state::volumes::check_size;
 use crate::state::{Outcome, Refusal, invalid, is_name};
 
@@ -320,21 +320,21 @@ impl State {
             .filter(|name| !name.is_empty())
             .map(|name| self.profile(&name))
             .transpose()?;
+        // The other settings are for this cluster's operator to choose, not for the peer.
+        let own = VolumeSettings {
+            kek,
+            shared: source.is_shared,
+            ..VolumeSettings::default()
+        };
         Ok(CreateVolume {
             name,
             tenant: mirror.tenant.clone(),
             size_bytes: source.size_bytes,
             layout: None,
-            replicas: profile.map_or(DEFAULT_REPLICAS, |it| it.replicas),
-            write_quorum: profile.map_or(DEFAULT_REPLICAS / 2 + 1, |it| it.write_quorum),
-            allow_single_replica: false,
-            on_full: Default::default(),
-            compression: Default::default(),
-            kek,
-            spread: profile.map_or(Spread::Host, |it| it.spread),
-            shared: source.is_shared,
-            labels: BTreeMap::new(),
-            profile: settings.profile.clone(),
+            settings: match profile {
+                Some(profile) => own.with_profile(&settings.profile, profile),
+                None => own,
+            },
             force: false,
             unresponsive: unresponsive.to_vec(),
         })

@@ -402,7 +402,7 @@ fn a_primary_adds_labelled_volumes_and_bounds_its_points() {
     .unwrap();
     site.apply(create("x", GIB)).unwrap();
     site.apply(update("x", |it| {
-        it.labels = [("vm".into(), Some("shop".into()))].into()
+        it.settings.labels = [("vm".into(), Some("shop".into()))].into()
     }))
     .unwrap();
     let outdated = site.point_snapshots(99);

@@ -1,7 +1,7 @@
 //! Placement in clusters that have more devices than one sample, and with devices that are absent.
 
 use super::*;
-use crate::state::command::CreateVolume;
+use crate::state::command::{CreateVolume, VolumeSettings};
 use crate::state::model::Spread;
 use crate::state::tests::{Fixture, GIB, create, device, node, registration};
 
@@ -64,7 +64,10 @@ fn the_only_device_that_fits_is_found_among_many() {
     for number in 0..10 {
         fixture
             .apply(CreateVolume {
-                spread: Spread::Rack,
+                settings: VolumeSettings {
+                    spread: Spread::Rack,
+                    ..Default::default()
+                },
                 ..create(&format!("v{number}"), GIB)
             })
             .unwrap();
@@ -133,16 +136,25 @@ fn an_absent_device_is_named_only_if_no_other_fits_and_the_rest_can_write() {
     for command in [
         without("v", &[1, 2, 3]),
         CreateVolume {
-            allow_single_replica: true,
+            settings: VolumeSettings {
+                allow_single_replica: true,
+                ..Default::default()
+            },
             ..without("v", &[1, 2, 3])
         },
         CreateVolume {
-            write_quorum: 3,
+            settings: VolumeSettings {
+                write_quorum: 3,
+                ..Default::default()
+            },
             ..without("v", &[1, 2])
         },
         CreateVolume {
-            replicas: 5,
-            write_quorum: 3,
+            settings: VolumeSettings {
+                replicas: 5,
+                write_quorum: 3,
+                ..Default::default()
+            },
             ..without("v", &[])
         },
     ] {

@@ -103,7 +103,7 @@ impl State {
         if !access.permits(Rpc::UpdateVolume, &volume.tenant, false) {
             return Ok(());
         }
-        for (name, edit) in &update.schedules {
+        for (name, edit) in &update.settings.schedules {
             let old_ms = volume.attributes.schedules.get(name).and_then(|it| it.lock_ms);
             if let Some(new_ms) = edit.as_ref().and_then(|it| it.lock_ms).filter(|ms| Some(*ms) != old_ms) {
                 self.check_lock_limit(&volume.tenant, new_ms)?;

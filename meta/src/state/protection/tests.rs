@@ -305,7 +305,9 @@ fn the_lower_of_two_limits_bounds_new_locks_and_shortens_none() {
             lock_ms: Some(days * DAY_MS),
             ..Schedule::default()
         };
-        update("shop/w", |it| it.schedules = [("daily".into(), Some(schedule))].into())
+        update("shop/w", |it| {
+            it.settings.schedules = [("daily".into(), Some(schedule))].into()
+        })
     };
     assert_eq!(fixture.send(&operator(), schedule(61)), Err(Code::InvalidArgument));
     fixture.send(&operator(), schedule(60)).unwrap();

@@ -4,7 +4,7 @@ use cairn_proto::keys::ClusterKey;
 
 use super::*;
 use crate::leader::testing::Rig;
-use crate::state::command::{CreateVolume, SetProfile};
+use crate::state::command::{CreateVolume, SetProfile, SettingsPatch, UpdateVolume, VolumeSettings};
 use crate::state::history::tests::V;
 use crate::state::labels::tests::update;
 use crate::state::model::Spread;
@@ -13,21 +13,24 @@ use crate::state::recovery::tests::restart;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device};
 
 /// Returns the command that gives volume `v` this number of replicas.
-pub(crate) fn set(replicas: u8) -> SetReplicas {
-    SetReplicas {
-        volume: by_name("v"),
-        replicas: Some(replicas),
-        write_quorum: None,
-        force: false,
-        unresponsive: Vec::new(),
-    }
+pub(crate) fn set(replicas: u8) -> UpdateVolume {
+    UpdateVolume::new(
+        by_name("v"),
+        SettingsPatch {
+            replicas: Some(replicas),
+            ..Default::default()
+        },
+    )
 }
 
 /// Returns the command that creates volume `v` with this number of replicas.
 pub(crate) fn create_with(replicas: u8) -> CreateVolume {
     CreateVolume {
-        replicas,
-        write_quorum: replicas / 2 + 1,
+        settings: VolumeSettings {
+            replicas,
+            write_quorum: replicas / 2 + 1,
+            ..Default::default()
+        },
         ..create("v", GIB)
     }
 }
@@ -188,7 +191,7 @@ fn a_change_that_the_cluster_cannot_bear_is_refused_with_what_is_missing() {
     assert_eq!(fixture.refused(set(0)), Code::InvalidArgument);
     let too_many = fixture.apply(set(4)).unwrap_err();
     assert!(too_many.message.contains("but the cluster has 3"), "{too_many}");
-    let with_down = |replicas, down: &[u8]| SetReplicas {
+    let with_down = |replicas, down: &[u8]| UpdateVolume {
         unresponsive: Vec::from_iter(down.iter().copied().map(device)),
         ..set(replicas)
     };
@@ -202,7 +205,9 @@ fn a_change_that_the_cluster_cannot_bear_is_refused_with_what_is_missing() {
 fn a_lock_refuses_fewer_replicas_by_each_way() {
     let mut fixture = attached(3);
     fixture.apply(profile(3)).unwrap();
-    fixture.apply(update("v", |it| it.profile = Some("p".into()))).unwrap();
+    fixture
+        .apply(update("v", |it| it.settings.profile = Some("p".into())))
+        .unwrap();
     let smaller = SetProfile {
         name: "small".into(),
         ..profile(2)
@@ -212,13 +217,13 @@ fn a_lock_refuses_fewer_replicas_by_each_way() {
     fixture.apply(lock(V, layer, 1)).unwrap();
     assert_eq!(fixture.refused(set(2)), Code::SnapshotLocked);
     assert_eq!(fixture.refused(profile(2)), Code::SnapshotLocked);
-    let assignment = update("v", |it| it.profile = Some("small".into()));
+    let assignment = update("v", |it| it.settings.profile = Some("small".into()));
     assert_eq!(fixture.refused(assignment), Code::SnapshotLocked);
 }
 
 #[test]
 fn a_volume_follows_its_profile() {
-    let assignment = || update("v", |it| it.profile = Some("p".into()));
+    let assignment = || update("v", |it| it.settings.profile = Some("p".into()));
     let mut fixture = attached(1);
     fixture.apply(profile(2)).unwrap();
     fixture.apply(assignment()).unwrap();

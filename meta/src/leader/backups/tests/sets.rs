@@ -27,7 +27,7 @@ impl Leader {
 
     fn join(&mut self, number: usize) {
         let labels = [("vm".into(), Some("web".into()))];
-        self.apply(update(&format!("v{number}"), |it| it.labels = labels.into()))
+        self.apply(update(&format!("v{number}"), |it| it.settings.labels = labels.into()))
             .unwrap();
     }
 

@@ -6,6 +6,7 @@ use super::*;
 use crate::leader::heal::balance::Phase;
 use crate::leader::heal::explain::{Diagnosis, explain};
 use crate::leader::retention::ViewBytes;
+use crate::state::command::VolumeSettings;
 use crate::state::placement::Obstacle;
 use crate::state::profiles::{Medium, Profile};
 
@@ -187,7 +188,10 @@ fn balancing_keeps_the_racks_apart_and_says_so() {
 #[test]
 fn a_drained_member_without_a_target_does_not_hold_up_another() {
     let volume = CreateVolume {
-        spread: Spread::Rack,
+        settings: VolumeSettings {
+            spread: Spread::Rack,
+            ..Default::default()
+        },
         ..create("v", GIB)
     };
     let mut story = Story::filled_with(&["a", "b", "c"], volume);
@@ -331,7 +335,7 @@ fn a_volume_stays_on_its_medium_until_its_profile_names_another() {
     story
         .fixture
         .apply(crate::state::labels::tests::update("v", |it| {
-            it.profile = Some("p".into())
+            it.settings.profile = Some("p".into())
         }))
         .unwrap();
     story.fixture.apply(profile(Medium::Ssd, Spread::Host)).unwrap();

@@ -3,6 +3,7 @@
 use super::*;
 use crate::leader::heal::condition::{HealthEvaluator, RepairState};
 use crate::state::Refusal;
+use crate::state::command::VolumeSettings;
 
 fn drain(story: &mut Story, number: u8, drain: bool) -> Result<(), Refusal> {
     let command = DrainNode {
@@ -407,7 +408,10 @@ fn copies_need_no_more_room_than_all_of_them_take_on_the_node_that_is_emptied() 
 #[test]
 fn where_all_replicas_acknowledge_a_lost_one_gives_its_place_to_a_spare() {
     let mut story = Story::of(CreateVolume {
-        replicas: 2,
+        settings: VolumeSettings {
+            replicas: 2,
+            ..Default::default()
+        },
         ..create("v", GIB)
     });
     story.attach(1, false);
@@ -430,7 +434,10 @@ fn where_all_replicas_acknowledge_a_lost_one_gives_its_place_to_a_spare() {
 /// A volume with two replicas and a holder.
 fn held_pair() -> Story {
     let mut story = Story::of(CreateVolume {
-        replicas: 2,
+        settings: VolumeSettings {
+            replicas: 2,
+            ..Default::default()
+        },
         ..create("v", GIB)
     });
     story.attach(1, false);
@@ -484,7 +491,10 @@ fn the_operator_hears_that_a_copy_which_refuses_has_no_spare() {
 #[test]
 fn a_lost_copy_that_comes_back_before_its_place_is_taken_keeps_it() {
     let mut story = Story::of(CreateVolume {
-        replicas: 2,
+        settings: VolumeSettings {
+            replicas: 2,
+            ..Default::default()
+        },
         ..create("v", GIB)
     });
     story.dies(2);
@@ -500,7 +510,10 @@ fn a_lost_copy_that_comes_back_before_its_place_is_taken_keeps_it() {
 #[test]
 fn a_lost_copy_that_cannot_be_ejected_goes_before_one_that_is_to_leave_its_node() {
     let mut story = Story::of(CreateVolume {
-        replicas: 2,
+        settings: VolumeSettings {
+            replicas: 2,
+            ..Default::default()
+        },
         ..create("v", GIB)
     });
     story.attach(1, false);
@@ -518,7 +531,10 @@ fn a_lost_copy_that_cannot_be_ejected_goes_before_one_that_is_to_leave_its_node(
 #[test]
 fn a_lost_copy_that_cannot_be_ejected_and_has_no_spare_is_said_to_have_none() {
     let volume = CreateVolume {
-        write_quorum: 3,
+        settings: VolumeSettings {
+            write_quorum: 3,
+            ..Default::default()
+        },
         ..create("v", GIB)
     };
     let mut story = Story::of(volume);
@@ -541,7 +557,10 @@ fn a_lost_copy_that_cannot_be_ejected_and_has_no_spare_is_said_to_have_none() {
 #[test]
 fn a_device_that_was_formatted_anew_takes_the_place_of_what_it_was() {
     let mut story = Story::of(CreateVolume {
-        replicas: 2,
+        settings: VolumeSettings {
+            replicas: 2,
+            ..Default::default()
+        },
         ..create("v", GIB)
     });
     let anew = DeviceId {

@@ -109,7 +109,8 @@ def places_of(page):
 
 def restore(store, key, series, run, out):
     f = Sealed(store, key, f"{series}/data/{run}/manifest").part(MANIFEST)
-    size, _encrypted, _settings = f.u(64), f.u(8), f.list(lambda: (f.text(), f.text()))
+    size, _encrypted = f.u(64), f.u(8)
+    _settings, _domain = f.list(lambda: f.u(8)), f.list(lambda: f.u(8))
     out.truncate(size)
     lost = 0
     for section, map_run, _ in f.list(lambda: (f.u(32), f.run(), f.take(24))):

@@ -48,8 +48,8 @@ pub const RETAINED_BACKUPS_MAX: usize = 900;
 pub const FOREIGN_BACKUPS_SPARED_MS: u64 = 30 * 86_400_000;
 /// Maximum size in bytes of a name or a setting stored in a backup.
 pub const TEXT_BYTES_MAX: usize = 4096;
-/// Maximum number of volume settings stored in a backup.
-pub const SETTINGS_MAX: usize = 256;
+/// Maximum size in bytes of a volume's settings in a backup, and of its domain.
+pub const MESSAGE_BYTES_MAX: usize = 512 << 10;
 /// Maximum number of damaged objects listed in a report or a backup catalog. A full list may be incomplete, so the next
 /// backup then reuses no existing objects.
 pub const DAMAGED_OBJECTS_MAX: usize = 1024;

@@ -8,7 +8,7 @@ use cairn_api::admin;
 use cairn_proto::units::{ByteSize, utc};
 
 use crate::transfer::{self, Session};
-use crate::volumes::{DEFAULT_KEK, create_request, failed, look_up, look_up_optional, name_taken};
+use crate::volumes::{DEFAULT_KEK, failed, look_up, look_up_optional, name_taken};
 use crate::{Failure, Ops, clones, snapshots};
 
 /// Parameters of a volume copy.
@@ -76,17 +76,16 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<CopyResult, Failure> {
         ..args.clone()
     };
     let request = admin::CreateVolumeRequest {
-        write_quorum: source.write_quorum,
-        allow_single_replica: source.allow_single_replica,
-        on_full: source.on_full,
+        name: args.target.clone(),
+        size_bytes: args.size.unwrap_or(size).0,
+        profile: String::new(),
         compression: args.compression.map_or(source.compression, Into::into),
-        shared: source.shared,
         failure_domain: args.failure_domain.map_or(source.failure_domain, Into::into),
         kek: match (args.encrypt, source.key.as_ref().map(|key| key.kek.clone())) {
             (Some(false), _) | (None, None) => None,
             (_, inherited) => args.kek.clone().or(inherited).or(Some(DEFAULT_KEK.to_string())),
         },
-        ..create_request(&args.target, args.size.unwrap_or(size), source.replicas)
+        ..admin::CreateVolumeRequest::like(&source)
     };
     let inherited = source.profile.as_deref().filter(|_| args.failure_domain.is_none());
     let request = crate::volumes::with_profile(request, args.profile.as_deref().or(inherited));

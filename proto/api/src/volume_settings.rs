@@ -1,22 +1,42 @@
 //! The settings that a replacement of a volume inherits: their encoding in a backup, and their application to a
 //! restored or copied volume.
 
-use std::collections::BTreeMap;
-
 use prost::Message as _;
 
 use crate::admin::{
-    Limits, Schedule, SetVolumeLimitsRequest, UpdateVolumeRequest, Volume, VolumeSelector, VolumeSettings,
+    CreateVolumeRequest, Limits, Schedule, SetVolumeLimitsRequest, UpdateVolumeRequest, Volume, VolumeSelector,
+    VolumeSettings,
 };
 use crate::{ClientError, Code, MetaClient};
 
-/// Prefix of the keys under which a backup stores the encoded settings.
-const KEY_PREFIX: &str = "settings.";
-/// Encoded bytes in one value. Their hexadecimal form fills the longest text of the backup format.
-const PIECE_BYTES: usize = 2048;
 /// Prefixes of the labels that record the progress of a copy or an import. Such a label is true only of the volume on
 /// which it was set.
 const PROGRESS_LABELS: [&str; 2] = ["cairn/copy-", "cairn/imported"];
+
+impl CreateVolumeRequest {
+    /// Returns the settings that each copy or restore of `volume` is created with: see [`VolumeSettings::creation`].
+    pub fn like(volume: &Volume) -> CreateVolumeRequest {
+        // All fields are named, so that a new one needs a decision.
+        CreateVolumeRequest {
+            replicas: volume.replica_change.map_or(volume.replicas, |it| it.replicas),
+            write_quorum: volume.replica_change.map_or(volume.write_quorum, |it| it.write_quorum),
+            allow_single_replica: volume.allow_single_replica,
+            failure_domain: volume.failure_domain,
+            profile: volume.profile().to_string(),
+            on_full: volume.on_full,
+            compression: volume.compression,
+            kek: volume.key.as_ref().map(|key| key.kek.clone()),
+            shared: volume.shared,
+            // Labels select schedules and mirrors, so they are set only when the volume is complete.
+            labels: Default::default(),
+            name: String::new(),
+            tenant: String::new(),
+            size_bytes: 0,
+            group_bytes: 0,
+            force: false,
+        }
+    }
+}
 
 impl VolumeSettings {
     /// Returns the settings of `volume`, as `GetVolume` reports it, without the schedules of its cluster.
@@ -24,6 +44,7 @@ impl VolumeSettings {
         let mut labels = volume.labels.clone();
         labels.retain(|key, _| !PROGRESS_LABELS.iter().any(|prefix| key.starts_with(prefix)));
         VolumeSettings {
+            creation: Some(CreateVolumeRequest::like(volume)),
             labels,
             description: volume.description.clone(),
             schedules: volume.schedules.clone(),
@@ -36,6 +57,7 @@ impl VolumeSettings {
     /// Returns whether a new volume already has these settings.
     pub fn is_default(&self) -> bool {
         let default = VolumeSettings {
+            creation: self.creation.clone(),
             cluster_id: self.cluster_id.clone(),
             store: self.store.clone(),
             ..VolumeSettings::default()
@@ -43,29 +65,12 @@ impl VolumeSettings {
         *self == default
     }
 
-    /// Encodes the settings as entries of a backup's manifest. The encoding is protobuf, so that it includes every
-    /// field that the API has.
-    pub fn to_entries(&self) -> BTreeMap<String, String> {
-        let bytes = self.encode_to_vec();
-        let entry = |(index, piece): (usize, &[u8])| {
-            let digits = piece.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-            let text = digits.filter_map(|digit| char::from_digit(digit.into(), 16));
-            (format!("{KEY_PREFIX}{index:03}"), text.collect::<String>())
-        };
-        bytes.chunks(PIECE_BYTES).enumerate().map(entry).collect()
-    }
-
-    /// Decodes the settings in the entries of a backup's manifest. Returns `None` if there are none, or if they are
-    /// malformed.
+    /// Decodes the settings in a backup's manifest. Returns `None` if they are malformed.
     ///
     /// `store` is the reader's name for the store of the backup. Schedules that wrote to this store get that name,
     /// because each cluster names its stores itself.
-    pub fn from_entries(entries: &BTreeMap<String, String>, store: &str) -> Option<VolumeSettings> {
-        let pieces = entries.iter().filter(|(key, _)| key.starts_with(KEY_PREFIX));
-        let text: String = pieces.map(|(_, piece)| piece.as_str()).collect();
-        let byte = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-        let bytes: Vec<u8> = (0..text.len()).step_by(2).map(byte).collect::<Option<_>>()?;
-        let mut settings = VolumeSettings::decode(&bytes[..]).ok().filter(|_| !bytes.is_empty())?;
+    pub fn from_backup(bytes: &[u8], store: &str) -> Option<VolumeSettings> {
+        let mut settings = VolumeSettings::decode(bytes).ok()?;
         let former = std::mem::replace(&mut settings.store, store.to_string());
         for schedule in settings.schedules.iter_mut().chain(&mut settings.cluster_schedules) {
             if schedule.store.as_ref() == Some(&former) {
@@ -117,9 +122,6 @@ fn updates(settings: &VolumeSettings) -> Vec<(String, UpdateVolumeRequest)> {
     let attributes = UpdateVolumeRequest {
         set_labels: settings.labels.clone(),
         description: Some(settings.description.clone()).filter(|it| !it.is_empty()),
-        ..Default::default()
-    };
-    let takeover = UpdateVolumeRequest {
         tcp_takeover: settings.tcp_takeover.then_some(true),
         ..Default::default()
     };
@@ -130,10 +132,7 @@ fn updates(settings: &VolumeSettings) -> Vec<(String, UpdateVolumeRequest)> {
         };
         (format!("schedule `{}`", schedule.name), update)
     };
-    let mut all = vec![
-        ("the labels and the description".to_string(), attributes),
-        ("`tcp_takeover`".to_string(), takeover),
-    ];
+    let mut all = vec![("the labels, the description and `tcp_takeover`".to_string(), attributes)];
     all.retain(|(_, update)| *update != UpdateVolumeRequest::default());
     all.extend(settings.schedules.iter().map(schedule));
     all
@@ -173,16 +172,11 @@ mod tests {
             store: "old".into(),
             ..VolumeSettings::of(&volume)
         };
-        let mut entries = settings.to_entries();
-        assert!(entries.len() > 1 && entries.values().all(|it| it.len() <= 4096));
-        entries.insert("replicas".into(), "3".into());
-
-        let decoded = VolumeSettings::from_entries(&entries, "new").unwrap();
+        let bytes = settings.encode_to_vec();
+        let decoded = VolumeSettings::from_backup(&bytes, "new").unwrap();
         assert_eq!(decoded.labels, labels);
         assert_eq!(decoded.schedules, [schedule("new"), schedule("other")]);
 
-        entries.insert("settings.999".into(), "é0".into());
-        assert_eq!(VolumeSettings::from_entries(&entries, "new"), None);
-        assert_eq!(VolumeSettings::from_entries(&BTreeMap::new(), "new"), None);
+        assert_eq!(VolumeSettings::from_backup(&bytes[..99], "new"), None);
     }
 }

@@ -65,7 +65,8 @@ async fn back_up_volume(job: &Job, store: &Store, report: &mut FinishJobRequest)
     let info = VolumeInfo {
         size_bytes: snapshot.size_bytes,
         encrypted: volume.key.is_some(),
-        settings: settings::to_entries(job, Some(&volume)).await?,
+        settings: settings::encode(job, Some(&volume)).await?,
+        domain: Vec::new(),
     };
     let mut request = request(job, parse(&snapshot.id)?, snapshot.taken_unix_ms, info)?;
     if let Some(id) = &snapshot.consistency_group_id {
@@ -91,7 +92,8 @@ async fn back_up_metadata(job: &Job, store: &Store) -> Result<BackupOutcome, Job
     let info = VolumeInfo {
         size_bytes: file.len() as u64,
         encrypted: false,
-        settings: settings::to_entries(job, None).await?,
+        settings: settings::encode(job, None).await?,
+        domain: Vec::new(),
     };
     // Each attempt reads a different metadata state, so use a random snapshot id to keep it from resuming the previous
     // attempt (BK7).

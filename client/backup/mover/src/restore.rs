@@ -1,8 +1,6 @@
 //! Restore jobs. A restore imports the backup into a new volume `NAME.restoring`, which the metadata leader renames on
 //! success and deletes on failure. `target` has the restores that continue in an existing volume.
 
-use std::collections::BTreeMap;
-
 use cairn_api::admin::VolumeSelector;
 use cairn_api::internal::FinishJobRequest;
 use cairn_api::names::RESTORING;
@@ -106,35 +104,6 @@ pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest)
     .await
 }
 
-/// Returns the manifest entries from which every restore creates its volume: placement, sharing and encryption.
-pub(crate) fn settings_of(volume: &admin::Volume) -> BTreeMap<String, String> {
-    let all = [
-        (
-            "replicas",
-            volume
-                .replica_change
-                .map_or(volume.replicas, |it| it.replicas)
-                .to_string(),
-        ),
-        (
-            "write_quorum",
-            volume
-                .replica_change
-                .map_or(volume.write_quorum, |it| it.write_quorum)
-                .to_string(),
-        ),
-        ("allow_single_replica", volume.allow_single_replica.to_string()),
-        ("shared", volume.shared.to_string()),
-        ("on_full", volume.on_full().as_str_name().to_string()),
-        ("knows_on_full_auto", true.to_string()),
-        ("compression", volume.compression().as_str_name().to_string()),
-        ("failure_domain", volume.failure_domain().as_str_name().to_string()),
-        ("profile", volume.profile().to_string()),
-        ("kek", volume.key.clone().unwrap_or_default().kek),
-    ];
-    all.into_iter().map(|(key, value)| (key.to_string(), value)).collect()
-}
-
 pub(crate) async fn create(
     job: &Job,
     old: &VolumeInfo,
@@ -142,28 +111,25 @@ pub(crate) async fn create(
     report: &mut FinishJobRequest,
 ) -> Result<admin::Volume, JobError> {
     let meta = &job.mover.meta;
-    let setting = |key: &str| old.settings.get(key).map_or("", String::as_str);
-    let old_kek = (old.encrypted && !options.decrypt).then(|| setting("kek").to_string());
-    // In a backup from a version without `auto`, `error` was the default and not a choice.
-    let on_full = admin::OnFull::from_str_name(setting("on_full"))
-        .filter(|it| *it != admin::OnFull::Error || setting("knows_on_full_auto") == "true");
+    let stored = settings::creation(old);
+    let old_kek = (old.encrypted && !options.decrypt).then(|| stored.kek().to_string());
     let mut request = admin::CreateVolumeRequest {
         name: format!("{}{RESTORING}", job.order.volume),
         tenant: job.order.tenant.clone(),
         size_bytes: old.size_bytes,
-        allow_single_replica: setting("allow_single_replica") == "true",
-        shared: setting("shared") == "true",
-        on_full: on_full.unwrap_or_default().into(),
-        compression: admin::Compression::from_str_name(setting("compression"))
-            .unwrap_or_default()
-            .into(),
         kek: options.kek.clone().or(old_kek),
-        profile: options.profile.as_deref().unwrap_or(setting("profile")).to_string(),
-        ..Default::default()
+        profile: options.profile.as_deref().unwrap_or(&stored.profile).to_string(),
+        ..stored.clone()
     };
     delete_leftover(meta, &request.name).await?;
     if !request.profile.is_empty() {
-        match meta.create_volume(request.clone()).await {
+        let with_profile = admin::CreateVolumeRequest {
+            replicas: 0,
+            write_quorum: 0,
+            failure_domain: 0,
+            ..request.clone()
+        };
+        match meta.create_volume(with_profile).await {
             Err(error) if error.code == Code::ProfileNotFound && options.profile.is_none() => {}
             result => return Ok(result?),
         }
@@ -175,9 +141,6 @@ pub(crate) async fn create(
             ),
         );
     }
-    request.replicas = setting("replicas").parse().unwrap_or_default();
-    request.write_quorum = setting("write_quorum").parse().unwrap_or_default();
-    request.set_failure_domain(admin::FailureDomain::from_str_name(setting("failure_domain")).unwrap_or_default());
     meta.create_volume(request).await.map_err(|error| match error.code {
         Code::NotEnoughDevices => JobError::new(
             error.code,

@@ -1,21 +1,16 @@
 //! Stores a volume's settings in its backups, and gives them to the volume that replaces it (ID4).
 
-use std::collections::BTreeMap;
-
-use cairn_api::Code;
 use cairn_api::admin::{self, ListSchedulesRequest, Schedule, VolumeSettings};
 use cairn_api::internal::FinishJobRequest;
-use cairn_backup::{Backup, Catalog, ErrorKind, Store};
+use cairn_backup::{Backup, Catalog, ErrorKind, Store, VolumeInfo};
+use prost::Message as _;
 
 use crate::job::Job;
 use crate::job_error::JobError;
 use crate::maintenance::append_note;
 
-/// Returns the manifest entries with the settings of `volume`, or with those of the metadata for `None`.
-pub(crate) async fn to_entries(
-    job: &Job,
-    volume: Option<&admin::Volume>,
-) -> Result<BTreeMap<String, String>, JobError> {
+/// Encodes the settings of `volume` for its manifest, or those of the metadata for `None`.
+pub(crate) async fn encode(job: &Job, volume: Option<&admin::Volume>) -> Result<Vec<u8>, JobError> {
     let names = &job.order.cluster_schedules;
     let mut cluster_schedules = match names.is_empty() {
         true => Vec::new(),
@@ -28,17 +23,17 @@ pub(crate) async fn to_entries(
         store: job.order.store.clone(),
         ..volume.map(VolumeSettings::of).unwrap_or_default()
     };
-    let mut entries = settings.to_entries();
-    entries.extend(volume.into_iter().flat_map(crate::restore::settings_of));
-    Ok(entries)
+    Ok(settings.encode_to_vec())
+}
+
+/// Returns the settings with which a restore of `backup` creates its volume.
+pub(crate) fn creation(backup: &VolumeInfo) -> admin::CreateVolumeRequest {
+    let settings = VolumeSettings::decode(&backup.settings[..]).unwrap_or_default();
+    settings.creation.unwrap_or_default()
 }
 
 async fn cluster_schedules(job: &Job) -> Result<Vec<Schedule>, JobError> {
-    match job.mover.meta.list_schedules(ListSchedulesRequest {}).await {
-        // A leader of feature level 1 does not show schedules to movers.
-        Err(error) if error.code == Code::Denied => Ok(Vec::new()),
-        listed => Ok(listed?.schedules),
-    }
+    Ok(job.mover.meta.list_schedules(ListSchedulesRequest {}).await?.schedules)
 }
 
 /// Returns the settings of the newest readable backup that the cluster of `backup` has made, from `backup` on. An
@@ -52,7 +47,7 @@ pub(crate) async fn read(
     let is_candidate = |it: &&Backup| it.run >= backup.run && catalog.cluster_of(it) == catalog.cluster_of(backup);
     for candidate in catalog.backups.iter().rev().filter(is_candidate) {
         match store.reader(catalog.series, candidate, false).await {
-            Ok(reader) => return Ok(VolumeSettings::from_entries(&reader.volume().settings, name)),
+            Ok(reader) => return Ok(VolumeSettings::from_backup(&reader.volume().settings, name)),
             Err(error) if error.kind == ErrorKind::Damaged => {}
             Err(error) => return Err(error),
         }

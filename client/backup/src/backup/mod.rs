@@ -12,7 +12,7 @@ use crate::fetch::{Lister, SeriesFolder};
 use crate::format::manifest::Manifest;
 use crate::format::names::{Item, ObjectId};
 use crate::format::seal::{Kind, Sealer};
-use crate::limits::{DAMAGED_OBJECTS_MAX, SETTINGS_MAX};
+use crate::limits::{DAMAGED_OBJECTS_MAX, MESSAGE_BYTES_MAX};
 use crate::store::{check_texts, unsuitable_store};
 use crate::{
     Backup, Catalog, Error, ErrorKind, Label, Owner, Phase, Progress, Result, Retention, RunId, Series, Source, Store,
@@ -114,13 +114,12 @@ impl BackupRequest {
         let BackupRequest {
             owner, label, volume, ..
         } = self;
-        if volume.size_bytes > VOLUME_BYTES_MAX || volume.settings.len() > SETTINGS_MAX {
+        if volume.size_bytes > VOLUME_BYTES_MAX || volume.settings.len().max(volume.domain.len()) > MESSAGE_BYTES_MAX {
             let what = format!(
-                "a backup supports at most {VOLUME_BYTES_MAX} bytes of volume size and {SETTINGS_MAX} volume settings"
+                "a backup supports at most {VOLUME_BYTES_MAX} bytes of data and {MESSAGE_BYTES_MAX} bytes of settings"
             );
             return Err(Error::new(ErrorKind::Usage, what));
         }
-        check_texts(volume.settings.keys().chain(volume.settings.values()))?;
         check_texts(owner.tenant.iter().chain(&label.schedule).chain(&label.set).chain([
             &owner.cluster_name,
             &owner.name,

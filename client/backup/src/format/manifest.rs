@@ -10,7 +10,7 @@ use cairn_proto::limits::VOLUME_BYTES_MAX;
 use super::names::RunId;
 use super::seal::ObjectShape;
 use super::{BLOCK, FormatResult, Record, ensure, put_pairs, take_pairs};
-use crate::limits::{SECTION_BYTES, SECTIONS_MAX, SETTINGS_MAX};
+use crate::limits::{MESSAGE_BYTES_MAX, SECTION_BYTES, SECTIONS_MAX};
 
 /// Properties of a backed-up volume that a restore needs in order to recreate it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -19,8 +19,10 @@ pub struct VolumeInfo {
     pub size_bytes: u64,
     /// Whether the volume was encrypted in its cluster (BK13).
     pub encrypted: bool,
-    /// Other volume settings, which this crate stores without interpreting them.
-    pub settings: BTreeMap<String, String>,
+    /// The volume's other settings: the API's message `VolumeSettings`, which this crate does not interpret.
+    pub settings: Vec<u8>,
+    /// The libvirt domain of the volume's set: the API's message `BackupDomain`. Empty if there is none.
+    pub domain: Vec<u8>,
 }
 
 impl VolumeInfo {
@@ -93,11 +95,19 @@ impl Manifest {
     }
 }
 
+fn take_message(input: &mut Reader<'_>, field: &'static str) -> FormatResult<Vec<u8>> {
+    let length = input.count(field, MESSAGE_BYTES_MAX)?;
+    Ok(input.bytes(length)?.to_vec())
+}
+
 impl Record for Manifest {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_u64(self.volume.size_bytes);
         out.put_u8(self.volume.encrypted.into());
-        put_pairs(out, self.volume.settings.iter());
+        for message in [&self.volume.settings, &self.volume.domain] {
+            out.put_u32(message.len() as u32);
+            out.put_bytes(message);
+        }
         put_pairs(out, self.sections.iter());
     }
 
@@ -105,7 +115,8 @@ impl Record for Manifest {
         let volume = VolumeInfo {
             size_bytes: input.u64()?,
             encrypted: input.bool("encrypted")?,
-            settings: take_pairs(input, "settings", SETTINGS_MAX)?,
+            settings: take_message(input, "settings")?,
+            domain: take_message(input, "domain")?,
         };
         ensure(volume.size_bytes <= VOLUME_BYTES_MAX, "size")?;
         let sections: BTreeMap<u32, Section> = take_pairs(input, "sections", SECTIONS_MAX)?;

@@ -201,7 +201,7 @@ impl<'a> Forger<'a> {
             Kind::MapIndex,
             &index,
         );
-        request.volume.settings.insert("replicas".to_string(), "3".to_string());
+        request.volume.settings = b"replicas=3".to_vec();
         let section = Section {
             run: RUN,
             shape,

@@ -18,7 +18,7 @@ fn story() -> Site {
         id: Uuid([3; 16]),
         volumes: 1,
     });
-    request.volume.settings.insert("replicas".to_string(), "3".to_string());
+    request.volume.settings = b"replicas=3".to_vec();
     site.run(&request).unwrap();
     site.volume.size = SECTION_BYTES + BLOCK;
     site.volume.write([CHUNK + 1, SECTION], 3);

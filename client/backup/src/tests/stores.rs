@@ -126,7 +126,7 @@ fn a_store_has_no_plaintext_and_knows_whether_the_volume_was_encrypted() {
     site.volume.write([0], Volume::RANDOM);
     let mut request = site.request();
     (request.volume.encrypted, request.owner.name) = (true, "payroll".to_string());
-    request.volume.settings.insert("kek".to_string(), "payroll".to_string());
+    request.volume.settings = b"kek=payroll".to_vec();
     assert!(site.run(&request).unwrap().backup.encrypted);
     assert_eq!(*site.reader("b1", false).volume(), request.volume);
     let all = Vec::from_iter(

@@ -30,7 +30,7 @@ fn back_up(store: &Store, number: u32) -> cairn_backup::Result<()> {
         id: Uuid([3; 16]),
         volumes: 1,
     });
-    request.volume.settings.insert("replicas".into(), "3".into());
+    request.volume.settings = b"replicas=3".to_vec();
     finish(store.backup(&request, &volume(number), &Progress::default())).map(drop)
 }
 

@@ -8,6 +8,7 @@ mod members;
 mod recovery;
 mod refusals;
 mod rounds;
+mod settings;
 mod switchover;
 
 use std::time::Duration;

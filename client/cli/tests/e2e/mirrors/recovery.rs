@@ -9,7 +9,7 @@ use crate::support::cluster::says;
 use crate::support::model::MIB;
 use crate::support::runbook::Runbook;
 
-fn lose_metadata(dev: &mut Dev) {
+pub(super) fn lose_metadata(dev: &mut Dev) {
     recover(dev, "");
     wait_heard(dev, 3);
     wait_for(dev, "access list", |list| list.to_string().contains("\"mover\""));

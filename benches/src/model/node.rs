@@ -3,7 +3,6 @@
 use anyhow::{Context as _, bail, ensure};
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::ids::DeviceId;
-use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 use cairn_storage_node::host::{BackgroundConfig, DeviceHost, HostAction, HostConfig, HostEvent};
@@ -42,7 +41,6 @@ impl Node {
             ..BackgroundConfig::OFF
         };
         let mut host = DeviceHost::new(Time::from_nanos(START), config, store);
-        host.raise_level(Time::from_nanos(START), FEATURE_LEVEL);
         host.measure(Time::from_nanos(START));
         Ok(Node {
             host,

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 use cairn_storage_node::host::DeviceHost;
-use cairn_storage_node::store::superblock::COMPRESSION_LEVEL;
 use cairn_storage_node::store::{CompressionLimits, CompressionPolicy};
 use cairn_storage_node::testing::store::containers::{destroyed_by, is_container};
 use cairn_testkit::rng::Rng;
@@ -255,7 +254,7 @@ impl World {
 
     fn open_compaction(&self) -> Option<String> {
         (0..self.options.nodes).map(Process::Node).find_map(|process| {
-            let host = self.host_of(process).filter(|host| host.level() >= COMPRESSION_LEVEL)?;
+            let host = self.host_of(process)?;
             host.usage().into_iter().find_map(|(group, usage)| {
                 let request = self.compression.policy.compact.get(&group.volume)?;
                 let is_done = usage.compact.is_some_and(|it| it.request == *request && it.is_done);

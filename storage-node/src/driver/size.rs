@@ -10,7 +10,6 @@ use rustix::fs::{SeekFrom, seek};
 use super::preallocate::spare_blocks;
 use super::serve::DeviceLoop;
 use crate::store::limits::{DEVICE_BLOCKS_MAX, GROWTH_BLOCKS_MIN};
-use crate::store::superblock::GROWTH_LEVEL;
 use crate::store::{OpenError, growth_reserve_blocks};
 
 /// The size of a disk or file at one moment.
@@ -64,8 +63,6 @@ impl DeviceLoop {
         self.metrics.unused.set(bytes(added).0 as f64);
         let obstacle = if added < GROWTH_BLOCKS_MIN {
             None
-        } else if self.host.level() < GROWTH_LEVEL {
-            Some("it needs feature level 2: run `cairn upgrade finish`")
         } else if disk.spare_blocks < growth_reserve_blocks(added) {
             // Without space for its larger reserve, the store would reject overwrites, and could not be opened.
             Some("the file system that holds the device file is nearly full: free up space on it")

@@ -22,7 +22,6 @@ use crate::store::commit::checkpoint::{Checkpoints, RecoveredCheckpoint};
 use crate::store::commit::staging::has_ample_space;
 use crate::store::context::Context;
 use crate::store::format::record::Target;
-use crate::store::format::superblock::{COMPRESSION_LEVEL, GROWTH_LEVEL};
 use crate::store::index::load::{EVICTION_LOOKS_MAX, EVICTION_LOOKS_PER_LOAD, LoadKey, RequestKind};
 use crate::store::index::loss_markers;
 use crate::store::io::{Origin, Purpose};
@@ -400,9 +399,6 @@ impl Engine {
 
     /// Adopts a compression policy. See [`Store::set_compression`](super::Store::set_compression).
     pub(crate) fn set_compression(&mut self, now: Time, policy: Option<Arc<CompressionPolicy>>, is_automatic: bool) {
-        if self.cx.level < COMPRESSION_LEVEL {
-            return;
-        }
         self.update_fullness();
         let backlog = &mut self.compaction.compression.backlog;
         backlog.set_policy(now, &self.cx.index, policy, is_automatic);
@@ -533,7 +529,7 @@ impl Engine {
     pub(crate) fn grow(&mut self, now: Time, blocks: u64) {
         let blocks = blocks.min(DEVICE_BLOCKS_MAX);
         let is_larger = blocks >= self.cx.identity.blocks + GROWTH_BLOCKS_MIN;
-        if is_larger && self.is_open() && self.cx.level >= GROWTH_LEVEL {
+        if is_larger && self.is_open() {
             self.scrub.superblock_rewrites.grow(blocks, self.cx.limits.planted);
             self.pump_due_at = Some(now);
         }

@@ -516,9 +516,8 @@ impl Store {
     }
 
     /// Sets which volumes an open store compresses; with `None`, no raw block is. Unless `is_automatic`, only the
-    /// policy's requests compress raw blocks. Garbage in containers is collected in any case. Has no effect below
-    /// [`superblock::COMPRESSION_LEVEL`], so call it periodically, but only with a current policy: a new replica is
-    /// not compressed before such a call.
+    /// policy's requests compress raw blocks. Garbage in containers is collected in any case. Call it periodically,
+    /// but only with a current policy: a new replica is not compressed before such a call.
     pub fn set_compression(&mut self, now: Time, policy: Option<Arc<CompressionPolicy>>, is_automatic: bool) {
         if let Inner::Running(engine) = &mut self.inner {
             engine.set_compression(now, policy, is_automatic);
@@ -618,8 +617,8 @@ impl Store {
     }
 
     /// Extends an open store to a device that now has `blocks` blocks, while it serves requests. Call repeatedly until
-    /// [`Store::blocks`] has risen: each call retries a write that has failed. Has no effect below
-    /// [`superblock::GROWTH_LEVEL`], or for fewer than [`limits::GROWTH_BLOCKS_MIN`] new blocks.
+    /// [`Store::blocks`] has risen: each call retries a write that has failed. Has no effect for fewer than
+    /// [`limits::GROWTH_BLOCKS_MIN`] new blocks.
     pub fn grow(&mut self, now: Time, blocks: u64) {
         if let Inner::Running(engine) = &mut self.inner {
             engine.grow(now, blocks);

@@ -28,7 +28,6 @@ use cairn_storage_node::host::{
     BackgroundConfig, ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId, Policy,
     RemotePeer, ReplicaStore,
 };
-use cairn_storage_node::store::superblock::GROWTH_LEVEL;
 use cairn_storage_node::store::{OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 use cairn_testkit::rng::Rng;
 
@@ -320,10 +319,6 @@ impl NodeActor {
         if self.setup.compression.is_some()
             && let Some(host) = self.real_host()
         {
-            // Where levels are mixed, only the response to a heartbeat may raise the level.
-            if !ctx.levels.is_mixed {
-                host.raise_level(ctx.now, ctx.levels.cluster);
-            }
             host.set_policy(Policy {
                 compression: Some(ctx.compression_policy.clone()),
                 ..Policy::default()
@@ -335,8 +330,7 @@ impl NodeActor {
     /// The answer to a heartbeat has told the cluster's level.
     fn follow_level(&mut self, ctx: &Ctx<'_>) {
         let run = self.setup.run;
-        let needs_level = ctx.levels.is_mixed || self.setup.may_grow;
-        if let Some(host) = self.real_host().filter(|_| needs_level) {
+        if let Some(host) = self.real_host().filter(|_| ctx.levels.is_mixed) {
             host.raise_level(ctx.now, ctx.levels.cluster);
             host.note_server(format!("{}, run {run}", ctx.me));
         }
@@ -361,7 +355,7 @@ impl NodeActor {
     /// Returns the number of blocks of the disk that the store could use, but does not.
     pub(in crate::sim) fn unused_blocks(&self) -> u64 {
         self.device_host()
-            .filter(|host| self.setup.may_grow && host.level() >= GROWTH_LEVEL)
+            .filter(|_| self.setup.may_grow)
             .map_or(0, |host| self.setup.geometry.blocks - host.store().blocks())
     }
 

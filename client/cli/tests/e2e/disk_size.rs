@@ -1,10 +1,8 @@
 //! A device that has grown is used while its node runs, and one that has shrunk is not served.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use cairn_storage_node::store::superblock::{GROWTH_LEVEL, Superblock};
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::run;
@@ -28,15 +26,6 @@ fn resize(file: &Path, mib: u64) {
         .unwrap()
         .set_len(mib << 20)
         .unwrap();
-}
-
-/// Returns whether the superblock copy in the last block of `file` has the cluster's feature level.
-fn is_last_superblock_current(file: &Path) -> bool {
-    let file = File::open(file).unwrap();
-    let mut block = [0; 4096];
-    let offset = file.metadata().unwrap().len() - block.len() as u64;
-    file.read_exact_at(&mut block, offset).unwrap();
-    Superblock::decode(&block).is_ok_and(|superblock| superblock.level() >= GROWTH_LEVEL)
 }
 
 /// Returns the content of the volume's mebibyte number `mib`.
@@ -95,8 +84,6 @@ fn a_device_that_has_shrunk_is_not_served_until_its_size_is_restored() {
     let mut guest = Connection::open(&dev.socket(), "v").unwrap();
     guest.write(0, &content(0));
     let file = device_file(&dev, "node-2");
-    // A new device rewrites its superblocks once, and a write of the last one would restore the size of a file.
-    assert!(wait_until(WHOLE_BOUND, || is_last_superblock_current(&file)));
     // Only the unused end is cut off, so no I/O fails.
     resize(&file, 400);
     let status = || run(&mut dev.cairn(&["status"])).out;

@@ -406,7 +406,7 @@ impl Checkpoints {
         cx.space.map_mut().freeze();
         let mut writer = DirectoryWriter::default();
         let changes = spare_blocks.is_some().then(|| cx.index.recent());
-        writer.index(&cx.index, &cx.index.loss_markers.checkpoint_flags(cx.level, changes));
+        writer.index(&cx.index, &cx.index.loss_markers.checkpoint_flags(changes));
         match changes {
             Some(changes) => writer.recent(changes),
             None => writer.loss_markers(&cx.index),

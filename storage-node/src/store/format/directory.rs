@@ -1,7 +1,7 @@
 //! The root of a checkpoint: a linked chain of blocks that lists seals, replicas, index leaves and other metadata. No
 //! entry crosses a block boundary. The layout is in DESIGN.md, "Root of the directory".
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
@@ -21,7 +21,6 @@ use crate::store::index::chunk::{ChunkKey, KEY_BYTES, PagePointer};
 use crate::store::index::counts::Counts;
 use crate::store::index::freeze::LeafRef;
 use crate::store::index::leaf::{LeafSize, LeafState};
-use crate::store::index::loss_markers::FlaggedReplicas;
 use crate::store::index::recent::{RecentChanges, RecentEntry};
 use crate::store::index::{Index, Replica};
 use crate::store::limits::NOTE_BYTES_MAX;
@@ -42,9 +41,6 @@ pub(crate) enum DirectoryEntry {
     Seal(VolumeId, Generation),
     /// A replica, and whether it may have loss markers on pages that the checkpoint does not list.
     Replica(GroupId, Replica, bool),
-    /// Flags all replicas, whose entries precede this one. It is encoded as an empty set of damaged pages of the
-    /// invalid volume 0, which programs of feature level 1 accept and never look up.
-    AllReplicasFlagged,
     /// An opaque metadata blob, such as a volume's descriptor or a group's configuration. Stored after the directory
     /// entry of the volume or replica that it describes.
     Note(NoteSubject, Note),
@@ -75,7 +71,7 @@ pub(crate) struct DirectoryWriter {
 
 impl DirectoryWriter {
     /// Adds the entries of `index`, except for its leaves. The replicas in `flagged` may have unlisted loss markers.
-    pub(crate) fn index(&mut self, index: &Index, flagged: &FlaggedReplicas) {
+    pub(crate) fn index(&mut self, index: &Index, flagged: &BTreeSet<GroupId>) {
         for (volume, generation) in index.seals() {
             self.add(1, |out| {
                 out.put_u64(volume.0);
@@ -83,11 +79,10 @@ impl DirectoryWriter {
             });
         }
         for (group, replica) in index.replicas() {
-            let is_flagged = matches!(flagged, FlaggedReplicas::Listed(groups) if groups.contains(group));
             self.add(2, |out| {
                 put_group(out, *group);
                 out.put_u8(replica.role);
-                out.put_u8(is_flagged.into());
+                out.put_u8(flagged.contains(group).into());
                 out.put_bytes(&[0; 2]);
                 out.put_u64(replica.epoch.0);
                 out.put_u64(replica.blocks);
@@ -129,10 +124,6 @@ impl DirectoryWriter {
         }
         if let Some(state) = index.scrub() {
             self.add(5, |out| state.encode(out));
-        }
-        if *flagged == FlaggedReplicas::All {
-            let entry = RecentEntry::Damaged(ChunkKey::MIN, 0);
-            self.add(entry.number(), |out| entry.encode(out));
         }
     }
 
@@ -339,10 +330,7 @@ pub(crate) fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<Director
         7 => DirectoryEntry::PendingDelete(get_group(&mut body)?),
         8 => DirectoryEntry::Orphans,
         RecentEntry::GROUP | RecentEntry::DAMAGED | RecentEntry::SEGMENT => {
-            match RecentEntry::decode(number, &mut body, end)? {
-                RecentEntry::Damaged(key, 0) if key == ChunkKey::MIN => DirectoryEntry::AllReplicasFlagged,
-                entry => DirectoryEntry::Recent(entry),
-            }
+            DirectoryEntry::Recent(RecentEntry::decode(number, &mut body, end)?)
         }
         11 => DirectoryEntry::Note(NoteSubject::decode(&mut body)?, Note::decode(&mut body)?),
         5 => DirectoryEntry::Scrub(ScrubState::decode(&mut body)?),
@@ -404,7 +392,7 @@ pub(crate) fn blocks_max(index: &Index, map_blocks: usize) -> u64 {
         + index.tables().root_bytes()
         + index.pending_deletes().len() * (HEAD_BYTES + GROUP_BYTES)
         + index.leaves().len() * LEAF_ENTRY_BYTES
-        + index.loss_markers.entries_max() * (HEAD_BYTES + KEY_BYTES + 8)
+        + index.loss_markers.reserved_entries().len() * (HEAD_BYTES + KEY_BYTES + 8)
         + map_blocks * MAP_ENTRY_BYTES
         + HEAD_BYTES
         + ScrubState::BYTES
@@ -534,7 +522,7 @@ mod tests {
 
     fn blocks(index: &Index) -> Vec<Bytes> {
         let mut writer = DirectoryWriter::default();
-        writer.index(index, &FlaggedReplicas::Listed([].into()));
+        writer.index(index, &BTreeSet::new());
         for (key, leaf) in index.leaves() {
             writer.leaf(*key, LeafRef::of(leaf), leaf.size);
         }

@@ -45,10 +45,11 @@ impl NoteSubject {
     /// Returns the minimum on-disk feature level that a device needs in order to store this kind of metadata blob.
     pub fn level(self) -> Level {
         match self {
-            NoteSubject::Cluster | NoteSubject::Volume(_) | NoteSubject::Group(_) | NoteSubject::Revoked(_) => {
-                Level::FIRST
-            }
-            NoteSubject::Server => Level(2),
+            NoteSubject::Cluster
+            | NoteSubject::Volume(_)
+            | NoteSubject::Group(_)
+            | NoteSubject::Revoked(_)
+            | NoteSubject::Server => Level::FIRST,
         }
     }
 

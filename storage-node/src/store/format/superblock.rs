@@ -41,10 +41,6 @@ const _: () = assert!(FEATURE_LEVEL.0 <= u64::BITS, "each level has a feature bi
 const RO_COMPAT_KNOWN: u64 = 0;
 /// Compatible feature of a store that has grown since it was formatted.
 const COMPAT_GROWN: u64 = 1;
-/// Feature level from which a store grows. Older programs do not follow rules DG3 and DG4.
-pub const GROWTH_LEVEL: Level = Level(2);
-/// Feature level from which a store compresses blocks.
-pub const COMPRESSION_LEVEL: Level = Level(2);
 
 /// Identity of a device. It is written by formatting and stays the same until the device is formatted again,
 /// except that `blocks` can rise.
@@ -100,7 +96,7 @@ impl fmt::Display for UnusedSpace {
             DEVICE_BLOCKS_MAX => {
                 "the maximum device size is just under 240 TiB. Split the disk into partitions to use all of it"
             }
-            _ => "the device has grown. A node that serves it adds 1 MiB or more, from feature level 2 on",
+            _ => "the device has grown. A node that serves it adds 1 MiB or more",
         };
         let size = cairn_proto::units::ByteSize(self.bytes());
         write!(f, "the last {size} of the device are not used: {why}")
@@ -119,8 +115,7 @@ pub struct Superblock {
     pub compat: u64,
     /// Bitmask of features that older programs may ignore if they only read the device.
     pub ro_compat: u64,
-    /// Bitmask of features that a program must support to use the device: one bit for each feature level after the
-    /// first.
+    /// Bitmask of features that a program must support to use the device: bit `n` stands for feature level `n + 2`.
     pub incompat: u64,
 }
 

@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_proto::ids::{ChunkIndex, GroupId, Layer, VolumeId};
-use cairn_proto::level::Level;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 
@@ -31,17 +30,6 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 const RESERVED_CHUNKS_MAX: usize = 120;
 /// Delay between two chunks of a scan. Without it, the scan of a large cached index would stall the device's requests.
 const SCAN_INTERVAL: Duration = Duration::from_millis(10);
-/// Feature level from which a checkpoint flags single replicas. Older programs reject that flag.
-const FLAG_LEVEL: Level = Level(2);
-
-/// The replicas that may have loss markers on pages that a checkpoint does not list.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum FlaggedReplicas {
-    /// These replicas, each of which has a flag in its directory entry.
-    Listed(BTreeSet<GroupId>),
-    /// Any replica of the device. The format of feature level 1 cannot be more precise.
-    All,
-}
 
 /// The index pages that have loss markers, or may have some. Pages are given as a non-zero bitmask per chunk.
 #[derive(Debug, Default)]
@@ -136,15 +124,9 @@ impl LossMarkers {
         chunks.map(|(key, pages)| RecentEntry::Damaged(*key, *pages))
     }
 
-    /// Returns the number of checkpoint entries to reserve space for: the [reserved entries](Self::reserved_entries),
-    /// and the one that encodes [`FlaggedReplicas::All`].
-    pub(crate) fn entries_max(&self) -> usize {
-        self.reserved_entries().len() + usize::from(self.volumes().next().is_some())
-    }
-
-    /// Returns the replicas that a checkpoint at `level` must flag, because it does not list all of their suspected
+    /// Returns the replicas that a checkpoint must flag, because it does not list all of their suspected
     /// pages. The checkpoint has the list `recent`, or else the [reserved entries](Self::reserved_entries).
-    pub(crate) fn checkpoint_flags(&self, level: Level, recent: Option<&RecentChanges>) -> FlaggedReplicas {
+    pub(crate) fn checkpoint_flags(&self, recent: Option<&RecentChanges>) -> BTreeSet<GroupId> {
         let mut groups = BTreeSet::from_iter(self.flagged.keys().copied());
         for (position, (key, pages)) in self.suspected.iter().enumerate() {
             let is_listed = match recent {
@@ -155,10 +137,7 @@ impl LossMarkers {
                 groups.insert(key.group);
             }
         }
-        if level < FLAG_LEVEL && !groups.is_empty() {
-            return FlaggedReplicas::All;
-        }
-        FlaggedReplicas::Listed(groups)
+        groups
     }
 
     /// Returns the time at which [`check_pages`] has a retry or a step of a scan to run.

@@ -314,14 +314,6 @@ impl Index {
                 }
                 self.replicas.insert(group, replica).is_none()
             }
-            DirectoryEntry::AllReplicasFlagged => {
-                if !self.planted.is(Planted::LossForgotten) {
-                    for group in self.replicas.keys() {
-                        self.loss_markers.flag(*group, ChunkKey::MIN.chunk);
-                    }
-                }
-                true
-            }
             DirectoryEntry::Note(subject, note) => self.put_note(subject, &note),
             DirectoryEntry::Leaf(key, state, size) => {
                 self.list_leaf(key, Leaf::listed(state, size));

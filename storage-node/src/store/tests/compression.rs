@@ -489,15 +489,6 @@ fn a_new_replica_stays_raw_until_a_later_policy_includes_it() {
 }
 
 #[test]
-fn nothing_is_compressed_below_the_feature_level() {
-    let mut rig = Rig::new(8 << 10, StoreLimits::default(), 1);
-    rig.create();
-    rig.store.set_compression(rig.now, Some(Arc::default()), true);
-    rig.write(0, 0, 256, 1);
-    assert_eq!(rig.store.compression_demand(rig.now), None);
-}
-
-#[test]
 fn a_tenant_at_its_quota_may_overwrite_compressed_blocks() {
     let mut volume = Volume::compressed(8 << 10, 1);
     volume.rig.store.set_full_volumes(Arc::new([GROUP.volume].into()));

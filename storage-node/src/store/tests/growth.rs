@@ -1,7 +1,6 @@
 //! A store grows with its device (rules DG1 to DG4).
 
 use cairn_proto::disk::{DeviceBlock, DiskGeometry, DiskOp};
-use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::planted::Planted;
 
@@ -17,12 +16,10 @@ use crate::testing::store::crash::CrashRun;
 
 const BLOCKS: u64 = 1000;
 
-/// Returns a store with one replica, at the newest feature level.
-fn current(blocks: u64, limits: StoreLimits) -> Rig {
+/// Returns a store with one replica.
+fn with_replica(blocks: u64, limits: StoreLimits) -> Rig {
     let mut rig = Rig::new(blocks, limits, 1);
     rig.create();
-    rig.store.raise_level(rig.now, FEATURE_LEVEL);
-    rig.take_actions();
     rig.settle();
     rig
 }
@@ -82,7 +79,7 @@ fn a_full_device_takes_new_data_after_each_growth() {
             zero_ahead: is_file,
             ..StoreLimits::tiny()
         };
-        let mut rig = current(BLOCKS, limits);
+        let mut rig = with_replica(BLOCKS, limits);
         let mut written = fill(&mut rig, 0);
         // The first growth ends at the end of a map page.
         for added in [1049, GROWTH_BLOCKS_MIN, 3001] {
@@ -98,21 +95,17 @@ fn a_full_device_takes_new_data_after_each_growth() {
 }
 
 #[test]
-fn nothing_grows_at_the_first_level_or_by_a_few_blocks() {
-    let mut old = Rig::new(BLOCKS, StoreLimits::tiny(), 1);
-    let mut new = current(BLOCKS, StoreLimits::tiny());
-    for (rig, added) in [(&mut old, BLOCKS), (&mut new, GROWTH_BLOCKS_MIN - 1)] {
-        rig.device.grow(added);
-        rig.store.grow(rig.now, BLOCKS + added);
-        rig.take_actions();
-        assert_eq!((rig.device.in_flight().count(), rig.store.blocks()), (0, BLOCKS));
-    }
+fn store_does_not_grow_by_a_few_blocks() {
+    let mut rig = with_replica(BLOCKS, StoreLimits::tiny());
+    rig.device.grow(GROWTH_BLOCKS_MIN - 1);
+    rig.report_size();
+    assert_eq!((rig.device.in_flight().count(), rig.store.blocks()), (0, BLOCKS));
 }
 
 #[test]
 fn a_superblock_copy_that_can_not_be_written_delays_the_growth_and_stops_nothing() {
     for place in [2 * BLOCKS - 1, 0, 1] {
-        let mut rig = current(BLOCKS, StoreLimits::tiny());
+        let mut rig = with_replica(BLOCKS, StoreLimits::tiny());
         rig.device.grow(BLOCKS);
         rig.report_size();
         while rig.step_with(|op| matches!(op, DiskOp::Write { at, .. } if at.0 == place).then(Fault::default)) {}
@@ -134,7 +127,7 @@ fn the_scrub_finds_no_damage_during_a_growth_and_repairs_the_new_last_copy() {
         other => panic!("{other:?}"),
     };
     for steps in 0..8 {
-        let mut rig = current(BLOCKS, StoreLimits::tiny());
+        let mut rig = with_replica(BLOCKS, StoreLimits::tiny());
         rig.device.grow(BLOCKS);
         rig.report_size();
         (0..steps).for_each(|_| _ = rig.step());
@@ -150,7 +143,7 @@ fn the_scrub_finds_no_damage_during_a_growth_and_repairs_the_new_last_copy() {
 /// The block at the former end still holds a valid superblock of the former size.
 #[test]
 fn a_device_that_has_shrunk_to_its_former_size_is_refused() {
-    let mut rig = current(BLOCKS, StoreLimits::tiny());
+    let mut rig = with_replica(BLOCKS, StoreLimits::tiny());
     grow(&mut rig, BLOCKS);
     let geometry = DiskGeometry {
         blocks: BLOCKS,
@@ -168,7 +161,7 @@ fn a_device_that_has_shrunk_to_its_former_size_is_refused() {
 
 #[test]
 fn a_store_grows_to_the_largest_size_and_its_reserve_stays_within_the_bound() {
-    let mut rig = current(4096, StoreLimits::default());
+    let mut rig = with_replica(4096, StoreLimits::default());
     for added in [GROWTH_BLOCKS_MIN, 1 << 15, 1 << 28, DEVICE_BLOCKS_MAX] {
         let before = rig.store.space();
         rig.device.grow(added);

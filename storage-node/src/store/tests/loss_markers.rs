@@ -4,14 +4,12 @@ use bytes::Bytes;
 use cairn_proto::block::{ApplyMode, BlockState, Content};
 use cairn_proto::disk::DiskOp;
 use cairn_proto::ids::{Epoch, Layer};
-use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use cairn_proto::planted::{BUILT_IN, Planted};
 
 use super::rig::*;
 use crate::store::StoreLimits;
 use crate::store::api::{StoreRequest, WriteContent};
-use crate::store::index::loss_markers::FlaggedReplicas;
 use crate::store::limits::DAMAGED_KNOWN_MAX;
 use crate::testing::Fault;
 
@@ -146,21 +144,8 @@ fn markers_beyond_the_bounded_lists_are_reported_until_the_last_is_repaired() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
-    check_markers_beyond_the_bounded_lists(FEATURE_LEVEL);
-}
-
-#[test]
-fn markers_beyond_the_bounded_lists_are_reported_at_feature_level_1() {
-    if !cairn_testkit::runs_long_tests() {
-        return;
-    }
-    check_markers_beyond_the_bounded_lists(Level::FIRST);
-}
-
-fn check_markers_beyond_the_bounded_lists(level: Level) {
     for (blocks, chunks) in [(SMALL, 125), (4 * LARGE, DAMAGED_KNOWN_MAX as u32 + 5)] {
         let mut rig = Rig::new(blocks, page_by_page(), 1);
-        rig.store.raise_level(rig.now, level);
         rig.create();
         (0..chunks).for_each(|chunk| mark_lost(&mut rig, chunk, 0));
         rig = rig.cold();
@@ -178,14 +163,10 @@ fn check_markers_beyond_the_bounded_lists(level: Level) {
 }
 
 #[test]
-fn a_checkpoint_flags_no_single_replica_while_older_programs_must_be_able_to_read_it() {
+fn checkpoint_flags_a_replica_with_unlisted_markers() {
     let mut rig = Rig::new(SMALL, page_by_page(), 1);
     rig.create();
     (0..125).for_each(|chunk| mark_lost(&mut rig, chunk, 0));
     let markers = &rig.engine().cx.index.loss_markers;
-    assert_eq!(markers.checkpoint_flags(Level::FIRST, None), FlaggedReplicas::All);
-    assert_eq!(
-        markers.checkpoint_flags(FEATURE_LEVEL, None),
-        FlaggedReplicas::Listed([GROUP].into())
-    );
+    assert_eq!(markers.checkpoint_flags(None), [GROUP].into());
 }

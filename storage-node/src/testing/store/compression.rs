@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_proto::level::FEATURE_LEVEL;
-
 use super::content::GROUP;
 use super::rig::Rig;
 use crate::store::limits::RELIEF_WAIT_MAX;
@@ -21,14 +19,13 @@ pub const COLD_SOON: CompressionLimits = CompressionLimits {
 const STEPS_MAX: u32 = 10_000;
 
 impl Rig {
-    /// Passes the cluster's feature level and a policy to the store, as a node does periodically. A new id in `compact`
-    /// starts a pass that treats all data of the test volume as cold.
+    /// Passes a policy to the store, as a node does periodically. A new id in `compact` starts a pass that treats
+    /// all data of the test volume as cold.
     pub fn report_policy(&mut self, compact: Option<u64>) {
         let policy = CompressionPolicy {
             compact: compact.map(|id| (GROUP.volume, id)).into_iter().collect(),
             ..CompressionPolicy::default()
         };
-        self.store.raise_level(self.now, FEATURE_LEVEL);
         self.store.set_compression(self.now, Some(Arc::new(policy)), true);
         self.take_actions();
     }
@@ -41,8 +38,6 @@ impl Rig {
 
     /// Compresses the test volume as `cairn volume compact` does. Compression stays enabled.
     pub fn compact_volume(&mut self) {
-        // The store takes a policy only once its level has risen.
-        self.report_policy(None);
         self.settle();
         self.next_ticket += 1;
         self.report_policy(Some(self.next_ticket));

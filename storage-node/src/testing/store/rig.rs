@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_proto::disk::{DiskGeometry, DiskOp, DiskToken};
-use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::time::Time;
 
 use super::content::{GROUP, params};
@@ -159,12 +158,10 @@ impl Rig {
         }
     }
 
-    /// Passes the cluster's feature level and the device's size to the store, as a node does periodically, if the
-    /// device is larger than the store.
+    /// Passes the device's size to the store, as a node does periodically, if the device is larger than the store.
     pub fn report_size(&mut self) {
         let blocks = self.device.geometry().blocks;
         if self.store.blocks() < blocks {
-            self.store.raise_level(self.now, FEATURE_LEVEL);
             self.store.grow(self.now, blocks);
             self.take_actions();
             self.capture_crash_point();
@@ -174,8 +171,8 @@ impl Rig {
     /// Runs the store until it is idle and uses the entire device. Fails if it does not grow.
     pub fn finish_growth(&mut self) -> Result<(), String> {
         let blocks = self.device.geometry().blocks;
-        // The level may have to rise first, and then a growth to an earlier size may have to end.
-        for _ in 0..3 {
+        // A growth to an earlier size may have to end first.
+        for _ in 0..2 {
             self.report_size();
             self.settle();
         }

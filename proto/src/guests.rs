@@ -40,7 +40,6 @@ pub struct Claim {
 }
 
 /// The circumstances of a [`Claim`] that decide whether it may take the disk from a living guest (rules D10 and D11).
-/// Ignored below feature level 2.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ClaimTerms {
     /// Whether an operator has requested that the guest take the disk in any case.

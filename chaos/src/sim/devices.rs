@@ -177,8 +177,7 @@ impl World {
         if self.options.devices && self.busy && named.first_session == session {
             named.comes_back = devices.rng.permille(350);
             let is_new = !devices.all.contains_key(&session);
-            // A VM takes the disk from any guest until the cluster has the new feature level.
-            if is_new && !self.options.upgrade && devices.rng.permille(VM_PERMILLE) {
+            if is_new && devices.rng.permille(VM_PERMILLE) {
                 named.is_forced = false;
             } else if is_new && !devices.rng.permille(devices.forced_permille) {
                 let is_forced = devices.rng.permille(devices.forced_permille);

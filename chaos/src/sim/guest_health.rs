@@ -11,7 +11,6 @@ use cairn_api::ProblemCode;
 use cairn_api::admin::ClusterStatus;
 use cairn_client::core::api::VolumeHandle;
 use cairn_client::volume::api::{OpId, VolumeError};
-use cairn_meta::state::guest_errors::GUEST_ERRORS_LEVEL;
 use cairn_meta::state::model::State;
 use cairn_proto::ids::{ClusterIncarnation, VolumeId};
 use cairn_proto::time::Time;
@@ -154,7 +153,7 @@ impl World {
         let counts = match error {
             VolumeError::Damaged | VolumeError::NoSpace => true,
             // Without a rival or an operator, only the cluster itself can have taken the volume from the guest.
-            VolumeError::Fenced => session.is_some() && self.options.recoveries == 0 && !self.options.upgrade,
+            VolumeError::Fenced => session.is_some() && self.options.recoveries == 0,
             _ => false,
         };
         // The start of any named guest ends the errors of a snapshot's readers.
@@ -326,7 +325,7 @@ impl World {
                 .volumes()
                 .get(&error.volume)
                 .filter(|volume| volume.trash.is_none())?;
-            let start = match error.is_committed && state.feature_level() >= GUEST_ERRORS_LEVEL {
+            let start = match error.is_committed {
                 true => watch.leader.map(|(_, since)| since),
                 false => connected(error.client),
             };

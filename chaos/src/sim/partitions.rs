@@ -9,7 +9,6 @@ use std::time::Duration;
 use cairn_api::ProblemCode;
 use cairn_meta::state::model::{DeviceState, Group};
 use cairn_proto::ids::GroupId;
-use cairn_proto::level::FEATURE_LEVEL;
 use cairn_testkit::rng::Rng;
 
 use super::actors::address_of;
@@ -101,13 +100,6 @@ impl World {
             self.may_hold(state, node) && device.is_some_and(|it| it.state == DeviceState::Active && !it.lost_writes)
         };
         if !is_healthy || !(0..self.options.nodes).all(is_sound) || !self.setup.full_nodes().is_empty() {
-            return None;
-        }
-        // A program of the previous level lacks the message `Echo`, which tests idle paths.
-        let is_old = |process: Process| {
-            matches!(process, Process::Client(_) | Process::Node(_)) && self.levels.of(process) < FEATURE_LEVEL
-        };
-        if self.processes().into_iter().any(is_old) {
             return None;
         }
         let (id, client) = self.sessions.iter().find_map(|session| {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use cairn_api::ProblemCode;
 use cairn_meta::limits::NODE_SILENCE_MS;
 use cairn_meta::state::command::{DeviceRegistration, Logged, RegisterNode};
-use cairn_meta::state::twins::{IdentityKind, TWINS_LEVEL};
+use cairn_meta::state::twins::IdentityKind;
 use cairn_meta::state::{Outcome, Refusal, State};
 use cairn_proto::ids::CommitSeq;
 use cairn_testkit::rng::Rng;
@@ -81,7 +81,7 @@ pub(super) fn judge_admission(
         Some("a running node keeps its device")
     } else if state.twins().iter().any(|twin| twin.kind == IdentityKind::Device) {
         Some("a known twin never gets the device")
-    } else if has_moved && copy.commit_seq < original.commit_seq && state.feature_level() >= TWINS_LEVEL {
+    } else if has_moved && copy.commit_seq < original.commit_seq {
         Some("an outdated copy does not move a device")
     } else {
         None

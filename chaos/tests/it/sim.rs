@@ -99,11 +99,6 @@ fn a_copy_that_rots_before_the_write_is_acknowledged_is_no_lost_write() {
 }
 
 #[test]
-fn a_client_of_the_previous_level_need_not_report_an_idle_path() {
-    assert_kept(&run_seed(90_040_064, Keep::Hash).0);
-}
-
-#[test]
 fn a_new_disk_gets_the_copy_of_the_dead_one_that_it_replaces() {
     assert_kept(&run(Options::of_seed(20_001_353), Keep::Hash).0);
 }

@@ -142,7 +142,7 @@ impl Device {
             || limits.requests_in_flight == 0
         {
             return Err(
-                "the device's message size limits are below the minimum that protocol version 1 requires".to_string(),
+                "the device's message size limits are below the minimum that the protocol requires".to_string(),
             );
         }
         self.limits = limits;

@@ -128,7 +128,7 @@ impl ClientCore {
         for event in device.connected_events() {
             self.notify_volumes(id, &event);
         }
-        self.watch_path(id, ours.may_echo(theirs));
+        self.watch_path(id, theirs.answers_echo());
         // The seals are sent after this, when the volumes are next polled.
         self.send_card(vec![conn]);
     }

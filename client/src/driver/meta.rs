@@ -410,7 +410,7 @@ async fn check_admission(
     mut terms: ClaimTerms,
 ) -> Result<Verdict, MetaError> {
     terms.is_connecting = true;
-    // No grant has this number, so a server at feature level 1 can't mistake the query for a repeated claim.
+    // A query is outside the sequence of this client's claims, so it takes a number that no grant has.
     let number = ClaimNumber(u64::MAX);
     let query = Claim {
         run: identity.client,

@@ -39,22 +39,6 @@ impl Schedule {
         let zone = self.time_zone.as_ref().filter(|_| self.at.is_none());
         rules.join(", ") + &zone.map_or(String::new(), |zone| format!(" ({zone})"))
     }
-
-    /// Returns whether the schedule has a setting that a server of feature level 1 would ignore.
-    pub fn needs_level_2(&self) -> bool {
-        let level_1 = Schedule {
-            name: self.name.clone(),
-            volume: self.volume.clone(),
-            label: self.label.clone(),
-            every_ms: self.every_ms,
-            keep: self.keep,
-            lock_ms: self.lock_ms,
-            freeze: self.freeze,
-            store: self.store.clone(),
-            ..Schedule::default()
-        };
-        *self != level_1
-    }
 }
 
 /// Formats `ms` in the largest unit that divides it.

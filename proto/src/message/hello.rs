@@ -105,9 +105,9 @@ impl Hello {
         (newest >= self.version_min.max(other.version_min)).then_some(newest)
     }
 
-    /// Returns whether the sender of this hello may send `Echo` to the device that has responded with `device`.
-    pub fn may_echo(&self, device: &Hello) -> bool {
-        device.features & features::ECHO != 0 && self.common_version(device) >= Some(2)
+    /// Returns whether the sender of this hello responds to `Echo`.
+    pub fn answers_echo(&self) -> bool {
+        self.features & features::ECHO != 0
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {

@@ -37,6 +37,7 @@ pub use write::{Durable, Write, WriteData};
 use crate::codec::{DecodeError, Put, Reader};
 use crate::frame::{ChannelId, Class, DataPart, EncodedFrame, Flags, FrameError, FrameHeader};
 use crate::ids::{Correlation, Generation, GroupId, GroupIndex, Layer, VolumeId};
+use crate::level::Level;
 use crate::limits::{BLOCK_BYTES, FRAME_BLOCKS_MAX, FRAME_HEADER_BYTES};
 use crate::units::BlockRange;
 
@@ -107,10 +108,9 @@ messages! {
     Credit(Credit) = 0x05,
     /// Closes this channel (the session with one device on a shared connection). Either side may send it.
     Close(Empty) = 0x06,
-    /// Notice that the device is shutting down cleanly and will close the connection. Exists since version 2; there is
-    /// no response.
+    /// Notice that the device is shutting down cleanly and will close the connection. There is no response.
     Stopping(Empty) = 0x07,
-    /// Request that tests whether the network carries large packets. Exists since version 2.
+    /// Request that tests whether the network carries large packets.
     Echo(Padding) = 0x08,
     /// Response to `Echo`, with the same padding.
     Echoed(Padding) = 0x09,
@@ -193,10 +193,7 @@ impl Message {
     /// Returns the oldest protocol version that has this message. A peer on an older version would close the connection
     /// on receiving it.
     pub fn first_version(&self) -> u16 {
-        match self {
-            Message::Stopping(_) | Message::Echo(_) | Message::Echoed(_) => 2,
-            _ => 1,
-        }
+        Level::FIRST.0 as u16
     }
 
     /// Returns true if the message expects a response.

@@ -52,7 +52,7 @@ pub enum OnFull {
     Auto = 0,
     /// The write waits until there is room.
     Wait = 1,
-    /// The write fails. Needs feature level 2.
+    /// The write fails.
     Error = 2,
 }
 

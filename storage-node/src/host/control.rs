@@ -43,16 +43,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Sends a shutdown notice to the clients that have volumes attached, if their protocol version supports it, so
-    /// that their logs can distinguish a clean stop from a crash.
+    /// Sends a shutdown notice to the clients that have volumes attached, so that their logs can distinguish a clean
+    /// stop from a crash.
     pub fn notify_stopping(&mut self) {
-        let message = Message::Stopping(Empty);
         for (&conn, connection) in &self.connections {
-            let understands = connection
-                .peer
-                .is_some_and(|peer| peer.version >= message.first_version());
-            if understands && connection.is_guest() && connection.holds().next().is_some() {
-                let envelope = Envelope::new(Correlation(0), message.clone());
+            if connection.is_guest() && connection.holds().next().is_some() {
+                let envelope = Envelope::new(Correlation(0), Message::Stopping(Empty));
                 self.actions.push_back(HostAction::Send { conn, envelope });
             }
         }

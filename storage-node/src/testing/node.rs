@@ -170,7 +170,6 @@ fn tcp(address: SocketAddr) -> TcpStream {
 pub struct Client {
     pub stream: Box<dyn Stream>,
     pub correlation: u64,
-    pub version: u16,
     pub features: u64,
     /// Where it sends, and expects answers.
     pub channel: ChannelId,
@@ -204,7 +203,6 @@ impl Client {
         Client {
             stream: Box::new(stream),
             correlation: 0,
-            version: Hello::VERSION,
             features: features::NONE,
             channel: ChannelId::FIRST,
         }
@@ -264,11 +262,7 @@ impl Client {
     }
 
     pub fn hello(&mut self, whom: Whom) -> Message {
-        let mut message = hello(whom, self.features);
-        if let Message::Hello(hello) = &mut message {
-            (hello.version_min, hello.version_max) = (self.version, self.version);
-        }
-        self.ask(message)
+        self.ask(hello(whom, self.features))
     }
 
     /// Connected, greeted, sealed and joined.

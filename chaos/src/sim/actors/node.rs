@@ -361,7 +361,7 @@ impl NodeActor {
 
     /// Its process is about to end in order.
     pub(in crate::sim) fn stop(&mut self, ctx: &mut Ctx<'_>) {
-        if let Some(host) = self.real_host().filter(|_| ctx.levels.of(ctx.me) == FEATURE_LEVEL) {
+        if let Some(host) = self.real_host() {
             host.notify_stopping();
             self.act(ctx);
         }

@@ -155,11 +155,7 @@ fn line(event: &admin::Event) -> String {
     let by = caller
         .map(|(by, from)| format!(" [by {by} from {from}]"))
         .unwrap_or_default();
-    let severity = match event.severity() {
-        // A server of an earlier version sends no severity.
-        EventSeverity::Unspecified => "-".to_string(),
-        severity => format!("{severity:?}").to_lowercase(),
-    };
+    let severity = format!("{:?}", event.severity()).to_lowercase();
     format!("{}  {severity:8}  {}{cause}{by}\n", utc(event.unix_ms), event.message)
 }
 

@@ -4,7 +4,7 @@
 use cairn_api::admin::*;
 use cairn_api::{Json, MetaClient};
 use cairn_cli::config::Span;
-use cairn_ops::{Failure, FailureKind};
+use cairn_ops::Failure;
 use cairn_proto::units::{ByteSize, utc};
 use clap::{Args, Subcommand};
 
@@ -91,11 +91,6 @@ fn assign(global: &Global, host: &str, credentials: &[String]) -> Result<(), Fai
     };
     let doing = format!("assign credentials to host `{host}`");
     let response = call(global, &doing, async |meta| meta.register_host(request).await)?;
-    if !response.recorded {
-        let message = format!("can't {doing}: the feature level of the cluster is too low");
-        let failure = Failure::new(FailureKind::Refused, message);
-        return Err(failure.hint("Upgrade all hosts, and run `cairn upgrade finish`."));
-    }
     output::show(global.json, &Json(&response), || {
         format!("assigned to host {host}: {}\n", credentials.join(", "))
     })

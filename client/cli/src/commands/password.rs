@@ -87,10 +87,7 @@ impl AccessSession {
     /// Creates a person who has a password and no credential file.
     pub(super) async fn create_person(&self, request: admin::CreatePrincipalRequest) -> Result<(), Failure> {
         let name = request.name.clone();
-        // An older server would ignore `without_key`, and register a key that nobody has.
         let doing = format!("create credential `{name}`");
-        let status = self.meta.status().await.map_err(self.map_error(doing.clone()))?;
-        crate::serve::console::check_level(status.feature_level)?;
         let verifier = self.verifier(&name, &read_new_password(&name)?);
         self.meta
             .create_principal(request)

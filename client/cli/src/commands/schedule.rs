@@ -7,7 +7,6 @@ use cairn_api::{ClientError, Json, MetaClient};
 use cairn_calendar::{DAY_MS, WEEK_MS};
 use cairn_cli::config::Span;
 use cairn_meta::limits::PAGE_MAX;
-use cairn_meta::state::schedules::SCHEDULE_OPTIONS_LEVEL;
 use cairn_ops::{Failure, FailureKind};
 use cairn_proto::units::utc;
 use clap::{ArgGroup, Args, Subcommand};
@@ -185,29 +184,12 @@ fn set(global: &Global, schedule: Schedule) -> Result<(), Failure> {
     if schedule.store.is_none() {
         check_makes_no_backups(global, &schedule.name, volume)?;
     }
-    if schedule.needs_level_2() {
-        check_level(global)?;
-    }
     // The server has filled in the defaults.
     let mut stored = change(global, volume, vec![schedule.clone()], Vec::new())?;
     stored.retain(|it| it.name == schedule.name);
     output::show(global.json, &Json(stored.first().unwrap_or(&schedule)), || {
         table(&stored)
     })
-}
-
-/// Fails during an upgrade from feature level 1. A server of that level would ignore the newer options of a schedule,
-/// and delete the backups that they are meant to keep.
-fn check_level(global: &Global) -> Result<(), Failure> {
-    let level = call(global, "change the schedule", async |meta| {
-        meta.list_schedules(ListSchedulesRequest {}).await?;
-        Ok(meta.cluster_level())
-    })?;
-    if level >= SCHEDULE_OPTIONS_LEVEL {
-        return Ok(());
-    }
-    let message = format!("these options of a schedule require feature level {SCHEDULE_OPTIONS_LEVEL}");
-    Err(Failure::new(FailureKind::Refused, message).hint("Upgrade all hosts, and run `cairn upgrade finish`."))
 }
 
 fn cancel_expiry(global: &Global, volume: &str) -> Result<(), Failure> {

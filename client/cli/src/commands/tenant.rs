@@ -6,7 +6,7 @@ use std::time::Duration;
 use cairn_api::Json;
 use cairn_api::admin::*;
 use cairn_cli::config::Span;
-use cairn_ops::{Failure, FailureKind};
+use cairn_ops::Failure;
 use cairn_proto::units::ByteSize;
 use clap::{Args, Subcommand};
 
@@ -136,16 +136,7 @@ fn set(global: &Global, args: &SetTenant, create: bool) -> Result<Tenant, Failur
         remove_quotas,
     };
     let doing = format!("{} tenant `{}`", if create { "create" } else { "change" }, args.name);
-    let tenant = call(global, &doing, async |meta| meta.set_tenant(request).await)?;
-    // A server of the previous version ignores this quota.
-    if quotas.backup_bytes.is_some() && tenant.quotas.unwrap_or_default().backup_bytes.is_none() {
-        return Err(Failure::new(
-            FailureKind::Refused,
-            "the backup quota was not set: it requires feature level 2",
-        )
-        .hint("Upgrade all hosts, and run `cairn upgrade finish`."));
-    }
-    Ok(tenant)
+    call(global, &doing, async |meta| meta.set_tenant(request).await)
 }
 
 const HEADINGS: [&str; 8] = [

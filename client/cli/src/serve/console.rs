@@ -8,7 +8,6 @@ use cairn_api::MetaClient;
 use cairn_cli::config::{Config, ConsoleSection};
 use cairn_console::Tls;
 use cairn_meta::state::access::{Access, Rpc};
-use cairn_meta::state::logins::LOGINS_LEVEL;
 use cairn_ops::{Failure, FailureKind};
 use cairn_proto::shell::quote_path;
 use cairn_trust::rustls::pki_types::DnsName;
@@ -155,15 +154,6 @@ async fn keep_current(mut watcher: CredentialWatcher, meta: MetaClient, config: 
         watcher = next;
         tokio::time::sleep(CREDENTIAL_INTERVAL).await;
     }
-}
-
-/// Checks that a cluster at `feature_level` has passwords and shared consoles.
-pub(crate) fn check_level(feature_level: u32) -> Result<(), Failure> {
-    if feature_level >= LOGINS_LEVEL.0 {
-        return Ok(());
-    }
-    let what = format!("the shared console requires feature level {LOGINS_LEVEL}");
-    Err(Failure::new(FailureKind::Refused, what).hint("Upgrade all hosts, and run `cairn upgrade finish`."))
 }
 
 /// Serves the web console on a loopback `port` in the background. `announce` is called with each new single-use sign-in

@@ -65,13 +65,12 @@ pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool
     let after = since(0);
     report.add("clock", clock(before, theirs, after));
     plan.devices_up = Some(seen.devices_up as usize);
-    super::console::check_cluster(plan, meta.cluster_level().0, report);
     if !seen.io_engines.is_empty() {
         let engines = seen.io_engines.join(" and ");
         report.add("io_engine", Ok(format!("the running node uses {engines}")));
     }
 
-    super::split::check(plan, meta.cluster_level().0, report, should_run)?;
+    super::split::check(plan, report, should_run)?;
     if !should_run {
         rejoin::check_credentials(&meta, plan, report).await?;
     }

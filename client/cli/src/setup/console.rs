@@ -10,10 +10,8 @@ use cairn_trust::limits::SECRET_FILE_BYTES_MAX;
 use cairn_trust::{atomic_file, browser_certificate};
 use clap::Args;
 
-use super::checks::Report;
 use super::host::Service;
 use super::plan::Plan;
-use crate::serve::console::check_level;
 
 /// The port of the shared console.
 pub(super) const CONSOLE_PORT: u16 = 7480;
@@ -49,15 +47,6 @@ impl ConsoleOptions {
             );
         }
         Ok(adds_console)
-    }
-}
-
-/// Leaves a new console out of `plan` if the cluster's `feature_level` has none. The rest of the host is still set up.
-pub(super) fn check_cluster(plan: &mut Plan, feature_level: u32, report: &mut Report) {
-    if plan.config.console.is_some() && plan.before.console.is_none() && check_level(feature_level).is_err() {
-        plan.drop_console();
-        let message = "the shared console is left out: run `cairn setup join --console` after `cairn upgrade finish`";
-        report.add("console", Ok(message.to_string()));
     }
 }
 

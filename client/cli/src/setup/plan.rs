@@ -257,12 +257,6 @@ impl Plan {
         Ok(())
     }
 
-    /// Takes a console that this run has added out of the plan again.
-    pub(super) fn drop_console(&mut self) {
-        self.wanted.remove(&Service::Console);
-        self.config.console = None;
-    }
-
     /// Extends the plan by a mover, whose credential this host's metadata server issues.
     pub(super) fn add_mover(&mut self) -> Result<(), Failure> {
         if !self.credentials.contains_key(&Service::Meta) && !self.credentials.contains_key(&Service::Mover) {

@@ -20,9 +20,6 @@ use super::steps::{remove, staged_key};
 use crate::limits::META_DEADLINE;
 use crate::serve::host_name;
 
-/// The feature level from which the metadata servers can split a credential.
-const SPLIT_LEVEL: u32 = 2;
-
 /// A shared credential that this run of `cairn setup` replaces.
 #[derive(Clone)]
 pub(super) struct Split {
@@ -79,8 +76,8 @@ fn is_running(plan: &Plan, service: Service) -> bool {
 }
 
 /// Looks for a shared credential, and plans its split if that disturbs no running service. For `cairn doctor`
-/// (`should_run`), a shared credential that could be split is a failure.
-pub(super) fn check(plan: &mut Plan, feature_level: u32, report: &mut Report, should_run: bool) -> Result<(), Failure> {
+/// (`should_run`), a shared credential is a failure.
+pub(super) fn check(plan: &mut Plan, report: &mut Report, should_run: bool) -> Result<(), Failure> {
     let Some(split) = Split::find(plan)? else { return Ok(()) };
     let name = &split.shared.name;
     let problem = format!("credential `{name}` has the roles of several services");
@@ -89,9 +86,7 @@ pub(super) fn check(plan: &mut Plan, feature_level: u32, report: &mut Report, sh
         true => "Run `cairn setup join`.".to_string(),
         false => format!("Run `systemctl stop {units}`, then `cairn setup join`."),
     };
-    let finding = if feature_level < SPLIT_LEVEL {
-        Ok(format!("{problem}, and can be split after `cairn upgrade finish`"))
-    } else if should_run {
+    let finding = if should_run {
         failed_check(problem, cure)
     } else if split.services.iter().any(|service| is_running(plan, *service)) {
         Ok(format!("{problem}, and is not split while they run\n{cure}"))

@@ -11,7 +11,7 @@ use cairn_proto::ids::{GuestTurn, Layer, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// Versions of the live restart protocol, between the old and the new server process, that this build supports.
-pub(super) const VERSIONS: RangeInclusive<u32> = 1..=2;
+pub(super) const VERSIONS: RangeInclusive<u32> = 3..=3;
 
 /// A message of the take-over protocol, by which a new export process inherits the sockets and connections of the old
 /// one. The new process sends `Hello`. The old process then sends the other requests in the order listed, and receives
@@ -46,7 +46,7 @@ pub enum Message {
     /// Passes a client connection to the new process, with its socket attached. The new process must not use the socket
     /// until it receives the `Serve` message for the connection's volume.
     Connection(Box<Connection>),
-    /// Since version 2. Passes a file with the input that precedes the `unread` bytes of the next `Connection`. Used
+    /// Passes a file with the input that precedes the `unread` bytes of the next `Connection`. Used
     /// for input that is too long for a message, because it contains writes that wait for free space.
     Unread,
     /// Tells the new process to start serving the volume with this id, including the connections passed for it.

@@ -76,7 +76,7 @@ impl TakeoverSender {
 
     async fn hand_over(&self, channel: &Channel) -> io::Result<()> {
         let members = &self.export.connections;
-        let version = self.handshake(channel).await?;
+        self.handshake(channel).await?;
         send_listeners(channel, &self.listeners).await?;
         channel.request_or_abort(Message::Start, None).await?;
         for disks in members.disks().into_values() {
@@ -93,7 +93,7 @@ impl TakeoverSender {
         let _ = timeout(TAKEOVER_STEP_DEADLINE, members.of(None).close()).await;
         loop {
             for (volume, disks) in std::mem::take(&mut kept) {
-                if let Err(why) = self.hand_over_volume(channel, version, volume, &disks).await? {
+                if let Err(why) = self.hand_over_volume(channel, volume, &disks).await? {
                     let name = disks.first().map(|it| it.name.as_str());
                     let pause = TAKEOVER_AGAIN.as_secs();
                     tracing::warn!(
@@ -111,8 +111,8 @@ impl TakeoverSender {
         }
     }
 
-    /// Returns the protocol version on which the two processes have agreed.
-    async fn handshake(&self, channel: &Channel) -> io::Result<u32> {
+    /// Checks the new process, and agrees with it on a protocol version.
+    async fn handshake(&self, channel: &Channel) -> io::Result<()> {
         channel.check_user()?;
         let Message::Hello { versions, cluster } = timeout(CONTROL_DEADLINE, channel.receive()).await??.0 else {
             return Err(out_of_order());
@@ -131,7 +131,7 @@ impl TakeoverSender {
             return Err(io::Error::other(why));
         }
         channel.request_or_abort(Message::Welcome(version), None).await?;
-        Ok(version)
+        Ok(())
     }
 
     /// Stops accepting connections and control requests, and passes the vhost-user listeners. From here on, new clients
@@ -164,13 +164,7 @@ impl TakeoverSender {
     /// Pauses one volume's connections and hands them to the new export process (rules TK2 and TK3). If the new process
     /// refuses or an error occurs, the connections resume in this process, unless it has already closed them and
     /// released the volume.
-    async fn hand_over_volume(
-        &self,
-        channel: &Channel,
-        version: u32,
-        volume: u64,
-        disks: &BTreeSet<Disk>,
-    ) -> io::Result<Response> {
+    async fn hand_over_volume(&self, channel: &Channel, volume: u64, disks: &BTreeSet<Disk>) -> io::Result<Response> {
         let group = self.export.connections.of(Some(volume));
         let disks = disks.iter().filter(|_| !group.is_empty()).cloned().collect();
         if let Err(why) = channel.request(Message::Prepare(disks), None).await? {
@@ -181,7 +175,7 @@ impl TakeoverSender {
         let parcels = timeout_at(deadline, group.pause())
             .await
             .unwrap_or_else(|_| Err(late()));
-        let mut sending = pin!(send_connections(channel, version, parcels));
+        let mut sending = pin!(send_connections(channel, parcels));
         let sent = timeout_at(deadline, &mut sending).await;
         if !matches!(sent, Ok(Ok(Ok(())))) {
             group.resume();
@@ -226,18 +220,14 @@ async fn send_listeners(channel: &Channel, listeners: &[PassedListener]) -> io::
     Ok(())
 }
 
-async fn send_connections(
-    channel: &Channel,
-    version: u32,
-    parcels: Result<Vec<PassedConnection>, String>,
-) -> io::Result<Response> {
+async fn send_connections(channel: &Channel, parcels: Result<Vec<PassedConnection>, String>) -> io::Result<Response> {
     let parcels = match parcels {
         Ok(parcels) => parcels,
         Err(why) => return Ok(Err(why)),
     };
     for PassedConnection { mut state, socket } in parcels {
         if state.unread.len() > TAKEOVER_UNREAD_BYTES_MAX
-            && let Err(why) = send_unread(channel, version, std::mem::take(&mut state.unread)).await?
+            && let Err(why) = send_unread(channel, std::mem::take(&mut state.unread)).await?
         {
             return Ok(Err(why));
         }
@@ -251,12 +241,7 @@ async fn send_connections(
     Ok(Ok(()))
 }
 
-async fn send_unread(channel: &Channel, version: u32, input: Vec<u8>) -> io::Result<Response> {
-    if version < 2 {
-        return Ok(Err(
-            "writes are waiting for free space, and the new export's version can't take them over".to_string(),
-        ));
-    }
+async fn send_unread(channel: &Channel, input: Vec<u8>) -> io::Result<Response> {
     let mut file = File::from(memfd_create("cairn-unread", MemfdFlags::CLOEXEC)?);
     file.write_all(&input)?;
     channel.request(Message::Unread, Some(file.as_fd())).await

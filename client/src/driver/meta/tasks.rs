@@ -151,11 +151,10 @@ pub(super) fn lineage(
         views: views.ok_or_else(|| malformed("table of snapshots"))?,
         origin_size: volume.origin.as_ref().map(|origin| ByteSize(origin.size_bytes)),
         flattens: volume.flatten,
-        on_full: match (volume.effective_on_full(), volume.on_full()) {
-            // Metadata servers at feature level 1 send no effective value, and report the default as `error`.
-            (admin::OnFull::Wait, _) | (admin::OnFull::Unspecified, admin::OnFull::Wait) => OnFull::Wait,
-            (admin::OnFull::Error, _) => OnFull::Error,
-            (admin::OnFull::Auto | admin::OnFull::Unspecified, _) => OnFull::Auto,
+        on_full: match volume.effective_on_full() {
+            admin::OnFull::Wait => OnFull::Wait,
+            admin::OnFull::Error => OnFull::Error,
+            admin::OnFull::Auto | admin::OnFull::Unspecified => OnFull::Auto,
         },
         room: Vec::new(),
         policy: revision.map(|revision| policy(volume, revision)).transpose()?,

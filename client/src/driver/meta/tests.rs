@@ -115,7 +115,7 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
             ..Default::default()
         }],
         cluster_id: vec![9; 16],
-        feature_level: 1,
+        feature_level: cairn_proto::level::FEATURE_LEVEL.0,
         views: Some(Default::default()),
         incarnation: Vec::new(),
         descriptor: Descriptor::sign(

@@ -95,9 +95,8 @@ impl MetaClient {
             let echo = encoded::send(channel.clone(), "/cairn.internal.v1.Paths/Echo", request);
             match timeout(STEP_TIMEOUT, echo).await.map_err(|_| fault)? {
                 Ok(_) => {}
-                // An error of the server itself, also of one that is too old for the call, has crossed the path.
+                // An error of the server itself has crossed the path.
                 Err(status) if status.metadata().contains_key(CODE_KEY) => {}
-                Err(status) if status.code() == tonic::Code::Unimplemented => {}
                 Err(status) if certificate_error(&status, address).is_some() => return Err(PathFault::WrongPeer),
                 Err(status) if never_sent(&status) => return Err(PathFault::NoConnection),
                 Err(_) => return Err(PathFault::NoResponse),
@@ -121,12 +120,12 @@ impl MetaClient {
             limits: PeerLimits::default(),
             capability: None,
         };
-        let response = timeout(STEP_TIMEOUT, exchange(&mut stream, Message::Hello(ours.clone()))).await;
+        let response = timeout(STEP_TIMEOUT, exchange(&mut stream, Message::Hello(ours))).await;
         let theirs = match response.ok().flatten().ok_or(PathFault::Handshake)? {
             Message::Hello(theirs) if theirs.device == device => theirs,
             _ => return Err(PathFault::Rejected),
         };
-        if ours.may_echo(&theirs) {
+        if theirs.answers_echo() {
             let response = timeout(STEP_TIMEOUT, exchange(&mut stream, Message::Echo(Padding::LARGE))).await;
             response
                 .map_err(|_| PathFault::LargePackets)?

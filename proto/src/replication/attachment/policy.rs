@@ -49,8 +49,8 @@ impl Coordinator {
             self.policy.revision = policy.revision;
             self.policy.pending = Some(policy);
             self.policy.is_recovered |= is_recovered;
-            // A recovery keeps no announcement, and may lower the feature level. The confirmation would then be refused
-            // forever, and its retries would keep this holder from fetching the recovered configurations.
+            // A recovery keeps no announcement. The confirmation would then be refused forever, and its retries
+            // would keep this holder from fetching the recovered configurations.
             self.policy.unconfirmed.take_if(|_| is_recovered);
         }
     }

@@ -155,15 +155,8 @@ fn the_setting_is_inherited_restored_and_recovered() {
     wait_heard(&dev, 1);
     ask(&dev, "meta recover finish");
     assert_eq!(ask(&dev, "volume show demo")["compression"], "off");
-    // A recovery without a backup starts at feature level 1.
-    for line in [
-        "volume set demo --compression on",
-        "volume create j 1M --replicas 1 --compression off",
-        "profile create q --replicas 1 --compression off",
-        "volume compact g",
-    ] {
-        refused(&dev, line, "cairn upgrade finish");
-    }
+    ask(&dev, "volume set demo --compression on");
+    assert_eq!(ask(&dev, "volume show demo")["compression"], "on");
 }
 
 /// Plays a node whose device reports the lag in `lag_ms`, because a real one would need a day to fall behind.

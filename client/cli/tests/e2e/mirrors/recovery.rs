@@ -15,7 +15,6 @@ pub(super) fn lose_metadata(dev: &mut Dev) {
     wait_for(dev, "access list", |list| list.to_string().contains("\"mover\""));
     ask(dev, "meta recover finish");
     ask(dev, "access confirm mover");
-    ask(dev, "upgrade finish --yes");
     assert_eq!(show(dev)["role"], "recovered");
     wait_for(dev, "mirror list", |list| list["peers"][0].is_object());
 }

@@ -167,8 +167,6 @@ fn a_volume_outlasts_the_deletion_of_its_backup_and_the_loss_of_the_metadata() {
         .args(&["--metas", "1", "--recover"]);
     let dev = &mut Dev::start(options, dir).unwrap();
     await_problem(dev, "origin-missing");
-    says(dev, 6, RESUME, "cairn upgrade finish");
-    ends(dev, 0, "upgrade finish --yes");
     says(dev, 3, &RESUME.replace("vm@", "demo@"), "was not restored from");
     ends(dev, 0, RESUME);
     model.assert_is("copy");

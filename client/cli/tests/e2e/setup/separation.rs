@@ -66,7 +66,7 @@ fn a_shared_key_is_reported_and_is_split_while_its_services_are_stopped() {
     for service in ["meta", "node", "export"] {
         first.start(service);
     }
-    // The second host gets the files that the previous version wrote.
+    // An operator gives both services of the second host the same credential.
     first.invite(&second, "node", "node");
     first.invite(&second, "export", "hypervisor");
     first.invite(&second, "host2", "node,hypervisor");

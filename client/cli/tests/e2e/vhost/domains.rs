@@ -294,7 +294,7 @@ fn a_user_cannot_use_up_the_sockets() {
         "the export has created the sockets of a forged command line"
     );
 
-    // An earlier version has left such sockets.
+    // Leftover sockets do not use up the limit either.
     drop(export);
     for id in 0..VHOST_SOCKETS_MAX {
         UnixListener::bind(host.socket(&format!("own:{id}"))).unwrap();

@@ -41,16 +41,13 @@ async fn a_node_stores_what_it_acknowledges_and_has_it_after_a_restart_without_m
     assert!(matches!(client.write(1, 4, range(0, 2), 9), Message::Durable(_)));
     assert_eq!(client.read(1, range(0, 3)), [9, 9]);
 
-    // From the same machine, in a version that has no `Stopping`.
-    let mut local = Client {
-        version: 1,
-        ..Client::connect_locally(served.address)
-    }
-    .attach(whom, 2);
+    // From the same machine.
+    let mut local = Client::connect_locally(served.address).attach(whom, 2);
     assert_eq!(local.read(2, range(10, 256)), [2; 256]);
     assert!(matches!(local.write(2, 1, range(400, 256), 5), Message::Durable(_)));
     assert_eq!(local.read(2, range(400, 256)), [5; 256]);
     served.running.stop().await;
+    assert!(matches!(local.receive().message, Message::Stopping(_)));
     assert!(local.is_closed());
 }
 

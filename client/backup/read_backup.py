@@ -19,7 +19,7 @@ import zstandard
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-BLOCK, CHUNK_BLOCKS, LOST = 4096, 16384, 1
+FORMAT, BLOCK, CHUNK_BLOCKS, LOST = 3, 4096, 16384, 1
 FRAME, PACK_INDEX, PAGE, MAP_INDEX, MANIFEST, CATALOG = range(1, 7)
 
 
@@ -46,7 +46,7 @@ class Sealed:
         self.cipher = AESGCM(hmac.digest(key, b"cairn-object-1:" + name.encode(), "sha256"))
         need(self.data.endswith(b"CAIRNBAK"), f"{name} is damaged: it has no trailer")
         version = int.from_bytes(self.data[-12:-8], "little")
-        need(version in (1, 2), f"{name} is damaged or too new: it has format {version}")
+        need(version == FORMAT, f"{name} is damaged or too new: it has format {version}")
 
     def part(self, kind, offset=None):
         """The fields of the part at this offset, or else of the last part."""
@@ -61,17 +61,17 @@ class Sealed:
 
 def store_key(store, key_file):
     about, kek = json.loads((store / "cairn-store").read_text()), key_file.read_text().strip()
-    need(about["format"] == 1, f"the store has format {about['format']}, not 1")
+    need(about["format"] == FORMAT, f"the store has format {about['format']}, not {FORMAT}")
     need(re.fullmatch("[0-9a-fA-F]{64}", kek), f"{key_file} must have 64 hexadecimal digits")
     store_id, name = uuid.UUID(about["id"]).bytes, "*-" + "[0-9a-f]" * 32
     paths = [*store.glob(f"keys/{name}"), *store.glob(f"spare-keys/{about['id']}/{name}")]
-    for path in sorted(paths, key=lambda path: path.lstat().st_mtime):
+    for path in paths:
         with suppress(InvalidTag, OSError, ValueError):
             f = Fields(path.read_bytes())
-            need(f.u(32) == 1, "the key object has another format")
+            need(f.u(32) == FORMAT, "the key object has another format")
             nonce, sealed, ticket = f.take(12), f.take(48), f.text().encode()
             key = AESGCM(bytes.fromhex(kek)).decrypt(nonce, sealed, b"cairn-store-key-1" + store_id + ticket)
-            if not store_id.endswith(b"CKV1") or store_id[:12] == hmac.digest(key, b"cairn-check-1", "sha256")[:12]:
+            if store_id == hmac.digest(key, b"cairn-check-1", "sha256")[:16]:
                 return key
     raise ValueError("no key object opens: the key is wrong, or its objects are damaged or forged")
 
@@ -91,7 +91,8 @@ def find_backup(store, key, volume, backup):
     (series, f), matches = found.popitem(), []
     for position in range(f.u(32)):
         name, time, _snapshot, _schedule = f.text(), f.u(64), f.take(16), f.option(f.text)
-        _group, run, _sizes_and_flags = f.option(lambda: f.take(20)), f.run(), f.take(34)
+        _group, _set, run = f.option(lambda: f.take(20)), f.option(f.text), f.run()
+        _sizes_and_flags, _writer, _set_complete = f.take(34), f.option(f.text), f.u(8)
         if backup in (name, "latest"):
             matches.append((time, position, run))
     need(matches, f"{volume} has no backup {backup}")

@@ -2,6 +2,8 @@
 
 use std::fmt::Display;
 
+use cairn_proto::level::{FEATURE_LEVEL, Level, LevelError};
+
 use crate::limits::{FORMAT, SHOWN_MAX};
 
 /// Result type used throughout this crate.
@@ -30,8 +32,8 @@ pub enum ErrorKind {
     StoreFull,
     /// None of the available key-encryption keys opens the store.
     WrongKek,
-    /// The data was written by a newer version of Cairn, in a format that this version cannot read.
-    NewerFormat,
+    /// The data was written by another version of Cairn, in a format that this version cannot read.
+    UnsupportedFormat,
     /// The backup series (the backup history of one volume) has been taken over by another volume, which alone may add
     /// backups to it (BK14).
     TakenOver,
@@ -58,7 +60,7 @@ impl ErrorKind {
             ErrorKind::StoreBehind => "store-behind",
             ErrorKind::StoreFull => "store-full",
             ErrorKind::WrongKek => "wrong-kek",
-            ErrorKind::NewerFormat => "newer-format",
+            ErrorKind::UnsupportedFormat => "unsupported-format",
             ErrorKind::TakenOver => "series-taken-over",
             ErrorKind::Superseded => "overtaken",
             ErrorKind::Damaged => "backup-damaged",
@@ -106,10 +108,21 @@ impl Error {
         matches!(self.kind, ErrorKind::Failed | ErrorKind::Denied | ErrorKind::Refused)
     }
 
+    /// Creates the error for a store whose `format` is below the baseline.
+    pub(crate) fn earlier_build(format: u32) -> Error {
+        let error = LevelError {
+            program: FEATURE_LEVEL,
+            found: Level(format),
+            subject: "the backup store".to_string(),
+        };
+        Error::new(ErrorKind::UnsupportedFormat, error.to_string())
+            .hint("For new backups, create a store in an empty prefix or directory.")
+    }
+
     pub(crate) fn newer_format(object: &str, format: u64) -> Error {
         let what =
             format!("{object} has format version {format}, but this Cairn release only reads versions up to {FORMAT}");
-        Error::new(ErrorKind::NewerFormat, what)
+        Error::new(ErrorKind::UnsupportedFormat, what)
             .hint(format!("Upgrade to a version with feature level {format} or higher."))
     }
 }

@@ -11,8 +11,7 @@ use crate::error::join_truncated;
 use crate::fetch::Lister;
 use crate::format::Record;
 use crate::format::key::{
-    KEYS, MARKER, SPARE_KEYS, StoreKey, WrappedKey, decode_marker, encode_marker, is_check_value, kek_of, spare_folder,
-    spare_of,
+    KEYS, MARKER, SPARE_KEYS, StoreKey, WrappedKey, decode_marker, encode_marker, kek_of, spare_folder, spare_of,
 };
 use crate::limits::{KEY_OBJECTS_MAX, SHOWN_MAX, SMALL_OBJECT_BYTES_MAX};
 use crate::store::{check_texts, random};
@@ -71,12 +70,8 @@ impl Store {
         }
         self.check().await?;
         for name in &lost {
-            match self.objects.put(name, self.key_object.bytes.clone()).await {
-                Err(error) if !self.lacks_spare_by_design(name) => return Err(error),
-                _ => {}
-            }
+            self.objects.put(name, self.key_object.bytes.clone()).await?;
         }
-        lost.retain(|name| !self.lacks_spare_by_design(name));
         Ok(lost)
     }
 
@@ -103,7 +98,7 @@ impl Store {
                 Some(store) => store.repair_key().await,
                 None => Ok(Vec::new()),
             },
-            Some(Err(error)) if error.kind == ErrorKind::NewerFormat => Ok(Vec::new()),
+            Some(Err(error)) if error.kind == ErrorKind::UnsupportedFormat => Ok(Vec::new()),
             _ => {
                 let candidates = match known {
                     Some(store) => vec![store],
@@ -112,16 +107,6 @@ impl Store {
                 repair_marker(candidates).await
             }
         }
-    }
-
-    /// Returns whether `other` has the same store key.
-    pub fn has_key_of(&self, other: &Store) -> bool {
-        self.key.check_value() == other.key.check_value()
-    }
-
-    /// A store of feature level 1 was created without a spare copy, so the absence of that copy is no damage.
-    fn lacks_spare_by_design(&self, name: &str) -> bool {
-        name.starts_with(SPARE_KEYS) && !is_check_value(self.id())
     }
 
     /// Lists the folder and the file name of each key object.
@@ -318,7 +303,7 @@ async fn unwrap_key(
     let file = file.to_string();
     Ok(match wrapped.open(id, &kek) {
         None => Err("the supplied key does not match".to_string()),
-        Some(key) if is_check_value(id) && key.check_value() != id => {
+        Some(key) if key.check_value() != id => {
             Err(format!("{name} is forged: it holds another key than this store's"))
         }
         Some(key) => Ok((key, KeyObject { file, bytes })),

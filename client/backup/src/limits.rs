@@ -6,9 +6,9 @@ use cairn_proto::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES, VOLUME_BYTES_MAX};
 
 /// Newest backup format version that this build reads and writes. A format's number equals the cluster feature level
 /// (compatibility version) that introduced it.
-pub const FORMAT: u32 = 2;
-/// The original format version, still used for all object kinds that no later format has changed.
-pub const FIRST_FORMAT: u32 = 1;
+pub const FORMAT: u32 = 3;
+/// The baseline format, used for all object kinds that no later format has changed. Stores below it are refused.
+pub const FIRST_FORMAT: u32 = 3;
 /// Maximum number of blocks in a frame, the unit of compression within a backup's data objects.
 pub const FRAME_BLOCKS_MAX: usize = 32;
 /// Maximum size in bytes of a pack, the object that holds block data.

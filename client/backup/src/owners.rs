@@ -74,8 +74,7 @@ impl Store {
 }
 
 impl Catalog {
-    /// Returns the former owner that has made `backup`, or `None` if the present owner has made it. A catalog of
-    /// format 1 records no former owners.
+    /// Returns the former owner that has made `backup`, or `None` if the present owner has made it.
     pub fn former_owner_of(&self, backup: &Backup) -> Option<&FormerOwner> {
         self.former_owners.iter().find(|it| backup.run < it.until)
     }
@@ -100,7 +99,7 @@ impl Catalog {
     }
 
     pub(crate) fn hand_over(&mut self, owner: &Owner, adopted: Option<Adoption>) {
-        if self.records_writers() && !self.is_owned_by(owner) {
+        if !self.is_owned_by(owner) {
             self.former_owners.push(FormerOwner {
                 cluster: self.owner.cluster,
                 cluster_name: self.owner.cluster_name.clone(),
@@ -142,7 +141,6 @@ impl Catalog {
 #[cfg(test)]
 mod tests {
     use cairn_proto::ids::VolumeId;
-    use cairn_proto::level::Level;
 
     use super::*;
     use crate::format::catalog::Label;
@@ -180,7 +178,6 @@ mod tests {
     fn after_a_drill() -> Catalog {
         let mut catalog = Catalog {
             owner: owner(1, "db"),
-            level: Level(2),
             ..Catalog::default()
         };
         back_up(&mut catalog, "a");

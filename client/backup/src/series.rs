@@ -85,7 +85,7 @@ impl Store {
             match gets.next().await {
                 Ok(None) => return Ok((catalogs, unreadable)),
                 Ok(Some(catalog)) => catalogs.extend(catalog),
-                Err(error) if matches!(error.kind, ErrorKind::Damaged | ErrorKind::NewerFormat) => {
+                Err(error) if matches!(error.kind, ErrorKind::Damaged | ErrorKind::UnsupportedFormat) => {
                     unreadable.push(error)
                 }
                 Err(error) => return Err(error),

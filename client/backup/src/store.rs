@@ -95,7 +95,7 @@ impl Store {
     /// Opens an existing store with either copy of its key. Writes nothing (BK9, BI1).
     ///
     /// # Errors
-    /// [`ErrorKind::StoreMissing`], [`ErrorKind::NewerFormat`], [`ErrorKind::WrongKek`].
+    /// [`ErrorKind::StoreMissing`], [`ErrorKind::UnsupportedFormat`], [`ErrorKind::WrongKek`].
     pub async fn open(
         mut objects: Arc<dyn ObjectStore>,
         host: Arc<dyn Host>,

@@ -259,7 +259,7 @@ impl From<cairn_backup::Error> for Failure {
             | ErrorKind::StoreBehind
             | ErrorKind::StoreFull
             | ErrorKind::WrongKek
-            | ErrorKind::NewerFormat
+            | ErrorKind::UnsupportedFormat
             | ErrorKind::TakenOver
             | ErrorKind::Superseded => FailureKind::Refused,
             ErrorKind::Damaged => FailureKind::Damaged,

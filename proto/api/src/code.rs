@@ -91,7 +91,7 @@ codes! {
     StoreMissing = "store-missing" / FailedPrecondition,
     /// The backup store is missing a backup run that was already confirmed.
     StoreBehind = "store-behind" / FailedPrecondition,
-    /// The backup store was written by a newer version of Cairn.
+    /// The backup store has a format that this version of Cairn can't read.
     StoreFormat = "store-format" / FailedPrecondition,
     /// The backup store or series does not allow the operation.
     StoreRefused = "store-refused" / FailedPrecondition,

@@ -20,7 +20,6 @@ use tokio::time::sleep;
 use crate::checkpoint::Checkpoints;
 use crate::evidence::{record_findings, report_key_damage};
 use crate::job_error::JobError;
-use crate::limits::CHECKPOINTS_LEVEL;
 use crate::limits::{
     ATTEMPT_PAUSE, CALL_PAUSE, CHECKPOINT_INTERVAL, CHECKPOINT_PART_BYTES_MIN, CHECKPOINT_PARTS, CHECKPOINT_POLL,
 };
@@ -98,11 +97,6 @@ impl Job {
         self.stop_client().await;
     }
 
-    /// Returns whether the cluster's feature level lets a job continue on another mover.
-    pub(crate) fn has_checkpoints(&self) -> bool {
-        self.mover.meta.cluster_level() >= CHECKPOINTS_LEVEL
-    }
-
     fn check_progress(&self) {
         let mut last = lock(&self.position);
         let offset = match self.order.kind() {
@@ -129,7 +123,7 @@ impl Job {
             let part_bytes = CHECKPOINT_PART_BYTES_MIN.max(status.total_bytes / CHECKPOINT_PARTS);
             let is_due =
                 checked_at.elapsed() >= CHECKPOINT_INTERVAL || status.transferred_bytes >= checked_bytes + part_bytes;
-            if !is_due || !self.has_checkpoints() || !lock(&self.retries).has_begun() {
+            if !is_due || !lock(&self.retries).has_begun() {
                 continue;
             }
             let checkpoint = Some(self.checkpoints.current(&self.progress));

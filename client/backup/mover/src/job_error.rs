@@ -78,7 +78,7 @@ impl From<Error> for JobError {
             ErrorKind::StoreBehind => Code::StoreBehind,
             ErrorKind::StoreFull => Code::StoreFull,
             ErrorKind::WrongKek => Code::KeyUnavailable,
-            ErrorKind::NewerFormat => Code::StoreFormat,
+            ErrorKind::UnsupportedFormat => Code::StoreFormat,
             ErrorKind::TakenOver => Code::SeriesTakenOver,
             // A mover that has lost this job may start one more backup run before it notices, so retry.
             ErrorKind::Superseded => Code::Busy,

@@ -52,8 +52,6 @@ pub(crate) const QUERY_BOUND: Duration = Duration::from_secs(20);
 pub(crate) const SERIES_AT_ONCE: usize = 8;
 /// Maximum number of series whose settings one page of a list contains. The settings of one may take about 50 KiB.
 pub(crate) const PAGE_SETTINGS: usize = 16;
-/// Lowest feature level at which the leader stores the checkpoints of jobs.
-pub(crate) const CHECKPOINTS_LEVEL: cairn_proto::level::Level = cairn_proto::level::Level(2);
 /// Maximum number of attempts to record damage in a catalog while other jobs supersede that change.
 pub(crate) const RECORD_ATTEMPTS_MAX: u32 = 3;
 /// Time after which a sweep drops the checkpoint of an unfinished backup that no job has resumed.

@@ -242,7 +242,7 @@ pub async fn sweep(
 }
 
 fn is_series_error(error: &Error) -> bool {
-    matches!(error.kind, ErrorKind::Damaged | ErrorKind::NewerFormat)
+    matches!(error.kind, ErrorKind::Damaged | ErrorKind::UnsupportedFormat)
 }
 
 /// Classifies an error by scope, so that one volume's bad backups do not stop a job that covers the whole store. An

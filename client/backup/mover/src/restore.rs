@@ -19,8 +19,7 @@ use crate::maintenance::{append_note, catalog_of, confirm, series_of};
 use crate::settings;
 use crate::target::{self, Target, TargetSink};
 
-/// Restores a backup, and sends the job's final report. At feature level 1 the volume stays attached until then,
-/// because the metadata leader deletes an unfinished import whose client has detached.
+/// Restores a backup, and sends the job's final report.
 pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<(), JobError> {
     let meta = &job.mover.meta;
     let options = job.order.restore.clone().unwrap_or_default();
@@ -93,10 +92,8 @@ pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest)
         confirm(report, &store.take_over(series, &owner_of(job, volume_id), None).await?);
     }
     // The report ends the mover's right to release the volume, so the first guest would have to wait for a timeout.
-    if job.has_checkpoints() {
-        drop(disk);
-        let _ = tokio::time::timeout(CLOSE_BOUND, target.volume.close()).await;
-    }
+    drop(disk);
+    let _ = tokio::time::timeout(CLOSE_BOUND, target.volume.close()).await;
     job.send(&FinishJobRequest {
         restored_volume_id: volume_id,
         ..report.clone()

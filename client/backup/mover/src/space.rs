@@ -11,16 +11,12 @@ use cairn_api::limits::USAGE_SERIES_MAX;
 use cairn_backup::limits::RUN_ABANDONED_AFTER;
 use cairn_backup::{Error, ErrorKind, Result, Series, SeriesId, SeriesSize, Store, SweepReport};
 use cairn_proto::ids::VolumeId;
-use cairn_proto::level::Level;
 use cairn_stores::Remote;
 use futures_util::{StreamExt as _, stream};
 
 use crate::job::Job;
 use crate::job_error::JobError;
 use crate::limits::{CHECKPOINT_KEPT, SERIES_AT_ONCE};
-
-/// Feature level from which the metadata servers record the sizes of stores.
-const USAGE_LEVEL: Level = Level(2);
 
 /// The settings of one sweep.
 #[derive(Clone, Copy)]
@@ -152,11 +148,9 @@ pub(crate) async fn report_store(job: &Job, store: &Store) {
     log_failure(job, reported).await;
 }
 
-/// Runs `report` if the cluster records sizes. A failure does not fail the job, because the next sweep measures again.
+/// Runs `report`. A failure does not fail the job, because the next sweep measures again.
 async fn log_failure(job: &Job, report: impl Future<Output = Result<(), JobError>>) {
-    if job.mover.meta.cluster_level() >= USAGE_LEVEL
-        && let Err(error) = report.await
-    {
+    if let Err(error) = report.await {
         tracing::warn!(job = job.order.id, "can't report the store's size: {}", error.message);
     }
 }

@@ -140,14 +140,6 @@ impl StoreEntry {
             .await
             .map_err(open_failure)?;
         let store = self.check_id(checked.store, id)?;
-        // The id of a store of feature level 1 is no check value, so only this comparison protects its key.
-        if known.is_some_and(|known| known.id() == store.id() && !known.has_key_of(&store)) {
-            let message = format!(
-                "the key of backup store `{}` was replaced: find out who has changed the store",
-                self.name
-            );
-            return Err(JobError::new(Code::KeyUnavailable, message));
-        }
         let mut key = lock(&self.key);
         key.store = Some(store.clone());
         if let Some(what) = checked.key_damage {

@@ -32,7 +32,7 @@ pub(crate) async fn claim(
     backup: &VolumeInfo,
     options: &admin::RestoreOptions,
 ) -> Result<Option<Target>, JobError> {
-    let can_resume = job.has_checkpoints() && job.checkpoints.volume_id() != 0;
+    let can_resume = job.checkpoints.volume_id() != 0;
     if !can_resume && !options.in_place {
         return Ok(None);
     }

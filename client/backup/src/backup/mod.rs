@@ -294,7 +294,7 @@ impl Job<'_> {
                 lost_bytes: manifest.lost_bytes(),
                 uploaded_bytes: draft.state.uploaded_bytes,
                 damaged: false,
-                written_by: store.version.filter(|_| catalog.records_writers()).map(str::to_string),
+                written_by: store.version.map(str::to_string),
                 is_set_complete: false,
             };
             dropped = catalog.add(backup, self.request.retention.as_ref())?;

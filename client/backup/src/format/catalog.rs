@@ -8,7 +8,7 @@ use cairn_proto::ids::{ClusterId, VolumeId};
 use cairn_proto::level::Level;
 
 use super::names::{ObjectId, RunId, SeriesId, Uuid};
-use super::{FormatResult, Record, ensure, put_pairs, take_pairs};
+use super::{FormatResult, Record, put_pairs, take_pairs};
 use crate::limits::{BACKUPS_MAX, DAMAGED_OBJECTS_MAX, FIRST_FORMAT};
 use crate::owners::FormerOwner;
 
@@ -33,7 +33,7 @@ pub struct Catalog {
     /// Known damaged objects, each with the id of the catalog update that recorded the damage. Backups made after that
     /// update do not reference the object (BK12).
     pub(crate) damaged: BTreeMap<ObjectId, RunId>,
-    /// The earlier owners that have made listed backups, oldest first. Only catalogs of format 2 or higher record them.
+    /// The earlier owners that have made listed backups, oldest first.
     pub(crate) former_owners: Vec<FormerOwner>,
 }
 
@@ -74,7 +74,7 @@ pub struct Label {
     pub schedule: Option<String>,
     /// Consistency group that the snapshot belongs to, if any.
     pub group: Option<Group>,
-    /// Name of the VM, if a schedule has backed up its volumes as a set. Only catalogs of format 2 or higher record it.
+    /// Name of the VM, if a schedule has backed up its volumes as a set.
     pub set: Option<String>,
 }
 
@@ -97,11 +97,10 @@ pub struct Backup {
     pub uploaded_bytes: u64,
     /// Whether an object that this backup needs was found to be damaged.
     pub damaged: bool,
-    /// Version of the Cairn program that completed the backup. `None` if unknown; only catalogs of format 2 or higher
-    /// record it.
+    /// Version of the Cairn program that completed the backup. `None` if unknown.
     pub written_by: Option<String>,
     /// Whether all backups of this backup's set are known to have succeeded. The volume's next scheduled backup sets
-    /// it; only catalogs of format 2 or higher record it.
+    /// it.
     pub is_set_complete: bool,
 }
 
@@ -129,14 +128,6 @@ pub(crate) struct Adoption {
     pub(crate) bookmark: Uuid,
 }
 
-const WRITERS_LEVEL: Level = Level(2);
-
-impl Catalog {
-    pub(crate) fn records_writers(&self) -> bool {
-        self.level >= WRITERS_LEVEL
-    }
-}
-
 /// Binary encoding of a volume's list of backups. Omits the `series` and `run` fields: they are part of the stored
 /// object's name, and are authenticated because the object's encryption key is derived from that name.
 impl Record for Catalog {
@@ -155,21 +146,12 @@ impl Record for Catalog {
         self.unfinished.put(out);
         self.adopted.put(out);
         put_pairs(out, self.damaged.iter());
-        if self.records_writers() {
-            out.put_u32(self.backups.len() as u32);
-            self.backups.iter().for_each(|backup| backup.written_by.put(out));
-            out.put_u32(self.former_owners.len() as u32);
-            self.former_owners.iter().for_each(|owner| owner.put(out));
-            out.put_u32(self.backups.len() as u32);
-            for backup in &self.backups {
-                backup.label.set.put(out);
-                out.put_u8(backup.is_set_complete.into());
-            }
-        }
+        out.put_u32(self.former_owners.len() as u32);
+        self.former_owners.iter().for_each(|owner| owner.put(out));
     }
 
     fn take(input: &mut Reader<'_>) -> FormatResult<Self> {
-        let mut catalog = Catalog {
+        Ok(Catalog {
             owner: Owner {
                 cluster: ClusterId(input.array()?),
                 cluster_name: Record::take(input)?,
@@ -183,25 +165,12 @@ impl Record for Catalog {
             unfinished: Record::take(input)?,
             adopted: Record::take(input)?,
             damaged: take_pairs(input, "damaged", DAMAGED_OBJECTS_MAX)?,
+            former_owners: (0..input.count("former owners", BACKUPS_MAX)?)
+                .map(|_| FormerOwner::take(input))
+                .collect::<FormatResult<_>>()?,
             level: Level::FIRST,
             ..Catalog::default()
-        };
-        if input.remaining() > 0 {
-            catalog.level = WRITERS_LEVEL;
-            ensure(input.u32()? as usize == catalog.backups.len(), "writers")?;
-            for backup in &mut catalog.backups {
-                backup.written_by = Record::take(input)?;
-            }
-            catalog.former_owners = (0..input.count("former owners", BACKUPS_MAX)?)
-                .map(|_| FormerOwner::take(input))
-                .collect::<FormatResult<_>>()?;
-            ensure(input.u32()? as usize == catalog.backups.len(), "sets")?;
-            for backup in &mut catalog.backups {
-                backup.label.set = Record::take(input)?;
-                backup.is_set_complete = input.bool("set complete")?;
-            }
-        }
-        Ok(catalog)
+        })
     }
 }
 
@@ -226,6 +195,7 @@ impl Record for Backup {
         self.label.snapshot.put(out);
         self.label.schedule.put(out);
         self.label.group.put(out);
+        self.label.set.put(out);
         self.run.put(out);
         out.put_u64(self.size_bytes);
         out.put_u8(self.encrypted.into());
@@ -233,6 +203,8 @@ impl Record for Backup {
         out.put_u64(self.lost_bytes);
         out.put_u64(self.uploaded_bytes);
         out.put_u8(self.damaged.into());
+        self.written_by.put(out);
+        out.put_u8(self.is_set_complete.into());
     }
 
     fn take(input: &mut Reader<'_>) -> FormatResult<Self> {
@@ -243,7 +215,7 @@ impl Record for Backup {
                 snapshot: Record::take(input)?,
                 schedule: Record::take(input)?,
                 group: Record::take(input)?,
-                set: None,
+                set: Record::take(input)?,
             },
             run: Record::take(input)?,
             size_bytes: input.u64()?,
@@ -252,8 +224,8 @@ impl Record for Backup {
             lost_bytes: input.u64()?,
             uploaded_bytes: input.u64()?,
             damaged: input.bool("damaged")?,
-            written_by: None,
-            is_set_complete: false,
+            written_by: Record::take(input)?,
+            is_set_complete: input.bool("set complete")?,
         })
     }
 }

@@ -18,12 +18,6 @@ pub(crate) const MARKER: &str = "cairn-store";
 pub(crate) const KEYS: &str = "keys/";
 /// Name prefix of the second copy of each key object. The store's id follows, so that it survives the marker.
 pub(crate) const SPARE_KEYS: &str = "spare-keys/";
-/// The last bytes of a store id that is a check value of the store key. Stores of feature level 1 have random ids.
-const CHECK_VALUE_END: [u8; 4] = *b"CKV1";
-
-pub(crate) fn is_check_value(id: Uuid) -> bool {
-    id.0.ends_with(&CHECK_VALUE_END)
-}
 
 pub(crate) fn spare_folder(id: Uuid) -> String {
     format!("{SPARE_KEYS}{id}/")
@@ -51,7 +45,8 @@ pub(crate) fn decode_marker(bytes: &[u8]) -> Result<Uuid> {
     let json: serde_json::Value = serde_json::from_slice(bytes).unwrap_or_default();
     match (json["format"].as_u64(), json["id"].as_str().map(str::parse)) {
         (Some(format), _) if format > u64::from(FORMAT) => Err(Error::newer_format("the backup store", format)),
-        (Some(1), Some(Ok(id))) => Ok(id),
+        (Some(format), Some(Ok(_))) if format < u64::from(FIRST_FORMAT) => Err(Error::earlier_build(format as u32)),
+        (Some(_), Some(Ok(id))) => Ok(id),
         _ => Err(Error::new(
             ErrorKind::StoreMissing,
             format!("the backup store's marker object {MARKER} is damaged"),
@@ -99,10 +94,8 @@ impl StoreKey {
 
     /// Returns the check value of this key, which is the id of a store that is created with it (BI1).
     pub(crate) fn check_value(&self) -> Uuid {
-        let mut id = [0; 16];
-        id[..12].copy_from_slice(&derive(&self.secret, "cairn-check-1")[..12]);
-        id[12..].copy_from_slice(&CHECK_VALUE_END);
-        Uuid(id)
+        let value = derive(&self.secret, "cairn-check-1");
+        Uuid(*value.first_chunk().expect("SHA-256 gives 32 bytes"))
     }
 
     /// Returns the file name for the key object `bytes`, which is wrapped under `kek`. The name authenticates the

@@ -29,7 +29,7 @@ fn every_changed_byte_and_every_cut_grown_or_swapped_object_is_found() {
             let error = finish(site.store.catalog(site.series))
                 .and_then(|_| site.verify().check())
                 .unwrap_err();
-            let is_newer = name.ends_with(".catalog") && error.kind == ErrorKind::NewerFormat;
+            let is_newer = name.ends_with(".catalog") && error.kind == ErrorKind::UnsupportedFormat;
             assert!(
                 error.what.contains(name.as_str()) && (error.kind == ErrorKind::Damaged || is_newer),
                 "{error:?}"

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::*;
 
-/// The story of `kept/format-1`. `FORMAT.md` tells what it holds.
+/// The story of `kept/format-3`. `FORMAT.md` tells what it holds.
 fn story() -> Site {
     let mut site = Site::new(0);
     site.store.tuning.batch_blocks = 1;
@@ -40,9 +40,9 @@ fn load(site: &Site, root: &Path, path: &Path) {
 }
 
 #[test]
-fn a_store_of_format_1_is_restored_and_continued() {
+fn a_store_of_format_3_is_restored_and_continued() {
     let mut site = story();
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("kept/format-1");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("kept/format-3");
     if !root.exists() && std::env::var_os("CAIRN_REWRITE").is_some() {
         for name in site.objects("") {
             std::fs::create_dir_all(root.join(&name).parent().unwrap()).unwrap();

@@ -88,11 +88,8 @@ fn an_old_handle_does_not_undo_a_rekey() {
 fn a_forged_key_is_never_used_and_does_not_prevent_the_repair() {
     let mut site = Site::small();
     forge(&site);
-    assert!(
-        site.open(&kek(), OpenOptions::default())
-            .unwrap()
-            .has_key_of(&site.store)
-    );
+    let opened = site.open(&kek(), OpenOptions::default()).unwrap();
+    assert_eq!(opened.key.check_value(), site.store.key.check_value());
     delete_all(&site, "keys/");
     forge(&site);
     fails(

@@ -79,15 +79,34 @@ fn a_newer_format_is_named() {
     site.flip(&catalog, site.bytes(&catalog).len() - 11);
     fails(
         finish(site.store.sweep(site.series, GRACE)),
-        ErrorKind::NewerFormat,
-        &["format version 257"],
+        ErrorKind::UnsupportedFormat,
+        &["format version 259"],
     );
     site.set("cairn-store", Some(br#"{"format": 99}"#.to_vec()));
     fails(
         site.open(&kek(), OpenOptions::default()),
-        ErrorKind::NewerFormat,
+        ErrorKind::UnsupportedFormat,
         &["format version 99"],
     );
+}
+
+#[test]
+fn store_below_the_baseline_is_refused_and_not_repaired() {
+    let site = Site::small();
+    let marker = format!(r#"{{"format":1,"id":"{}"}}"#, site.store.id());
+    site.set("cairn-store", Some(marker.into_bytes()));
+    fails(
+        site.open(&kek(), OpenOptions::default()),
+        ErrorKind::UnsupportedFormat,
+        &["before the first release"],
+    );
+    let written = finish(Store::repair(
+        site.memory.clone(),
+        site.store.host.clone(),
+        &kek(),
+        None,
+    ));
+    assert_eq!(written, Ok(Vec::new()));
 }
 
 /// velero#7525

@@ -123,7 +123,7 @@ fn no_job_touches_a_series_of_a_later_format() {
         finish(store.delete(series, &["b1".into()])).map(drop),
         finish(store.take_over(series, &request.owner, None)).map(drop),
     ] {
-        assert_eq!(result.unwrap_err().kind, ErrorKind::NewerFormat);
+        assert_eq!(result.unwrap_err().kind, ErrorKind::UnsupportedFormat);
     }
     assert_eq!(objects(&memory), later);
 }

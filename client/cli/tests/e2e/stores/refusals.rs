@@ -28,7 +28,7 @@ fn only_init_makes_a_store_and_only_where_nothing_is() {
     assert_eq!(sh.json("store init nas --yes")["kek"], "backup");
     sh.fails("cairn store init nas --yes", 4, "cairn-store");
     sh.ok(LIST);
-    sh.ok(r#"sed -i -E 's/("format": ?)1/\177/' nas/cairn-store"#);
+    sh.ok(r#"sed -i -E 's/("format": ?)[0-9]+/\177/' nas/cairn-store"#);
     sh.fails(LIST, 6, "format version 77");
 }
 

@@ -6,6 +6,10 @@ use std::fmt;
 /// Feature level of this program. A change to any shared format raises it, at most once per release.
 pub const FEATURE_LEVEL: Level = Level(3);
 
+/// The environment variable that, if it is `1`, makes a build with the feature `canary` a program of
+/// [`Level::TEST_ONLY`]. Other builds ignore it.
+pub const TEST_LEVEL_VARIABLE: &str = "CAIRN_TEST_LEVEL";
+
 /// A feature level: one version of all shared formats (commands, state, on-device records, messages and backups). The
 /// default, 0, means "not reported".
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -33,6 +37,11 @@ impl Level {
     #[must_use]
     pub const fn next(self) -> Level {
         Level(self.0.saturating_add(1))
+    }
+
+    /// Returns the version of the devices' protocol that belongs to this level.
+    pub const fn version(self) -> u16 {
+        self.0 as u16
     }
 
     /// Checks that a program of this level can work with `subject`, which is at level `found`.

@@ -122,6 +122,7 @@ impl NodeConfig {
             preallocates: !is_block_device,
             zero_ahead: !is_block_device,
             discards: is_block_device,
+            program_level: cairn_api::program_level(),
             ..self.limits.store.clone()
         };
         limits.set_memory(memory::even_share(self.memory, self.devices.len()));

@@ -15,7 +15,6 @@ use cairn_api::client::Heartbeats;
 use cairn_api::limits::DAMAGED_VOLUMES_MAX;
 use cairn_api::{ClientError, Code, MetaClient, admin, internal};
 use cairn_proto::ids::{ClusterIncarnation, DeviceId, Epoch, Generation, GroupId, GroupIndex, VolumeId};
-use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::limits::PINGING_CLIENTS_MAX;
 use cairn_proto::message::Holder;
@@ -230,7 +229,7 @@ impl Reporter {
             location: Some(self.domain.clone()),
             devices,
             version: cairn_api::version().to_string(),
-            feature_level: FEATURE_LEVEL.0,
+            feature_level: cairn_api::program_level().0,
         }
     }
 

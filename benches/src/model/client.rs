@@ -39,6 +39,7 @@ pub(super) fn start(setup: &Setup) -> Vec<Client> {
     let window = SharedWindow::default();
     let core = |index: usize| {
         let mut core = ClientCore::new(CoreConfig {
+            level: cairn_proto::level::FEATURE_LEVEL,
             cluster: CLUSTER,
             client: ClientId([9 + index as u8; 16]),
             limits: CoreLimits::DEFAULT,

@@ -71,6 +71,7 @@ impl Cluster {
     /// In words.
     pub fn start(blocks: u64) -> anyhow::Result<Cluster> {
         let mut core = ClientCore::new(CoreConfig {
+            level: cairn_proto::level::FEATURE_LEVEL,
             cluster: CLUSTER,
             client: ClientId([9; 16]),
             limits: CoreLimits::DEFAULT,

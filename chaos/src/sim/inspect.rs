@@ -142,6 +142,7 @@ impl Inspected {
     ) -> Result<(), String> {
         let Inspected::Device(opened) = self else { return Ok(()) };
         let options = InspectOptions {
+            program_level: opened.store.limits().program_level,
             verify: true,
             volume: None,
         };

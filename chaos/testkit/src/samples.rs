@@ -177,6 +177,7 @@ fn of_sessions(holder: Holder, version: Version) -> Vec<Message> {
         Message::Credit(Credit { bytes: 1 << 20 }),
         Message::Close(Empty),
         Message::Stopping(Empty),
+        Message::TestOnly(Empty),
         Message::Echo(cairn_proto::message::Padding { bytes: 8 }),
         Message::Echoed(cairn_proto::message::Padding { bytes: 8 }),
         // The golden files contain this text, so it must not follow the wording of `Failed::fenced`.

@@ -27,6 +27,7 @@ use std::sync::LazyLock;
 use args::{Cli, Command};
 use cairn_allocator as _;
 use cairn_ops::Failure;
+use cairn_proto::level::{FEATURE_LEVEL, Level, TEST_LEVEL_VARIABLE};
 use clap::Parser as _;
 use serve::args::ServeCommand;
 
@@ -57,6 +58,7 @@ fn main() -> ExitCode {
     disable_core_dumps();
     let program = cairn_api::Program {
         version: VERSION.as_str(),
+        level: choose_level(),
         diagnostics: serve::diagnostics::Diagnostics::collect,
     };
     program.install();
@@ -72,6 +74,15 @@ fn main() -> ExitCode {
             }
             ExitCode::from(failure.kind.exit_code())
         }
+    }
+}
+
+/// Returns the feature level of this process. Only a test build can play the next release.
+fn choose_level() -> Level {
+    if cairn_client::planted::BUILT_IN && std::env::var_os(TEST_LEVEL_VARIABLE).is_some_and(|value| value == "1") {
+        Level::TEST_ONLY
+    } else {
+        FEATURE_LEVEL
     }
 }
 

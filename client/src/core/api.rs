@@ -15,6 +15,7 @@ use cairn_proto::ids::{
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
+use cairn_proto::level::Level;
 use cairn_proto::message::{Envelope, Purpose};
 use cairn_proto::quorum::Quorums;
 pub use cairn_proto::replication::{
@@ -50,6 +51,8 @@ pub struct CoreConfig {
     pub cluster: ClusterId,
     /// Id of this client instance, chosen at random at each start.
     pub client: ClientId,
+    /// Feature level of the program, which determines the protocol versions that it offers.
+    pub level: Level,
     /// Timeouts and resource limits of the core.
     pub limits: super::limits::CoreLimits,
 }

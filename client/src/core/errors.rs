@@ -188,6 +188,7 @@ mod tests {
 
     fn core() -> ClientCore {
         ClientCore::new(CoreConfig {
+            level: cairn_proto::level::FEATURE_LEVEL,
             cluster: Default::default(),
             client: Default::default(),
             limits: CoreLimits::default(),

@@ -55,8 +55,8 @@ impl ClientCore {
 
     pub(super) fn hello(&self, device: DeviceId) -> Hello {
         Hello {
-            version_min: Hello::VERSION_MIN,
-            version_max: Hello::VERSION,
+            version_min: self.config.level.previous().version(),
+            version_max: self.config.level.version(),
             purpose: Purpose::Guest,
             features: features::NONE,
             cluster: self.config.cluster,
@@ -127,6 +127,13 @@ impl ClientCore {
         }
         for event in device.connected_events() {
             self.notify_volumes(id, &event);
+        }
+        let notice = Message::TestOnly(Default::default());
+        if ours.common_version(theirs) >= Some(notice.first_version()) {
+            self.actions.push_back(Action::Send {
+                to: smallvec![conn],
+                envelope: Envelope::new(Correlation(0), notice),
+            });
         }
         self.watch_path(id, theirs.answers_echo());
         // The seals are sent after this, when the volumes are next polled.

@@ -129,6 +129,7 @@ impl Bench {
 
     fn with(limits: CoreLimits) -> Bench {
         let config = CoreConfig {
+            level: cairn_proto::level::FEATURE_LEVEL,
             cluster: CLUSTER,
             client: US,
             limits,

@@ -237,6 +237,7 @@ impl DriverHandle {
         let window = SharedWindow::default();
         let cores = clients.iter().map(|&client| {
             let mut core = ClientCore::new(CoreConfig {
+                level: cairn_api::program_level(),
                 cluster,
                 client,
                 limits,

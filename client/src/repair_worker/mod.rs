@@ -187,6 +187,7 @@ mod tests {
     async fn a_node_that_ends_does_not_wait_for_metadata_servers_that_say_nothing() {
         let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let core = ClientCore::new(CoreConfig {
+            level: cairn_proto::level::FEATURE_LEVEL,
             cluster: ClusterId([1; 16]),
             client: ClientId([2; 16]),
             limits: CoreLimits::DEFAULT,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use cairn_proto::ids::{ClusterId, ClusterIncarnation};
 use cairn_proto::keys::{ClusterKey, SecretKey};
-use cairn_proto::level::{FEATURE_LEVEL, Level};
+use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 use cairn_trust::{Authority, Credential, Role, Roles, generate_key, random};
 
@@ -77,7 +77,7 @@ impl Bootstrap {
             InitCluster {
                 cluster,
                 incarnation: new_incarnation(),
-                feature_level: FEATURE_LEVEL.0,
+                feature_level: cairn_api::program_level().0,
             }
             .into(),
         )?;
@@ -320,7 +320,11 @@ pub fn read_committed_state(dir: &Path) -> Result<Backup, MetaError> {
     }
     let log = SledLogStore::open(dir)?;
     let id = log.identity().ok_or_else(empty)?.id;
-    let mut node = MetaNode::new(NodeConfig::new(id, 0), log).map_err(MetaError::Node)?;
+    let config = NodeConfig {
+        level: cairn_api::program_level(),
+        ..NodeConfig::new(id, 0)
+    };
+    let mut node = MetaNode::new(config, log).map_err(MetaError::Node)?;
     while node.drive().map_err(MetaError::Node)? {
         while node.poll_action().is_some() {}
     }

@@ -17,7 +17,6 @@ use cairn_api::client::Boxed;
 use cairn_api::internal::AddMemberRequest;
 use cairn_api::{Code, MetaClient};
 use cairn_http::{MetricsError, serve_metrics};
-use cairn_proto::level::FEATURE_LEVEL;
 use cairn_trust::{Credential, random};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -179,7 +178,7 @@ async fn run_until(
         program: Program {
             host: cairn_api::host_name(),
             version: cairn_api::version().to_string(),
-            level: FEATURE_LEVEL,
+            level: cairn_api::program_level(),
             run: u64::from_le_bytes(*random()),
         },
         identity,
@@ -306,6 +305,7 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
     };
     let settings = NodeConfig {
         audit: config.audit_log.is_some(),
+        level: cairn_api::program_level(),
         planted: config.planted,
         ..NodeConfig::new(identity.id, u64::from_le_bytes(*random()))
     };

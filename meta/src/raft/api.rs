@@ -35,8 +35,7 @@ pub struct NodeConfig {
     /// Whether the member records what it applies, for the audit log. [`take_applied`](super::MetaNode::take_applied)
     /// drains the records.
     pub audit: bool,
-    /// Highest feature level (cluster-wide version of formats and commands) that this program supports. Only the
-    /// simulator sets an older level.
+    /// Highest feature level (cluster-wide version of formats and commands) that this program supports.
     pub level: Level,
     /// The deliberate bug to enable, for checking that tests detect it. Normally `Planted::Nothing`.
     pub planted: Planted,

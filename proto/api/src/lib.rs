@@ -42,7 +42,7 @@ pub use generated::internal::v1 as internal;
 pub use json::{Json, descriptors};
 pub use mirror_text::MirrorCondition;
 pub use problem::ProblemCode;
-pub use program::{Program, host_name, version};
+pub use program::{Program, host_name, program_level, version};
 pub use text::FreeText;
 
 #[allow(

@@ -3,11 +3,15 @@
 
 use std::sync::OnceLock;
 
+use cairn_proto::level::{FEATURE_LEVEL, Level};
+
 /// Information about the binary that this library is linked into.
 #[derive(Clone, Copy, Debug)]
 pub struct Program {
     /// Version string printed by `--version`.
     pub version: &'static str,
+    /// The newest feature level that the process supports.
+    pub level: Level,
     /// Function that produces this process's contribution to a support bundle. May block.
     pub diagnostics: fn() -> Vec<u8>,
 }
@@ -24,9 +28,16 @@ impl Program {
     pub fn current() -> Program {
         PROGRAM.get().copied().unwrap_or(Program {
             version: env!("CARGO_PKG_VERSION"),
+            level: FEATURE_LEVEL,
             diagnostics: Vec::new,
         })
     }
+}
+
+/// Returns the feature level of the running process: [`FEATURE_LEVEL`], except in tests of upgrades. Only drivers call
+/// this. State machines get the level in their configuration, because the simulator mixes levels in one process.
+pub fn program_level() -> Level {
+    Program::current().level
 }
 
 /// Returns the version of the running binary, including its commit if known.

@@ -93,11 +93,8 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Newest protocol version that this program supports; equal to its feature level, the version of all its shared
-    /// formats.
-    pub const VERSION: u16 = FEATURE_LEVEL.0 as u16;
-    /// Oldest protocol version that this program supports.
-    pub const VERSION_MIN: u16 = FEATURE_LEVEL.previous().0 as u16;
+    /// The protocol version of [`FEATURE_LEVEL`].
+    pub const VERSION: u16 = FEATURE_LEVEL.version();
 
     /// Returns the newest protocol version that both sides support, if any.
     pub fn common_version(&self, other: &Hello) -> Option<u16> {

@@ -170,6 +170,8 @@ messages! {
     ReadSnapshot(ReadSnapshot) = 0x2a,
     /// Request to list the blocks that are visible in a snapshot, each with the version of the write that produced it.
     CollectSnapshot(CollectSnapshot) = 0x2b,
+    /// The message of [`Level::TEST_ONLY`]. A client sends it after the hellos; there is no response.
+    TestOnly(Empty) = 0x3e,
     /// Error response to any request.
     Failed(Failed) = 0x3f,
 }
@@ -193,7 +195,10 @@ impl Message {
     /// Returns the oldest protocol version that has this message. A peer on an older version would close the connection
     /// on receiving it.
     pub fn first_version(&self) -> u16 {
-        Level::FIRST.0 as u16
+        match self {
+            Message::TestOnly(_) => Level::TEST_ONLY.version(),
+            _ => Level::FIRST.version(),
+        }
     }
 
     /// Returns true if the message expects a response.
@@ -203,7 +208,7 @@ impl Message {
             M::Ping(_) | M::Seal(_) | M::Describe(_) | M::Join(_) | M::Confirm(_) | M::Release(_) => true,
             M::Write(_) | M::Copy(_) | M::CopyHole(_) | M::Fetch(_) | M::Read(_) | M::Collect(_) => true,
             M::Views(_) | M::ReadSnapshot(_) | M::CollectSnapshot(_) | M::Echo(_) => true,
-            M::Echoed(_) => false,
+            M::Echoed(_) | M::TestOnly(_) => false,
             M::Hello(_) | M::Pong(_) | M::Sealed(_) | M::Joined(_) | M::Confirmed(_) | M::Released(_) => false,
             M::Durable(_) | M::ReadAnswer(_) | M::Collected(_) | M::Damaged(_) | M::Failed(_) => false,
             M::Incarnation(_) | M::Described(_) | M::Viewed(_) | M::Credit(_) | M::Close(_) | M::Stopping(_) => false,

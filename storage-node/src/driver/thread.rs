@@ -305,6 +305,7 @@ fn run(
     let mut host_config = HostConfig::new(identity.cluster, config.node.roots(), identity.device);
     host_config.limits = config.host;
     host_config.limits.medium = super::medium::medium_of(&file);
+    host_config.level = cairn_api::program_level();
     host_config.planted = planted;
     host_config.background = BackgroundConfig {
         wall_clock: clock::unix_time(),

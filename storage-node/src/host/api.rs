@@ -12,6 +12,7 @@ use cairn_proto::frame::FrameError;
 use cairn_proto::ids::{ClusterId, CommitSeq, DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::{Fingerprint, RevokedKeys, Roots};
+use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::message::{Envelope, Holder};
 use cairn_proto::planted::Planted;
 
@@ -53,6 +54,8 @@ pub struct HostConfig {
     pub roots: Roots,
     /// Id of the device, according to its superblock.
     pub device: DeviceId,
+    /// Feature level of the program, which determines the protocol versions that it offers.
+    pub level: Level,
     pub limits: HostLimits,
     /// Settings for background work (scrub and compaction).
     pub background: BackgroundConfig,
@@ -67,6 +70,7 @@ impl HostConfig {
             cluster,
             roots,
             device,
+            level: FEATURE_LEVEL,
             limits: HostLimits::default(),
             background: BackgroundConfig::OFF,
             planted: Planted::Nothing,

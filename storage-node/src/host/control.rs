@@ -72,8 +72,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
     fn own_hello(&self, theirs: &Hello) -> Hello {
         let limits = &self.config.limits;
         Hello {
-            version_min: Hello::VERSION_MIN,
-            version_max: Hello::VERSION,
+            version_min: self.config.level.previous().version(),
+            version_max: self.config.level.version(),
             purpose: theirs.purpose,
             features: cairn_proto::message::features::FETCH | cairn_proto::message::features::ECHO,
             cluster: self.config.cluster,

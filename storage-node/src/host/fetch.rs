@@ -272,8 +272,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return self.drop_peer(id, FailureKind::NotFetched, "");
         };
         let hello = Hello {
-            version_min: Hello::VERSION_MIN,
-            version_max: Hello::VERSION,
+            version_min: self.config.level.previous().version(),
+            version_max: self.config.level.version(),
             purpose: Purpose::Repair,
             features: features::NONE,
             cluster: self.config.cluster,
@@ -336,7 +336,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
             "the source device belongs to a different cluster"
         } else if theirs.device != peer.key.device {
             "a different device responded at the source device's address"
-        } else if theirs.version_min > Hello::VERSION || theirs.version_max < Hello::VERSION_MIN {
+        } else if theirs.version_min > self.config.level.version()
+            || theirs.version_max < self.config.level.previous().version()
+        {
             "the source device and this device have no protocol version in common"
         } else if theirs.recovered != peer.key.recovered || known.is_some_and(|known| theirs.commit < known) {
             // The holder will notice the restart itself, and compare the source's replica if it lost commits.

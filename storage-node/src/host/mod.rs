@@ -540,11 +540,18 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if matches!(envelope.message, Message::Ping(_)) {
             connection.last_ping_at = Some(now);
         }
+        if connection
+            .peer
+            .is_some_and(|peer| peer.version < envelope.message.first_version())
+        {
+            return self.close(conn, CloseReason::Unexpected("a message above its protocol version"));
+        }
         match (&envelope.message, connection.peer.is_some()) {
             (Message::Hello(_), false) => self.handle_hello(conn, envelope),
             (Message::Hello(_), true) => self.close(conn, CloseReason::Unexpected("a second handshake")),
             (_, false) => self.close(conn, CloseReason::Unexpected("a message before its handshake")),
             (Message::Incarnation(shown), true) => self.handle_client_card(conn, (*shown.card).clone()),
+            (Message::TestOnly(_), true) => {}
             (message, true) if !message.is_request() => {
                 let name = message.name();
                 self.close(conn, CloseReason::Unexpected(name));

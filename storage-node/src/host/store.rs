@@ -211,15 +211,15 @@ impl DeviceHost {
     }
 
     /// Stores a description of the serving node on the device, so that an operator can identify the disk later. Writes
-    /// only if the text has changed.
+    /// only if the text has changed, and one note at a time, so call it periodically.
     pub fn note_server(&mut self, description: String) {
-        let subject = NoteSubject::Server;
         let note = Note {
             bytes: description.into(),
             ..Note::default()
         };
-        if self.level() >= subject.level()
-            && self.store.note(subject) != Some(&note)
+        let is_due =
+            |subject: &NoteSubject| self.level() >= subject.level() && self.store.note(*subject) != Some(&note);
+        if let Some(subject) = [NoteSubject::Server, NoteSubject::TestOnly].into_iter().find(is_due)
             && !self.in_flight.values().any(|it| matches!(it.task, Task::Server))
         {
             self.submit(None, Task::Server, None, StoreRequest::PutNote { subject, note });

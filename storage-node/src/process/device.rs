@@ -114,12 +114,15 @@ impl Device {
         let expected = config.meta.identity().cluster();
         let (phase, identity) = match found {
             Probe::Blank | Probe::Unfinished => (Phase::Blank(file), None),
-            Probe::Cairn(superblock) if superblock.identity.cluster != expected => {
-                let found = superblock.identity.cluster;
-                return Err(store_error(OpenError::OtherCluster { expected, found }));
-            }
             Probe::Cairn(superblock) => {
-                superblock.check_level().map_err(|error| store_error(error.into()))?;
+                // The level comes first: the advice for another cluster's device does not help with an unreadable one.
+                superblock
+                    .check_level(cairn_api::program_level())
+                    .map_err(|error| store_error(error.into()))?;
+                let found = superblock.identity.cluster;
+                if found != expected {
+                    return Err(store_error(OpenError::OtherCluster { expected, found }));
+                }
                 (Phase::Formatted(file), Some(superblock.identity))
             }
             Probe::Foreign { description } => return Err(store_error(OpenError::Foreign { description })),

@@ -519,7 +519,7 @@ impl Engine {
     /// Starts rewriting the superblocks with the feature level `level`, if that is higher than the device's. See
     /// [`Store::raise_level`](super::Store::raise_level).
     pub(crate) fn raise_level(&mut self, now: Time, level: Level) {
-        if level > self.cx.level {
+        if level > self.cx.level && level <= self.cx.limits.program_level {
             self.scrub.superblock_rewrites.raise_level(level);
             self.pump_due_at = Some(now);
         }

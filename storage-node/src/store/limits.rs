@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use cairn_proto::ids::DeviceUuid;
+use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
 use cairn_proto::planted::Planted;
 
@@ -470,6 +471,8 @@ pub struct StoreLimits {
     /// Time for which blocks must have been free before they are discarded. Also the longest pause between two steps
     /// of that work. Must not be zero.
     pub discard_after: Duration,
+    /// Feature level of the program. The store opens no device above it, and raises none beyond it.
+    pub program_level: Level,
     /// Deliberate bug to enable in the store or in the replica host above it, to check that tests detect it.
     pub planted: Planted,
 }
@@ -523,6 +526,7 @@ impl Default for StoreLimits {
             zero_ahead_runs: 32,
             discards: false,
             discard_after: Duration::from_secs(60),
+            program_level: FEATURE_LEVEL,
             planted: Planted::Nothing,
         }
     }

@@ -307,6 +307,7 @@ impl Recovery {
         };
         let identity = superblock.identity;
         self.identity = Some(identity);
+        superblock.check_level(self.limits.program_level)?;
         if let Some(expected) = self.expect.cluster.filter(|expected| *expected != identity.cluster) {
             let found = identity.cluster;
             return Err(OpenError::OtherCluster { expected, found });
@@ -315,7 +316,6 @@ impl Recovery {
             let found = identity.device.uuid;
             return Err(OpenError::OtherDevice { expected, found });
         }
-        superblock.check_level()?;
         self.superblock = Some(superblock);
         let end = self.end();
         for slot in HeaderSlot::ALL {

@@ -68,7 +68,7 @@ impl MetaClient {
     pub(super) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         attach_card(request.metadata_mut(), lock(&self.shared.state).incarnation.as_ref());
-        super::attach_level(request.metadata_mut(), cairn_proto::level::FEATURE_LEVEL);
+        super::attach_level(request.metadata_mut(), crate::program_level());
         if self.is_dry_run {
             let yes = tonic::metadata::MetadataValue::from_static("1");
             request.metadata_mut().insert(crate::CHECK_KEY, yes);

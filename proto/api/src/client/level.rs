@@ -2,18 +2,19 @@
 //! cluster's level.
 
 use bytes::Bytes;
-use cairn_proto::level::{FEATURE_LEVEL, Level, LevelError};
+use cairn_proto::level::{Level, LevelError};
 use tokio::task::JoinSet;
 use tonic::metadata::MetadataMap;
 
 use super::{MetaClient, PAUSES, encoded, lock};
+use crate::program_level;
 
 const LEVEL_KEY: &str = "cairn-level";
 
 /// Extracts the feature level from the gRPC metadata of a request or response. `None` if it is missing or invalid.
 pub fn level_from_metadata(metadata: &MetadataMap) -> Option<Level> {
     let level = Level(metadata.get(LEVEL_KEY)?.to_str().ok()?.parse().ok()?);
-    (level >= Level::FIRST).then_some(level)
+    (level != Level::default()).then_some(level)
 }
 
 /// Adds a feature level to the gRPC metadata of a request or response.
@@ -28,7 +29,7 @@ impl MetaClient {
     pub fn cluster_level(&self) -> Level {
         lock(&self.shared.state)
             .level
-            .clamp(FEATURE_LEVEL.previous(), FEATURE_LEVEL)
+            .clamp(program_level().previous(), program_level())
     }
 
     /// Checks with the metadata servers that this program supports the cluster's feature level. Takes at most one
@@ -50,12 +51,27 @@ impl MetaClient {
                 && let Some(level) = level_from_metadata(response.metadata())
             {
                 lock(&self.shared.state).level = level;
-                verdict = FEATURE_LEVEL.check(level, "the cluster");
+                verdict = program_level().check(level, "the cluster");
                 if verdict.is_ok() {
                     break;
                 }
             }
         }
         verdict
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A caller without a level is admitted, so an earlier build must not look like one.
+    #[test]
+    fn level_below_the_baseline_counts_as_reported() {
+        for (sent, read) in [(Level(0), None), (Level(2), Some(Level(2)))] {
+            let mut metadata = MetadataMap::new();
+            attach_level(&mut metadata, sent);
+            assert_eq!(level_from_metadata(&metadata), read);
+        }
     }
 }

@@ -108,8 +108,8 @@ impl MetaClient {
     async fn check_device(&self, address: &str, device: DeviceId, keys: &[Vec<u8>]) -> Result<(), PathFault> {
         let mut stream = self.connect_to_node(address, keys).await?;
         let ours = Hello {
-            version_min: Hello::VERSION_MIN,
-            version_max: Hello::VERSION,
+            version_min: crate::program_level().previous().version(),
+            version_max: crate::program_level().version(),
             purpose: Purpose::Guest,
             features: features::NONE,
             cluster: self.identity().cluster(),

@@ -5,6 +5,7 @@ use cairn_proto::buffer::BlockBuf;
 use cairn_proto::checksum::{Checksum, range_checksums};
 use cairn_proto::frame::FrameError;
 use cairn_proto::ids::*;
+use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::*;
 
@@ -35,6 +36,30 @@ fn a_hello_is_answered_with_the_device_s_own() {
         (CLUSTER, DEVICE, CommitSeq(1))
     );
     assert_eq!(world.host.status().peers, 1);
+}
+
+#[test]
+fn message_above_the_agreed_version_closes_the_connection() {
+    let (old, new) = (FEATURE_LEVEL, Level::TEST_ONLY);
+    for (level, client, is_closed) in [(old, new, true), (new, old, true), (new, new, false)] {
+        let mut world = World::new();
+        world.host.config.level = level;
+        let conn = world.connect();
+        let hello = Hello {
+            version_max: client.version(),
+            ..hello()
+        };
+        assert!(matches!(
+            world.ask(conn, Message::Hello(hello)),
+            Some(Message::Hello(_))
+        ));
+        world.send(conn, Message::TestOnly(Default::default()));
+        assert_eq!(
+            world.closed.contains_key(&conn),
+            is_closed,
+            "device {level}, client {client}"
+        );
+    }
 }
 
 #[test]

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use cairn_proto::level::{FEATURE_LEVEL, Level};
+use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 
 use crate::store::background::growth::Growth;
@@ -64,7 +64,7 @@ impl SuperblockRewrites {
     /// Enqueues a rewrite of all superblock copies with the feature level `level`, if that is higher than the current
     /// one and no rewrite is pending. See [`Store::raise_level`](crate::store::Store::raise_level).
     pub(crate) fn raise_level(&mut self, level: Level) {
-        if self.written < level && level <= FEATURE_LEVEL && self.is_idle() && self.growth.is_none() {
+        if self.written < level && self.is_idle() && self.growth.is_none() {
             self.target = self.target.raised_to(level);
             self.waiting
                 .extend([0, 1, 2].map(|copy| (copy, RewriteCause::NewLevel)));

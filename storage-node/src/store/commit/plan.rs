@@ -416,7 +416,11 @@ impl Planner<'_> {
         let held = self.cx.index.notes().get(subject);
         Verdict::Accept(Plan {
             root_bytes: note_bytes_max(note).saturating_sub(held.map_or(0, note_bytes_max)),
-            is_new_subject: held.is_none() && !matches!(subject, NoteSubject::Cluster | NoteSubject::Server),
+            is_new_subject: held.is_none()
+                && !matches!(
+                    subject,
+                    NoteSubject::Cluster | NoteSubject::Server | NoteSubject::TestOnly
+                ),
             ..Plan::of(record)
         })
     }

@@ -24,6 +24,8 @@ pub enum NoteSubject {
     Revoked(u8),
     /// Text that names the node that last served the device. This note is kept permanently.
     Server,
+    /// The record of [`Level::TEST_ONLY`]: a second copy of `Server`.
+    TestOnly,
 }
 
 /// A versioned metadata blob that the store persists without interpreting it. The default value means no note.
@@ -50,6 +52,7 @@ impl NoteSubject {
             | NoteSubject::Group(_)
             | NoteSubject::Revoked(_)
             | NoteSubject::Server => Level::FIRST,
+            NoteSubject::TestOnly => Level::TEST_ONLY,
         }
     }
 
@@ -58,6 +61,7 @@ impl NoteSubject {
             NoteSubject::Cluster => (0, 0, 0),
             NoteSubject::Revoked(page) => (3, 0, page),
             NoteSubject::Server => (4, 0, 0),
+            NoteSubject::TestOnly => (255, 0, 0),
             NoteSubject::Volume(volume) => (1, volume.0, 0),
             NoteSubject::Group(group) => (2, group.volume.0, group.index.0),
         };
@@ -70,6 +74,7 @@ impl NoteSubject {
             (VolumeId(0), [0, 0, 0, 0]) => Ok(NoteSubject::Cluster),
             (VolumeId(0), [page, 3, 0, 0]) => Ok(NoteSubject::Revoked(page)),
             (VolumeId(0), [0, 4, 0, 0]) => Ok(NoteSubject::Server),
+            (VolumeId(0), [0, 255, 0, 0]) => Ok(NoteSubject::TestOnly),
             (volume, [0, 1, 0, 0]) => Ok(NoteSubject::Volume(volume)),
             (volume, [index, 2, 0, 0]) => Ok(NoteSubject::Group(GroupId {
                 volume,

@@ -160,9 +160,9 @@ impl Superblock {
         self.compat & COMPAT_GROWN != 0
     }
 
-    /// Fails if this program is too old or too new for the device.
-    pub fn check_level(&self) -> Result<(), LevelError> {
-        FEATURE_LEVEL.check(self.level(), "the device")
+    /// Fails if a program of level `program` is too old or too new for the device.
+    pub fn check_level(&self, program: Level) -> Result<(), LevelError> {
+        program.check(self.level(), "the device")
     }
 
     /// Encodes the superblock as one device block.

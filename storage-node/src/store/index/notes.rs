@@ -49,7 +49,7 @@ impl Index {
     /// device, and has neither an identical nor a newer note.
     pub(crate) fn accepts_note(&self, subject: NoteSubject, note: &Note) -> bool {
         let is_here = match subject {
-            NoteSubject::Cluster | NoteSubject::Revoked(_) | NoteSubject::Server => true,
+            NoteSubject::Cluster | NoteSubject::Revoked(_) | NoteSubject::Server | NoteSubject::TestOnly => true,
             NoteSubject::Volume(volume) => self.seals.contains_key(&volume),
             NoteSubject::Group(group) => self.has_replica(group),
         };

@@ -15,6 +15,7 @@ mod walk;
 use bytes::Bytes;
 use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskError, DiskGeometry, DiskOp};
 use cairn_proto::ids::VolumeId;
+use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 pub use report::{
@@ -47,13 +48,34 @@ pub trait BlockReader {
 }
 
 /// Options that set the scope of a device inspection.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct InspectOptions {
     /// Whether to also verify every data block against its checksum, and check that every allocated block has exactly
     /// one owner.
     pub verify: bool,
     /// Restricts the inspection to the replicas of this volume. Device-wide space accounting is then not checked.
     pub volume: Option<VolumeId>,
+    /// Feature level of the program. A device that it does not support is not read.
+    pub program_level: Level,
+}
+
+impl InspectOptions {
+    /// Verifies the entire device.
+    pub const VERIFY: InspectOptions = InspectOptions {
+        verify: true,
+        volume: None,
+        program_level: FEATURE_LEVEL,
+    };
+}
+
+impl Default for InspectOptions {
+    fn default() -> InspectOptions {
+        InspectOptions {
+            verify: false,
+            volume: None,
+            program_level: FEATURE_LEVEL,
+        }
+    }
 }
 
 /// Progress of a device inspection.
@@ -99,7 +121,7 @@ pub fn inspect(
         inspection.contents = Err(OpenError::Foreign { description });
         return inspection;
     }
-    let mut engine = match open(reader, geometry) {
+    let mut engine = match open(reader, geometry, options.program_level) {
         Ok(engine) => engine,
         Err(error) => {
             inspection.checkpoints = ends.checkpoints(None, &mut inspection.damage);
@@ -124,8 +146,12 @@ pub fn inspect(
 }
 
 /// Runs recovery up to the point where it would first write to the device.
-fn open(reader: &mut dyn BlockReader, geometry: DiskGeometry) -> Result<Box<Engine>, OpenError> {
-    let mut recovery = Recovery::new(OpenExpectation::default(), geometry, StoreLimits::default()).for_inspection();
+fn open(reader: &mut dyn BlockReader, geometry: DiskGeometry, program_level: Level) -> Result<Box<Engine>, OpenError> {
+    let limits = StoreLimits {
+        program_level,
+        ..StoreLimits::default()
+    };
+    let mut recovery = Recovery::new(OpenExpectation::default(), geometry, limits).for_inspection();
     if let Some(error) = recovery.size_error() {
         return Err(error);
     }

@@ -8,10 +8,7 @@ use crate::store::tests::rig::*;
 use crate::store::{StoreLimits, StoreState};
 use crate::testing::{MemoryDevice, Prng};
 
-const VERIFY: InspectOptions = InspectOptions {
-    verify: true,
-    volume: None,
-};
+const VERIFY: InspectOptions = InspectOptions::VERIFY;
 
 fn look(device: &mut MemoryDevice, options: InspectOptions) -> Inspection {
     inspect(device, options, &mut |_| {})
@@ -264,7 +261,7 @@ fn what_is_no_store_is_said() {
 /// What the walk says of a device whose state in memory was changed after it was opened.
 fn walked(device: &mut MemoryDevice, change: impl FnOnce(&mut Engine)) -> Vec<DamageKind> {
     let geometry = MemoryDevice::geometry(device);
-    let mut engine = open(device, geometry).expect("it is sound");
+    let mut engine = open(device, geometry, VERIFY.program_level).expect("it is sound");
     change(&mut engine);
     let mut damage = DamageList::default();
     let mut progress = |_: InspectProgress| {};

@@ -48,10 +48,7 @@ fn claimed_twice() -> Rig {
 #[test]
 fn inspection_finds_a_block_that_two_entries_claim() {
     let mut rig = claimed_twice();
-    let options = InspectOptions {
-        verify: true,
-        volume: None,
-    };
+    let options = InspectOptions::VERIFY;
     let found = inspect(&mut rig.device, options, &mut |_| {}).damage.listed;
     let kinds: Vec<DamageKind> = found.iter().map(|found| found.kind).collect();
     assert!(kinds.contains(&DamageKind::DoubleAllocation), "{found:?}");

@@ -91,10 +91,7 @@ fn what_is_written_near_the_end_survives_power_cuts() {
         }
     }
     assert!(cuts > 12 && rig.store.counters().checkpoints > 1, "{cuts} cuts");
-    let options = InspectOptions {
-        verify: true,
-        volume: None,
-    };
+    let options = InspectOptions::VERIFY;
     assert_eq!(inspect(&mut rig.device, options, &mut |_| {}).damage.listed, []);
 }
 

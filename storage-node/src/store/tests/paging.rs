@@ -65,10 +65,7 @@ pub(super) fn reopened(rig: Rig) -> Rig {
 }
 
 pub(super) fn damage(rig: &mut Rig) -> Vec<DamageKind> {
-    let options = InspectOptions {
-        verify: true,
-        volume: None,
-    };
+    let options = InspectOptions::VERIFY;
     let found = inspect(&mut rig.device, options, &mut |_| {}).damage.listed;
     found.iter().map(|damage| damage.kind).collect()
 }

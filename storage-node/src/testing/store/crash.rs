@@ -447,10 +447,7 @@ impl CrashRun {
         if !turn.is_multiple_of(self.audit_every) {
             return Ok(());
         }
-        let options = InspectOptions {
-            verify: true,
-            volume: None,
-        };
+        let options = InspectOptions::VERIFY;
         let inspection = inspect(&mut device.clone(), options, &mut |_| {});
         match inspection.damage.listed.first() {
             Some(found) => Err(format!("inspection finds: {found:?}")),

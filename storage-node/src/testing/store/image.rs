@@ -336,10 +336,7 @@ fn put_crc(bytes: &mut [u8], field: usize) {
 /// Opens a device with arbitrary metadata, and reads all the data that it lists. Returns whether the store could be
 /// opened. Panics if returned data does not match its checksum, or if the store does not terminate.
 pub fn examine(mut device: MemoryDevice, seed: u64) -> bool {
-    let options = InspectOptions {
-        verify: true,
-        volume: None,
-    };
+    let options = InspectOptions::VERIFY;
     let _ = inspect(&mut device, options, &mut |_| {});
     let mut rig = Rig::opening(device, StoreLimits::tiny(), seed);
     settle(&mut rig);

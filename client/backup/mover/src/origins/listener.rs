@@ -75,8 +75,8 @@ async fn authenticate(socket: TcpStream, from: IpAddr, identity: Identity) -> io
     };
     // The mover accepts any device id, so that the route which a client has stays valid when the mover restarts.
     let ours = Hello {
-        version_min: Hello::VERSION_MIN,
-        version_max: Hello::VERSION,
+        version_min: cairn_api::program_level().previous().version(),
+        version_max: cairn_api::program_level().version(),
         purpose: Purpose::Snapshot,
         features: features::NONE,
         cluster: identity.cluster(),

@@ -49,6 +49,7 @@ pub(crate) fn run(global: &Global, args: &InspectDevice) -> Result<(), Failure> 
     let opened = retry_while_in_use(|| DeviceReader::open(&args.path), in_use);
     let mut device = opened.map_err(|error| failure_of(&args.path, &error))?;
     let options = InspectOptions {
+        program_level: cairn_api::program_level(),
         verify: args.verify,
         volume: args.volume,
     };

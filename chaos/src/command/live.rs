@@ -42,8 +42,9 @@ pub(crate) struct LiveArgs {
     /// With `--scenario operators`: how many steps
     #[arg(long, default_value_t = 100)]
     steps: usize,
-    /// With `--scenario upgrade`: the `cairn` of the version before
-    #[arg(long, value_name = "PROGRAM", required_if_eq("scenario", "upgrade"))]
+    /// With `--scenario upgrade`: the `cairn` of the release before [default: upgrade a `canary` build to the
+    /// test-only level]
+    #[arg(long, value_name = "PROGRAM")]
     old: Option<PathBuf>,
     /// The program is a build with the feature `canary`, and has this bug
     #[arg(long, value_name = "BUG", value_parser = Planted::named)]
@@ -112,7 +113,7 @@ enum Story {
     Recover,
     /// Snapshots of a QEMU guest with a database, while a node, the export and the leader are killed. It needs sqlite3
     Snapshots,
-    /// Each process goes from `--old` to the new program, back, and forth again; then the upgrade is finished
+    /// Each process goes from the old to the new program, back, and forth again; then the upgrade is finished
     Upgrade,
     /// Cuts of the power of everything
     Power,
@@ -294,13 +295,10 @@ pub(crate) fn run(args: &LiveArgs) -> ExitCode {
         Story::Snapshots => Scenario::Snapshots,
         Story::Rekey => Scenario::Rekey,
         Story::Upgrade => match cluster_options(&args.place, PathBuf::new()) {
-            Ok(options) => {
-                let old = args.old.clone().unwrap_or_default();
-                Scenario::Upgrade(upgrade::Programs {
-                    old: std::path::absolute(&old).unwrap_or(old),
-                    new: options.program,
-                })
-            }
+            Ok(options) => Scenario::Upgrade(upgrade::Programs {
+                old: args.old.clone().map(|old| std::path::absolute(&old).unwrap_or(old)),
+                new: options.program,
+            }),
             Err(code) => return code,
         },
         Story::Power => Scenario::Power(args.cuts),

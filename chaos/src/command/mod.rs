@@ -120,7 +120,7 @@ enum Command {
         /// Volumes have limits, floors and weights. In every fifth seed guests saturate one device
         #[arg(long)]
         qos: bool,
-        /// Which seeds begin at the previous feature level, and are upgraded under load
+        /// Which seeds are upgraded to the test-only feature level under load
         #[arg(long, value_enum, num_args = 0..=1, default_value = "sometimes", default_missing_value = "always")]
         upgrade: Mixing,
         /// Each seed has a volume that is far larger than the devices' memory, and counts what faults cost

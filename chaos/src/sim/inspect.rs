@@ -10,6 +10,7 @@ use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content, Cursor, Run};
 use cairn_proto::disk::{DiskOp, DiskToken};
 use cairn_proto::ids::{Generation, GroupId, Layer, Version, VolumeId};
+use cairn_proto::level::Level;
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_BLOCKS_MAX};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
@@ -59,7 +60,12 @@ impl Inspected {
             let _ = device.complete(token);
         }
         let geometry = device.geometry();
-        let store = Store::open(OpenExpectation::default(), geometry, limits.clone(), Time::ZERO);
+        // The checker reads the devices of old and new programs alike.
+        let limits = StoreLimits {
+            program_level: Level::TEST_ONLY,
+            ..limits.clone()
+        };
+        let store = Store::open(OpenExpectation::default(), geometry, limits, Time::ZERO);
         let mut opened = Opened {
             device,
             store,

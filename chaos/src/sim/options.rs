@@ -214,7 +214,7 @@ pub struct Options {
     pub vhost: bool,
     /// Most guests are block devices (D7, D8).
     pub devices: bool,
-    /// The cluster begins at the previous feature level, and is upgraded under load.
+    /// The cluster is upgraded to the test-only feature level under load.
     pub upgrade: bool,
     /// Plays of split holders make requests arrive late, on connections that have ended.
     pub strays: bool,

@@ -168,8 +168,9 @@ impl Setup {
 
     /// What the store of a node keeps free for data that takes the place of other data: of a full device all that there
     /// is.
-    fn store_of(&self, node: u8, disk: &Disk) -> StoreLimits {
+    fn store_of(&self, node: u8, level: Level, disk: &Disk) -> StoreLimits {
         let mut store = self.store.clone();
+        store.program_level = level;
         if self.full.contains(&node) {
             store.overwrite_reserve_blocks = disk.store_blocks();
         }
@@ -299,6 +300,7 @@ impl Setup {
                 let setup = NodeSetup {
                     index,
                     run,
+                    level,
                     metas: self.metas,
                     cluster: self.cluster,
                     roots: self.signer.roots(),
@@ -323,13 +325,13 @@ impl Setup {
                         let mut rng = Rng::stream(self.seed, &format!("model-{index}-{run}"));
                         StoreChoice::Model(ModelStore::open(kept.clone(), &mut rng))
                     }
-                    None => StoreChoice::Production(self.store_of(index, &disks[usize::from(index)])),
+                    None => StoreChoice::Production(self.store_of(index, level, &disks[usize::from(index)])),
                 };
                 Actor::Node(Box::new(NodeActor::new(setup, store, now)))
             }
-            Process::Client(index) => Actor::Client(Box::new(ClientActor::new(&self.client(index, run)))),
+            Process::Client(index) => Actor::Client(Box::new(ClientActor::new(&self.client(index, run, level)))),
             Process::RepairWorker(index) => {
-                let client = self.client(0x80 | index, run);
+                let client = self.client(0x80 | index, run, level);
                 Actor::RepairWorker(Box::new(RepairWorkerActor::new(&client, index)))
             }
             Process::Mover(index) => Actor::Mover(Box::new(MoverActor::new(
@@ -350,9 +352,9 @@ impl Setup {
         }
     }
 
-    fn client(&self, index: u8, run: u32) -> ClientSetup {
+    fn client(&self, index: u8, run: u32, level: Level) -> ClientSetup {
         ClientSetup {
-            config: self.core_config(index, run),
+            config: self.core_config(index, run, level),
             ignores_limits: self.greedy == Some(index),
             metas: self.metas,
             run,
@@ -360,13 +362,14 @@ impl Setup {
         }
     }
 
-    fn core_config(&self, client: u8, run: u32) -> CoreConfig {
+    fn core_config(&self, client: u8, run: u32, level: Level) -> CoreConfig {
         let mut id = [0; 16];
         id[0] = client + 1;
         id[1..5].copy_from_slice(&run.to_le_bytes());
         CoreConfig {
             cluster: self.cluster,
             client: ClientId(id),
+            level,
             limits: self.core,
         }
     }

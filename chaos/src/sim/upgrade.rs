@@ -1,7 +1,7 @@
 //! Seeds that simulate a rolling upgrade by mixing feature levels (rules U1 to U4).
 //!
-//! All processes run the current code. An "old" process reports the older level, and fails the seed if it encounters a
-//! format of the newer one.
+//! All processes run the current code, each at the level that it is given: an "old" one at [`FEATURE_LEVEL`], a "new"
+//! one at [`Level::TEST_ONLY`]. An old process fails the seed if it encounters a format of the new level.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -71,11 +71,7 @@ impl Levels {
     pub(super) fn new(options: &Options) -> Levels {
         Levels {
             is_mixed: options.upgrade,
-            cluster: if options.upgrade {
-                FEATURE_LEVEL.previous()
-            } else {
-                FEATURE_LEVEL
-            },
+            cluster: FEATURE_LEVEL,
             may_finish: false,
             installed: BTreeMap::new(),
             running: BTreeMap::new(),
@@ -96,15 +92,18 @@ impl Levels {
 
     /// A process starts. Returns the level of its program.
     pub(super) fn start(&mut self, process: Process, options: &Options) -> Level {
+        if !self.is_mixed || matches!(process, Process::RepairWorker(_)) {
+            return self.of(process);
+        }
         let is_ahead = !self.running.contains_key(&process) && self.rng.permille(AHEAD_PERMILLE);
         if is_ahead || !may_restart(options, process) {
-            self.installed.insert(process, FEATURE_LEVEL);
+            self.installed.insert(process, Level::TEST_ONLY);
         }
         let level = self
             .cluster
             .max(self.installed.get(&process).copied().unwrap_or_default());
         self.running.insert(process, level);
-        self.tried.extend((level == FEATURE_LEVEL).then_some(process));
+        self.tried.extend((level == Level::TEST_ONLY).then_some(process));
         level
     }
 
@@ -134,12 +133,11 @@ fn may_restart(options: &Options, process: Process) -> bool {
 
 impl Ctx<'_> {
     /// Passes a frame that this process sends or gets. An old program knows no newer version of the messages.
-    pub(super) fn pass(&mut self, mut envelope: Envelope) -> Envelope {
-        let version = self.levels.of(self.me).0 as u16;
-        if let Message::Hello(hello) = &mut envelope.message {
-            hello.version_max = hello.version_max.min(version);
+    pub(super) fn pass(&mut self, envelope: Envelope) -> Envelope {
+        if matches!(envelope.message, Message::TestOnly(_)) {
+            self.out.push(Output::Count("new-level-messages"));
         }
-        if envelope.message.first_version() > version {
+        if envelope.message.first_version() > self.levels.of(self.me).version() {
             self.out
                 .push(Output::Unreadable(format!("the message {}", envelope.message.name())));
         }
@@ -156,9 +154,9 @@ impl World {
         let share = *rng.pick(&[0, 200, 500, 1000]);
         let back = Vec::from_iter(all.iter().copied().filter(|_| rng.permille(share)));
         for (mut round, level) in [
-            (back.clone(), FEATURE_LEVEL),
-            (back, FEATURE_LEVEL.previous()),
-            (all, FEATURE_LEVEL),
+            (back.clone(), Level::TEST_ONLY),
+            (back, FEATURE_LEVEL),
+            (all, Level::TEST_ONLY),
         ] {
             round.sort_by_cached_key(|_| rng.word());
             plan.extend(round.into_iter().map(|process| (process, level)));
@@ -169,12 +167,14 @@ impl World {
 
     /// The operator's next step.
     pub(super) fn install_next(&mut self) -> Result<(), Broken> {
-        if self.levels.cluster >= FEATURE_LEVEL {
+        if self.levels.cluster >= Level::TEST_ONLY {
             return Ok(());
         }
         if self.levels.may_finish {
             // The state machine must refuse this until every process has the new level.
-            let finish = Command::from(RaiseFeatureLevel { level: FEATURE_LEVEL });
+            let finish = Command::from(RaiseFeatureLevel {
+                level: Level::TEST_ONLY,
+            });
             self.deliver(Process::Operator, Input::Operator(Wish::Try(finish.into())))?;
         }
         let levels = &mut self.levels;
@@ -192,7 +192,7 @@ impl World {
             && !self.recoveries.is_calm
             && self.slots.get(&process).is_some_and(|it| it.actor.is_some())
         {
-            let what = if level == FEATURE_LEVEL {
+            let what = if level == Level::TEST_ONLY {
                 "upgrades"
             } else {
                 "downgrades"

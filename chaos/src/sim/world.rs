@@ -518,6 +518,7 @@ impl World {
             Output::Unreadable(what) => {
                 return Err(self.broken("no old program meets a new format", format!("{process} meets {what}")));
             }
+            Output::Count(what) => *self.faulting.counts.entry(what).or_default() += 1,
             Output::Moves(None) => *self.faulting.counts.entry("balancing-moves").or_default() += 1,
             Output::Moves(Some(words)) => return Err(self.broken("balancing makes no group less safe", words)),
             Output::Attacked(None) => *self.faulting.counts.entry("attacks").or_default() += 1,

@@ -70,9 +70,14 @@ fn a_cluster_is_upgraded_goes_back_and_finishes_the_same_twice() {
     };
     let run = |seed| run_seed_with(seed, given, Keep::Hash).0;
     let has_all = |it: &Report| {
-        ["downgrades", "upgrades-finished"]
-            .iter()
-            .all(|name| it.stats.faults.contains_key(name))
+        [
+            "downgrades",
+            "upgrades-finished",
+            "new-level-messages",
+            "new-level-records",
+        ]
+        .iter()
+        .all(|name| it.stats.faults.contains_key(name))
     };
     let report = (1..40).map(run).inspect(assert_kept).find(has_all).unwrap();
     assert_eq!(run(report.seed).hash, report.hash);

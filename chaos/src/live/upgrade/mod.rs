@@ -30,16 +30,36 @@ const BASELINE: Duration = Duration::from_secs(10);
 /// Paths of the old and the new `cairn` binary in an upgrade test.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Programs {
-    /// It creates the cluster.
-    pub old: PathBuf,
+    /// An earlier release, which creates the cluster. Without one, `new` does that, and is upgraded to the test-only
+    /// level.
+    pub old: Option<PathBuf>,
     /// It runs at the end.
     pub new: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Side {
+    Old,
+    New,
+}
+
+impl Programs {
+    fn old_path(&self) -> &Path {
+        self.old.as_ref().unwrap_or(&self.new)
+    }
+
+    fn install(&self, run: &mut Run, side: Side) {
+        match side {
+            Side::Old => run.cluster.use_program(self.old_path(), false),
+            Side::New => run.cluster.use_program(&self.new, self.old.is_none()),
+        }
+    }
 }
 
 pub(super) fn prepare(options: &mut RunOptions, programs: &Programs) {
     rekey::prepare(options);
     options.volumes[0].kek = None;
-    options.cluster.program.clone_from(&programs.old);
+    options.cluster.program = programs.old_path().into();
     // They would only add to the longest I/O.
     (options.has_shims, options.has_proxies) = (false, false);
 }
@@ -59,15 +79,15 @@ pub fn summary(table: &Table) -> Option<String> {
     (!each.is_empty()).then(|| format!("the longest I/O, apart from crashes:\n{}", each.join("\n")))
 }
 
-pub(super) fn play(run: &mut Run, Programs { old, new }: &Programs) -> Result<(), Failure> {
+pub(super) fn play(run: &mut Run, programs: &Programs) -> Result<(), Failure> {
     let first_level = level(run)?;
     let mut copies = Copies::begin(run)?;
     run.step("copies", None, |run| copies.add_and_check(run))?;
     run.step("upgrade-nothing", Some(PAUSE_MAX), |run| run.load(BASELINE))?;
-    for (pass, program) in [new, old, new].into_iter().enumerate() {
+    for (pass, side) in [Side::New, Side::Old, Side::New].into_iter().enumerate() {
         run.timeline
-            .note(format!("== all processes go to {}", program.display()));
-        run.cluster.use_program(program);
+            .note(format!("== all processes go to the program {side:?}"));
+        programs.install(run, side);
         let mut parts = run.cluster.running();
         while !parts.is_empty() {
             let part = parts.swap_remove(run.rng.index(parts.len()));
@@ -87,12 +107,15 @@ pub(super) fn play(run: &mut Run, Programs { old, new }: &Programs) -> Result<()
     if level(run)? > first_level {
         for part in [Part::Meta(1), Part::Node(1), Part::Export(1), MOVER] {
             run.step("old-refuses", None, |run| {
-                run.cluster.use_program(old);
+                programs.install(run, Side::Old);
                 let refused = expect_refusal(run, part);
-                run.cluster.use_program(new);
+                programs.install(run, Side::New);
                 refused.and_then(|()| run.start_all(&[part]))
             })?;
         }
+    } else if programs.old.is_none() {
+        let message = "the feature level has not risen: build `cairn` with the feature `canary`, or pass --old";
+        return Err(Failure::new(FailureKind::Setup, message.to_string()));
     }
     // All that was written at the new level is read again.
     let servers = run.cluster.servers();

@@ -144,6 +144,8 @@ pub enum Output {
     NotWhole(String),
     /// A metadata server ends, because the cluster has reached a level that it lacks.
     TooOld,
+    /// Something has happened that the report counts under this name.
+    Count(&'static str),
     /// An old program has met this, which is of the new level.
     Unreadable(String),
     /// A write has failed for lack of space, and should have waited.

@@ -16,7 +16,7 @@ use cairn_proto::disk::{DiskCompletion, DiskGeometry};
 use cairn_proto::ids::{ClusterId, ClusterIncarnation, Correlation, DeviceId, GroupId, NodeId, Version};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Roots;
-use cairn_proto::level::FEATURE_LEVEL;
+use cairn_proto::level::Level;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::marks::Mark;
 use cairn_proto::message::{Envelope, FailureKind, Message, Purpose, ReadSnapshot};
@@ -28,7 +28,7 @@ use cairn_storage_node::host::{
     BackgroundConfig, ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId, Policy,
     RemotePeer, ReplicaStore,
 };
-use cairn_storage_node::store::{OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
+use cairn_storage_node::store::{NoteSubject, OpenError, OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 use cairn_testkit::rng::Rng;
 
 use super::codec::Codec;
@@ -51,6 +51,8 @@ pub struct NodeSetup {
     pub index: u8,
     /// How often the process has been started.
     pub run: u32,
+    /// Feature level of its program.
+    pub level: Level,
     /// Metadata servers.
     pub metas: u8,
     /// Its cluster.
@@ -615,13 +617,16 @@ impl NodeActor {
                     unreachable!("matched above");
                 };
                 ctx.note(format_args!("has opened its device at commit {}", store.commit_seq()));
-                if store.level() > ctx.levels.of(ctx.me) {
-                    ctx.out
-                        .push(Output::Unreadable(format!("a device of level {}", store.level())));
+                if store.note(NoteSubject::TestOnly).is_some() {
+                    ctx.out.push(Output::Count("new-level-records"));
                 }
                 self.serve(ctx, *store);
             }
             StoreState::Poisoned(error) => ctx.out.push(Output::Unusable(format!("{}: poisoned: {error}", ctx.me))),
+            StoreState::Refused(OpenError::Level(error)) => {
+                ctx.out
+                    .push(Output::Unreadable(format!("a device of level {}", error.found)));
+            }
             StoreState::Refused(error) => {
                 ctx.out
                     .push(Output::Unusable(format!("{} can't open its device: {error}", ctx.me)));
@@ -642,6 +647,7 @@ impl NodeActor {
     fn host_config(&self) -> HostConfig {
         let setup = &self.setup;
         HostConfig {
+            level: setup.level,
             limits: setup.host,
             background: setup.background,
             planted: setup.planted,
@@ -674,7 +680,7 @@ impl NodeActor {
             name,
             run: self.run(),
             version: "simulated".to_string(),
-            feature_level: FEATURE_LEVEL.0,
+            feature_level: self.setup.level.0,
             devices: vec![device],
         };
         let mut calls = Vec::new();

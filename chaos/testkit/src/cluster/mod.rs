@@ -9,6 +9,7 @@ mod nvme;
 mod recovery;
 mod upgrade;
 
+use cairn_proto::level::TEST_LEVEL_VARIABLE;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
@@ -484,6 +485,8 @@ impl Cluster {
         command.env("CAIRN_CREDENTIAL", self.credential(Part::Meta(1)));
         // The harness reads /proc/PID of the processes, also when it is not root.
         command.env("CAIRN_DUMPABLE", "1");
+        let test_level = self.options.env.iter().find(|(name, _)| name == TEST_LEVEL_VARIABLE);
+        command.envs(test_level.cloned());
         command.current_dir(&self.options.dir);
         command
     }

@@ -3,13 +3,19 @@
 use std::fs::File;
 use std::path::Path;
 
+use cairn_proto::level::TEST_LEVEL_VARIABLE;
+
 use super::{Cluster, ClusterError, Part, READY_BOUND};
 use crate::wait::wait_for;
 
 impl Cluster {
-    /// Commands, and the parts that start from now on, use this `cairn`.
-    pub fn use_program(&mut self, program: &Path) {
+    /// Commands, and the parts that start from now on, use this `cairn`. With `has_test_level` they run at the
+    /// test-only feature level.
+    pub fn use_program(&mut self, program: &Path, has_test_level: bool) {
         self.options.program = program.to_path_buf();
+        let env = &mut self.options.env;
+        env.retain(|(name, _)| name != TEST_LEVEL_VARIABLE);
+        env.extend(has_test_level.then(|| (TEST_LEVEL_VARIABLE.to_string(), "1".to_string())));
     }
 
     /// Starts an export that takes over from the running one, and waits until that has ended.

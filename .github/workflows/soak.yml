@@ -23,7 +23,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # The tests of upgrades build the commit in .ci/previous.
+          # The tests of upgrades build the tag in .ci/previous, if it names one.
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup

@@ -73,7 +73,10 @@ pub(crate) fn owns(credential: &std::path::Path) -> bool {
 pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     refuse_canary()?;
     let layout = Layout::new(args.dir.as_deref())?;
-    if !layout.state().exists() {
+    if layout.state().exists() {
+        // Refuse a directory of another version before anything in it changes.
+        DevState::load(&layout.state())?;
+    } else {
         // Validate `--memory` before creating anything, so that a rejected start leaves no directory behind.
         node_memory(args.memory, host_memory(), args.nodes.unwrap_or(COUNTS.1))?;
     }

@@ -7,13 +7,16 @@ use std::path::Path;
 use std::time::Instant;
 
 use cairn_ops::{Failure, FailureKind};
+use cairn_proto::shell::quote_path;
 use cairn_trust::atomic_file;
 use serde::{Deserialize, Serialize};
 
 use super::layout::ChildId;
 use crate::limits::{KILL_BOUND, POLL_INTERVAL, PORT_ATTEMPTS_MAX, PORTS};
 
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
+/// The version of directories whose clusters are below the baseline feature level.
+const BEFORE_BASELINE: u32 = 1;
 
 /// Persistent state of a development cluster (its processes and their ports), stored in `DIR/dev.toml`.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize, Serialize)]
@@ -67,6 +70,18 @@ impl DevState {
                 "This file records the ports of the cluster's processes. Restore it, or choose another directory.",
             )
         })?;
+        if memory.version == BEFORE_BASELINE {
+            let dir = path.parent().unwrap_or(path);
+            let message = format!(
+                "{} has a cluster of a development build from before the first release, whose formats this program \
+                 can't read. Nothing was changed",
+                dir.display()
+            );
+            return Err(Failure::new(FailureKind::Refused, message).hint(format!(
+                "To start anew, delete it with all its volumes: `rm -r {}`. Or choose another directory with --dir.",
+                quote_path(dir)
+            )));
+        }
         if memory.version != VERSION {
             return Err(Failure::failed(format!(
                 "{} has format version {}, but this cairn binary supports version {VERSION}",
@@ -369,12 +384,12 @@ mod tests {
         let path = dir.path().join("dev.toml");
         fs::write(&path, "nonsense").unwrap();
         assert!(DevState::load(&path).unwrap_err().message.contains("is damaged"));
-        fs::write(&path, "version = 2\nwas_ready = true\n[parts]\n").unwrap();
+        fs::write(&path, "version = 3\nwas_ready = true\n[parts]\n").unwrap();
         assert!(
             DevState::load(&path)
                 .unwrap_err()
                 .message
-                .contains("has format version 2")
+                .contains("has format version 3")
         );
     }
 }

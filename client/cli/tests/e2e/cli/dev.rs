@@ -96,7 +96,7 @@ fn start(dir: &Path, args: &[&str]) -> Guarded {
 
 /// A directory that remembers three metadata servers and two nodes.
 fn remembering(dir: &Path, first_port: u16) {
-    let mut text = "version = 1\nwas_ready = true\n".to_string();
+    let mut text = "version = 2\nwas_ready = true\n".to_string();
     for (n, part) in ["meta-1", "meta-2", "meta-3", "node-1", "node-2"].iter().enumerate() {
         let listen = if n == 0 { first_port } else { 2 * n as u16 + 1 };
         text.push_str(&format!("[parts.{part}]\nlisten = {listen}\nmetrics = {}\n", 2 * n + 2));

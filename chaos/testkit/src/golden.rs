@@ -1,5 +1,5 @@
 //! Golden files: samples of the encodings written at each feature level, kept in `level-N/FORMAT.txt`. All later
-//! versions must be able to read them.
+//! versions must be able to read them. The test-only level has none, because no release writes it.
 //!
 //! A file lists the name of each sample, followed by indented lines of hexadecimal bytes. `*N` repeats a line. A sample
 //! without bytes records a fact, such as the number of an enum variant.
@@ -40,11 +40,6 @@ impl Golden {
         }
     }
 
-    /// Returns the samples of `format` that `level` has recorded. Panics if there are none.
-    pub fn of_level(&self, level: Level, format: &str) -> Samples {
-        load(&self.path(level, format))
-    }
-
     fn path(&self, level: Level, format: &str) -> PathBuf {
         self.dir.join(format!("level-{level}/{format}.txt"))
     }
@@ -62,7 +57,9 @@ impl Golden {
             save(&newest, &record());
         }
         // A format may have begun with a later level.
-        let levels = (1..=self.level.0).map(Level).skip_while(|level| !path(*level).exists());
+        let levels = (Level::FIRST.0..=self.level.0)
+            .map(Level)
+            .skip_while(|level| !path(*level).exists());
         levels.map(|level| (level, load(&path(level)))).collect()
     }
 
@@ -146,7 +143,8 @@ fn save(path: &Path, samples: &Samples) {
         .expect("a golden file can be written");
 }
 
-fn load(path: &Path) -> Samples {
+/// Reads a file of samples. Panics if it is missing or malformed.
+pub fn load(path: &Path) -> Samples {
     let text = fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let mut samples: Vec<(String, Vec<u8>)> = Vec::new();
     for line in text.lines() {

@@ -5,14 +5,11 @@ use std::time::Duration;
 
 use cairn_backup::limits::FORMAT;
 use cairn_backup::testing::{MemoryStore, SeededHost, Volume, finish, kek, new_store};
-use cairn_backup::{ErrorKind, Group, Host, Progress, Store, Uuid};
+use cairn_backup::{ErrorKind, Group, Progress, Store, Uuid};
 use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_testkit::golden::Samples;
 
 use crate::golden;
-
-/// Number of random bytes that level 1 drew to create its store, before those of the first backup.
-const LEVEL_1_INIT_RANDOM_BYTES: usize = 92;
 
 /// The volume as the backup of a level has it.
 fn volume(level: u32) -> Volume {
@@ -44,28 +41,25 @@ fn objects(memory: &MemoryStore) -> Samples {
 }
 
 fn open(objects: Samples) -> (Arc<MemoryStore>, Store) {
-    open_with(objects, SeededHost::new(2))
-}
-
-fn open_with(objects: Samples, host: Arc<SeededHost>) -> (Arc<MemoryStore>, Store) {
     let memory = MemoryStore::of(
         objects
             .into_iter()
             .map(|(name, bytes)| (name, (bytes.into(), 0)))
             .collect(),
     );
-    let store = finish(Store::open(memory.clone(), host, &kek(), Default::default()));
+    let store = finish(Store::open(
+        memory.clone(),
+        SeededHost::new(2),
+        &kek(),
+        Default::default(),
+    ));
     (memory, store.unwrap())
 }
 
-/// Writes the backups of all levels into the store that level 1 has created, which has a random id and one key object.
+/// Writes one backup for each level into a new store.
 fn written() -> Samples {
-    let mut empty = golden().of_level(Level::FIRST, "backups");
-    empty.retain(|name, _| name == "cairn-store" || name.starts_with("keys/"));
-    let host = SeededHost::new(1);
-    host.fill_random(&mut [0; LEVEL_1_INIT_RANDOM_BYTES]);
-    let (memory, store) = open_with(empty, host);
-    for level in 1..=FEATURE_LEVEL.0 {
+    let (memory, store) = new_store(SeededHost::new(1));
+    for level in Level::FIRST.0..=FEATURE_LEVEL.0 {
         back_up(&store.clone().at_level(Level(level)).with_version("1.2.3"), level).unwrap();
     }
     objects(&memory)
@@ -89,9 +83,9 @@ fn the_store_of_each_level_is_restored_and_continued_in_its_own_format() {
         assert_eq!(u32::from(*format_of(&mut objects(&memory))), level.0.min(FORMAT));
         assert_eq!(finish(store.sweep(series, Duration::ZERO)).unwrap().skipped, None);
         let catalog = finish(store.catalog(series)).unwrap().unwrap();
-        for number in 1..=level.0 + 1 {
+        for number in Level::FIRST.0..=level.0 + 1 {
             let backup = catalog.find(&format!("b{number}")).unwrap();
-            assert_eq!(backup.written_by.is_some(), (2..=level.0).contains(&number));
+            assert_eq!(backup.written_by.is_some(), number <= level.0);
             volume(number).check(&store, series.id, backup, false).unwrap();
         }
     }
@@ -120,7 +114,7 @@ fn no_job_touches_a_series_of_a_later_format() {
     for result in [
         back_up(&store, 9),
         finish(store.sweep(series, Duration::ZERO)).map(drop),
-        finish(store.delete(series, &["b1".into()])).map(drop),
+        finish(store.delete(series, &["b3".into()])).map(drop),
         finish(store.take_over(series, &request.owner, None)).map(drop),
     ] {
         assert_eq!(result.unwrap_err().kind, ErrorKind::UnsupportedFormat);

@@ -49,7 +49,12 @@ fn known_types(decode: fn(&[u8]) -> Result<(), DecodeError>) -> BTreeSet<u8> {
 }
 
 fn open(device: MemoryDevice) -> Rig {
+    open_as(FEATURE_LEVEL, device)
+}
+
+fn open_as(program_level: Level, device: MemoryDevice) -> Rig {
     let without_checkpoints = StoreLimits {
+        program_level,
         checkpoint_log_pages: 1000,
         checkpoint_dirty_pages: 1000,
         index_memory_max: 1 << 24,
@@ -127,9 +132,9 @@ fn has_continued_block(rig: &Rig) -> bool {
         })
 }
 
-fn server_note(words: &'static str) -> StoreRequest {
+fn put_note(subject: NoteSubject, words: &'static str) -> StoreRequest {
     StoreRequest::PutNote {
-        subject: NoteSubject::Server,
+        subject,
         note: Note {
             bytes: words.into(),
             ..Note::default()
@@ -151,7 +156,7 @@ fn story(seed: u64) -> Rig {
     let mut rig = Rig::new(GEOMETRY.blocks, StoreLimits::tiny(), seed);
     rig.store.raise_level(rig.now, FEATURE_LEVEL);
     rig.call(StoreRequest::SaveScrub { state: SCRUB });
-    rig.call(server_note("node-1"));
+    rig.call(put_note(NoteSubject::Server, "node-1"));
     work(&mut rig, 20, 6);
     let mut rig = open(rig.device);
     for subject in [NoteSubject::Cluster, NoteSubject::Revoked(1)] {
@@ -165,7 +170,7 @@ fn story(seed: u64) -> Rig {
     }
     work(&mut rig, 40, 7);
     come_and_go(&mut rig);
-    rig.call(server_note("node-2"));
+    rig.call(put_note(NoteSubject::Server, "node-2"));
     rig.call(StoreRequest::SaveScrub { state: SCRUB });
     rig.advance_time();
     rig
@@ -275,7 +280,7 @@ fn the_device_of_each_level_is_read() {
             "the device of level {level} is misread: keep the old decoders"
         );
         rig.store.check_invariants();
-        assert_eq!(rig.store.space().containers > 0, level >= Level(2));
+        assert!(rig.store.space().containers > 0);
     }
     golden().exact("device-types", &formats);
 }
@@ -305,25 +310,32 @@ fn no_power_cut_leaves_a_new_record_under_an_old_superblock() {
             volatile_cache,
             ..GEOMETRY
         });
-        let mut rig = Rig::opening_watched(device, StoreLimits::tiny(), seed);
+        let limits = StoreLimits {
+            program_level: Level::TEST_ONLY,
+            ..StoreLimits::tiny()
+        };
+        let mut rig = Rig::opening_watched(device, limits, seed);
         rig.settle();
-        assert!(matches!(rig.call(server_note("early")), StoreReply::Failed(_)));
-        rig.store.raise_level(rig.now, Level(2));
-        while rig.store.note(NoteSubject::Server).is_none() {
-            rig.submit(server_note("node-1"));
+        assert!(matches!(
+            rig.call(put_note(NoteSubject::TestOnly, "early")),
+            StoreReply::Failed(_)
+        ));
+        rig.store.raise_level(rig.now, Level::TEST_ONLY);
+        while rig.store.note(NoteSubject::TestOnly).is_none() {
+            rig.submit(put_note(NoteSubject::TestOnly, "node-1"));
             assert!(rig.step());
         }
         rig.store.raise_level(rig.now, Level::FIRST);
         rig.advance_time();
-        assert_eq!(levels(&rig.device), [Level(2); 3], "a level never falls");
+        assert_eq!(levels(&rig.device), [Level::TEST_ONLY; 3], "a level never falls");
         for moment in rig.take_crash_points() {
             for cut in (0..8).map(PowerCut::Blocks).chain([PowerCut::Torn]) {
                 let mut device = moment.device.clone();
                 device.power_cut_as(cut, &mut rig.prng);
                 let found = levels(&device);
-                let after = open(device);
+                let after = open_as(Level::TEST_ONLY, device);
                 assert_eq!(after.store.state(), StoreState::Open);
-                assert!(after.store.note(NoteSubject::Server).is_none() || found == [Level(2); 3]);
+                assert!(after.store.note(NoteSubject::TestOnly).is_none() || found == [Level::TEST_ONLY; 3]);
                 assert_eq!(levels(&after.device), [found.into_iter().max().unwrap(); 3]);
             }
         }
@@ -332,13 +344,22 @@ fn no_power_cut_leaves_a_new_record_under_an_old_superblock() {
 
 #[test]
 fn the_level_rises_only_once_a_superblock_can_be_written() {
-    let mut rig = open(formatted(GEOMETRY));
-    for (bad_below, level) in [(GEOMETRY.blocks, FEATURE_LEVEL.previous()), (2, FEATURE_LEVEL)] {
-        rig.store.raise_level(rig.now, FEATURE_LEVEL);
+    let mut rig = open_as(Level::TEST_ONLY, formatted(GEOMETRY));
+    for (bad_below, level) in [(GEOMETRY.blocks, FEATURE_LEVEL), (2, Level::TEST_ONLY)] {
+        rig.store.raise_level(rig.now, Level::TEST_ONLY);
         rig.take_actions();
         while rig.step_with(|op| matches!(op, DiskOp::Write { at, .. } if at.0 < bad_below).then_some(Fault::Error(5)))
         {
         }
         assert_eq!((rig.store.state(), rig.store.level()), (StoreState::Open, level));
     }
+}
+
+#[test]
+fn store_does_not_rise_above_the_level_of_its_program() {
+    let mut rig = open(formatted(GEOMETRY));
+    let before = rig.store.level();
+    rig.store.raise_level(rig.now, Level::TEST_ONLY);
+    rig.advance_time();
+    assert_eq!(rig.store.level(), before);
 }

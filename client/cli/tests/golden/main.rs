@@ -32,9 +32,9 @@ fn a_format_grows_only_with_a_new_level_and_never_changes() {
         let panic = catch_unwind(|| golden.exact("format", &samples)).err();
         panic.map_or(String::new(), |words| *words.downcast().unwrap())
     };
-    assert_eq!(complaint(1, &[("a", 1)]), "");
-    assert!(complaint(1, &[("a", 2)]).contains("changed or gone: a"));
-    assert!(complaint(1, &[("a", 1), ("b", 1)]).contains("new: b"));
-    assert_eq!(complaint(2, &[("a", 1), ("b", 1)]), "");
-    assert!(complaint(3, &[("a", 1), ("b", 2)]).contains("not what feature level 2 wrote"));
+    assert_eq!(complaint(3, &[("a", 1)]), "");
+    assert!(complaint(3, &[("a", 2)]).contains("changed or gone: a"));
+    assert!(complaint(3, &[("a", 1), ("b", 1)]).contains("new: b"));
+    assert_eq!(complaint(4, &[("a", 1), ("b", 1)]), "");
+    assert!(complaint(5, &[("a", 1), ("b", 2)]).contains("not what feature level 4 wrote"));
 }

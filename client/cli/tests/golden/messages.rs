@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use cairn_proto::frame::{FrameError, FrameHeader};
+use cairn_proto::level::Level;
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::{Empty, Envelope, Message};
 use cairn_testkit::golden::{OF_THIS_LEVEL, Samples, accepted_values};
@@ -29,6 +30,9 @@ fn messages_are_written_and_read_as_before() {
         let name = names.find(|name| !written.contains_key(name)).unwrap();
         let bytes = frame(message.clone());
         assert_eq!(decode(&bytes).unwrap().unwrap().message, message);
+        if matches!(message, Message::TestOnly(_)) {
+            continue;
+        }
         let accepted = accepted_values(&bytes, |changed| decode_changed(changed).is_some_and(|it| it.is_ok()));
         written.insert(format!("{name}: accepted values{OF_THIS_LEVEL}"), accepted);
         written.insert(name, bytes);
@@ -36,10 +40,10 @@ fn messages_are_written_and_read_as_before() {
     let all = golden().exact("messages", &written);
     for message in messages() {
         let name = format!("{} 1", message.name());
-        let (first, _) = all.iter().find(|(_, kept)| kept.contains_key(&name)).unwrap();
+        let first = all.iter().find(|(_, kept)| kept.contains_key(&name));
         assert_eq!(
-            u32::from(message.first_version()),
-            first.0,
+            message.first_version(),
+            first.map_or(Level::TEST_ONLY, |(level, _)| *level).version(),
             "`Message::first_version` is wrong for {name}"
         );
     }

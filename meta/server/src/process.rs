@@ -158,6 +158,8 @@ async fn run_until(
         None => None,
     };
     if config.join.is_some() || bootstrap::is_used(&config.dir) {
+        // The test for free space writes, and a directory of another level must stay unchanged.
+        crate::log::snapshot_file::check_level(&config.dir)?;
         tokio::select! {
             () = disk_space::wait_for_room(&config.dir) => {}
             () = &mut shutdown => return Ok(()),

@@ -5,6 +5,7 @@
 
 mod backups;
 mod devices;
+mod earlier_build;
 mod interfaces;
 mod keys;
 mod messages;

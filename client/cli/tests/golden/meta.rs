@@ -128,7 +128,8 @@ fn cluster(dir: &Path) -> Cluster {
     Cluster::new(options).unwrap()
 }
 
-fn collect(root: &Path, name: &str, files: &mut Samples) {
+/// Adds the file `name` in `root`, or all files below it, to `files`.
+pub(crate) fn collect(root: &Path, name: &str, files: &mut Samples) {
     match fs::read_dir(root.join(name)) {
         Ok(entries) => {
             entries.for_each(|it| collect(root, &format!("{name}/{}", it.unwrap().file_name().display()), files))

@@ -190,7 +190,7 @@ pub(crate) fn load_head(dir: &Path) -> Result<Snapshot, LogError> {
 
 /// Fails if the Raft snapshot file in `dir` was written at a feature level (a cluster-wide format version) that this
 /// program does not support. Other errors are ignored here, and reported when the snapshot is loaded.
-pub(super) fn check_level(dir: &Path) -> Result<(), LogError> {
+pub(crate) fn check_level(dir: &Path) -> Result<(), LogError> {
     let peek = || {
         let mut file = File::open(dir.join(CURRENT))?;
         let snapshot = read_head(&mut file)?;

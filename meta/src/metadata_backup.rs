@@ -9,7 +9,7 @@ use std::path::Path;
 use crate::log::LogError;
 use crate::state::State;
 use crate::state::parts::{PartReader, PartWriter};
-use crate::state::snapshot::StateError;
+use crate::state::snapshot::{StateError, check_level};
 
 const HEAD: &[u8; 8] = b"CAIRNBAK";
 
@@ -58,11 +58,15 @@ impl Backup {
     /// Reads and decodes the backup file at `path`.
     ///
     /// # Errors
-    /// Fails in the same cases as [`decode`](Self::decode), or if the file cannot be read.
+    /// Fails in the same cases as [`decode`](Self::decode), if the file cannot be read, or if this program does not
+    /// support its feature level.
     pub fn load(path: &Path) -> Result<Backup, LogError> {
         let doing = format!("can't use {}", path.display());
         let why = match std::fs::File::open(path).map(|mut file| Backup::read(&mut file)) {
-            Ok(Ok(backup)) => return Ok(backup),
+            Ok(Ok(backup)) => {
+                let checked = check_level(cairn_api::program_level(), backup.state.feature_level());
+                return checked.map(|()| backup).map_err(|error| LogError::Level(doing, error));
+            }
             Ok(Err(StateError::Level(error))) => return Err(LogError::Level(doing, error)),
             Ok(Err(error)) => explain(error),
             Err(error) => error.to_string(),

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use cairn_proto::level::Level;
 use raft::eraftpb::Snapshot;
 
 use crate::log::removal::ObsoleteFile;
@@ -191,10 +192,15 @@ pub(crate) fn load_head(dir: &Path) -> Result<Snapshot, LogError> {
 /// Fails if the Raft snapshot file in `dir` was written at a feature level (a cluster-wide format version) that this
 /// program does not support. Other errors are ignored here, and reported when the snapshot is loaded.
 pub(crate) fn check_level(dir: &Path) -> Result<(), LogError> {
-    let peek = || {
+    let peek = || -> Result<(), StateError> {
         let mut file = File::open(dir.join(CURRENT))?;
         let snapshot = read_head(&mut file)?;
-        read_level(&mut snapshot.data[..].chain(file)).map(drop)
+        let level = read_level(&mut snapshot.data[..].chain(file))?.1;
+        // A state has no level before its first command.
+        if level != Level::default() {
+            cairn_api::program_level().check(level, "the metadata")?;
+        }
+        Ok(())
     };
     match peek() {
         Err(error @ StateError::Level(_)) => Err(to_log_error(dir, error)),

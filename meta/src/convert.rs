@@ -302,6 +302,8 @@ pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
     };
     admin::Volume {
         id: id.0,
+        serial: volume.identity.serial.to_string(),
+        uuid: volume.identity.uuid.to_string(),
         name: volume.api_name(id),
         tenant: non_empty(&volume.tenant),
         labels: volume.attributes.labels.clone(),

@@ -67,6 +67,10 @@ uuid! {
     DeviceUuid
 }
 uuid! {
+    /// Id of a disk as remote hosts know it. It passes from a volume to its replacement (rule SN2).
+    DiskUuid
+}
+uuid! {
     /// Id of a client process, new at each start. Distinguishes two clients that attach a volume under the same name.
     ClientId
 }

@@ -12,6 +12,7 @@ pub mod descriptor;
 pub mod disk;
 pub mod frame;
 pub mod guests;
+pub mod identity;
 pub mod ids;
 pub mod incarnation;
 pub mod keys;

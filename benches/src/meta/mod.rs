@@ -191,6 +191,7 @@ fn creation(number: u32) -> CreateVolume {
             ..Default::default()
         },
         unresponsive: vec![],
+        identity: cairn_meta::state::identity::IdentitySource::Fresh,
     }
 }
 

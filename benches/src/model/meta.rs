@@ -9,6 +9,7 @@ use cairn_client::core::api::{
 use cairn_proto::capability::{self, Capability, ClusterKey, Rights};
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::descriptor::Descriptor;
+use cairn_proto::identity::Serial;
 use cairn_proto::ids::{
     ClusterId, DeviceId, DeviceUuid, Epoch, Generation, GroupId, GroupIndex, Incarnation, Layer, Revision, Version,
     VolumeId,
@@ -79,6 +80,7 @@ impl Meta {
         VolumeDescription {
             id: volume_id(volume),
             name: format!("volume-{volume}"),
+            serial: Serial::derive(b"disk"),
             size: ByteSize(self.setup.volume_bytes(volume)),
             layout: Layout::fixed(1),
             replicas: self.setup.nodes,

@@ -14,6 +14,7 @@ use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::descriptor::Descriptor;
+use cairn_proto::identity::Serial;
 use cairn_proto::ids::{
     ClientId, ClusterId, DeviceId, DeviceUuid, Epoch, Generation, GroupId, GroupIndex, Incarnation, Layer, Revision,
 };
@@ -79,6 +80,7 @@ impl Cluster {
         let volume = VolumeDescription {
             id: VOLUME,
             name: "bench".to_string(),
+            serial: Serial::derive(b"disk"),
             size: ByteSize((blocks * BLOCK_BYTES as u64).next_multiple_of(64 << 20)),
             layout: Layout::fixed(1),
             replicas: COPIES,

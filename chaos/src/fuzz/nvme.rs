@@ -13,8 +13,7 @@ use cairn_export::nvme::protocol::{
     Controller, ControllerEvent, DISCOVERY_NQN, DiscoveryEntry, Handshake, HandshakeEvent, Queue, RequestToken,
     Subsystem,
 };
-use cairn_proto::ids::{ClusterId, VolumeId};
-use cairn_proto::nvme::NamespaceId;
+use cairn_proto::identity::DiskIdentity;
 use cairn_proto::time::Time;
 use cairn_testkit::nvme::{Command, ConnectOptions, NEW_CONTROLLER, Pdu, pdu};
 
@@ -310,10 +309,10 @@ impl Server {
 }
 
 fn subsystem(nqn: &str) -> Subsystem {
-    let id = NamespaceId::new(ClusterId([1; 16]), VolumeId(1));
+    let id = DiskIdentity::derive(b"disk");
     match nqn {
         DISCOVERY_NQN => Subsystem::Discovery(vec![DiscoveryEntry {
-            namespace: id,
+            namespace: id.uuid,
             address: ([10, 0, 0, 1], 4420).into(),
             port_id: 1,
         }]),

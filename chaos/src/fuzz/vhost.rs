@@ -3,6 +3,7 @@
 use cairn_client::volume::api::{OP_BYTES_MAX, VolumeError, VolumeOp, VolumeReply};
 use cairn_export::vhost::protocol::limits::{HELD_BYTES_MAX, REQUESTS_MAX};
 use cairn_export::vhost::protocol::{Action, Device, Disk, Memory as _, Message};
+use cairn_proto::identity::Serial;
 use cairn_proto::ids::VolumeId;
 
 use super::Target;
@@ -95,6 +96,7 @@ fn converse(mut messages: &[u8], memory: &[u8]) -> Vec<VolumeOp> {
         ram
     };
     device.set_disk(Disk {
+        serial: Serial::derive(b"disk"),
         volume: VolumeId(1),
         bytes: 1 << 30,
     });

@@ -15,6 +15,7 @@ use cairn_proto::ids::VolumeId;
 pub(crate) use self::checker::{DENIALS_COMPLETE, PROGRESS};
 pub(crate) use self::hosts::{Hosts, Workload};
 pub use self::messages::{Completion, ExportEvent, ExportMessage, HostMessage, Io};
+pub use self::portal::Admission;
 pub(crate) use self::portal::Portal;
 
 /// Number of hosts that the operator may allow.

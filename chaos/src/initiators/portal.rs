@@ -6,6 +6,7 @@ use cairn_api::internal::{
     AdmitInitiatorRequest, ConnectedInitiators, InitiatorGrant, ReportInitiatorsRequest, TargetUpdate,
 };
 use cairn_client::fencing::api::{Arrival, ClaimMode, GuestEvent, PathEvent, PathNotice, SessionId};
+use cairn_meta::state::State;
 use cairn_meta::state::exports::{Export, RegisterExport};
 use cairn_proto::guests::{ClaimTerms, Guest};
 use cairn_proto::ids::{ClientId, ExportId, GuestName, GuestTurn, VolumeId};
@@ -20,6 +21,27 @@ pub(crate) struct Portal {
     pub(crate) volume: VolumeId,
     controllers: BTreeMap<SessionId, Controller>,
     intruders: BTreeSet<SessionId>,
+}
+
+/// A host's attempt to connect. Simulated hosts know a volume by its id instead of its subsystem.
+#[derive(Clone, Debug)]
+pub struct Admission {
+    ids: [[u8; 16]; 2],
+    pub(crate) volume: VolumeId,
+    host: usize,
+}
+
+impl Admission {
+    /// Returns the export's request, with the subsystem that the volume has in `state`.
+    pub(crate) fn request(&self, state: &State) -> AdmitInitiatorRequest {
+        let volume = state.volumes().get(&self.volume);
+        AdmitInitiatorRequest {
+            ids: self.ids.map(Vec::from).into(),
+            subsystem: volume.map_or(String::new(), |it| it.identity.uuid.subsystem_nqn()),
+            host: nqn_of(self.host),
+            address: "10.0.1.1".to_string(),
+        }
+    }
 }
 
 struct Controller {
@@ -70,12 +92,11 @@ impl Portal {
         RegisterExport { export, evict: None }
     }
 
-    pub(crate) fn admission(&self, host: usize) -> AdmitInitiatorRequest {
-        AdmitInitiatorRequest {
-            ids: self.ids().map(Vec::from).into(),
-            volume_id: self.volume.0,
-            host: nqn_of(host),
-            address: "10.0.1.1".to_string(),
+    pub(crate) fn admission(&self, host: usize) -> Admission {
+        Admission {
+            ids: self.ids(),
+            volume: self.volume,
+            host,
         }
     }
 

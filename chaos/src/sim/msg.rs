@@ -71,7 +71,7 @@ pub enum Request {
     /// The failing network paths of a client or node.
     Paths(Box<internal::ReportPathsRequest>),
     /// Decide whether a remote host may connect, and look its volume up.
-    AdmitInitiator(internal::AdmitInitiatorRequest),
+    AdmitInitiator(crate::initiators::Admission),
     /// The remote hosts that are connected to an export.
     Initiators(internal::ReportInitiatorsRequest),
     /// Fetch the repair tasks of the node with this name.

@@ -121,6 +121,10 @@ pub async fn look_up_same(meta: &MetaClient, wanted: &admin::CreateVolumeRequest
             [has.failure_domain(), wanted.failure_domain()].map(spread),
         ),
         ("--profile", [has.profile(), &wanted.profile].map(or_none)),
+        (
+            "--serial",
+            [&has.serial, wanted.serial.as_ref().unwrap_or(&has.serial)].map(String::clone),
+        ),
         ("--tenant", [has.tenant(), tenant].map(or_none)),
         (
             "key",

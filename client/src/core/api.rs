@@ -9,6 +9,7 @@ use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::descriptor::Descriptor;
 use cairn_proto::guests::Guest;
+use cairn_proto::identity::Serial;
 use cairn_proto::ids::{
     ClientId, ClusterId, DeviceId, Generation, GuestTurn, Layer, Revision, TableRevision, Version, VolumeId,
 };
@@ -724,6 +725,8 @@ pub struct VolumeDescription {
     pub id: VolumeId,
     /// Name of the volume.
     pub name: String,
+    /// The serial number that guests see.
+    pub serial: Serial,
     /// Size of the volume; a multiple of the sector size.
     pub size: ByteSize,
     /// The mapping of the volume's chunks to replication groups.

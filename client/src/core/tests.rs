@@ -18,6 +18,7 @@ use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::checksum::ChecksumAlgorithm;
+use cairn_proto::identity::Serial;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
@@ -105,6 +106,7 @@ fn description() -> VolumeDescription {
     VolumeDescription {
         id: VolumeId(5),
         name: "disk".to_string(),
+        serial: Serial::derive(b"disk"),
         size: ByteSize(1 << 30),
         layout: Layout::new(2, 4 << 30).unwrap(),
         replicas: 3,

@@ -944,6 +944,7 @@ fn device_id(id: &internal::DeviceId) -> Result<DeviceId, MetaError> {
 fn description(volume: &admin::Volume) -> Result<VolumeDescription, MetaError> {
     Ok(VolumeDescription {
         id: VolumeId(volume.id),
+        serial: volume.serial.parse().map_err(|_| malformed("serial number"))?,
         name: volume.name.clone(),
         size: ByteSize(volume.size_bytes),
         layout: Layout::new(volume.first_groups, volume.group_bytes).ok_or_else(|| malformed("layout"))?,

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::guests::Verdict;
+use cairn_proto::identity::Serial;
 use cairn_proto::ids::{ClusterId, Layer, VolumeId};
 use cairn_proto::keys::ClusterKey;
 use cairn_proto::layout::Layout;
@@ -215,6 +216,7 @@ pub(super) fn description(name: &str) -> Option<VolumeDescription> {
     Some(VolumeDescription {
         id: VolumeId(id),
         name: name.to_string(),
+        serial: Serial::derive(b"disk"),
         size: ByteSize(SIZE as u64),
         layout: Layout::fixed(1),
         replicas: 3,

@@ -21,13 +21,18 @@ fn source_volumes(volumes: &[PeerVolume]) -> Result<BTreeMap<u64, SourceVolume>,
     if !volumes.is_sorted_by(|one, next| one.key < next.key) {
         return Err(peer_invalid("list of volumes"));
     }
-    let source = |it: &PeerVolume| SourceVolume {
-        name: it.name.clone(),
-        size_bytes: it.size_bytes,
-        is_encrypted: it.encrypted,
-        is_shared: it.shared,
+    let source = |it: &PeerVolume| {
+        let identity = it.identity.as_ref().and_then(admin::DiskIdentity::parse);
+        let volume = SourceVolume {
+            name: it.name.clone(),
+            size_bytes: it.size_bytes,
+            is_encrypted: it.encrypted,
+            is_shared: it.shared,
+            identity: identity.ok_or_else(|| peer_invalid("identity of a volume"))?,
+        };
+        Ok((it.key, volume))
     };
-    Ok(volumes.iter().map(|it| (it.key, source(it))).collect())
+    volumes.iter().map(source).collect()
 }
 
 impl MirrorSource {

@@ -2,7 +2,6 @@
 
 use cairn_api::admin::{NvmeHost, NvmePath, NvmeTarget};
 use cairn_proto::ids::VolumeId;
-use cairn_proto::nvme::NamespaceId;
 
 use crate::leader::ClusterView;
 use crate::state::targets::Target;
@@ -10,7 +9,7 @@ use crate::state::targets::Target;
 /// Builds the API message for the target of volume `id`. A volume without hosts has only its identifiers.
 pub fn to_target(cluster: &ClusterView<'_>, id: VolumeId) -> NvmeTarget {
     let state = cluster.state;
-    let namespace = NamespaceId::new(state.cluster().expect("a cluster with volumes has an id"), id);
+    let uuid = state.volumes().get(&id).map(|it| it.identity.uuid).unwrap_or_default();
     let empty = Target::default();
     let target = state.target(id).unwrap_or(&empty);
     let is_served = state.volumes().get(&id).is_some_and(|it| it.guests.guest.is_some());
@@ -36,9 +35,9 @@ pub fn to_target(cluster: &ClusterView<'_>, id: VolumeId) -> NvmeTarget {
         }
     });
     NvmeTarget {
-        subsystem_nqn: namespace.subsystem_nqn(),
-        uuid: namespace.uuid(),
-        nguid: namespace.nguid(),
+        subsystem_nqn: uuid.subsystem_nqn(),
+        uuid: uuid.to_string(),
+        nguid: uuid.nguid(),
         paths: paths.collect(),
         hosts: hosts.collect(),
     }

@@ -31,6 +31,7 @@ pub use crate::state::history::{
 };
 pub use crate::state::hosts::{DrainHost, FinishHostDrain, RemoveHost};
 pub use crate::state::hosts::{EndHostMaintenance, NoteMemberCredential, RegisterHost, StartHostMaintenance};
+use crate::state::identity::IdentitySource;
 pub use crate::state::labels::UpdateVolume;
 pub use crate::state::load_archive::NoteLoad;
 pub use crate::state::logins::{CloseSession, CreateSignInCode, NoteFailedSignIn, OpenSession, SetPassword};
@@ -177,6 +178,8 @@ record! {
     pub struct CreateVolume {
         /// Name of the new volume.
         pub name: String,
+        /// Whether the volume gets a new disk identity, or keeps one.
+        pub identity: IdentitySource,
         /// Tenant that owns the volume; empty for none.
         pub tenant: String,
         /// Size of the volume in bytes; a multiple of 512.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use cairn_api::Code;
 use cairn_api::names::full_name;
+use cairn_proto::identity::Serial;
 use cairn_proto::ids::{DeviceId, VolumeId};
 
 use super::codec::record;
@@ -18,6 +19,7 @@ use super::{Outcome, Refusal, is_name};
 use crate::limits::{
     DESCRIPTION_BYTES_MAX, LABEL_KEY_BYTES_MAX, LABELS_MAX, SCHEDULE_KEEP_MAX, TEXT_BYTES_MAX, VOLUME_SCHEDULES_MAX,
 };
+use crate::state::identity::serial_event;
 
 /// A set of edits to a string-keyed map: `Some` sets the key's value, and `None` removes the key.
 pub type Edits<T> = BTreeMap<String, Option<T>>;
@@ -43,8 +45,10 @@ record! {
         pub volume: VolumeRef,
         /// New name for the volume; must not be used by another volume.
         pub name: Option<String>,
-        /// Whether to rename the volume while it is in use, to evict a disconnected guest for `shared`, and to exceed
-        /// the overcommit limit.
+        /// New serial number of the disk.
+        pub serial: Option<Serial>,
+        /// Whether to change the name or the serial number while the volume is in use, to evict a disconnected guest
+        /// for `shared`, and to exceed the overcommit limit.
         pub force: bool,
         /// The settings to change.
         pub settings: SettingsPatch,
@@ -61,6 +65,7 @@ impl UpdateVolume {
         Self {
             volume,
             name: None,
+            serial: None,
             force: false,
             settings,
             unresponsive: Vec::new(),
@@ -109,6 +114,11 @@ impl State {
             None => None,
         };
         let mut events = descriptor_events(old, &new);
+        if let Some(serial) = command.serial.filter(|it| *it != old.identity.serial) {
+            self.check_may_set_serial(id, command.force)?;
+            new.identity.serial = serial;
+            events.push(serial_event(old.identity.serial, serial));
+        }
         if new.name != old.name {
             check_volume_name(&new.name, &new.tenant)?;
             self.check_name_is_free(&new.name)?;

@@ -6,7 +6,7 @@
 
 use std::ops::Bound;
 
-use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
+use cairn_proto::ids::{DeviceId, DiskUuid, NodeId, VolumeId};
 use cairn_proto::keys::Fingerprint;
 
 use crate::state::exports::Export;
@@ -51,6 +51,7 @@ pub struct Tables {
     /// Volumes that a VM uses, indexed by the export process that serves them to the VM. Each volume is listed under
     /// both the export id recorded for the VM and the client id of the process that last served it.
     pub(crate) volumes_by_export: Table<[u8; 16], VolumeId>,
+    pub(crate) volumes_by_uuid: Table<DiskUuid, VolumeId>,
     pub(crate) volumes_by_origin: Table<VolumeId, VolumeId>,
     /// The clones that have a locked snapshot or clones of their own, by origin. A search for locks visits only these,
     /// so it is cheap even for an image with thousands of clones.
@@ -317,6 +318,7 @@ impl State {
             tables
                 .volumes_by_holder
                 .apply_change(change, |it| Some(it.holder.as_ref()?.principal.clone()));
+            tables.volumes_by_uuid.apply_change(change, |it| [it.identity.uuid]);
             tables.volumes_by_origin.apply_change(change, origin);
             tables.volumes_by_label.apply_change(change, Volume::label_hashes);
             tables.volumes_by_vm.apply_change(change, Volume::last_vm);

@@ -26,6 +26,7 @@ mod healing;
 mod healing_tests;
 pub mod history;
 pub mod hosts;
+pub mod identity;
 mod index;
 pub mod labels;
 pub mod load_archive;
@@ -180,7 +181,9 @@ impl State {
         let first_event = self.last_event + 1;
         let volumes = self.volumes.clone();
         let principals = self.principals.clone();
-        let outcome = self.admit(time_ms, by, &logged.command);
+        let targets = self.targets.clone();
+        let mut outcome = self.admit(time_ms, by, &logged.command);
+        self.follow_identities(time_ms, &volumes, &targets, outcome.as_mut().ok());
         self.follow_admissions(&principals, logged);
         self.follow_guests(&volumes, &logged.command);
         if let Ok(Outcome::Volume(id, _)) = &outcome {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::codec::DecodeError;
+use cairn_proto::identity::DiskIdentity;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
@@ -156,6 +157,10 @@ record! {
         /// metadata, and the id of the latest cluster event. If a recovery finds two volumes with one name, the one
         /// that got it later keeps it (rule M6).
         pub named: (ClusterIncarnation, u64),
+        /// The serial number and UUID by which guests and remote hosts know the disk.
+        pub identity: DiskIdentity,
+        /// Whether another volume has taken over `identity`. This one gets a new one once it is detached (rule SN3).
+        pub is_replaced: bool,
         /// Tenant that owns the volume; empty for none. Fixed at creation.
         pub tenant: String,
         /// Operator-set labels, description, and snapshot and backup schedules of the volume.
@@ -371,23 +376,24 @@ impl Volume {
 tables! {
     /// The replicated state of the metadata service: everything that the Raft group agrees on.
     ///
-    /// It owns the records of volumes (with their holders, guests and snapshots), groups, devices, storage nodes, metadata
-    /// servers, principals, tenants, settings, backup jobs and recent events. It has no record per chunk or block. Liveness
-    /// is not stored here either: only the leader tracks heartbeats.
+    /// It owns the records of volumes (with their holders, guests and snapshots), groups, devices, storage nodes,
+    /// metadata servers, principals, tenants, settings, backup jobs and recent events. It has no record per chunk or
+    /// block. Liveness is not stored here either: only the leader tracks heartbeats.
     ///
     /// The only input is a committed `Logged` command, passed to [`State::apply`]. The output is an `Outcome` or a
-    /// `Refusal`, plus any events appended to the event list. A refused command changes nothing. `apply` reads no clock and
-    /// uses no randomness, so the same commands in the same order give byte-identical state on every member. The time, and
-    /// the leader's view of which devices are dead, are arguments of the command.
+    /// `Refusal`, plus any events appended to the event list. A refused command changes nothing. `apply` reads no clock
+    /// and uses no randomness, so the same commands in the same order give byte-identical state on every member. The
+    /// time, and the leader's view of which devices are dead, are arguments of the command.
     ///
     /// The owner, `MetaNode`, starts from an empty state or a decoded snapshot, and applies each committed log entry in
-    /// order. Between commands it serves reads from the state, and clones it so that another thread can write a snapshot. A
-    /// clone shares the large maps, and is almost free.
+    /// order. Between commands it serves reads from the state, and clones it so that another thread can write a
+    /// snapshot. A clone shares the large maps, and is almost free.
     ///
     /// An `Attach` command, for example, goes through these steps:
     ///
     /// 1. `apply` checks that the cluster is initialised, and authorizes the caller against the current principals.
-    /// 2. The handler checks the preconditions, such as that no generation was granted since the client read the volume.
+    /// 2. The handler checks the preconditions, such as that no generation was granted since the client
+    ///    read the volume.
     /// 3. It increments the volume's generation, records the new `Holder`, and clears `replicas_equal`.
     /// 4. `apply` tags any new events with the caller, and updates the secondary indexes.
     /// 5. `Outcome::Attached` returns the volume and its group configurations to the client.
@@ -398,7 +404,8 @@ tables! {
         pub(crate) incarnation: ClusterIncarnation,
         pub(crate) recovery: Recovery,
         pub(crate) upgrade: super::upgrade::Upgrade,
-        /// Software versions that the cluster has run, each with the Unix time in milliseconds at which it was recorded.
+        /// Software versions that the cluster has run, each with the Unix time in milliseconds at which it was
+        /// recorded.
         pub(crate) versions: Vec<(u64, super::versions::NoteVersion)>,
         /// The running and the last ended compactions.
         pub(crate) compression: super::compression::CompressionState,
@@ -408,9 +415,9 @@ tables! {
         /// Number of volume deletions so far. When it changes, devices are asked to list their replicas again, so that
         /// those of deleted volumes can be dropped.
         pub(crate) deletions: u64,
-        /// Counter of changes that may have made replicas unnecessary: a member of a replica group was replaced, or a group
-        /// regained all its replicas. When it changes, devices are asked to list their replicas again, so that unnecessary
-        /// ones can be dropped.
+        /// Counter of changes that may have made replicas unnecessary: a member of a replica group was replaced, or a
+        /// group regained all its replicas. When it changes, devices are asked to list their replicas again, so that
+        /// unnecessary ones can be dropped.
         pub(crate) releases: u64,
         /// Ids of the metadata servers that were removed.
         pub(crate) former_members: Vec<u64>,
@@ -421,12 +428,12 @@ tables! {
         pub(crate) sign_in_codes: Map<String, super::logins::SignInCode>,
         /// The sessions in shared consoles, by their keys.
         pub(crate) sessions: Map<Fingerprint, super::logins::Session>,
-        /// Fingerprints of the revoked credential keys, oldest first. Entries are removed only when the cluster's root key
-        /// is replaced.
+        /// Fingerprints of the revoked credential keys, oldest first. Entries are removed only when the cluster's root
+        /// key is replaced.
         pub(crate) revoked: Vec<Fingerprint>,
         pub(crate) root: super::root::RootHistory,
-        /// Progress of a root key rotation: the step that each credential file has reached, keyed by the fingerprint of the
-        /// credential's key. Contains only files that have reached the current step.
+        /// Progress of a root key rotation: the step that each credential file has reached, keyed by the fingerprint of
+        /// the credential's key. Contains only files that have reached the current step.
         pub(crate) refreshed: Map<Fingerprint, cairn_trust::RootStep>,
         pub(crate) volumes: Map<VolumeId, Volume>,
         /// The remote hosts of each volume that has any.
@@ -435,7 +442,8 @@ tables! {
         pub(crate) portals: Map<String, super::targets::Portal>,
         /// The mirrors, by name.
         pub(crate) mirrors: Map<String, super::mirrors::Mirror>,
-        /// The clients and principals of the last rounds of mirrors that were fenced while writing, numbered in that order.
+        /// The clients and principals of the last rounds of mirrors that were fenced while writing, numbered in that
+        /// order.
         pub(crate) fenced_rounds: Map<(ClientId, String), u64>,
         pub(crate) groups: Groups,
         pub(crate) devices: Map<DeviceId, Device>,
@@ -443,8 +451,8 @@ tables! {
         pub(crate) exports: Map<String, super::exports::Export>,
         /// The I/O errors that guests have received, by volume. No list is empty.
         pub(crate) guest_errors: Map<VolumeId, Vec<super::guest_errors::GuestError>>,
-        /// For each volume, the last guest that has lost it because it seemed dead. Unlike those of an evicted guest, its
-        /// errors count.
+        /// For each volume, the last guest that has lost it because it seemed dead. Unlike those of an evicted guest,
+        /// its errors count.
         pub(crate) displaced_guests: Map<VolumeId, cairn_proto::ids::GuestName>,
         pub(crate) twins: super::twins::Twins,
         pub(crate) hosts: super::hosts::Hosts,
@@ -464,8 +472,8 @@ tables! {
         /// The backups from which volumes are being filled.
         pub(crate) backup_origins: Map<VolumeId, super::backups::instant::BackupOrigin>,
         pub(crate) tenants: Map<String, super::tenants::Tenant>,
-        /// Monotonic clock by which snapshot deletion locks expire: total time in milliseconds during which the cluster had
-        /// both a leader and a locked snapshot.
+        /// Monotonic clock by which snapshot deletion locks expire: total time in milliseconds during which the cluster
+        /// had both a leader and a locked snapshot.
         pub(crate) lock_clock_ms: u64,
         pub(crate) protection: super::protection::Protection,
         pub(crate) members: BTreeMap<u64, Member>,

@@ -133,6 +133,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                         ..Default::default()
                     },
                     unresponsive,
+                    identity: crate::state::identity::IdentitySource::Fresh,
                 }
                 .into()
             }

@@ -12,6 +12,7 @@ use std::fmt::Debug;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::descriptor::Descriptor;
 use cairn_proto::guests::ClaimKind;
+use cairn_proto::identity::Serial;
 use cairn_proto::ids::*;
 use cairn_proto::keys::ClusterKey;
 use cairn_proto::layout::Layout;
@@ -21,6 +22,7 @@ use cairn_proto::views::{StampedTable, ViewTable};
 use cairn_proto::volume_report::VolumeReport;
 
 use super::command::{Command, CreateVolume, DeviceRegistration, InitCluster, Logged, RegisterNode};
+use super::identity::IdentitySource;
 use super::map::Map;
 use super::model::{FailureDomain, Member, State, Volume};
 use crate::state::command::VolumeSettings;
@@ -161,6 +163,7 @@ pub(crate) fn node(name: &str, domain: [&str; 3], devices: Vec<DeviceRegistratio
 pub fn create_volume(name: &str, size_bytes: u64) -> CreateVolume {
     CreateVolume {
         name: name.into(),
+        identity: IdentitySource::Fresh,
         size_bytes,
         layout: None,
         tenant: String::new(),
@@ -245,6 +248,7 @@ samples! {
     [] u64 => |seed, _| seed.into();
     [] bool => |seed, _| seed % 2 == 1;
     [] String => |seed, _| format!("s{seed}");
+    [] Serial => |seed, _| Serial::derive(&[seed]);
     [] Generation => |seed, _| Generation::new(seed.into()).expect("a small number");
     [] Version => |seed, _| Version::from_bits(seed.into());
     [] Layout => |_, _| Layout::fixed(3);

@@ -159,8 +159,11 @@ impl State {
         if !profile.is_empty() {
             self.profile(&profile)?;
         }
+        let id = VolumeId(self.last_volume + 1);
         let mut volume = Volume {
             name: name.clone(),
+            identity: self.identity_from(time_ms, id, &command.tenant, command.identity),
+            is_replaced: false,
             tenant: command.tenant.clone(),
             attributes,
             trash: None,
@@ -210,8 +213,7 @@ impl State {
         if !command.force {
             self.check_overcommit(medium, volume.size_bytes, volume.replicas)?;
         }
-        self.last_volume += 1;
-        let id = VolumeId(self.last_volume);
+        self.last_volume = id.0;
         self.names.insert(name.clone(), id);
         self.volumes.insert(id, volume.clone());
         self.add_groups(id, placed);

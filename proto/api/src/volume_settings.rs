@@ -34,6 +34,7 @@ impl CreateVolumeRequest {
             size_bytes: 0,
             group_bytes: 0,
             force: false,
+            serial: None,
         }
     }
 }
@@ -60,6 +61,7 @@ impl VolumeSettings {
             creation: self.creation.clone(),
             cluster_id: self.cluster_id.clone(),
             store: self.store.clone(),
+            identity: self.identity.clone(),
             ..VolumeSettings::default()
         };
         *self == default

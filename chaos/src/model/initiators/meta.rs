@@ -180,7 +180,9 @@ impl Meta {
 
     pub(super) fn admit(&mut self, portal: &Portal, host: usize) -> Option<InitiatorGrant> {
         let response = self.call(EXPORT, |leader, cx, access| {
-            leader.view(cx).admit_initiator(access, &portal.admission(host))
+            leader
+                .view(cx)
+                .admit_initiator(access, &portal.admission(host).request(cx.state))
         });
         // An export that is not a path yet refuses the host with a retryable error.
         response.ok()?.grant

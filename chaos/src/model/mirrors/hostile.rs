@@ -198,14 +198,14 @@ impl World {
                 point.volumes[at] = PeerVolume {
                     key,
                     name,
-                    ..point.volumes[at]
+                    ..point.volumes[at].clone()
                 }
             }
             _ => point.volumes.push(PeerVolume {
                 key,
                 name,
                 encrypted: self.rng.chance(1, 8),
-                ..point.volumes[at]
+                ..point.volumes[at].clone()
             }),
         }
         point.volumes.sort_by_key(|it| it.key);

@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use cairn_client::volume::api::{VolumeOp, VolumeReply};
 use cairn_export::vhost::protocol::{Action, Device, Disk, Memory, MemoryFault, Message, Token};
+use cairn_proto::identity::Serial;
 use cairn_proto::ids::{RingPosition, VolumeId};
 use cairn_testkit::rng::Rng;
 
@@ -176,6 +177,7 @@ impl World {
             self.tell(&message)?;
         }
         self.device.set_disk(Disk {
+            serial: Serial::derive(b"disk"),
             volume: VolumeId(1),
             bytes: 1 << 30,
         });

@@ -751,6 +751,7 @@ pub(in crate::sim) fn describe_volume(id: VolumeId, volume: &Volume) -> VolumeDe
     } = volume;
     VolumeDescription {
         id,
+        serial: volume.identity.serial,
         name: name.clone(),
         size: ByteSize(*size_bytes),
         layout: *layout,

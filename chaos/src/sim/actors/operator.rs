@@ -6,6 +6,7 @@ use std::time::Duration;
 use cairn_api::Code;
 use cairn_meta::state::Outcome;
 use cairn_meta::state::command::{Command, CreateVolume, DrainNode, GrowVolume, VolumeRef, VolumeSettings};
+use cairn_meta::state::identity::IdentitySource;
 use cairn_meta::state::model::{Spread, Volume};
 use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 use cairn_proto::time::{Time, earliest};
@@ -141,6 +142,7 @@ impl OperatorActor {
             return;
         };
         let command = CreateVolume {
+            identity: IdentitySource::Fresh,
             name: format!("volume-{}", self.count),
             size_bytes: volume.bytes,
             layout: volume.layout(volume.bytes),

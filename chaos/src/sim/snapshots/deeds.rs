@@ -6,6 +6,7 @@ use std::time::Duration;
 use cairn_meta::leader::snapshot_jobs::JobRequest;
 use cairn_meta::state::command::{CloneVolume, CreateVolume, DeleteSnapshots, RollBack, VolumeSettings};
 use cairn_meta::state::history::{RollbackTarget, SnapshotOptions};
+use cairn_meta::state::identity::IdentitySource;
 use cairn_meta::state::model::Volume;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::CHUNK_BYTES;
@@ -236,6 +237,7 @@ impl World {
                 ..Default::default()
             },
             unresponsive: self.gone_devices(),
+            identity: IdentitySource::Fresh,
         };
         Some(
             self.order(

@@ -171,7 +171,17 @@ fn description_in(response: PeerResponse) -> Result<PeerMirror> {
 fn check_volumes(volumes: &[PeerVolume]) -> Result<()> {
     ensure(volumes.len() <= MIRROR_VOLUMES_MAX, "number of volumes")?;
     ensure(volumes.is_sorted_by(|one, next| one.key < next.key), "order of volumes")?;
-    for PeerVolume { name, size_bytes, .. } in volumes {
+    for PeerVolume {
+        name,
+        size_bytes,
+        identity,
+        ..
+    } in volumes
+    {
+        ensure(
+            identity.as_ref().is_some_and(|it| it.parse().is_some()),
+            "identity of a volume",
+        )?;
         let is_printable = name.bytes().all(|byte| byte.is_ascii_graphic());
         ensure(is_printable && name.len() <= VOLUME_NAME_BYTES_MAX, "name of a volume")?;
         ensure((1..=VOLUME_BYTES_MAX).contains(size_bytes), "size of a volume")?;

@@ -2,6 +2,7 @@
 
 use cairn_api::admin::{self, ListSchedulesRequest, Schedule, VolumeSettings};
 use cairn_api::internal::FinishJobRequest;
+use cairn_api::internal::finish_job_request::Kept;
 use cairn_backup::{Backup, Catalog, ErrorKind, Store, VolumeInfo};
 use prost::Message as _;
 
@@ -21,6 +22,7 @@ pub(crate) async fn encode(job: &Job, volume: Option<&admin::Volume>) -> Result<
         cluster_schedules,
         cluster_id: job.mover.meta.identity().cluster().to_string(),
         store: job.order.store.clone(),
+        identity: volume.map(admin::Volume::identity),
         ..volume.map(VolumeSettings::of).unwrap_or_default()
     };
     Ok(settings.encode_to_vec())
@@ -71,6 +73,7 @@ pub(crate) async fn restore(
     let found = read(store, &order.store, catalog, backup).await?;
     let mut settings = found.unwrap_or_default();
     let has_its_place = catalog.owner.cluster == cluster && catalog.owner.name == order.volume;
+    report.kept = settings.identity.take().and_then(|it| kept_identity(job, catalog, it));
     if !has_its_place && !order.restore.as_ref().is_some_and(|it| it.take_over || it.settings) {
         if !settings.is_default() {
             let text = "the new volume has no labels, limits or schedules; --settings or --take-over restores them";
@@ -101,6 +104,16 @@ pub(crate) async fn restore(
         append_note(report, format_args!("warning: {message}"));
     }
     Ok(())
+}
+
+/// Returns what the restored volume keeps of the identity of its `original` (rules SN2 and SN4).
+fn kept_identity(job: &Job, catalog: &Catalog, original: admin::DiskIdentity) -> Option<Kept> {
+    let options = job.order.restore.as_ref()?;
+    let has_its_name = catalog.owner.name == job.order.volume;
+    if options.take_over || (has_its_name && catalog.owner.cluster == job.mover.meta.identity().cluster()) {
+        return Some(Kept::Identity(original));
+    }
+    (has_its_name || options.settings || options.keep_serial).then_some(Kept::Serial(original.serial))
 }
 
 /// Removes the selector from a schedule of a cluster.

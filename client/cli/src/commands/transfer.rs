@@ -9,6 +9,7 @@ use cairn_ops::transfer::export::{self, Export, is_stdout};
 use cairn_ops::transfer::import::{self, Destination, Import};
 use cairn_ops::volumes::{create_request, with_profile};
 use cairn_ops::{Failure, Ops};
+use cairn_proto::identity::Serial;
 use cairn_proto::limits::REPLICAS_MAX;
 use cairn_proto::units::ByteSize;
 use clap::Args;
@@ -93,6 +94,9 @@ pub(crate) struct ImportVolume {
     /// otherwise none]
     #[arg(long, value_name = "NAME")]
     pub(crate) tenant: Option<String>,
+    /// Serial number that guests see, up to 20 ASCII characters [default: random]
+    #[arg(long, value_name = "TEXT", conflicts_with = "onto")]
+    pub(crate) serial: Option<Serial>,
     /// Number of replicas
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
     pub(crate) replicas: u32,
@@ -194,6 +198,7 @@ pub(super) async fn import(global: &Global, ops: &Ops, args: &ImportVolume) -> R
     let into = match (&args.name, &args.onto) {
         (Some(name), _) => Destination::New(with_profile(
             admin::CreateVolumeRequest {
+                serial: args.serial.map(|it| it.to_string()),
                 tenant: args.tenant.clone().unwrap_or_default(),
                 failure_domain: args.failure_domain.into(),
                 compression: args.compression.map_or(0, i32::from),

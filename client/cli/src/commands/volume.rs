@@ -10,6 +10,7 @@ use cairn_ops::settle::{Obstacle, look_up_settled};
 use cairn_ops::snapshots::{self, SnapshotName};
 use cairn_ops::volumes::{DEFAULT_KEK, create_request, failed, look_up_same, new_name, update, with_profile};
 use cairn_ops::{Failure, Ops, clones};
+use cairn_proto::identity::Serial;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::REPLICAS_MAX;
 use cairn_proto::units::ByteSize;
@@ -147,6 +148,9 @@ pub(crate) struct CreateVolume {
     /// a device]
     #[arg(long, value_name = "SIZE")]
     pub(crate) group_size: Option<ByteSize>,
+    /// Serial number that guests see, up to 20 ASCII characters [default: random]
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) serial: Option<Serial>,
     /// Succeed if an identical volume already exists
     #[arg(long)]
     pub(crate) if_missing: bool,
@@ -284,7 +288,7 @@ Example:
   cairn volume set demo --label tier=gold --description 'root disk of web-1'
   cairn volume set demo --replicas 3
   cairn volume set demo --shared=false")]
-#[command(group = clap::ArgGroup::new("forcible").args(["shared", "replicas", "profile"]).multiple(true))]
+#[command(group = clap::ArgGroup::new("forcible").args(["shared", "replicas", "profile", "serial"]).multiple(true))]
 pub(crate) struct SetVolume {
     /// Current volume name
     pub(crate) name: String,
@@ -294,6 +298,9 @@ pub(crate) struct SetVolume {
     /// Remove a label; may be repeated
     #[arg(long = "remove-label", group = "change", value_name = "KEY")]
     pub(crate) remove_labels: Vec<String>,
+    /// Serial number that guests see, up to 20 ASCII characters. A volume that is in use needs --force
+    #[arg(long, group = "change", value_name = "TEXT")]
+    pub(crate) serial: Option<Serial>,
     /// One-line description of the volume
     #[arg(long, group = "change", value_name = "TEXT")]
     pub(crate) description: Option<String>,
@@ -326,7 +333,7 @@ pub(crate) struct SetVolume {
     #[arg(long, group = "change", value_name = "N")]
     pub(crate) write_quorum: Option<u32>,
     /// With --shared: proceed even if the volume is still attached to a guest that did not disconnect cleanly. With
-    /// --replicas or --profile: exceed the overcommit limit if necessary
+    /// --replicas or --profile: exceed the overcommit limit if necessary. With --serial: change it although the volume is in use
     #[arg(long, requires = "forcible")]
     pub(crate) force: bool,
 }
@@ -480,6 +487,7 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
         kek: args.encrypt.kek(None),
         shared: args.shared,
         group_bytes: args.group_size.unwrap_or_default().0,
+        serial: args.serial.map(|it| it.to_string()),
         force: args.force,
         ..create_request(
             &new_name(meta, args.tenant.as_deref(), &args.name),
@@ -648,6 +656,7 @@ fn facts(volume: &Volume) -> Table {
     let mut table = Table::pairs();
     table.row(["name", &volume.name]);
     table.row(["id", &VolumeId(volume.id).to_string()]);
+    table.row(["serial", &volume.serial]);
     if let Some(tenant) = &volume.tenant {
         table.row(["tenant", tenant]);
     }
@@ -875,6 +884,7 @@ fn update_request(args: &SetVolume) -> UpdateVolumeRequest {
         compression: args.compression.map_or(0, i32::from),
         profile: args.profile.clone().or(args.no_profile.then(String::new)),
         description: args.description.clone(),
+        serial: args.serial.map(|it| it.to_string()),
         set_labels: args.labels.iter().cloned().collect(),
         remove_labels: args.remove_labels.clone(),
         tcp_takeover: args.tcp_takeover,
@@ -998,6 +1008,7 @@ mod tests {
     fn volume(name: &str, client: Option<&str>) -> Volume {
         Volume {
             id: 7,
+            serial: "root".to_string(),
             name: name.to_string(),
             size_bytes: 10 << 30,
             replicas: 3,
@@ -1047,7 +1058,7 @@ mod tests {
 
     #[test]
     fn volumes_have_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm compaction compression coverage created_unix_ms description effective_compression effective_on_full failure_domain first_groups flatten follower former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium mirror name nvme on_full origin own_limits placement profile purge_unix_ms replica_change replicas replicas_missing retained round_client_id schedules shared size_before_import size_bytes stored_bytes tcp_takeover tenant trashed_unix_ms used_bytes write_quorum");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm compaction compression coverage created_unix_ms description effective_compression effective_on_full failure_domain first_groups flatten follower former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium mirror name nvme on_full origin own_limits placement profile purge_unix_ms replica_change replicas replicas_missing retained round_client_id schedules serial shared size_before_import size_bytes stored_bytes tcp_takeover tenant trashed_unix_ms used_bytes uuid write_quorum");
     }
 
     #[test]
@@ -1076,6 +1087,7 @@ mod tests {
         insta::assert_snapshot!(describe(&volume), @"
         name      demo
         id        7
+        serial    root
         size      10 GiB
         data      not encrypted
         replicas  3 (write quorum 2)

@@ -148,6 +148,7 @@ fn details(volume: &Volume) -> Markup {
         (fact("Stored per replica", volume.stored_bytes.map(bytes).unwrap_or_default()))
         (fact("Compression", volume.compression_summary().unwrap_or_default()))
         @if let Some(text) = volume.compaction_summary() { (fact("Compaction", prose(&text))) }
+        (fact("Serial number", &volume.serial))
         (fact("Tenant", volume.tenant()))
         (fact("Encryption key", volume.key.as_ref().map_or("", |it| it.kek.as_str())))
         (fact("Labels", html! { @for (key, value) in &volume.labels { span.tag { (key) "=" (value) } } }))

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use cairn_client::driver::socket::Stream;
 use cairn_client::frontend::{Address, Context, Event, FileEvent, Flow, Frontend};
 use cairn_proto::ids::VolumeId;
-use cairn_proto::nvme::volume_of_subsystem;
 use cairn_proto::time::Time;
 use cairn_trust::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_TIMEOUT};
 
@@ -116,8 +115,7 @@ impl Connection {
         if request.queue == 0 {
             return self.export.nvme.lookups.start(request, self.peer, cx.address());
         }
-        let volume = volume_of_subsystem(cx.identity().cluster(), &request.subsystem);
-        match volume.and_then(|volume| self.export.nvme.find_controller(volume, &request, self.peer)) {
+        match self.export.nvme.find_controller(&request, self.peer) {
             Some((host, frontend)) => {
                 self.handshake
                     .accept(request.controller, host.secret, *cairn_trust::random());

@@ -13,7 +13,6 @@ use cairn_client::volume::api::{VolumeError, VolumeReply};
 use cairn_proto::guests::Guest;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::GUEST_MESSAGE_BYTES_MAX;
-use cairn_proto::nvme::NamespaceId;
 use cairn_proto::units::ByteSize;
 
 use super::connection::EstablishedQueue;
@@ -83,7 +82,7 @@ impl VolumeController {
         let mut description = format!("NVMe host {} at {}", admin.request.host, admin.peer);
         description.truncate(GUEST_MESSAGE_BYTES_MAX);
         let subsystem = Subsystem::Volume {
-            id: NamespaceId::new(cx.identity().cluster(), host.volume),
+            id: host.identity,
             size_bytes: 0,
         };
         VolumeController {

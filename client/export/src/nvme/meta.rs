@@ -11,7 +11,7 @@ use cairn_api::internal::{
 };
 use cairn_client::frontend::Address;
 use cairn_proto::ids::{GuestName, VolumeId};
-use cairn_proto::nvme::{DISCOVERED_PATHS_MAX, NamespaceId, volume_of_subsystem};
+use cairn_proto::nvme::DISCOVERED_PATHS_MAX;
 use cairn_trust::limits::UNAUTHENTICATED_MAX;
 use cairn_trust::pool::Pool;
 use tokio::runtime::Handle;
@@ -113,17 +113,15 @@ impl Lookups {
 
 impl LookupClient {
     async fn admit(&self, request: ConnectRequest, peer: IpAddr) -> Decision {
-        // An unknown subsystem takes the same way as a forbidden one, so that a host can't tell them apart.
-        let volume = volume_of_subsystem(self.meta.identity().cluster(), &request.subsystem).unwrap_or(VolumeId(0));
         let request = AdmitInitiatorRequest {
             ids: self.ids.clone(),
-            volume_id: volume.0,
+            subsystem: request.subsystem,
             host: request.host,
             address: peer.to_string(),
         };
         match self.meta.admit_initiator(request).await {
             Ok(response) => match response.grant {
-                Some(grant) => admitted(volume, &grant).unwrap_or_else(|| unavailable("the host's record is invalid")),
+                Some(grant) => admitted(&grant).unwrap_or_else(|| unavailable("the host's record is invalid")),
                 None => Decision::Refused(ConnectRefusal::Forbidden, response.refusal),
             },
             Err(error) => unavailable(error),
@@ -141,7 +139,7 @@ impl LookupClient {
         };
         let entries = paths.iter().take(DISCOVERED_PATHS_MAX).filter_map(|path| {
             Some(DiscoveryEntry {
-                namespace: NamespaceId::new(self.meta.identity().cluster(), VolumeId(path.volume_id)),
+                namespace: path.uuid.parse().ok()?,
                 address: path.address.parse().ok()?,
                 port_id: path.export_number.try_into().ok()?,
             })
@@ -150,14 +148,19 @@ impl LookupClient {
     }
 }
 
-fn admitted(volume: VolumeId, grant: &InitiatorGrant) -> Option<Decision> {
+fn admitted(grant: &InitiatorGrant) -> Option<Decision> {
     let guest = grant.guest_id.parse().ok()?;
     let secret = match grant.secret.as_str() {
         "" => None,
         text => Some(text.parse().ok()?),
     };
     Some(Decision::Admitted {
-        host: AdmittedHost { volume, guest, secret },
+        host: AdmittedHost {
+            volume: VolumeId(grant.volume_id),
+            identity: grant.identity.as_ref()?.parse()?,
+            guest,
+            secret,
+        },
         export_number: grant.export_number.try_into().ok()?,
     })
 }

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use cairn_client::frontend::Address;
+use cairn_proto::identity::DiskIdentity;
 use cairn_proto::ids::{GuestName, VolumeId};
 use cairn_proto::nvme::CONTROLLERS_MAX;
 use cairn_trust::chap::ChapSecret;
@@ -47,6 +48,7 @@ struct Table {
 #[derive(Clone)]
 pub(super) struct AdmittedHost {
     pub(super) volume: VolumeId,
+    pub(super) identity: DiskIdentity,
     pub(super) guest: GuestName,
     pub(super) secret: Option<ChapSecret>,
 }
@@ -155,20 +157,19 @@ impl Target {
 
     /// Returns the host and the frontend of the controller that the I/O queue `request` may join. Only the admin
     /// queue's address was checked against the allowed networks, so the queue must come from there too.
-    pub(super) fn find_controller(
-        &self,
-        volume: VolumeId,
-        request: &ConnectRequest,
-        peer: IpAddr,
-    ) -> Option<(AdmittedHost, Address)> {
+    pub(super) fn find_controller(&self, request: &ConnectRequest, peer: IpAddr) -> Option<(AdmittedHost, Address)> {
         let table = self.table();
-        let entry = table.controllers.get(&(volume, request.controller))?;
-        let is_same_host =
-            entry.request.host == request.host && entry.request.host_id == request.host_id && entry.peer == peer;
+        let (_, entry) = table.controllers.iter().find(|((_, id), it)| {
+            *id == request.controller
+                && it.peer == peer
+                && it.request.subsystem == request.subsystem
+                && it.request.host == request.host
+                && it.request.host_id == request.host_id
+        })?;
         let frontend = entry
             .frontend
             .clone()
-            .filter(|_| is_same_host && !entry.queues.contains(&request.queue))?;
+            .filter(|_| !entry.queues.contains(&request.queue))?;
         Some((entry.host.clone(), frontend))
     }
 

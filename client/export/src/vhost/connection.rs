@@ -337,7 +337,7 @@ impl Connection {
     fn drive(&mut self, cx: &mut Context<'_>, has_turn: bool) -> Result<(), EndReason> {
         self.is_blocked = cx.is_draining() || self.registration.is_paused();
         // The volume was being closed on behalf of another guest and has now been reopened.
-        if let (Session::Requested(rings), DiskState::Open(_), false) = (self.session, self.disk, self.is_blocked) {
+        if let (Session::Requested(rings), DiskState::Open, false) = (self.session, self.disk, self.is_blocked) {
             self.begin_session(cx, rings);
         }
         if has_turn {
@@ -413,7 +413,7 @@ impl Connection {
                 Action::NeedDisk => match self.disk {
                     DiskState::Closed => self.open_disk(cx),
                     DiskState::Gone => return Err(EndReason::Refused("the volume no longer exists".to_string())),
-                    DiskState::Opening(_) | DiskState::Open(_) => {}
+                    DiskState::Opening(_) | DiskState::Open => {}
                 },
                 Action::Started(rings) => self.begin_session(cx, rings),
                 Action::HandOver(rings) => self.hand_over(cx, rings),

@@ -82,11 +82,13 @@ pub(super) async fn describe(
         _ => OpenError::from(failed(error)),
     })?;
     let snapshot = response.snapshot.ok_or_else(not_found)?;
+    let volume = description(&response.volume.unwrap_or_default())?;
     Ok(VolumeDescription {
         name: name.to_string(),
         size: ByteSize(snapshot.size_bytes),
         kind: DiskKind::Snapshot(Layer(snapshot.layer), Version::from_bits(snapshot.cut)),
-        ..description(&response.volume.unwrap_or_default())?
+        serial: volume.serial.of_snapshot(Layer(snapshot.layer)),
+        ..volume
     })
 }
 

@@ -12,6 +12,7 @@ fn volume() -> admin::Volume {
     admin::Volume {
         id: 7,
         name: "disk".to_string(),
+        serial: "root".to_string(),
         size_bytes: 1 << 30,
         first_groups: 2,
         group_bytes: 1 << 30,

@@ -5,6 +5,8 @@ use std::ops::Bound::{Excluded, Included};
 
 use cairn_api::admin;
 use cairn_api::admin::*;
+use cairn_meta::state::identity::IdentitySource;
+use cairn_proto::identity::Serial;
 
 use cairn_meta::convert::{
     compression, effective_compression, from_cluster_schedule, from_schedule, invalid, on_full, page_size, parse,
@@ -160,6 +162,7 @@ fn creation(
     };
     Ok(command::CreateVolume {
         name: cairn_api::names::full_name(&tenant, &request.name),
+        identity: serial(request.serial)?.map_or(IdentitySource::Fresh, IdentitySource::WithSerial),
         tenant,
         size_bytes: request.size_bytes,
         layout: (request.group_bytes > 0).then(|| Layout::choose(request.size_bytes, request.group_bytes)),
@@ -167,6 +170,11 @@ fn creation(
         force: request.force,
         unresponsive: Vec::new(),
     })
+}
+
+fn serial(text: Option<String>) -> Result<Option<Serial>, Refusal> {
+    let parsed = text.map(|it| it.parse::<Serial>()).transpose();
+    parsed.map_err(|error| invalid(error.to_string()))
 }
 
 fn created(outcome: Outcome, cluster: &ClusterView<'_>) -> Volume {
@@ -436,6 +444,7 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
         import: request.import.map(step).transpose().map_err(refusal_status)?,
         volume: call.target_volume(request.volume)?,
         name: request.name,
+        serial: serial(request.serial).map_err(refusal_status)?,
         force: request.force,
         unresponsive: Vec::new(),
         settings: command::SettingsPatch {
@@ -452,7 +461,7 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
         },
     };
     let make = move |cluster: &ClusterView<'_>, _: &Access| {
-        if update.name.is_some() && !update.force {
+        if (update.name.is_some() || update.serial.is_some()) && !update.force {
             cluster.check_unplugged(&update.volume)?;
         }
         Ok(update.into())

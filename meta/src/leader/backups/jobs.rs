@@ -3,6 +3,7 @@
 
 use cairn_api::admin::{self, JobFailure, RestoreOptions};
 use cairn_api::internal::CatalogQuery;
+use cairn_api::internal::finish_job_request::Kept;
 use cairn_api::internal::*;
 use cairn_api::limits::{DAMAGED_SERIES_MAX, JOB_TEXT_BYTES_MAX, STORES_MAX};
 use cairn_proto::ids::VolumeId;
@@ -24,6 +25,7 @@ use crate::state::backups::{
 };
 use crate::state::command::Command;
 use crate::state::history::RequestId;
+use crate::state::identity::IdentitySource;
 use crate::state::{Refusal, State, backups};
 
 impl Leader {
@@ -214,6 +216,11 @@ impl ClusterView<'_> {
             run: name(&request.run),
             damage: damage.collect(),
             restored: VolumeId(request.restored_volume_id),
+            // A malformed identity does not fail a restore, because the data matters more.
+            identity: request.kept.and_then(|kept| match kept {
+                Kept::Identity(identity) => identity.parse().map(IdentitySource::Inherited),
+                Kept::Serial(serial) => serial.parse().ok().map(IdentitySource::WithSerial),
+            }),
         };
         self.check_lease(&mover, id)
             .map(|()| origins::finish_command(finish, request.link))
@@ -341,6 +348,7 @@ pub(super) fn to_job(state: &State, id: u64, now_ms: Option<u64>) -> MoverJob {
         superseded_set_id: state.superseded_set(job).map(|id| uuid_text(id.0)),
         restore: order.restore.map(|it| RestoreOptions {
             take_over: it.take_over,
+            keep_serial: it.keep_serial,
             settings: order.full,
             as_of_unix_ms: it.as_of_ms,
             decrypt: it.decrypt,

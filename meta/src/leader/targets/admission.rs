@@ -7,7 +7,7 @@ use cairn_api::internal::{
     AdmitInitiatorRequest, AdmitInitiatorResponse, DiscoverTargetsRequest, DiscoverTargetsResponse, DiscoveredPath,
     InitiatorGrant,
 };
-use cairn_proto::ids::VolumeId;
+use cairn_proto::ids::{DiskUuid, VolumeId};
 use cairn_proto::nvme::DISCOVERED_PATHS_MAX;
 
 use crate::convert::invalid;
@@ -36,15 +36,22 @@ impl ClusterView<'_> {
         self.state.check_not_recovering()?;
         let export = self.calling_export(access, &request.ids)?;
         let address = parse_address(&request.address)?;
-        let found = self.find_initiator(access, VolumeId(request.volume_id), &request.host, address);
+        // An unknown subsystem takes the same way as a forbidden one, so that a host can't tell them apart. Of the
+        // volumes with one UUID, at most one lists the host (rule SN5).
+        let found = DiskUuid::of_subsystem(&request.subsystem).and_then(|uuid| {
+            let mut volumes = self.state.volumes_with(uuid);
+            volumes.find_map(|(id, _)| Some((id, self.find_initiator(access, id, &request.host, address)?)))
+        });
         match found {
             // The export may have been removed by mistake. After a final refusal the host would drop its disk.
-            Some((target, _)) if !target.paths.contains(export) => Err(Refusal::new(
+            Some((_, (target, _))) if !target.paths.contains(export) => Err(Refusal::new(
                 Code::ExportNotFound,
                 "this export is not a path of the volume: see `cairn volume show`, or run `cairn volume allow` again",
             )),
-            Some((_, initiator)) if !initiator.is_unconfirmed => Ok(AdmitInitiatorResponse {
+            Some((id, (_, initiator))) if !initiator.is_unconfirmed => Ok(AdmitInitiatorResponse {
                 grant: Some(InitiatorGrant {
+                    volume_id: id.0,
+                    identity: Some(self.state.volumes()[&id].identity.into()),
                     guest_id: initiator.name.to_string(),
                     secret: initiator.secret.as_ref().map_or("", |it| it.expose()).to_string(),
                     export_number: self.state.portals[export].number.into(),
@@ -80,13 +87,14 @@ impl ClusterView<'_> {
             .targets_by_nqn
             .of(&request.host)
             .take(DISCOVERY_VISITS_MAX);
-        let paths = ids.flat_map(|id| {
+        let volumes = ids.filter_map(|id| self.state.volumes().get_key_value(id));
+        let paths = volumes.flat_map(|(id, volume)| {
             let found = self.find_initiator(access, *id, &request.host, address);
             found
                 .into_iter()
                 .flat_map(|(target, _)| &target.paths)
                 .map(|export| DiscoveredPath {
-                    volume_id: id.0,
+                    uuid: volume.identity.uuid.to_string(),
                     address: self.state.portals[export].address.clone(),
                     export_number: self.state.portals[export].number.into(),
                 })

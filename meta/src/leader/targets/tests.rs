@@ -54,7 +54,11 @@ fn count_events(rig: &Rig, kind: EventKind) -> usize {
 fn admit(rig: &mut Rig, export: u8, host: &str, address: &str) -> Result<Option<InitiatorGrant>, Code> {
     let request = AdmitInitiatorRequest {
         ids: vec![vec![export; 16]],
-        volume_id: V.0,
+        subsystem: rig
+            .state()
+            .volumes()
+            .get(&V)
+            .map_or(String::new(), |it| it.identity.uuid.subsystem_nqn()),
         host: host.into(),
         address: address.into(),
     };

@@ -14,6 +14,7 @@ use crate::state::codec::record;
 use crate::state::command::{DeleteSnapshots, DeleteVolume, UpdateVolume, VolumeRef};
 use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::history::{ImportStep, SnapshotKind};
+use crate::state::identity::IdentitySource;
 use crate::state::{Outcome, Refusal, State};
 
 record! {
@@ -38,6 +39,9 @@ record! {
         pub needs_full_backup: BTreeSet<String>,
         /// For a restore job: the temporary volume that the backup was restored into.
         pub restored: VolumeId,
+        /// For a restore job: what that volume keeps of the original's identity, if anything. It gets that only now, so
+        /// that a failed restore takes nothing from the original.
+        pub identity: Option<IdentitySource>,
     }
 }
 
@@ -135,6 +139,9 @@ impl State {
         }
         if let Some(restore) = &order.restore {
             self.name_restored(time_ms, &restore.target, command.restored)?;
+            if let Some(source) = command.identity {
+                self.change_identity(time_ms, command.restored, source);
+            }
             if restore.take_over {
                 let id = order.series.clone();
                 let run = command.run.clone();
@@ -198,6 +205,7 @@ impl State {
         };
         let update = UpdateVolume {
             name: Some(target.to_string()),
+            serial: None,
             force: true,
             import: Some(ImportStep {
                 import,

@@ -205,6 +205,8 @@ record! {
         /// Whether the new volume continues the original volume's chain of backups, so that its next backup is an
         /// increment on the restored one.
         pub take_over: bool,
+        /// Whether the new volume gets the original's serial number even if it does not replace the original.
+        pub keep_serial: bool,
         /// If set, the restore reads the backup store as it was at this Unix time in milliseconds, using the store's
         /// object versioning.
         pub as_of_ms: Option<u64>,

@@ -51,9 +51,14 @@ impl State {
         let Some((before, after)) = before.zip(self.volumes.get(&id)) else {
             return;
         };
-        if after.name == before.name && after.settings() == before.settings() {
+        if after.name == before.name && after.identity == before.identity && after.settings() == before.settings() {
             return;
         }
+        self.outdate_backups(id);
+    }
+
+    /// Makes the schedules of volume `id` back it up again, even if its data is unchanged.
+    pub(in crate::state) fn outdate_backups(&mut self, id: VolumeId) {
         let stores = Vec::from_iter(self.backups.series_of(id).map(|(store, _)| store.to_string()));
         for store in stores {
             let series = self.backups.series_mut(&store, id).expect("it was just found");

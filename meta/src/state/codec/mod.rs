@@ -13,6 +13,7 @@ mod tests;
 
 use cairn_proto::codec::{DecodeError, Put};
 use cairn_proto::descriptor::Descriptor;
+use cairn_proto::identity::Serial;
 use cairn_proto::ids::*;
 use cairn_proto::keys::{Fingerprint, PublicKey};
 use cairn_proto::layout::Layout;
@@ -136,7 +137,7 @@ macro_rules! as_on_the_wire {
     };
 }
 
-as_on_the_wire! { ViewTable Descriptor GroupConfig Provenance StampedTable }
+as_on_the_wire! { ViewTable Descriptor GroupConfig Provenance StampedTable Serial }
 
 impl Codec for VolumeReport {
     fn encode(&self, out: &mut Encoder) {
@@ -184,7 +185,7 @@ impl<T: Codec + Ord> Codec for std::collections::BTreeSet<T> {
     }
 }
 
-newtypes! { Level PublicKey RootStep }
+newtypes! { Level PublicKey RootStep DiskUuid }
 newtypes! { GuestName Family ExportId RingPosition GuestTurn ClaimNumber }
 
 impl Codec for bool {

@@ -76,6 +76,7 @@ events! {
         VolumeProfileCleared = 4,
         VolumeOnFullSet { value: String } = 5,
         VolumeCompressionSet { value: Compression } = 6,
+        VolumeSerialSet { old: String, new: String } = 165,
         VolumeReplicasSet { replicas: u8, write_quorum: u8 } = 7,
         VolumeReplicasChanged { replicas: u8, write_quorum: u8 } = 8,
         VolumeLabelsSet = 9,

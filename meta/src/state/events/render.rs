@@ -60,6 +60,9 @@ impl fmt::Display for Message<'_> {
             VolumeProfileSet { profile } => write!(f, "volume `{volume}` now uses profile `{profile}`"),
             VolumeProfileCleared => write!(f, "volume `{volume}` no longer has a profile"),
             VolumeOnFullSet { value } => write!(f, "volume `{volume}` now has `on_full = {value}`"),
+            VolumeSerialSet { old, new } => {
+                write!(f, "volume `{volume}` now has serial number `{new}` instead of `{old}`")
+            }
             VolumeCompressionSet { value } => write!(f, "volume `{volume}` now has `compression = {value}`"),
             MirrorCreated {
                 mirror,

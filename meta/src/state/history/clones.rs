@@ -13,6 +13,7 @@ use crate::limits::{CLONES_NAMED_MAX, ORIGINS_MAX};
 use crate::state::codec::record;
 use crate::state::command::{CreateVolume, VolumeRef};
 use crate::state::events::{EventCause, EventDetails};
+use crate::state::identity::IdentitySource;
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
@@ -376,5 +377,6 @@ impl Volume {
             && (&self.tenant, self.size_bytes, self.replicas)
                 == (&create.tenant, create.size_bytes, create.settings.replicas)
             && self.key.as_ref().map(|key| &key.kek) == create.settings.kek.as_ref()
+            && !matches!(create.identity, IdentitySource::WithSerial(serial) if serial != self.identity.serial)
     }
 }

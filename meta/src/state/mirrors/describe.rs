@@ -26,6 +26,7 @@ fn peer_volume(key: u64, volume: &Volume, size_bytes: u64) -> PeerVolume {
         key,
         name: volume.name.rsplit('/').next().unwrap_or_default().to_string(),
         size_bytes,
+        identity: Some(volume.identity.into()),
         encrypted: volume.key.is_some(),
         shared: volume.guests.shared,
     }

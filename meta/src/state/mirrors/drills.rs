@@ -6,6 +6,7 @@ use super::MirrorRef;
 use crate::state::codec::record;
 use crate::state::command::{CloneVolume, CreateVolume, VolumeSettings};
 use crate::state::history::RequestId;
+use crate::state::identity::IdentitySource;
 use crate::state::model::State;
 use crate::state::{Outcome, Refusal};
 
@@ -33,6 +34,7 @@ impl State {
                 let source = &state.volumes[&id];
                 let volume = CreateVolume {
                     name: format!("{}{}", source.name, command.suffix),
+                    identity: IdentitySource::WithSerial(source.identity.serial),
                     tenant: source.tenant.clone(),
                     size_bytes: source.snapshot(layer)?.size_bytes,
                     layout: None,

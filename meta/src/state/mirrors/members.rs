@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_api::Code;
 use cairn_api::limits::{MIRROR_NAME_BYTES_MAX, MIRROR_VOLUMES_MAX};
+use cairn_proto::identity::DiskIdentity;
 use cairn_proto::ids::{DeviceId, Family, VolumeId};
 
 use super::settings::default_size_limit;
@@ -55,6 +56,7 @@ record! {
         /// The name without a tenant.
         pub name: String,
         pub size_bytes: u64,
+        pub identity: DiskIdentity,
         pub is_encrypted: bool,
         pub is_shared: bool,
     }

@@ -14,6 +14,7 @@ use crate::limits::{FENCED_ROUNDS_MAX, MIRROR_MEMBERS_MAX, SNAPSHOT_FREE_PERCENT
 use crate::state::codec::record;
 use crate::state::command::{CreateVolume, DeleteVolume, VolumeRef, VolumeSettings};
 use crate::state::events::EventDetails;
+use crate::state::identity::IdentitySource;
 use crate::state::labels::check_count;
 use crate::state::model::{State, Volume};
 use crate::state::volumes::check_size;
@@ -269,6 +270,7 @@ impl State {
                     self.join_mirror(time_ms, mirror, *key, self.names[&create.name]);
                 }
             }
+            self.follow_primary_identity(time_ms, mirror.members[key], source.identity);
             self.check_space(mirror.members[key], SNAPSHOT_FREE_PERCENT_MIN)?;
         }
         Ok(())
@@ -328,6 +330,7 @@ impl State {
         };
         Ok(CreateVolume {
             name,
+            identity: IdentitySource::Inherited(source.identity),
             tenant: mirror.tenant.clone(),
             size_bytes: source.size_bytes,
             layout: None,

@@ -1,6 +1,7 @@
 //! Mirrors in the state machine. The model in `chaos` covers the interleavings of two sides.
 
 use cairn_api::limits::MIRROR_POINTS_MAX;
+use cairn_proto::identity::DiskIdentity;
 use cairn_trust::Role;
 
 use super::*;
@@ -9,6 +10,7 @@ use crate::state::access_tests::{caller, principal};
 use crate::state::command::{Attach, Command, CreateSnapshots, DeleteVolume, GrowVolume, NoteFound, VolumeRef};
 use crate::state::history::SnapshotKind;
 use crate::state::history::tests::{V, W, delete};
+use crate::state::identity::IdentitySource;
 use crate::state::labels::tests::update;
 use crate::state::protection::tests::lock;
 use crate::state::recovery::tests::{finish, restart, told};
@@ -100,6 +102,7 @@ impl Fixture {
         let volumes = names.iter().map(|name| {
             let known = self.0.find(&by_name(name)).ok().and_then(|(_, it)| it.mirror.as_ref());
             let source = SourceVolume {
+                identity: DiskIdentity::derive(name.as_bytes()),
                 name: name.to_string(),
                 size_bytes: GIB,
                 is_encrypted: false,
@@ -170,6 +173,51 @@ impl Fixture {
 
     fn is_rolled_back(&self, id: VolumeId) -> bool {
         self.0.volumes[&id].history.rollback.is_some()
+    }
+}
+
+#[test]
+fn follower_has_the_primarys_identity_and_a_drill_only_its_serial() {
+    let mut site = follower();
+    let original = DiskIdentity::derive(b"v");
+    assert_eq!(site.identity("v"), original);
+    assert_eq!(
+        site.refused(update("v", |it| it.serial = "x".parse().ok())),
+        Code::IsFollower
+    );
+    site.apply(TestMirror {
+        mirror: site.mirror().to_ref(),
+        request: RequestId([1; 16]),
+        suffix: "-drill".into(),
+        unresponsive: Vec::new(),
+    })
+    .unwrap();
+    let drill = site.identity("v-drill");
+    assert!(drill.serial == original.serial && drill.uuid != original.uuid);
+
+    let changed = DiskIdentity::derive(b"changed");
+    let mut begin = site.claim_round(2, &["v", "w"]);
+    begin.volumes.get_mut(&u64::from(b'v')).unwrap().identity = changed;
+    site.apply(begin).unwrap();
+    assert_eq!(site.identity("v"), changed);
+}
+
+#[test]
+fn follower_takes_its_identity_from_another_volume_only_by_a_promotion() {
+    for (owner, other) in [("v", "restored"), ("restored", "v")] {
+        let mut site = follower();
+        let original = site.identity("v");
+        let mut restored = create("restored", GIB);
+        restored.identity = IdentitySource::Inherited(original);
+        site.apply(restored).unwrap();
+        assert_eq!([site.identity("v"), site.identity("restored")], [original; 2]);
+        let mirror = site.mirror().to_ref();
+        match owner {
+            "v" => site.apply(site.promotion(true)).unwrap(),
+            _ => site.apply(DeleteMirror { mirror }).unwrap(),
+        };
+        assert_eq!(site.identity(owner), original);
+        assert_ne!(site.identity(other).uuid, original.uuid);
     }
 }
 

@@ -46,7 +46,7 @@ pub(crate) fn restart(second: u64) -> RecoveryParams {
     }
 }
 
-fn recovered(from: &State, second: u64) -> Fixture {
+pub(crate) fn recovered(from: &State, second: u64) -> Fixture {
     Fixture(from.clone().recover(restart(second)).unwrap())
 }
 
@@ -83,7 +83,7 @@ impl Fixture {
         }
     }
 
-    fn hear(&mut self, devices: &[u8], volumes: &[&VolumeReport]) {
+    pub(crate) fn hear(&mut self, devices: &[u8], volumes: &[&VolumeReport]) {
         for number in devices {
             let device = device(*number);
             let volumes = volumes.iter().copied().cloned().collect();

@@ -103,6 +103,7 @@ impl State {
         command.check()?;
         let (id, volume) = self.find_live(&command.volume)?;
         volume.check_no_import(None)?;
+        self.check_identity_is_unique(id, &command.nqn)?;
         let mut target = self.target(id).cloned().unwrap_or_default();
         let is_first = target.initiators.is_empty();
         if is_first {

@@ -1,6 +1,7 @@
 //! Conversions between the types of `cairn_proto` and their protobuf messages.
 
 mod guests;
+mod identity;
 mod qos;
 mod tasks;
 

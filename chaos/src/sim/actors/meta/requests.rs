@@ -264,10 +264,13 @@ impl MetaActor {
                 }
                 Ok(answer)
             }
-            Request::AdmitInitiator(request) => {
+            Request::AdmitInitiator(admission) => {
                 let access = self.leader.admit(&cx, &credentials::caller(Process::Client(0)))?;
-                let response = self.leader.view(&cx).admit_initiator(&access, &request)?;
-                let (id, volume) = state.find(&VolumeRef::Id(VolumeId(request.volume_id)))?;
+                let response = self
+                    .leader
+                    .view(&cx)
+                    .admit_initiator(&access, &admission.request(state))?;
+                let (id, volume) = state.find(&VolumeRef::Id(admission.volume))?;
                 Ok(Answer::Admission(response.grant, describe_volume(id, volume).into()))
             }
             Request::Inventory(page) => {

@@ -405,6 +405,8 @@ fn restore_request(args: &Restore, backup: BackupSelector, name: &str) -> Restor
         name: name.to_string(),
         options: Some(RestoreOptions {
             take_over: args.take_over,
+            // The copy of a whole VM must find its disks.
+            keep_serial: args.sets.set,
             as_of_unix_ms: args.as_of,
             decrypt: args.decrypt,
             skip_damaged: args.skip_damaged,

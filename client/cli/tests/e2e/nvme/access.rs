@@ -2,8 +2,7 @@
 
 use std::path::Path;
 
-use cairn_proto::ids::VolumeId;
-use cairn_proto::nvme::NamespaceId;
+use cairn_proto::ids::DiskUuid;
 use cairn_testkit::cluster::{Part, export_dir};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::nvme::limits::COMMAND_TIMEOUT;
@@ -28,9 +27,12 @@ pub(super) fn wrong_hosts_secrets_and_addresses_are_refused(rig: &Rig) {
     assert_eq!(unknown.status, Status::HOST_REFUSED);
 
     rig.create("guarded", "--shared");
-    let cluster = rig.json("status")["cluster_id"].as_str().unwrap().parse().unwrap();
-    let id = rig.json("volume show guarded")["id"].as_u64().unwrap();
-    let [subsystem, absent] = [id, id + 1000].map(|id| NamespaceId::new(cluster, VolumeId(id)).subsystem_nqn());
+    let uuid = rig.json("volume show guarded")["uuid"]
+        .as_str()
+        .unwrap()
+        .parse()
+        .unwrap();
+    let [subsystem, absent] = [uuid, DiskUuid([1; 16])].map(DiskUuid::subsystem_nqn);
     assert_eq!(
         respond(&ConnectOptions::new(&nqn("a"), &subsystem)),
         unknown,

@@ -1,7 +1,7 @@
 //! The data structures of the Identify command. The comments give the specification's names of the fields.
 
+use cairn_proto::identity::DiskIdentity;
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
-use cairn_proto::nvme::NamespaceId;
 
 use super::DISCOVERY_NQN;
 use super::command::{ALL_NAMESPACES, COMMAND_BYTES, Command, Fields, NAMESPACE, Status};
@@ -47,7 +47,14 @@ pub(super) fn identify(command: &Command, subsystem: &Subsystem, controller: u16
             // The UUID, the NGUID and the command set, each after its type and length.
             page.put(
                 0,
-                [&[3, 16, 0, 0][..], &id.0, &[2, 16, 0, 0], &id.0, &[4, 1, 0, 0, 0]].concat(),
+                [
+                    &[3, 16, 0, 0][..],
+                    &id.uuid.0,
+                    &[2, 16, 0, 0],
+                    &id.uuid.0,
+                    &[4, 1, 0, 0, 0],
+                ]
+                .concat(),
             );
         }
         (CNS_ACTIVE_NAMESPACES, 0) => page.put(0, NAMESPACE.to_le_bytes()),
@@ -79,7 +86,7 @@ fn describe_controller(page: &mut [u8], subsystem: &Subsystem, controller: u16) 
         page[111] = 2; // CNTRLTYPE: discovery
         return page.put(768, DISCOVERY_NQN); // SUBNQN
     };
-    page.put(4, id.serial_number()); // SN
+    page.put(4, id.serial.as_str()); // SN
     page[76] = 0b1011; // CMIC: several ports, several controllers, ANA (rule NV6)
     page.put(92, (NAMESPACE_EVENTS | ANA_EVENTS).to_le_bytes()); // OAES
     page[96] = 1; // CTRATT: host ids of 128 bits
@@ -97,7 +104,7 @@ fn describe_controller(page: &mut [u8], subsystem: &Subsystem, controller: u16) 
     page[522] = 1; // FUSES: Compare and Write
     page[525] = 0b110; // VWC: no volatile cache; Flush accepts all namespaces
     page[540] = 1; // MNAN
-    page.put(768, id.subsystem_nqn()); // SUBNQN
+    page.put(768, id.uuid.subsystem_nqn()); // SUBNQN
     page.put(
         1792,
         ((COMMAND_BYTES + CAPSULE_DATA_BYTES_MAX) as u32 / 16).to_le_bytes(),
@@ -106,7 +113,7 @@ fn describe_controller(page: &mut [u8], subsystem: &Subsystem, controller: u16) 
     page[1803] = 1; // MSDBD
 }
 
-fn describe_namespace(page: &mut [u8], id: NamespaceId, size_bytes: u64) {
+fn describe_namespace(page: &mut [u8], id: DiskIdentity, size_bytes: u64) {
     // NSZE, NCAP, NUSE
     for offset in [0, 8, 16] {
         page.put(offset, (size_bytes / SECTOR_BYTES as u64).to_le_bytes());
@@ -119,6 +126,6 @@ fn describe_namespace(page: &mut [u8], id: NamespaceId, size_bytes: u64) {
         page[offset] = (BLOCK_BYTES / SECTOR_BYTES - 1) as u8;
     }
     page.put(92, NAMESPACE.to_le_bytes()); // ANAGRPID
-    page.put(104, id.0); // NGUID
+    page.put(104, id.uuid.0); // NGUID
     page[130] = SECTOR_BYTES.ilog2() as u8; // LBADS of the only format
 }

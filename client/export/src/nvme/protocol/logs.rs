@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use cairn_proto::nvme::NamespaceId;
+use cairn_proto::ids::DiskUuid;
 
 use super::command::{Fields, NAMESPACE, admin, nvm};
 use super::identify::FIRMWARE;
@@ -23,7 +23,7 @@ const DISCOVERY_RECORD_BYTES: usize = 1024;
 #[derive(Clone, Copy, Debug)]
 pub struct DiscoveryEntry {
     /// The volume.
-    pub namespace: NamespaceId,
+    pub namespace: DiskUuid,
     /// The address of the path's export.
     pub address: SocketAddr,
     /// The number of that export.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cairn_client::frontend::{Challenge, PathNotice};
 use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
-use cairn_proto::nvme::NamespaceId;
+use cairn_proto::identity::DiskIdentity;
 use cairn_proto::time::Time;
 use cairn_trust::chap::ChapSecret;
 
@@ -115,7 +115,7 @@ impl Bench {
     fn new() -> Bench {
         let (queue, request) = connect(0, None).finish();
         let subsystem = Subsystem::Volume {
-            id: NamespaceId([1; 16]),
+            id: DiskIdentity::derive(b"disk"),
             size_bytes: 512 * SECTORS,
         };
         let mut bench = Bench {

@@ -6,7 +6,7 @@ use cairn_client::driver::OpenError;
 use cairn_client::frontend::{Context, Departure, Lookup, disk_id};
 use cairn_client::volume::api::VolumeOp;
 use cairn_proto::guests::Verdict;
-use cairn_proto::ids::{GuestName, RingPosition, VolumeId};
+use cairn_proto::ids::{GuestName, RingPosition};
 use cairn_proto::time::Time;
 
 use super::{CLAIM, Connection, EndReason};
@@ -24,7 +24,7 @@ pub(super) enum DiskState {
     Closed,
     /// The volume is being looked up. Holds the time of the next retry if the last lookup failed.
     Opening(Option<Time>),
-    Open(VolumeId),
+    Open,
     /// The running guest's volume no longer exists, so all requests fail.
     Gone,
 }
@@ -116,11 +116,12 @@ impl Connection {
             Ok(volume) => {
                 self.device.set_disk(protocol::Disk {
                     volume: volume.id,
+                    serial: volume.serial,
                     bytes: volume.size.0,
                 });
                 self.export.roster.record_guest(volume.id, &self.guest);
                 self.presence = self.export.roster.presence.connect(volume.id, &self.guest);
-                (self.opened, self.disk) = (Some(disk_id(&volume)), DiskState::Open(volume.id));
+                (self.opened, self.disk) = (Some(disk_id(&volume)), DiskState::Open);
             }
             Err(error @ (OpenError::NotFound(_) | OpenError::IsFollower(..)))
                 if is_running && self.device.wants_message() =>
@@ -157,7 +158,7 @@ impl Connection {
         match (self.session, self.disk) {
             (Session::Claiming, _) => {}
             (Session::Serving, _) | (_, DiskState::Gone) => self.device.serve(),
-            (_, DiskState::Open(_)) if cx.is_open() => {
+            (_, DiskState::Open) if cx.is_open() => {
                 // For an unnamed guest, the metadata servers cannot distinguish the migration source from the target.
                 let rings = rings.filter(|_| self.guest.name != GuestName::NONE);
                 let mode = claim_mode(&self.guest, false);
@@ -264,8 +265,8 @@ impl Connection {
         }
         match (self.disk, cx.size()) {
             (DiskState::Opening(Some(at)), _) if at <= cx.now() => self.open_disk(cx),
-            (DiskState::Open(volume), Some(bytes)) => {
-                self.device.set_disk(protocol::Disk { volume, bytes });
+            (DiskState::Open, Some(bytes)) => {
+                self.device.set_size(bytes);
                 if std::mem::replace(&mut self.recorded_bytes, bytes) != bytes {
                     self.export.roster.record_size(&self.disk_name, bytes);
                 }

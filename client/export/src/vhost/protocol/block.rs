@@ -3,6 +3,7 @@
 
 use cairn_client::volume::api::{OP_BYTES_MAX, VolumeOp};
 use cairn_proto::buffer::BlockBuf;
+use cairn_proto::identity::{SERIAL_BYTES_MAX, Serial};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::BLOCK_BYTES;
 
@@ -13,7 +14,6 @@ use super::ring::{Chain, RingError, Segment};
 const SECTOR_BYTES: u64 = 512;
 const HEADER_BYTES: u64 = 16;
 const RANGE_BYTES: u64 = 16;
-const SERIAL_BYTES: usize = 20;
 
 const READ: u32 = 0;
 const WRITE: u32 = 1;
@@ -23,11 +23,13 @@ const DISCARD: u32 = 11;
 const WRITE_ZEROES: u32 = 13;
 const MAY_UNMAP: u32 = 1;
 
-/// Id and size of the volume that backs a virtio-blk device.
+/// The volume that backs a virtio-blk device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Disk {
-    /// Id of the volume. Guests see it in the disk's serial number, `cairn-ID`.
+    /// Id of the volume.
     pub volume: VolumeId,
+    /// The serial number that the guest sees.
+    pub serial: Serial,
     /// Size of the volume in bytes.
     pub bytes: u64,
 }
@@ -74,8 +76,8 @@ impl Disk {
 
     /// Returns the disk's serial number, padded or truncated to fit the request's buffer.
     pub(super) fn serial(&self, chain: &Chain) -> Vec<u8> {
-        let mut serial = format!("cairn-{}", self.volume.0).into_bytes();
-        serial.resize((length(&chain.writable) - 1).min(SERIAL_BYTES as u64) as usize, 0);
+        let mut serial = self.serial.to_string().into_bytes();
+        serial.resize((length(&chain.writable) - 1).min(SERIAL_BYTES_MAX as u64) as usize, 0);
         serial
     }
 }

@@ -245,6 +245,7 @@ async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job
         let restore = RestoreOptions {
             target: full_name(tenant_of(&backup.volume), &name),
             take_over: options.take_over,
+            keep_serial: options.keep_serial,
             as_of_ms: options.as_of_unix_ms,
             decrypt: options.decrypt,
             skip_damaged: options.skip_damaged,

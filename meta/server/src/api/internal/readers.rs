@@ -10,6 +10,7 @@ use cairn_meta::state::access::Rpc;
 use cairn_meta::state::command::VolumeRef;
 use cairn_meta::state::{command, model};
 use cairn_proto::capability::{Grant, Rights};
+use cairn_proto::identity::Serial;
 use cairn_proto::ids::{Epoch, Generation, Layer, Revision, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_trust::Role;
@@ -150,6 +151,9 @@ fn to_reader_volume(id: VolumeId, volume: &model::Volume) -> admin::Volume {
         labels: Default::default(),
         description: String::new(),
         schedules: Vec::new(),
+        // The reader derives the serial numbers of snapshots from this one.
+        serial: Serial::derive(volume.identity.uuid.to_string().as_bytes()).to_string(),
+        uuid: String::new(),
         ..to_volume(id, volume)
     }
 }

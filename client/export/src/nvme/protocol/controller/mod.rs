@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use cairn_client::frontend::{Challenge, PathNotice};
 use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
-use cairn_proto::nvme::NamespaceId;
+use cairn_proto::identity::DiskIdentity;
 use cairn_proto::time::Time;
 
 use self::admin::Settings;
@@ -38,7 +38,7 @@ pub enum Subsystem {
     /// A volume.
     Volume {
         /// The volume's identity.
-        id: NamespaceId,
+        id: DiskIdentity,
         /// The volume's size.
         size_bytes: u64,
     },

@@ -9,6 +9,7 @@ mod requests;
 use std::collections::VecDeque;
 
 use cairn_proto::codec::Put;
+use cairn_proto::identity::Serial;
 use cairn_proto::ids::{RingPosition, VolumeId};
 use slab::Slab;
 
@@ -361,13 +362,20 @@ impl<M: Memory> Device<M> {
         Ok(())
     }
 
-    /// Sets the volume's id and size. Call this after opening the volume, and again whenever it grows.
+    /// Sets the disk. Call this after opening the volume.
     pub fn set_disk(&mut self, disk: Disk) {
         if let (None, Some(marks)) = (self.disk, &self.inflight_region) {
             let _ = marks.set_volume(disk.volume);
         }
         self.disk = Some(disk);
         self.advance();
+    }
+
+    /// Updates the size of the disk, if one is set.
+    pub fn set_size(&mut self, bytes: u64) {
+        if let Some(disk) = self.disk {
+            self.set_disk(Disk { bytes, ..disk });
+        }
     }
 
     /// Returns whether the VM is being migrated or saved, which the hypervisor shows by logging changed memory.
@@ -383,9 +391,10 @@ impl<M: Memory> Device<M> {
     /// Answers the hypervisor's pending configuration read with a possibly outdated size. Guest requests still wait
     /// until the volume is open, at which point the true size is announced.
     pub fn guess_size(&mut self, bytes: u64) {
-        // The configuration space does not contain the volume id, so any id will do.
+        // The configuration space contains neither the volume id nor the serial number, so any will do.
         self.reply_config(Disk {
             volume: VolumeId::default(),
+            serial: Serial::derive(&[]),
             bytes,
         });
     }

@@ -1,0 +1,222 @@
+//! The identity of each volume after each operation. `mirrors/tests.rs` has those of mirrors.
+
+use cairn_proto::ids::{ClusterId, Layer};
+use cairn_trust::Role;
+
+use super::*;
+use crate::leader::testing::Rig;
+use crate::state::access_tests::{apply, principal};
+use crate::state::backups::tests::{done, failed, queue, restore};
+use crate::state::command::{CreateVolume, FinishJob, RestoreVolume, UpdateVolume, VolumeRef};
+use crate::state::history::tests::{V, W, clone};
+use crate::state::labels::tests::update;
+use crate::state::recovery::tests::{finish, recovered, told};
+use crate::state::targets::{AllowInitiator, DenyInitiator};
+use crate::state::tests::{Fixture, GIB, attach, by_name, create};
+use crate::state::trash::tests::trash;
+
+impl Fixture {
+    pub(crate) fn identity(&self, name: &str) -> DiskIdentity {
+        self.0.volumes[&self.0.names[name]].identity
+    }
+
+    /// Restores a backup of `v` as `new`. The mover reports `end`, and that the volume replaces `v`.
+    fn replace_v(&mut self, identity: DiskIdentity, end: FinishJob) {
+        self.apply(principal("mover", 9, &[Role::Mover])).unwrap();
+        self.apply(queue(1, restore("v", "new"))).unwrap();
+        apply(&mut self.0, Some(("mover", 9)), create("new.restoring", GIB)).unwrap();
+        self.0.volumes.get_mut(&W).unwrap().history.import = Some(crate::state::history::Import {
+            client: Default::default(),
+            undo: None,
+        });
+        self.apply(FinishJob {
+            restored: W,
+            identity: Some(IdentitySource::Inherited(identity)),
+            ..end
+        })
+        .unwrap();
+    }
+
+    fn untrash(&mut self, id: VolumeId) -> DiskIdentity {
+        let volume = VolumeRef::Id(id);
+        match self.apply(RestoreVolume { volume, name: None }) {
+            Ok(Outcome::Volume(_, volume)) => volume.identity,
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[track_caller]
+fn assert_unrelated(one: DiskIdentity, other: DiskIdentity) {
+    assert!(
+        one.uuid != other.uuid && one.serial != other.serial,
+        "{one:?} {other:?}"
+    );
+}
+
+fn with_volume() -> (Fixture, DiskIdentity) {
+    let fixture = Fixture::with_volume();
+    let identity = fixture.identity("v");
+    (fixture, identity)
+}
+
+fn allow(rig: &mut Rig, volume: &str, nqn: &str) -> Result<(), Code> {
+    let command = AllowInitiator {
+        new_paths: rig.state().portals.keys().cloned().collect(),
+        ..AllowInitiator::new(by_name(volume), nqn)
+    };
+    rig.fixture.apply(command).map(drop).map_err(|it| it.code)
+}
+
+fn set_serial(force: bool) -> UpdateVolume {
+    update("v", |it| (it.serial, it.force) = ("root".parse().ok(), force))
+}
+
+#[test]
+fn new_volumes_and_clones_get_new_identities() {
+    let (mut fixture, original) = with_volume();
+    let snapshot = fixture.ready(V, "s");
+    fixture.apply(snapshot).unwrap();
+    fixture.apply(clone(V, Layer(0), "clone")).unwrap();
+    assert_unrelated(fixture.identity("clone"), original);
+
+    let mut elsewhere = Fixture::new(3);
+    elsewhere.0.cluster = Some(ClusterId([8; 16]));
+    elsewhere.apply(create("v", GIB)).unwrap();
+    assert_unrelated(elsewhere.identity("v"), original);
+}
+
+#[test]
+fn rollback_trash_and_rename_keep_the_identity() {
+    let (mut fixture, original) = with_volume();
+    let snapshot = fixture.ready(V, "s");
+    fixture.apply(snapshot).unwrap();
+    fixture.apply(fixture.rollback(Layer(0), false)).unwrap();
+    fixture.apply(trash("v", false)).unwrap();
+    fixture.untrash(V);
+    fixture.apply(update("v", |it| it.name = Some("w".into()))).unwrap();
+    assert_eq!(fixture.identity("w"), original);
+}
+
+#[test]
+fn replaced_volume_gets_a_new_identity_once_it_is_detached() {
+    for is_attached in [false, true] {
+        let (mut fixture, original) = with_volume();
+        if is_attached {
+            fixture.apply(attach("v", 1, false)).unwrap();
+        }
+        fixture.replace_v(original, done(1));
+        if is_attached {
+            assert_eq!(fixture.identity("v"), original);
+            fixture.release(V, true);
+        }
+        assert_unrelated(fixture.identity("v"), original);
+        assert_eq!(fixture.identity("new"), original);
+    }
+}
+
+#[test]
+fn failed_restore_leaves_the_identity_with_the_original() {
+    let (mut fixture, original) = with_volume();
+    fixture.replace_v(original, failed(1, Code::StoreMissing));
+    assert_eq!(fixture.identity("v"), original);
+}
+
+#[test]
+fn attached_original_keeps_its_identity_if_the_replacement_is_deleted() {
+    let (mut fixture, original) = with_volume();
+    fixture.apply(attach("v", 1, false)).unwrap();
+    fixture.replace_v(original, done(1));
+    fixture.apply(trash("new", false)).unwrap();
+    assert_unrelated(fixture.untrash(W), original);
+    fixture.release(V, true);
+    assert_eq!(fixture.identity("v"), original);
+}
+
+#[test]
+fn volume_from_the_trash_yields_to_its_replacement() {
+    let (mut fixture, original) = with_volume();
+    fixture.apply(trash("v", false)).unwrap();
+    fixture.replace_v(original, done(1));
+    assert_unrelated(fixture.untrash(V), original);
+    assert_eq!(fixture.identity("new"), original);
+}
+
+#[test]
+fn recovery_from_outdated_descriptors_leaves_the_identity_with_the_replacement() {
+    let (mut old, original) = with_volume();
+    old.apply(attach("v", 1, false)).unwrap();
+    let outdated = told(&old, V);
+    old.replace_v(original, done(1));
+    old.apply(attach("new", 2, false)).unwrap();
+
+    let mut new = recovered(&State::default(), 10);
+    new.hear(&[1, 2, 3], &[&outdated, &told(&old, W)]);
+    new.apply(finish(&[], &[])).unwrap();
+    assert_eq!(new.identity("v"), original, "its guest may still run");
+    new.apply(attach("v", 1, true)).unwrap();
+    new.release(V, true);
+    assert_unrelated(new.identity("v"), original);
+    assert_eq!(new.identity("new"), original);
+}
+
+#[test]
+fn serial_of_a_volume_in_use_changes_only_by_force() {
+    let (mut fixture, original) = with_volume();
+    fixture.apply(attach("v", 1, false)).unwrap();
+    assert_eq!(fixture.refused(set_serial(false)), Code::VolumeAttached);
+    let revision = fixture.0.volumes[&V].revision;
+    fixture.apply(set_serial(true)).unwrap();
+    let changed = fixture.identity("v");
+    assert_eq!((changed.uuid, changed.serial.as_str()), (original.uuid, "root"));
+    assert!(fixture.0.volumes[&V].revision_needed > revision);
+}
+
+#[test]
+fn nvme_host_gets_the_replacement_only_after_it_has_lost_the_original() {
+    let rig = &mut Rig::with_portals(true);
+    let original = rig.fixture.identity("v");
+    allow(rig, "v", "nqn.a").unwrap();
+    assert_eq!(rig.fixture.refused(set_serial(true)), Code::VolumeAttached);
+    // The UUID alone must be enough for the refusal.
+    let serial = "other".parse().unwrap();
+    rig.fixture.replace_v(DiskIdentity { serial, ..original }, done(1));
+    assert_eq!(rig.fixture.identity("v"), original);
+    assert_eq!(allow(rig, "new", "nqn.a"), Err(Code::VolumeAttached));
+    rig.apply(DenyInitiator {
+        volume: by_name("v"),
+        nqn: None,
+        strays: Vec::new(),
+    });
+    assert_unrelated(rig.fixture.identity("v"), original);
+    allow(rig, "new", "nqn.a").unwrap();
+}
+
+#[test]
+fn nvme_host_gets_one_volume_of_a_tenant_for_each_serial() {
+    let rig = &mut Rig::with_portals(false);
+    rig.apply(CreateVolume {
+        identity: IdentitySource::WithSerial(rig.fixture.identity("v").serial),
+        ..create("drill", GIB)
+    });
+    allow(rig, "v", "nqn.a").unwrap();
+    assert_eq!(allow(rig, "drill", "nqn.a"), Err(Code::VolumeAttached));
+    allow(rig, "drill", "nqn.b").unwrap();
+}
+
+#[test]
+fn tenant_neither_takes_nor_blocks_the_identity_of_another() {
+    let rig = &mut Rig::with_portals(false);
+    let original = rig.fixture.identity("v");
+    rig.fixture.0.tenants.insert("t".into(), Default::default());
+    rig.apply(CreateVolume {
+        tenant: "t".into(),
+        identity: IdentitySource::Inherited(original),
+        ..create("t/v", GIB)
+    });
+    let other = rig.fixture.identity("t/v");
+    assert!(other.serial == original.serial && other.uuid != original.uuid);
+    allow(rig, "t/v", "nqn.a").unwrap();
+    allow(rig, "v", "nqn.a").unwrap();
+    assert_eq!(rig.fixture.identity("v"), original);
+}

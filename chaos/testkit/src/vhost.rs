@@ -1,10 +1,14 @@
 //! A vhost-user-blk client that needs no VM. It is built on libblkio, which QEMU's tools also use.
 
+mod serial;
+
 use std::mem::MaybeUninit;
 use std::path::Path;
 use std::time::Duration;
 
 use blkio::{Blkio, Blkioq, MemoryRegion, ReqFlags};
+
+pub use self::serial::read_serial;
 
 /// Type of a vhost-user-blk request. The data of a read or write is in the buffer of the request's slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -38,6 +38,7 @@ mod guest_errors;
 mod guide;
 mod homes;
 mod hostile;
+mod identity;
 mod impostor;
 mod io_engines;
 mod jobs;

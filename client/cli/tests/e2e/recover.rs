@@ -18,6 +18,7 @@ use cairn_testkit::wait::wait_until;
 use cairn_trust::Credential;
 use serde_json::{Value, json};
 
+use crate::identity::guest_serial;
 use crate::support::cluster::{held_on, metric};
 use crate::support::runbook::Runbook;
 use crate::support::{cairn, start_with};
@@ -101,6 +102,7 @@ fn dev_refuses_to_start_without_its_metadata_and_recovers_names_sizes_and_keys()
     disk(&dev, "secret").write(0, &[1; 4096]);
     ask(&dev, "volume resize demo 65M");
     disk(&dev, "demo").write(64 * MIB, &[2; 4096]);
+    let serial = guest_serial(&dev, "demo");
     let dir = dev.kill_all();
     for id in 1..=3 {
         fs::remove_dir_all(dir.path().join(format!("meta-{id}"))).unwrap();
@@ -112,6 +114,7 @@ fn dev_refuses_to_start_without_its_metadata_and_recovers_names_sizes_and_keys()
     );
 
     let dev = Dev::start(options(&["--recover"]), dir).unwrap();
+    assert_eq!(guest_serial(&dev, "demo"), serial);
     ask(&dev, "volume create new 8M");
     let dev = Dev::start(options(&[]), dev.kill_all()).unwrap();
     for (volume, size, at, byte) in [("secret", 8, 0, 1), ("demo", 65, 64, 2), ("new", 8, 0, 0)] {

@@ -4,6 +4,7 @@ use cairn_testkit::process::{freeze, resume};
 use cairn_testkit::wait::wait_until;
 
 use super::{BLOCK, BOUND, assert_point, at, filled, member, sites, stall_round, start_mirror, sync_and_compare};
+use crate::identity::guest_serial;
 use crate::recover::ask;
 use crate::support::cluster::{says, wait_healthy};
 use crate::support::model::{MIB, Model};
@@ -36,6 +37,9 @@ fn demote_keeps_the_losers_state_and_transfers_only_the_changes_of_both_sides() 
     start_mirror(&a, &b, "db log");
     link.cut();
     ask(&b, "mirror promote shop --force --yes");
+    for name in ["db", "log"] {
+        assert_eq!(guest_serial(&b, name), guest_serial(&a, name));
+    }
     let mut winners = losers.each_ref().map(|disk| at(&b, disk));
     losers.iter_mut().for_each(|disk| scatter(disk, 13));
     winners.iter_mut().for_each(|disk| scatter(disk, 17));

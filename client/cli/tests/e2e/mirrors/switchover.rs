@@ -6,6 +6,7 @@ use cairn_testkit::nbd::Connection;
 use super::{
     BLOCK, at, await_mirror, filled, show, sites, snapshot_names, stall_round, start_mirror, sync_and_compare,
 };
+use crate::identity::guest_serial;
 use crate::recover::ask;
 use crate::support::cluster::{says, wait_healthy};
 use crate::support::model::{MIB, Model};
@@ -30,6 +31,10 @@ fn a_switchover_there_and_back_loses_no_write_and_a_drill_leaves_the_mirror_runn
     let mut disks = ["db", "log"].map(|name| filled(&a, name, MIB));
     start_mirror(&a, &b, "db log");
     drill(&b, &mut disks);
+    // A change after the last round must reach the other side too (SN2).
+    ask(&a, "volume set log --serial journal --force");
+    let serials = |dev| ["db", "log"].map(|name| guest_serial(dev, name));
+    let original = serials(&a);
 
     for (old, new, offset) in [(&a, &b, 0), (&b, &a, MIB / 2)] {
         let mut guest = disks[0].connect();
@@ -47,6 +52,7 @@ fn a_switchover_there_and_back_loses_no_write_and_a_drill_leaves_the_mirror_runn
         disks[1].write(offset, 20 * BLOCK);
         ask(new, "mirror promote shop");
         assert_primary(new, old, &mut disks);
+        assert_eq!(serials(new), original);
 
         disks[1].write(offset + 10 * BLOCK, 20 * BLOCK);
         sync_and_compare(old, &disks[1]);
@@ -66,6 +72,8 @@ fn drill(follower: &Dev, disks: &mut [Model; 2]) {
         .each_ref()
         .map(|disk| at(follower, disk).named(&format!("{}-drill", disk.name)));
     for (disk, mut clone) in disks.iter_mut().zip(clones) {
+        let member = ask(follower, &format!("volume show {}", disk.name));
+        assert_eq!(member["serial"], guest_serial(follower, &clone.name));
         clone.write(0, 8 * BLOCK);
         disk.write(4 * BLOCK, 8 * BLOCK);
         sync_and_compare(follower, disk);

@@ -46,6 +46,11 @@ pub(super) fn allow_prints_how_to_connect_and_show_lists_the_host(rig: &Rig) {
             .unwrap();
         let nguid = u128::from_be_bytes(namespace.data[104..120].try_into().unwrap());
         assert_eq!(target["nguid"], format!("{nguid:032x}"));
+        let (mut admin, _) = options.connect_admin(address).unwrap();
+        let controller = admin.execute(Command::identify(1, 0)).unwrap();
+        let volume = rig.json("volume show shown");
+        assert_eq!(volume["serial"], str::from_utf8(&controller.data[4..24]).unwrap());
+        assert_eq!(volume["uuid"], target["uuid"]);
     }
     let shown = rig.cairn("volume show shown");
     println!("{printed}\n{shown}");

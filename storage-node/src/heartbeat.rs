@@ -675,6 +675,7 @@ mod tests {
         let volume = VolumeId(7);
         let generation = Generation::new(1).unwrap();
         HostStatus {
+            level: Default::default(),
             last_volume: None,
             capacity_blocks: 10,
             used_blocks: 1,

@@ -187,7 +187,7 @@ fn survey(cluster: &ClusterView<'_>, access: &Access) -> ClusterStatus {
     problems.extend(guests::check(cluster, access, &response.waits));
     problems.extend(admission::check(cluster, access, &unhealthy));
     problems.extend(clones);
-    problems.extend(servers::mixed_versions(&response.versions));
+    problems.extend(recovery::level_behind(cluster).or_else(|| servers::mixed_versions(&response.versions)));
     problems.extend(devices::slow(cluster));
     problems.extend(disks::check(cluster));
     problems.extend(headroom::check(cluster));

@@ -64,3 +64,14 @@ pub(super) fn check(cluster: &ClusterView<'_>, report: &mut impl FnMut(Problem))
         }
     }
 }
+
+/// Returns a problem while a process keeps a recovered cluster below the feature level of its devices (rule U4).
+pub(super) fn level_behind(cluster: &ClusterView<'_>) -> Option<Problem> {
+    let state = cluster.state;
+    let level = state.level_to_regain().filter(|_| !state.is_recovering())?;
+    let message = format!(
+        "the cluster was at feature level {level} before its metadata was recovered, and can't return to it: {}",
+        cluster.check_ready().err()?.message
+    );
+    Some(Problem::new(ProblemCode::VersionsMixed, message))
+}

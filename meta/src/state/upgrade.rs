@@ -244,8 +244,17 @@ impl State {
         })
     }
 
+    /// Returns the level that the cluster had reached before its metadata was lost, if it is below that now (rule U4).
+    pub(crate) fn level_to_regain(&self) -> Option<Level> {
+        Some(self.recovery.device_level).filter(|level| *level > self.feature_level)
+    }
+
     /// Returns the Unix time in milliseconds at which the upgrade finishes automatically, if one is scheduled.
     pub(crate) fn finish_ms(&self) -> Option<u64> {
+        // The delay leaves time for a downgrade, which the devices no longer permit.
+        if self.level_to_regain().is_some() {
+            return self.upgrade.ready_ms;
+        }
         let after_ms = Some(self.settings.finish_upgrade_after_ms).filter(|ms| *ms > 0);
         Some(self.upgrade.ready_ms?.saturating_add(after_ms?))
     }

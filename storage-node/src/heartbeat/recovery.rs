@@ -119,7 +119,7 @@ impl Reporter {
         device: &Device,
         incarnation: ClusterIncarnation,
     ) -> Result<(), ClientError> {
-        let Phase::Running(thread) = &device.phase else {
+        let (Phase::Running(thread), Some(status)) = (&device.phase, &device.last_status) else {
             return Ok(());
         };
         let Ok(Some(found)) = timeout(INTERVAL, thread.stored_volumes(incarnation)).await else {
@@ -142,6 +142,7 @@ impl Reporter {
                 run_id: self.run.to_vec(),
                 device: super::id_of(device).map(Into::into),
                 incarnation: incarnation.0,
+                feature_level: status.level.0,
                 volumes,
                 revoked,
                 last: pages.peek().is_none(),

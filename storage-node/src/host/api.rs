@@ -231,6 +231,8 @@ impl fmt::Display for CloseReason {
 /// Status of a device, for heartbeats, metrics and logs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HostStatus {
+    /// Feature level of the device's format.
+    pub level: Level,
     /// Number of blocks available for volumes in total.
     pub capacity_blocks: u64,
     /// Number of blocks in use, out of `capacity_blocks`.

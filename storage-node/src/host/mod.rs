@@ -342,6 +342,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let peers = self.connections.values().filter(|c| c.peer.is_some()).count();
         let replicas = self.store.replicas();
         HostStatus {
+            level: self.store.level(),
             capacity_blocks: self.store.capacity_blocks(),
             used_blocks: self.store.used_blocks(),
             space: self.store.space(),

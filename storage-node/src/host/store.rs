@@ -30,6 +30,10 @@ pub struct Membership {
 
 /// The operations that the `DeviceHost` needs from a store that is open and has finished recovery.
 pub trait ReplicaStore {
+    /// See [`Store::level`].
+    fn level(&self) -> Level {
+        Level::FIRST
+    }
     /// Starts a request. The store completes it with exactly one [`StoreAction::Reply`].
     fn submit(&mut self, now: Time, ticket: Ticket, request: StoreRequest);
     /// Sets the traffic class of the next submitted request, for statistics. See [`Store::note_class`].
@@ -234,6 +238,10 @@ impl DeviceHost {
 }
 
 impl ReplicaStore for Store {
+    fn level(&self) -> Level {
+        Store::level(self)
+    }
+
     fn wants_homing(&self) -> bool {
         Store::wants_homing(self)
     }

@@ -16,6 +16,7 @@ use cairn_meta::state::{Refusal, State};
 use cairn_proto::ids::{ClientId, ClusterId, ClusterIncarnation, Generation, Layer, VolumeId};
 use cairn_proto::keys::SecretKey;
 use cairn_proto::level::FEATURE_LEVEL;
+use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 use cairn_proto::views::StampedTable;
 use cairn_proto::volume_report::VolumeReport;
@@ -311,6 +312,7 @@ impl Cluster {
         for (device, number) in devices.into_iter().zip(1..) {
             self.apply(node(number))?;
             self.apply(NoteFound {
+                level: Level::FIRST,
                 device,
                 incarnation,
                 volumes: volumes.clone(),

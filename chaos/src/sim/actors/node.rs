@@ -884,6 +884,7 @@ impl NodeActor {
     /// Sends the next page of a listing. A page has one volume, so that faults strike between pages.
     fn send_page(&mut self, ctx: &mut Ctx<'_>, incarnation: ClusterIncarnation, mut rest: Vec<VolumeReport>) {
         let page = NoteFound {
+            level: self.real_host().map(|host| host.level()).unwrap_or_default(),
             device: self.setup.device,
             incarnation,
             volumes: Vec::from_iter(rest.pop()),

@@ -8,17 +8,20 @@ use std::time::Duration;
 use cairn_api::{MetaClient, internal};
 use cairn_meta::metadata_backup::Backup;
 use cairn_proto::ids::{DeviceId, DeviceUuid, Epoch, Generation, GroupIndex, Incarnation, TableRevision, VolumeId};
+use cairn_proto::level::Level;
 use cairn_proto::replication::GroupConfig;
 use cairn_proto::views::{StampedTable, TableStamp, ViewTable};
 use cairn_proto::volume_report::VolumeReport;
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::{Ran, run};
+use cairn_testkit::tools;
 use cairn_testkit::wait::wait_until;
 use cairn_trust::Credential;
 use serde_json::{Value, json};
 
 use crate::identity::guest_serial;
+use crate::one_guest::Io;
 use crate::support::cluster::{held_on, metric};
 use crate::support::runbook::Runbook;
 use crate::support::{cairn, start_with};
@@ -115,6 +118,15 @@ fn dev_refuses_to_start_without_its_metadata_and_recovers_names_sizes_and_keys()
 
     let dev = Dev::start(options(&["--recover"]), dir).unwrap();
     assert_eq!(guest_serial(&dev, "demo"), serial);
+    // The recovered cluster has all features of the lost one (U4).
+    let status = run(&mut dev.cairn(&["status"])).out;
+    assert!(status.contains("problems") && !status.contains("upgrade"), "{status}");
+    if tools::available(&[("qemu-io", "qemu-utils")]) {
+        let mut first = Io::local(&dev, "demo");
+        first.does("write", 3);
+        Io::local(&dev, "demo").is_refused("write").quit();
+        first.does("read", 3).does("write", 4).quit();
+    }
     ask(&dev, "volume create new 8M");
     let dev = Dev::start(options(&[]), dev.kill_all()).unwrap();
     for (volume, size, at, byte) in [("secret", 8, 0, 1), ("demo", 65, 64, 2), ("new", 8, 0, 0)] {
@@ -449,6 +461,7 @@ async fn report_forgeries(dev: &Dev, incarnation: u64) {
         }),
     };
     let report = internal::ReportFoundRequest {
+        feature_level: Level::FIRST.0,
         node_id: registered.await.unwrap().node_id,
         run_id: vec![1; 16],
         device: Some(device.into()),

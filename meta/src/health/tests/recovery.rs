@@ -1,17 +1,20 @@
 //! Problems of a metadata recovery, and of metadata that is an old copy.
 
+use cairn_api::ProblemCode;
 use cairn_api::held::digest;
 use cairn_api::internal::{HeldChanges, HeldVolume};
+use cairn_proto::level::Level;
 use cairn_proto::message::Holder;
 use cairn_proto::volume_report::VolumeReport;
 
-use super::{Case, Cured, DEVICE_1, start_nodes};
+use super::{Case, Cured, DEVICE_1, problems, start_nodes};
 use crate::leader::testing::Rig;
 use crate::state::State;
-use crate::state::command::{AdoptVolume, CreateVolume, DiscardFound, NoteFound};
+use crate::state::command::{AdoptVolume, CreateVolume, DiscardFound, NoteFound, RegisterNode};
 use crate::state::history::tests::{V, W, clone};
 use crate::state::recovery::tests::{finish, holding, told};
-use crate::state::tests::{GIB, attach, create, device};
+use crate::state::tests::{GIB, attach, create, device, node, registration};
+use crate::state::upgrade::{NoteProgram, Program};
 
 /// Returns a cluster in which client 1 has attached volume `v`, and a backup of its metadata from before `v` existed.
 fn with_backup() -> (Rig, State) {
@@ -36,6 +39,7 @@ fn report_replicas(rig: &mut Rig, numbers: &[u8], replicas: &[&VolumeReport]) {
     for &number in numbers {
         let caller = rig.node(number).caller.clone();
         let found = NoteFound {
+            level: Level::FIRST,
             device: device(number),
             incarnation: rig.state().incarnation(),
             volumes: replicas.iter().copied().cloned().collect(),
@@ -154,4 +158,82 @@ pub(super) fn a_client_that_only_nodes_know_after_a_recovery_is_unknown_until_it
         .cured_by(|rig| {
             rig.apply(holding(1, &replica));
         })
+}
+
+fn register_node_at(rig: &mut Rig, number: u8, level: Level) {
+    rig.apply(RegisterNode {
+        feature_level: level.0,
+        ..node(&format!("n{number}"), [""; 3], vec![registration(device(number))])
+    });
+}
+
+/// Returns a cluster whose recovery has begun at the baseline and has just finished. Its metadata servers support the
+/// next level. `nodes` has the level of each node's program, and that of its device.
+fn recovered_with_levels(nodes: [(Level, Level); 2]) -> Rig {
+    let mut rig = Rig::new(0);
+    rig.recover(rig.state().clone());
+    for member in Vec::from_iter(rig.state().members().keys().copied()) {
+        let program = Program {
+            level: Level::TEST_ONLY,
+            ..Program::default()
+        };
+        rig.apply(NoteProgram { member, program });
+    }
+    for (number, (program, level)) in (1..).zip(nodes) {
+        register_node_at(&mut rig, number, program);
+        rig.apply(NoteFound {
+            level,
+            device: device(number),
+            incarnation: rig.state().incarnation(),
+            volumes: Vec::new(),
+            last: true,
+        });
+    }
+    assert_eq!(rig.state().feature_level(), Level::FIRST);
+    rig.apply(finish(&[], &[]));
+    rig
+}
+
+#[test]
+fn recovery_raises_the_level_only_if_a_device_has_it() {
+    let (old, new) = (Level::FIRST, Level::TEST_ONLY);
+    for (nodes, expected) in [
+        ([(new, new), (new, old)], new),
+        // The upgrade was not finished, so the way back stays open.
+        ([(new, old), (new, old)], old),
+        // A node claims a device that it could not open.
+        ([(old, new), (old, old)], old),
+    ] {
+        let rig = recovered_with_levels(nodes);
+        assert_eq!(
+            (rig.state().feature_level(), rig.state().level_to_regain()),
+            (expected, None)
+        );
+    }
+}
+
+#[test]
+fn old_node_keeps_a_recovered_cluster_below_its_level_and_is_reported() {
+    let (old, new) = (Level::FIRST, Level::TEST_ONLY);
+    let rig = &mut recovered_with_levels([(new, new), (old, old)]);
+    let is_reported = |rig: &mut Rig| {
+        let found = problems(rig, ProblemCode::VersionsMixed);
+        found
+            .iter()
+            .any(|it| it.message.contains("can't return to it: node/n2"))
+    };
+    assert_eq!(rig.state().feature_level(), old);
+    assert!(is_reported(rig));
+    assert_eq!(
+        State::decode(&rig.state().encode()).unwrap().level_to_regain(),
+        Some(new)
+    );
+
+    rig.fixture.0.settings.finish_upgrade_after_ms = 0;
+    register_node_at(rig, 2, new);
+    rig.apply(rig.state().due_upgrade(true, 0).unwrap());
+    let now_ms = rig.state().upgrade.ready_ms.unwrap();
+    rig.apply(rig.state().due_upgrade(true, now_ms).unwrap());
+    assert_eq!(rig.state().feature_level(), new);
+    assert!(!is_reported(rig));
 }

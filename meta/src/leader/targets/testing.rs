@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use cairn_api::internal::{ConnectedInitiators, ReportInitiatorsRequest, TargetUpdate};
 use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Verdict};
 use cairn_proto::ids::{ClaimNumber, ClientId, GuestName};
-use cairn_proto::level::FEATURE_LEVEL;
+use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_trust::Role;
 
 use crate::leader::testing::{Rig, VERSION};
@@ -157,6 +157,7 @@ impl Rig {
         for number in 1..=3 {
             let by = self.node(number).caller.clone();
             let found = NoteFound {
+                level: Level::FIRST,
                 device: device(number),
                 incarnation: self.state().incarnation(),
                 volumes: vec![replica.clone()],

@@ -2,6 +2,7 @@
 
 use cairn_api::limits::MIRROR_POINTS_MAX;
 use cairn_proto::identity::DiskIdentity;
+use cairn_proto::level::Level;
 use cairn_trust::Role;
 
 use super::*;
@@ -563,6 +564,7 @@ fn recovered(backup: &State, told_by: [&Fixture; 2], accept_loss: &[VolumeId]) -
         site.apply(register).unwrap();
         let volumes = vec![told(told_by[0], V), told(told_by[1], W)];
         site.apply(NoteFound {
+            level: Level::FIRST,
             device: device(number),
             incarnation: site.0.incarnation,
             volumes,

@@ -14,6 +14,7 @@ use crate::state::events::{Event, EventDetails};
 use crate::state::guests::Guests;
 use crate::state::model::{Device, DeviceState, Group, Move, State, Volume};
 use crate::state::trash::TrashRecord;
+use crate::state::upgrade::RaiseFeatureLevel;
 use crate::state::{Outcome, Refusal};
 
 record! {
@@ -116,6 +117,10 @@ impl State {
         let left = self.discovered().len() as u64;
         let details = EventDetails::RecoveryFinished { recovered, left };
         self.log_event(Event::new(time_ms, details));
+        if let Some(level) = self.level_to_regain() {
+            // If a process lacks the level, the leader raises it later, and reports a problem until then.
+            let _ = self.raise_feature_level(time_ms, &RaiseFeatureLevel { level });
+        }
         Ok(Outcome::Done)
     }
 

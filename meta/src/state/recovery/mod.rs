@@ -27,6 +27,7 @@ use cairn_api::Code;
 use cairn_proto::ids::*;
 use cairn_proto::keys::{Fingerprint, PublicKey};
 use cairn_proto::level::FEATURE_LEVEL;
+use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 pub use descriptor::DescriptorGuests;
 pub use discovered::{Coverage, DiscoveredGroup, DiscoveredVolume, ReportedConfig};
@@ -64,35 +65,37 @@ tables! {
         /// Former root keys of the cluster, which may have signed records that the restored metadata does not contain.
         /// Devices may still report such records to the recovery, which needs these keys to verify them.
         pub former_roots: Vec<PublicKey>,
-        /// Credential keys that a metadata recovery has accepted only because they had a valid certificate, each with its
-        /// owner's name. Their roles other than node and hypervisor stay suspended until the owner of the cluster key
-        /// confirms them (rule M9).
+        /// Credential keys that a metadata recovery has accepted only because they had a valid certificate, each with
+        /// its owner's name. Their roles other than node and hypervisor stay suspended until the owner of the cluster
+        /// key confirms them (rule M9).
         pub unconfirmed: Map<Fingerprint, String>,
         /// Unix time in milliseconds at which the old metadata that the recovery started from (a backup, or a surviving
         /// server's state) was current; 0 if there was none. See [`RecoveryParams::source_ms`].
         pub source_ms: u64,
-        /// Amount by which a metadata recovery raises each volume's next fencing token above the highest known one. The gap
-        /// ensures that no token granted before the metadata was lost is granted again (rule M4).
+        /// Amount by which a metadata recovery raises each volume's next fencing token above the highest known one. The
+        /// gap ensures that no token granted before the metadata was lost is granted again (rule M4).
         pub generation_step: u32,
         /// Volume ids that the lost metadata may have allocated, and of which nothing is known. They count neither as
         /// deleted nor as free (M3).
         pub unknown: UnknownIds,
         /// Volumes that a recovery knows of, but that are not back in service.
         pub discovered: Map<VolumeId, DiscoveredVolume>,
-        /// For each volume that was attached for a VM: the last grant of write access recorded in the old metadata that the
-        /// recovery started from. Lets the client keep the volume even if it never received the response to that grant
-        /// (rule M4).
+        /// For each volume that was attached for a VM: the last grant of write access recorded in the old metadata that
+        /// the recovery started from. Lets the client keep the volume even if it never received the response to that
+        /// grant (rule M4).
         pub last_grants: Map<VolumeId, LastGrant>,
         /// Devices that have finished reporting their replicas to the recovery.
         pub reported: BTreeSet<DeviceId>,
         /// Devices that the operator has declared lost, so that the recovery does not wait for them.
         pub lost: BTreeSet<DeviceId>,
-        /// For each volume that a metadata recovery has put back into service, the devices whose replicas may contain newer
-        /// writes than the data now being served (rule M5).
+        /// For each volume that a metadata recovery has put back into service, the devices whose replicas may contain
+        /// newer writes than the data now being served (rule M5).
         pub newer: Map<VolumeId, BTreeSet<DeviceId>>,
-        /// Names of the principals (hosts, people and tools) that a recovery has registered again from their certificates
-        /// (M9).
+        /// Names of the principals (hosts, people and tools) that a recovery has registered again from their
+        /// certificates (M9).
         pub returned: BTreeSet<String>,
+        /// The highest feature level that a device has reported to a recovery (rule U4).
+        pub device_level: Level,
     }
 }
 

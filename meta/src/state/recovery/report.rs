@@ -28,6 +28,8 @@ record! {
         /// replicas. Must equal the cluster's current incarnation, which shows that the listing was made for this
         /// recovery.
         pub incarnation: ClusterIncarnation,
+        /// Feature level of the device's format.
+        pub level: Level,
         /// The volumes on this page, with the device's information about each.
         pub volumes: Vec<VolumeReport>,
         /// Whether this is the last page.
@@ -130,6 +132,10 @@ impl State {
         if !self.awaits_replica_report(&device) {
             return Ok(Outcome::Done);
         }
+        // A node can't open a device above its own level, so a higher one would be a lie that no upgrade satisfies.
+        let node = self.nodes.get(&self.devices[&device].node);
+        let level = command.level.min(Level(node.map_or(0, |it| it.feature_level)));
+        self.recovery.device_level = self.recovery.device_level.max(level);
         // Skip invalid reports: a holder can leave garbage on a device, and that must not block the other volumes.
         for report in command.volumes.iter().filter(|report| is_valid_report(report)) {
             if self.volumes.contains_key(&report.volume) {

@@ -1,7 +1,7 @@
 //! The rules of recovery, one story each.
 
 use cairn_proto::keys::{Fingerprint, SecretKey};
-use cairn_proto::level::FEATURE_LEVEL;
+use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::limits::*;
 use cairn_proto::views::{StampedTable, TableStamp};
 use cairn_proto::volume_report::VolumeReport;
@@ -90,6 +90,7 @@ impl Fixture {
             self.apply(node(&format!("n{number}"), [""; 3], vec![registration(device)]))
                 .unwrap();
             self.apply(NoteFound {
+                level: Level::FIRST,
                 device,
                 incarnation: self.0.incarnation,
                 volumes,
@@ -491,6 +492,7 @@ fn report_all(new: &mut Fixture, volume: &VolumeReport) {
         };
         new.apply(register).unwrap();
         let found = NoteFound {
+            level: Level::FIRST,
             device: device(number),
             incarnation: new.0.incarnation,
             volumes: Vec::from_iter((number <= 3).then(|| volume.clone())),

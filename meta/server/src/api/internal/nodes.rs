@@ -12,6 +12,7 @@ use cairn_meta::state::access::Access;
 use cairn_meta::state::command::DeviceRegistration;
 use cairn_meta::state::{Refusal, command};
 use cairn_proto::ids::{ClusterIncarnation, CommitSeq, NodeId};
+use cairn_proto::level::Level;
 use cairn_proto::limits::FOUND_PAGE_MAX;
 use tonic::Status;
 
@@ -165,6 +166,7 @@ async fn report_found(call: Call, request: ReportFoundRequest) -> Result<ReportF
     let run = run_id(&request.run_id).map_err(refusal_status)?;
     let volumes = request.volumes.iter().map(found_volume);
     let mut found = command::NoteFound {
+        level: Level(request.feature_level),
         device: device_id(request.device.as_ref()).map_err(refusal_status)?,
         incarnation: ClusterIncarnation(request.incarnation),
         volumes: volumes.collect::<Result<_, _>>().map_err(refusal_status)?,

@@ -6,7 +6,7 @@ use cairn_api::Code;
 use cairn_meta::state::access::Caller;
 use cairn_meta::state::command::{
     Attach, Command, CreateSnapshots, Detach, DiscardFound, FinishRecovery, InitCluster, Logged, NoteFound,
-    NumberLayers, RaiseFeatureLevel, VolumeRef,
+    NumberLayers, VolumeRef,
 };
 use cairn_meta::state::history::{ClosedHead, NewSnapshot, SnapshotOptions};
 use cairn_meta::state::mirrors::{Mirror, MirrorRole};
@@ -327,7 +327,7 @@ impl Cluster {
         for volume in Vec::from_iter(self.state.discovered().keys().copied()) {
             self.apply(DiscardFound { volume })?;
         }
-        self.apply(RaiseFeatureLevel { level: FEATURE_LEVEL })
+        Ok(())
     }
 
     fn report(&self, id: VolumeId) -> Option<VolumeReport> {

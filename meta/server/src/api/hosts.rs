@@ -44,11 +44,8 @@ async fn register_host(call: Call, request: RegisterHostRequest) -> Result<Regis
             false => request.credentials.into_iter().collect(),
         },
     };
-    call.propose(
-        |_, _| Ok(command.into()),
-        |_, _| RegisterHostResponse { recorded: true },
-    )
-    .await
+    call.propose(|_, _| Ok(command.into()), |_, _| RegisterHostResponse {})
+        .await
 }
 
 async fn set_host_maintenance(call: Call, request: SetHostMaintenanceRequest) -> Result<Host, Status> {

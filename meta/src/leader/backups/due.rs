@@ -163,7 +163,6 @@ impl Queues {
         let order = JobSpec {
             store: store.to_string(),
             schedule: name.to_string(),
-            keep: schedule.keep,
             ..JobSpec::default()
         };
         Some(DueBackup {

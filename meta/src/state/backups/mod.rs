@@ -57,8 +57,8 @@ pub type SeriesKey = (VolumeId, u64);
 tables! {
     pub struct BackupState {
         pub stores: Map<String, Store>,
-        /// Record of each volume's backups in each store. Records of deleted volumes and removed stores remain until the
-        /// leader cleans them up.
+        /// Record of each volume's backups in each store. Records of deleted volumes and removed stores remain until
+        /// the leader cleans them up.
         pub series: Map<SeriesKey, Series>,
         pub(crate) last_job: u64,
         pub open: Map<u64, Job>,
@@ -184,9 +184,6 @@ record! {
         pub backup: String,
         /// Name of the schedule that requested the job; empty for none.
         pub schedule: String,
-        /// Number of backups that the requesting schedule retained when the job was queued. Only a leader of feature
-        /// level 1 uses it; later ones look the schedule up.
-        pub keep: u32,
         /// For a backup: whether it shares no data with earlier ones. For a restore: whether the new volume also gets
         /// the labels, limits and schedules of the original.
         /// For an expiry: whether it deletes all backups of the schedule, because the volume is deleted.

@@ -109,7 +109,7 @@ pub fn run(options: &MetaOptions) -> anyhow::Result<()> {
     let (times, commands) = cluster.heal(20, second);
     if !commands
         .iter()
-        .any(|command| matches!(command, Command::ReplaceMember(_)))
+        .any(|command| matches!(command, Command::Replica(ReplicaCommand::ReplaceMember(_))))
     {
         bail!("healing replaces no replica of the lost node");
     }

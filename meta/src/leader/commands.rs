@@ -9,7 +9,9 @@ use cairn_proto::ids::{DeviceUuid, GroupId};
 use crate::leader::{ClusterView, Context, Leader};
 use crate::state::State;
 use crate::state::access::Access;
-use crate::state::command::Command;
+use crate::state::command::{
+    ClusterCommand, Command, GuestCommand, MirrorCommand, NodeCommand, PolicyCommand, ReplicaCommand, VolumeCommand,
+};
 use crate::state::exports::{RegisterExport, RemoveExport};
 use crate::state::model::Volume;
 use crate::state::profiles::Profile;
@@ -25,7 +27,7 @@ impl Leader {
     /// The soft state shows that the command is unsafe, or this leader is too new to know (`Busy`).
     pub fn prepare_command(&mut self, cx: &Context<'_>, access: &Access, command: &mut Command) -> Result<(), Refusal> {
         let state = cx.state;
-        if let Command::ArbitrateClaim(arbitrate) = command {
+        if let Command::Guest(GuestCommand::ArbitrateClaim(arbitrate)) = command {
             self.view(cx).check_claim_decidable(arbitrate)?;
         }
         let dead_guest = |volume| {
@@ -34,43 +36,49 @@ impl Leader {
                 .dead_guest(state.find(volume).ok()?.0, state, cx.now)
         };
         match command {
-            Command::Attach(attach) => self.prepare_attach(cx, access, attach)?,
-            Command::ArbitrateClaim(arbitrate) => self.prepare_claim(cx, access, arbitrate)?,
-            Command::AllowInitiator(allow) => self.view(cx).prepare_allow(allow)?,
-            Command::DenyInitiator(deny) => self.view(cx).prepare_deny(deny)?,
-            Command::TrashVolume(trash) => trash.dead = dead_guest(&trash.volume),
-            Command::ConfigureGroups(configure) => {
+            Command::Guest(GuestCommand::Attach(attach)) => self.prepare_attach(cx, access, attach)?,
+            Command::Guest(GuestCommand::ArbitrateClaim(arbitrate)) => self.prepare_claim(cx, access, arbitrate)?,
+            Command::Guest(GuestCommand::AllowInitiator(allow)) => self.view(cx).prepare_allow(allow)?,
+            Command::Guest(GuestCommand::DenyInitiator(deny)) => self.view(cx).prepare_deny(deny)?,
+            Command::Volume(VolumeCommand::TrashVolume(trash)) => trash.dead = dead_guest(&trash.volume),
+            Command::Replica(ReplicaCommand::ConfigureGroups(configure)) => {
                 self.term.observations.defer_admissions(state, configure, cx.now)?;
                 fill_causes(&self.view(cx), configure);
             }
-            Command::CreateVolume(volume)
-            | Command::CloneVolume(command::CloneVolume { volume, .. })
-            | Command::CloneHead(command::CloneHead { volume, .. }) => {
+            Command::Volume(VolumeCommand::CreateVolume(volume))
+            | Command::Volume(VolumeCommand::CloneVolume(command::CloneVolume { volume, .. }))
+            | Command::Volume(VolumeCommand::CloneHead(command::CloneHead { volume, .. })) => {
                 volume.unresponsive.extend(self.recently_unresponsive(state, cx.now)?);
             }
-            Command::GrowVolume(command::GrowVolume { unresponsive, .. })
-            | Command::DrainNode(command::DrainNode { unresponsive, .. })
-            | Command::DrainDevice(command::DrainDevice { unresponsive, .. }) => {
+            Command::Volume(VolumeCommand::GrowVolume(command::GrowVolume { unresponsive, .. }))
+            | Command::Node(NodeCommand::DrainNode(command::DrainNode { unresponsive, .. }))
+            | Command::Node(NodeCommand::DrainDevice(command::DrainDevice { unresponsive, .. })) => {
                 unresponsive.extend(self.known_unresponsive(state, cx.now)?);
             }
-            Command::CreateMirror(command::CreateMirror { unresponsive, .. })
-            | Command::BeginPoint(command::BeginPoint { unresponsive, .. })
-            | Command::TestMirror(command::TestMirror { unresponsive, .. }) => {
+            Command::Mirror(MirrorCommand::CreateMirror(command::CreateMirror { unresponsive, .. }))
+            | Command::Mirror(MirrorCommand::BeginPoint(command::BeginPoint { unresponsive, .. }))
+            | Command::Mirror(MirrorCommand::TestMirror(command::TestMirror { unresponsive, .. })) => {
                 unresponsive.extend(self.recently_unresponsive(state, cx.now)?);
             }
-            Command::SetProfile(set) => self.check_profile_change(state, set)?,
-            Command::StartCompaction(start) => self.check_compactable(cx, state.find(&start.volume)?.0)?,
-            Command::UpdateVolume(update) => self.prepare_update(cx, update)?,
-            Command::AssignDevice(assign) => self.term.twins.forget(&state.identities_of_device(assign.device)),
-            Command::RegisterNode(register) => {
+            Command::Policy(PolicyCommand::SetProfile(set)) => self.check_profile_change(state, set)?,
+            Command::Volume(VolumeCommand::StartCompaction(start)) => {
+                self.check_compactable(cx, state.find(&start.volume)?.0)?
+            }
+            Command::Volume(VolumeCommand::UpdateVolume(update)) => self.prepare_update(cx, update)?,
+            Command::Node(NodeCommand::AssignDevice(assign)) => {
+                self.term.twins.forget(&state.identities_of_device(assign.device))
+            }
+            Command::Node(NodeCommand::RegisterNode(register)) => {
                 for device in &mut register.devices {
                     device.displace = may_displace(&self.view(cx), &register.name, device.id.uuid)?;
                 }
             }
             // Only exports that are down are removed, so forgetting their last report changes nothing if the command
             // fails.
-            Command::RegisterExport(RegisterExport { evict: Some(name), .. })
-            | Command::RemoveExport(RemoveExport { name }) => drop(self.term.exports.remove(name)),
+            Command::Cluster(ClusterCommand::RegisterExport(RegisterExport { evict: Some(name), .. }))
+            | Command::Cluster(ClusterCommand::RemoveExport(RemoveExport { name })) => {
+                self.term.exports.remove(name);
+            }
             _ => {}
         }
         Ok(())

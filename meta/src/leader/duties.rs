@@ -367,13 +367,15 @@ mod tests {
     use crate::leader::testing::{OWN_ID, Rig, member};
     use crate::limits::SILENCE_NOTED_MS;
     use crate::state::command::AddMember;
+    use crate::state::command::ClusterCommand;
+    use crate::state::command::NodeCommand;
     use crate::state::tests::device;
 
     /// Counts the proposals that record a device as down or back, which only a healing round makes. The periodic
     /// updates of a device's downtime have no cause, and are not counted.
     fn liveness_changes(rig: &Rig) -> usize {
         let is_change = |command: &&Command| match command {
-            Command::NoteDevices(notes) => notes.devices.iter().any(|note| !note.cause.is_empty()),
+            Command::Node(NodeCommand::NoteDevices(notes)) => notes.devices.iter().any(|note| !note.cause.is_empty()),
             _ => false,
         };
         rig.proposed.iter().filter(is_change).count()
@@ -400,7 +402,11 @@ mod tests {
         rig.elect(OWN_ID);
         rig.pass(30);
         assert_eq!(liveness_changes(&rig), 1);
-        assert!(rig.proposed.iter().any(|it| matches!(it, Command::NoteProgram(_))));
+        assert!(
+            rig.proposed
+                .iter()
+                .any(|it| matches!(it, Command::Cluster(ClusterCommand::NoteProgram(_))))
+        );
     }
 
     #[test]

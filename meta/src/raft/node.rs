@@ -19,7 +19,7 @@ use super::message::{decode_message, encode_message};
 use super::storage::LogMirror;
 use crate::limits::*;
 use crate::log::LogStore;
-use crate::state::command::{Command, CommandError, Logged};
+use crate::state::command::{ClusterCommand, Command, CommandError, Logged};
 use crate::state::model::State;
 use crate::state::snapshot::check_level;
 use crate::state::{Outcome, Refusal};
@@ -300,7 +300,7 @@ impl<L: LogStore> MetaNode<L> {
     fn conf_change(&self, command: &Command) -> Result<Option<ConfChange>, RequestOutcome> {
         let refused = |refusal| RequestOutcome::Refused(refusal);
         let (id, kind, is_done) = match command {
-            Command::AddMember(add) => {
+            Command::Cluster(ClusterCommand::AddMember(add)) => {
                 self.state.check_add_member(add).map_err(refused)?;
                 (
                     add.id,
@@ -308,7 +308,7 @@ impl<L: LogStore> MetaNode<L> {
                     self.state.members().contains_key(&add.id),
                 )
             }
-            Command::RemoveMember(remove) => {
+            Command::Cluster(ClusterCommand::RemoveMember(remove)) => {
                 self.state.check_remove_member(remove).map_err(refused)?;
                 (
                     remove.id,
@@ -623,11 +623,11 @@ impl<L: LogStore> MetaNode<L> {
     fn change_members(&mut self, command: &Command) -> Result<(), NodeError> {
         let mut change = ConfChange::default();
         match command {
-            Command::AddMember(add) => {
+            Command::Cluster(ClusterCommand::AddMember(add)) => {
                 change.set_change_type(ConfChangeType::AddNode);
                 change.node_id = add.id;
             }
-            Command::RemoveMember(remove) => {
+            Command::Cluster(ClusterCommand::RemoveMember(remove)) => {
                 change.set_change_type(ConfChangeType::RemoveNode);
                 change.node_id = remove.id;
                 self.removed |= remove.id == self.config.id;

@@ -15,7 +15,11 @@ use cairn_trust::{Role, Roles, TrustError};
 
 use crate::state::backups::{JobKind, JobSpec, no_job};
 use crate::state::codec::record;
-use crate::state::command::{Command, CreateVolume, DeleteSnapshots, EvictGuests, VolumeRef};
+use crate::state::command::{
+    AccessCommand, BackupCommand, ClusterCommand, Command, CreateVolume, DeleteSnapshots, EvictGuests, GuestCommand,
+    LoginCommand, MirrorCommand, MonitoringCommand, NodeCommand, PolicyCommand, RecoveryCommand, ReplicaCommand,
+    SnapshotCommand, VolumeCommand, VolumeRef,
+};
 use crate::state::model::Volume;
 use crate::state::volumes::not_found;
 use crate::state::{Refusal, State};
@@ -520,7 +524,7 @@ impl State {
             }
         };
         match command {
-            Command::CreateVolume(create)
+            Command::Volume(VolumeCommand::CreateVolume(create))
                 if access.roles.has(Role::Mover) && access.check_creation(create).is_err() =>
             {
                 let no_job = || {
@@ -531,22 +535,24 @@ impl State {
                 };
                 self.backups.restore_into(&create.name).map(drop).ok_or_else(no_job)
             }
-            Command::CreateVolume(create) => access.check_creation(create),
-            Command::QueueJob(queue) => access.check_job_request(&queue.spec),
-            Command::QueueRestoreInPlace(queue) => access
+            Command::Volume(VolumeCommand::CreateVolume(create)) => access.check_creation(create),
+            Command::Backup(BackupCommand::QueueJob(queue)) => access.check_job_request(&queue.spec),
+            Command::Backup(BackupCommand::QueueRestoreInPlace(queue)) => access
                 .check_job_request(&queue.spec)
                 .and(by_id(Rpc::RollBack, queue.volume)),
-            Command::SaveCheckpoint(_) => access.check(Rpc::SaveCheckpoint),
-            Command::ClaimTarget(_) => access.check(Rpc::ClaimTarget),
-            Command::QueueInstantRestore(queue) => access.check_job_request(&queue.spec),
-            Command::FinishInstantRestore(_) => access.check(Rpc::FinishJob),
-            Command::NoteOriginDamage(_) => access.check(Rpc::ReportOriginDamage),
-            Command::CancelJob(cancel) => access.check_cancellation(self, cancel.id),
-            Command::FinishJob(_) | Command::ExpectBackups(_) => access.check(Rpc::FinishJob),
-            Command::NoteUsage(_) => access.check(Rpc::ReportStoreUsage),
-            Command::QueueSweep(_) => access.check(Rpc::SweepStore),
-            Command::ForgetStore(_) => access.check(Rpc::ForgetStore),
-            Command::CloneVolume(clone) => {
+            Command::Backup(BackupCommand::SaveCheckpoint(_)) => access.check(Rpc::SaveCheckpoint),
+            Command::Backup(BackupCommand::ClaimTarget(_)) => access.check(Rpc::ClaimTarget),
+            Command::Backup(BackupCommand::QueueInstantRestore(queue)) => access.check_job_request(&queue.spec),
+            Command::Backup(BackupCommand::FinishInstantRestore(_)) => access.check(Rpc::FinishJob),
+            Command::Backup(BackupCommand::NoteOriginDamage(_)) => access.check(Rpc::ReportOriginDamage),
+            Command::Backup(BackupCommand::CancelJob(cancel)) => access.check_cancellation(self, cancel.id),
+            Command::Backup(BackupCommand::FinishJob(_)) | Command::Backup(BackupCommand::ExpectBackups(_)) => {
+                access.check(Rpc::FinishJob)
+            }
+            Command::Backup(BackupCommand::NoteUsage(_)) => access.check(Rpc::ReportStoreUsage),
+            Command::Backup(BackupCommand::QueueSweep(_)) => access.check(Rpc::SweepStore),
+            Command::Backup(BackupCommand::ForgetStore(_)) => access.check(Rpc::ForgetStore),
+            Command::Volume(VolumeCommand::CloneVolume(clone)) => {
                 let (id, layer) = clone.source;
                 // Cloning a private snapshot requires the right to create volumes for the snapshot's tenant.
                 let rpc = if self.is_public(id, layer) {
@@ -556,175 +562,211 @@ impl State {
                 };
                 by_id(rpc, id).and(access.check_creation(&clone.volume))
             }
-            Command::CloneHead(clone) => by_id(Rpc::CloneVolume, clone.source)
+            Command::Volume(VolumeCommand::CloneHead(clone)) => by_id(Rpc::CloneVolume, clone.source)
                 .and(by_id(Rpc::DeleteSnapshots, clone.source))
                 .and(access.check_creation(&clone.volume)),
-            Command::FlattenVolume(flatten) => on(Rpc::FlattenVolume, &flatten.volume, false),
-            Command::CreateSnapshots(create) => create
+            Command::Volume(VolumeCommand::FlattenVolume(flatten)) => on(Rpc::FlattenVolume, &flatten.volume, false),
+            Command::Snapshot(SnapshotCommand::CreateSnapshots(create)) => create
                 .snapshots
                 .iter()
                 .try_for_each(|new| by_id(Rpc::CreateSnapshots, new.volume)),
-            Command::LockSnapshot(lock) => by_id(Rpc::LockSnapshot, lock.snapshot.0),
-            Command::PublishSnapshot(publish) => by_id(Rpc::PublishSnapshot, publish.snapshot.0),
-            Command::DeleteSnapshots(delete) => access.check_deletion(self, delete),
-            Command::RollBack(rollback) | Command::EvictGuests(EvictGuests { rollback }) => rollback
+            Command::Snapshot(SnapshotCommand::LockSnapshot(lock)) => by_id(Rpc::LockSnapshot, lock.snapshot.0),
+            Command::Snapshot(SnapshotCommand::PublishSnapshot(publish)) => {
+                by_id(Rpc::PublishSnapshot, publish.snapshot.0)
+            }
+            Command::Snapshot(SnapshotCommand::DeleteSnapshots(delete)) => access.check_deletion(self, delete),
+            Command::Volume(VolumeCommand::RollBack(rollback))
+            | Command::Guest(GuestCommand::EvictGuests(EvictGuests { rollback })) => rollback
                 .targets
                 .iter()
                 .try_for_each(|it| by_id(Rpc::RollBack, it.volume)),
-            Command::EndAttempt(end) => as_holder(Rpc::EndAttempt, &end.volume, end.generation),
-            Command::CloseSpans(close) => as_holder(Rpc::CloseSpans, &close.volume, close.generation),
-            Command::EndOrigin(end) => {
+            Command::Snapshot(SnapshotCommand::EndAttempt(end)) => {
+                as_holder(Rpc::EndAttempt, &end.volume, end.generation)
+            }
+            Command::Snapshot(SnapshotCommand::CloseSpans(close)) => {
+                as_holder(Rpc::CloseSpans, &close.volume, close.generation)
+            }
+            Command::Volume(VolumeCommand::EndOrigin(end)) => {
                 as_holder(Rpc::EndOrigin, &end.volume, end.generation).and_then(|()| self.check_flattens(&end.volume))
             }
-            Command::ConfirmQuorum(it) => as_holder(Rpc::ConfirmQuorum, &it.volume, it.generation),
-            Command::GrowVolume(grow) => on(Rpc::ResizeVolume, &grow.volume, false),
-            Command::EvictVolume(evict) => on(Rpc::EvictVolume, &evict.volume, false),
-            Command::AllowInitiator(allow) => on(Rpc::AllowHost, &allow.volume, false),
-            Command::DenyInitiator(deny) => on(Rpc::DenyHost, &deny.volume, false),
-            Command::CreateMirror(_) => access.check(Rpc::CreateMirror),
-            Command::UpdateMirror(_) => access.check(Rpc::UpdateMirror),
-            Command::RemoveMirrorVolumes(_) => access.check(Rpc::RemoveMirrorVolumes),
-            Command::DeleteMirror(_) => access.check(Rpc::DeleteMirror),
-            Command::SyncMirror(_) => access.check(Rpc::SyncMirror),
-            Command::TestMirror(_) => access.check(Rpc::TestMirror),
-            Command::PromoteMirror(_) => access.check(Rpc::PromoteMirror),
-            Command::DemoteMirror(_) => access.check(Rpc::DemoteMirror),
-            Command::FenceMirror(_) => access.check(Rpc::PromoteMirror),
-            Command::ClaimMirror(_)
-            | Command::BeginPoint(_)
-            | Command::SaveCursor(_)
-            | Command::CommitPoint(_)
-            | Command::PreparePoint(_)
-            | Command::ReleasePoints(_)
-            | Command::MakeOffer(_)
-            | Command::TakeOffer(_)
-            | Command::FinishSwitchover(_)
-            | Command::CloseTicket(_) => access.check(Rpc::StepMirror),
-            Command::RegisterPortal(_) => access.check(Rpc::ReportInitiators),
-            Command::UpdateVolume(update) => on(Rpc::UpdateVolume, &update.volume, false),
-            Command::TrashVolume(trash) => on(Rpc::TrashVolume, &trash.volume, false),
-            Command::RestoreVolume(restore) => on(Rpc::RestoreVolume, &restore.volume, false),
-            Command::PurgeVolume(purge) => on(Rpc::PurgeVolume, &purge.volume, false),
-            Command::ChangeSchedules(_) | Command::CancelExpiry(_) => access.check(Rpc::ChangeSchedules),
-            Command::ArbitrateClaim(claim) => on(Rpc::ClaimVolume, &claim.volume, false),
-            Command::StartCompaction(start) => on(Rpc::CompactVolume, &start.volume, false),
-            Command::DeleteVolume(delete) => on(Rpc::DeleteVolume, &delete.volume, false),
-            Command::RekeyVolume(rekey) => on(Rpc::RekeyVolume, &rekey.volume, false),
-            Command::NoteProbe(probe) => on(Rpc::Attach, &probe.volume, false),
+            Command::Replica(ReplicaCommand::ConfirmQuorum(it)) => {
+                as_holder(Rpc::ConfirmQuorum, &it.volume, it.generation)
+            }
+            Command::Volume(VolumeCommand::GrowVolume(grow)) => on(Rpc::ResizeVolume, &grow.volume, false),
+            Command::Guest(GuestCommand::EvictVolume(evict)) => on(Rpc::EvictVolume, &evict.volume, false),
+            Command::Guest(GuestCommand::AllowInitiator(allow)) => on(Rpc::AllowHost, &allow.volume, false),
+            Command::Guest(GuestCommand::DenyInitiator(deny)) => on(Rpc::DenyHost, &deny.volume, false),
+            Command::Mirror(MirrorCommand::CreateMirror(_)) => access.check(Rpc::CreateMirror),
+            Command::Mirror(MirrorCommand::UpdateMirror(_)) => access.check(Rpc::UpdateMirror),
+            Command::Mirror(MirrorCommand::RemoveMirrorVolumes(_)) => access.check(Rpc::RemoveMirrorVolumes),
+            Command::Mirror(MirrorCommand::DeleteMirror(_)) => access.check(Rpc::DeleteMirror),
+            Command::Mirror(MirrorCommand::SyncMirror(_)) => access.check(Rpc::SyncMirror),
+            Command::Mirror(MirrorCommand::TestMirror(_)) => access.check(Rpc::TestMirror),
+            Command::Mirror(MirrorCommand::PromoteMirror(_)) => access.check(Rpc::PromoteMirror),
+            Command::Mirror(MirrorCommand::DemoteMirror(_)) => access.check(Rpc::DemoteMirror),
+            Command::Mirror(MirrorCommand::FenceMirror(_)) => access.check(Rpc::PromoteMirror),
+            Command::Mirror(MirrorCommand::ClaimMirror(_))
+            | Command::Mirror(MirrorCommand::BeginPoint(_))
+            | Command::Mirror(MirrorCommand::SaveCursor(_))
+            | Command::Mirror(MirrorCommand::CommitPoint(_))
+            | Command::Mirror(MirrorCommand::PreparePoint(_))
+            | Command::Mirror(MirrorCommand::ReleasePoints(_))
+            | Command::Mirror(MirrorCommand::MakeOffer(_))
+            | Command::Mirror(MirrorCommand::TakeOffer(_))
+            | Command::Mirror(MirrorCommand::FinishSwitchover(_))
+            | Command::Mirror(MirrorCommand::CloseTicket(_)) => access.check(Rpc::StepMirror),
+            Command::Cluster(ClusterCommand::RegisterPortal(_)) => access.check(Rpc::ReportInitiators),
+            Command::Volume(VolumeCommand::UpdateVolume(update)) => on(Rpc::UpdateVolume, &update.volume, false),
+            Command::Volume(VolumeCommand::TrashVolume(trash)) => on(Rpc::TrashVolume, &trash.volume, false),
+            Command::Volume(VolumeCommand::RestoreVolume(restore)) => on(Rpc::RestoreVolume, &restore.volume, false),
+            Command::Volume(VolumeCommand::PurgeVolume(purge)) => on(Rpc::PurgeVolume, &purge.volume, false),
+            Command::Policy(PolicyCommand::ChangeSchedules(_)) | Command::Policy(PolicyCommand::CancelExpiry(_)) => {
+                access.check(Rpc::ChangeSchedules)
+            }
+            Command::Guest(GuestCommand::ArbitrateClaim(claim)) => on(Rpc::ClaimVolume, &claim.volume, false),
+            Command::Volume(VolumeCommand::StartCompaction(start)) => on(Rpc::CompactVolume, &start.volume, false),
+            Command::Volume(VolumeCommand::DeleteVolume(delete)) => on(Rpc::DeleteVolume, &delete.volume, false),
+            Command::Volume(VolumeCommand::RekeyVolume(rekey)) => on(Rpc::RekeyVolume, &rekey.volume, false),
+            Command::Monitoring(MonitoringCommand::NoteProbe(probe)) => on(Rpc::Attach, &probe.volume, false),
             // A node attaches only as a repair worker, which never fences a living guest.
-            Command::Attach(attach) => on(Rpc::Attach, &attach.volume, attach.repair_worker),
+            Command::Guest(GuestCommand::Attach(attach)) => on(Rpc::Attach, &attach.volume, attach.repair_worker),
             // An operator may end the attachment of a process known to be dead, but may not make claims about the state
             // of the replicas.
-            Command::Detach(detach) if access.roles.has(Role::Operator) && detach.claims_nothing() => Ok(()),
-            Command::Detach(detach) => as_holder(Rpc::Detach, &detach.volume, detach.generation),
-            Command::ConfigureGroups(change) => as_holder(Rpc::ConfigureGroups, &change.volume, change.generation)
-                .and_then(|()| self.check_chosen(change)),
-            Command::SetVolumeKey(set) => as_holder(Rpc::SetVolumeKey, &set.volume, set.generation),
-            Command::RegisterNode(_) => access.check(Rpc::RegisterNode),
-            Command::RegisterExport(_) => access.check(Rpc::ReportExport),
-            Command::RemoveExport(_) => access.check(Rpc::RemoveExport),
-            Command::DrainNode(_) => access.check(Rpc::DrainNode),
-            Command::DrainDevice(drain) if drain.drain => {
+            Command::Guest(GuestCommand::Detach(detach))
+                if access.roles.has(Role::Operator) && detach.claims_nothing() =>
+            {
+                Ok(())
+            }
+            Command::Guest(GuestCommand::Detach(detach)) => as_holder(Rpc::Detach, &detach.volume, detach.generation),
+            Command::Replica(ReplicaCommand::ConfigureGroups(change)) => {
+                as_holder(Rpc::ConfigureGroups, &change.volume, change.generation)
+                    .and_then(|()| self.check_chosen(change))
+            }
+            Command::Volume(VolumeCommand::SetVolumeKey(set)) => {
+                as_holder(Rpc::SetVolumeKey, &set.volume, set.generation)
+            }
+            Command::Node(NodeCommand::RegisterNode(_)) => access.check(Rpc::RegisterNode),
+            Command::Cluster(ClusterCommand::RegisterExport(_)) => access.check(Rpc::ReportExport),
+            Command::Cluster(ClusterCommand::RemoveExport(_)) => access.check(Rpc::RemoveExport),
+            Command::Node(NodeCommand::DrainNode(_)) => access.check(Rpc::DrainNode),
+            Command::Node(NodeCommand::DrainDevice(drain)) if drain.drain => {
                 self.check_may_retire(&access, Rpc::DrainDevice, &drain.device)
             }
-            Command::DrainDevice(_) => access.check(Rpc::DrainDevice),
-            Command::RemoveNode(_) => access.check(Rpc::RemoveNode),
-            Command::RemoveDevice(remove) => self.check_may_retire(&access, Rpc::RemoveDevice, &remove.device),
-            Command::SetMaintenance(_) => access.check(Rpc::SetMaintenance),
-            Command::RegisterHost(register) => self.check_may_register(&access, register),
-            Command::StartHostMaintenance(_) | Command::EndHostMaintenance(_) => access.check(Rpc::SetHostMaintenance),
-            Command::DrainHost(drain) if drain.by_key_owner => with_key(Rpc::RemoveHost),
-            Command::RemoveHost(remove) if remove.by_key_owner => with_key(Rpc::RemoveHost),
-            Command::DrainHost(_) | Command::RemoveHost(_) => access.check(Rpc::RemoveHost),
-            Command::ReserveRestart(reserve) => self.check_may_reserve(&access, reserve),
-            Command::CancelRestart(_) => access.check(Rpc::CancelRestart),
-            Command::RaiseFeatureLevel(_) => access.check(Rpc::FinishUpgrade),
-            Command::SetProfile(_) => access.check(Rpc::SetProfile),
-            Command::SetVolumeLimits(_) if access.roles.has(Role::Operator) => Ok(()),
-            Command::SetVolumeLimits(set) => on(Rpc::SetVolumeLimits, &set.volume, false),
-            Command::SetTenant(_) => access.check(Rpc::SetTenant),
-            Command::DeleteTenant(_) => access.check(Rpc::DeleteTenant),
-            Command::UpdateDevice(_) => access.check(Rpc::UpdateDevice),
-            Command::UpdateNode(_) => access.check(Rpc::UpdateNode),
-            Command::ChangeSettings(_) => access.check(Rpc::ChangeSettings),
-            Command::MuteProblem(_) => access.check(Rpc::MuteProblem),
-            Command::AcknowledgeGuestErrors(command) => on(Rpc::AcknowledgeGuestErrors, &command.volume, false),
-            Command::EndMute(_) => access.check(Rpc::UnmuteProblem),
-            Command::AddReceiver(_) => access.check(Rpc::AddReceiver),
-            Command::RemoveReceiver(_) => access.check(Rpc::RemoveReceiver),
-            Command::AssignDevice(_) => access.check(Rpc::AssignDevice),
-            Command::AddMember(_) => access.check(Rpc::AddMember),
-            Command::RemoveMember(_) => access.check(Rpc::RemoveMember),
-            Command::CreatePrincipal(create) => giving(Rpc::CreatePrincipal, create.profile.roles),
-            Command::RotatePrincipal(rotate) => {
+            Command::Node(NodeCommand::DrainDevice(_)) => access.check(Rpc::DrainDevice),
+            Command::Node(NodeCommand::RemoveNode(_)) => access.check(Rpc::RemoveNode),
+            Command::Node(NodeCommand::RemoveDevice(remove)) => {
+                self.check_may_retire(&access, Rpc::RemoveDevice, &remove.device)
+            }
+            Command::Node(NodeCommand::SetMaintenance(_)) => access.check(Rpc::SetMaintenance),
+            Command::Node(NodeCommand::RegisterHost(register)) => self.check_may_register(&access, register),
+            Command::Node(NodeCommand::StartHostMaintenance(_)) | Command::Node(NodeCommand::EndHostMaintenance(_)) => {
+                access.check(Rpc::SetHostMaintenance)
+            }
+            Command::Node(NodeCommand::DrainHost(drain)) if drain.by_key_owner => with_key(Rpc::RemoveHost),
+            Command::Node(NodeCommand::RemoveHost(remove)) if remove.by_key_owner => with_key(Rpc::RemoveHost),
+            Command::Node(NodeCommand::DrainHost(_)) | Command::Node(NodeCommand::RemoveHost(_)) => {
+                access.check(Rpc::RemoveHost)
+            }
+            Command::Cluster(ClusterCommand::ReserveRestart(reserve)) => self.check_may_reserve(&access, reserve),
+            Command::Cluster(ClusterCommand::CancelRestart(_)) => access.check(Rpc::CancelRestart),
+            Command::Cluster(ClusterCommand::RaiseFeatureLevel(_)) => access.check(Rpc::FinishUpgrade),
+            Command::Policy(PolicyCommand::SetProfile(_)) => access.check(Rpc::SetProfile),
+            Command::Volume(VolumeCommand::SetVolumeLimits(_)) if access.roles.has(Role::Operator) => Ok(()),
+            Command::Volume(VolumeCommand::SetVolumeLimits(set)) => on(Rpc::SetVolumeLimits, &set.volume, false),
+            Command::Policy(PolicyCommand::SetTenant(_)) => access.check(Rpc::SetTenant),
+            Command::Policy(PolicyCommand::DeleteTenant(_)) => access.check(Rpc::DeleteTenant),
+            Command::Node(NodeCommand::UpdateDevice(_)) => access.check(Rpc::UpdateDevice),
+            Command::Node(NodeCommand::UpdateNode(_)) => access.check(Rpc::UpdateNode),
+            Command::Cluster(ClusterCommand::ChangeSettings(_)) => access.check(Rpc::ChangeSettings),
+            Command::Monitoring(MonitoringCommand::MuteProblem(_)) => access.check(Rpc::MuteProblem),
+            Command::Monitoring(MonitoringCommand::AcknowledgeGuestErrors(command)) => {
+                on(Rpc::AcknowledgeGuestErrors, &command.volume, false)
+            }
+            Command::Monitoring(MonitoringCommand::EndMute(_)) => access.check(Rpc::UnmuteProblem),
+            Command::Monitoring(MonitoringCommand::AddReceiver(_)) => access.check(Rpc::AddReceiver),
+            Command::Monitoring(MonitoringCommand::RemoveReceiver(_)) => access.check(Rpc::RemoveReceiver),
+            Command::Node(NodeCommand::AssignDevice(_)) => access.check(Rpc::AssignDevice),
+            Command::Cluster(ClusterCommand::AddMember(_)) => access.check(Rpc::AddMember),
+            Command::Cluster(ClusterCommand::RemoveMember(_)) => access.check(Rpc::RemoveMember),
+            Command::Access(AccessCommand::CreatePrincipal(create)) => {
+                giving(Rpc::CreatePrincipal, create.profile.roles)
+            }
+            Command::Access(AccessCommand::RotatePrincipal(rotate)) => {
                 let roles = self.principals.get(&rotate.name).map(|known| known.profile.roles);
                 giving(Rpc::RotatePrincipal, roles.unwrap_or_default())
             }
-            Command::SplitPrincipal(split) if split.name != access.name || caller.has_cluster_key() => {
+            Command::Access(AccessCommand::SplitPrincipal(split))
+                if split.name != access.name || caller.has_cluster_key() =>
+            {
                 Err(access.denied("split another credential"))
             }
-            Command::SplitPrincipal(_) => access.check(Rpc::SplitCredential),
-            Command::FinishRotation(_) => access.check(Rpc::FinishRotation),
-            Command::RevokePrincipal(_) => access.check(Rpc::RevokePrincipal),
-            Command::SetPassword(_) => access.check(Rpc::SetPassword),
-            Command::CreateSignInCode(create) if create.key != caller.key => {
+            Command::Access(AccessCommand::SplitPrincipal(_)) => access.check(Rpc::SplitCredential),
+            Command::Access(AccessCommand::FinishRotation(_)) => access.check(Rpc::FinishRotation),
+            Command::Access(AccessCommand::RevokePrincipal(_)) => access.check(Rpc::RevokePrincipal),
+            Command::Login(LoginCommand::SetPassword(_)) => access.check(Rpc::SetPassword),
+            Command::Login(LoginCommand::CreateSignInCode(create)) if create.key != caller.key => {
                 Err(access.denied("request a sign-in code for another key"))
             }
-            Command::CreateSignInCode(_) => access.check(Rpc::CreateSignInCode),
-            Command::OpenSession(_) | Command::NoteFailedSignIn(_) => access.check(Rpc::SignIn),
-            Command::CloseSession(_) => access.check(Rpc::SignOut),
-            Command::ConfirmPrincipal(_) => with_key(Rpc::ConfirmPrincipal),
-            Command::AdmitPrincipal(_) => with_key(Rpc::AdmitPrincipal),
-            Command::UnlockSnapshots(_) => with_key(Rpc::UnlockSnapshots),
-            Command::RotateRoot(_) => with_key(Rpc::RotateRoot),
-            Command::NoteRootStep(_) => access.check(Rpc::RefreshCredential),
-            Command::EndRootStep(_) => access.check(Rpc::FinishRootRotation),
+            Command::Login(LoginCommand::CreateSignInCode(_)) => access.check(Rpc::CreateSignInCode),
+            Command::Login(LoginCommand::OpenSession(_)) | Command::Login(LoginCommand::NoteFailedSignIn(_)) => {
+                access.check(Rpc::SignIn)
+            }
+            Command::Login(LoginCommand::CloseSession(_)) => access.check(Rpc::SignOut),
+            Command::Access(AccessCommand::ConfirmPrincipal(_)) => with_key(Rpc::ConfirmPrincipal),
+            Command::Access(AccessCommand::AdmitPrincipal(_)) => with_key(Rpc::AdmitPrincipal),
+            Command::Snapshot(SnapshotCommand::UnlockSnapshots(_)) => with_key(Rpc::UnlockSnapshots),
+            Command::Access(AccessCommand::RotateRoot(_)) => with_key(Rpc::RotateRoot),
+            Command::Access(AccessCommand::NoteRootStep(_)) => access.check(Rpc::RefreshCredential),
+            Command::Access(AccessCommand::EndRootStep(_)) => access.check(Rpc::FinishRootRotation),
             // Access to the volume was already checked by the read that issued the capabilities.
-            Command::NoteRead(_) => access.check(Rpc::OpenSnapshot),
-            Command::NoteBackup(_) => access.check(Rpc::Backup),
-            Command::NoteFound(_) | Command::RestoreRevoked(_) => access.check(Rpc::ReportFound),
-            Command::NoteHolding(_) => access.check(Rpc::ReportHolding),
+            Command::Monitoring(MonitoringCommand::NoteRead(_)) => access.check(Rpc::OpenSnapshot),
+            Command::Monitoring(MonitoringCommand::NoteBackup(_)) => access.check(Rpc::Backup),
+            Command::Recovery(RecoveryCommand::NoteFound(_))
+            | Command::Recovery(RecoveryCommand::RestoreRevoked(_)) => access.check(Rpc::ReportFound),
+            Command::Recovery(RecoveryCommand::NoteHolding(_)) => access.check(Rpc::ReportHolding),
             // A metadata server proposes this command on behalf of the caller.
-            Command::ReadmitPrincipal(_) => access.check(Rpc::Deliver),
-            Command::FinishRecovery(_) => access.check(Rpc::FinishRecovery),
-            Command::AdoptVolume(_) => access.check(Rpc::AdoptVolume),
-            Command::DiscardFound(_) => access.check(Rpc::DiscardFound),
-            Command::InitCluster(_)
-            | Command::NoteProgram(_)
-            | Command::NoteReady(_)
-            | Command::NoteVersion(_)
-            | Command::NoteTestLevel(_)
-            | Command::NoteTwin(_)
-            | Command::NoteMemberCredential(_)
-            | Command::FinishHostDrain(_)
-            | Command::NoteDomain(_)
-            | Command::ReportDevices(_)
-            | Command::UpdateMember(_)
-            | Command::NoteProblems(_)
-            | Command::NoteDelivery(_)
-            | Command::ReplaceMember(_)
-            | Command::AddReplica(_)
-            | Command::NoteDevices(_)
-            | Command::NoteHardware(_)
-            | Command::InheritLimits(_)
-            | Command::NoteWaits(_)
-            | Command::NoteLoad(_)
-            | Command::NoteGuestErrors(_)
-            | Command::Expire(_)
-            | Command::AdvanceLockClock(_)
-            | Command::EndLocks(_)
-            | Command::DropFormerKeys(_)
-            | Command::ConfirmSnapshots(_)
-            | Command::NoteTenantUsage(_)
-            | Command::EndCompaction(_)
-            | Command::AdvanceDenials(_)
-            | Command::MoveMember(_)
-            | Command::NumberLayers(_)
-            | Command::UndoImport(_)
-            | Command::DropSeries(_)
-            | Command::BookmarkPoints(_)
-            | Command::AdoptInterval(_)
-            | Command::NoteKeyUsed(_) => Err(access.denied("run commands that are reserved for the metadata leader")),
+            Command::Recovery(RecoveryCommand::ReadmitPrincipal(_)) => access.check(Rpc::Deliver),
+            Command::Recovery(RecoveryCommand::FinishRecovery(_)) => access.check(Rpc::FinishRecovery),
+            Command::Recovery(RecoveryCommand::AdoptVolume(_)) => access.check(Rpc::AdoptVolume),
+            Command::Recovery(RecoveryCommand::DiscardFound(_)) => access.check(Rpc::DiscardFound),
+            Command::Cluster(ClusterCommand::InitCluster(_))
+            | Command::Cluster(ClusterCommand::NoteProgram(_))
+            | Command::Cluster(ClusterCommand::NoteReady(_))
+            | Command::Cluster(ClusterCommand::NoteVersion(_))
+            | Command::Cluster(ClusterCommand::NoteTestLevel(_))
+            | Command::Cluster(ClusterCommand::NoteTwin(_))
+            | Command::Node(NodeCommand::NoteMemberCredential(_))
+            | Command::Node(NodeCommand::FinishHostDrain(_))
+            | Command::Backup(BackupCommand::NoteDomain(_))
+            | Command::Node(NodeCommand::ReportDevices(_))
+            | Command::Cluster(ClusterCommand::UpdateMember(_))
+            | Command::Monitoring(MonitoringCommand::NoteProblems(_))
+            | Command::Monitoring(MonitoringCommand::NoteDelivery(_))
+            | Command::Replica(ReplicaCommand::ReplaceMember(_))
+            | Command::Replica(ReplicaCommand::AddReplica(_))
+            | Command::Node(NodeCommand::NoteDevices(_))
+            | Command::Node(NodeCommand::NoteHardware(_))
+            | Command::Policy(PolicyCommand::InheritLimits(_))
+            | Command::Monitoring(MonitoringCommand::NoteWaits(_))
+            | Command::Monitoring(MonitoringCommand::NoteLoad(_))
+            | Command::Monitoring(MonitoringCommand::NoteGuestErrors(_))
+            | Command::Cluster(ClusterCommand::Expire(_))
+            | Command::Snapshot(SnapshotCommand::AdvanceLockClock(_))
+            | Command::Snapshot(SnapshotCommand::EndLocks(_))
+            | Command::Volume(VolumeCommand::DropFormerKeys(_))
+            | Command::Snapshot(SnapshotCommand::ConfirmSnapshots(_))
+            | Command::Policy(PolicyCommand::NoteTenantUsage(_))
+            | Command::Volume(VolumeCommand::EndCompaction(_))
+            | Command::Guest(GuestCommand::AdvanceDenials(_))
+            | Command::Replica(ReplicaCommand::MoveMember(_))
+            | Command::Snapshot(SnapshotCommand::NumberLayers(_))
+            | Command::Volume(VolumeCommand::UndoImport(_))
+            | Command::Backup(BackupCommand::DropSeries(_))
+            | Command::Mirror(MirrorCommand::BookmarkPoints(_))
+            | Command::Mirror(MirrorCommand::AdoptInterval(_))
+            | Command::Access(AccessCommand::NoteKeyUsed(_)) => {
+                Err(access.denied("run commands that are reserved for the metadata leader"))
+            }
         }
     }
 

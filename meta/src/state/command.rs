@@ -442,18 +442,31 @@ record! {
     }
 }
 
+/// Defines `Command`, and one enum for each subject. The subject is not encoded, so a command can move to another one.
 macro_rules! commands {
-    ($($(#[doc = $doc:literal])* $(#[since($since:expr)])? $name:ident = $tag:literal,)*) => {
+    ($($(#[doc = $subject_doc:literal])* $subject:ident($enum:ident) {
+        $($(#[doc = $doc:literal])* $(#[since($since:expr)])? $name:ident = $tag:literal,)*
+    })*) => {
         /// A command of the replicated state machine. Every change to the metadata is one of these.
         #[derive(Clone, PartialEq, Eq, Debug)]
+        #[allow(clippy::large_enum_variant, reason = "few commands exist at a time, and patterns can't match a box")]
         pub enum Command {
-            $($(#[doc = $doc])* $name($name),)*
+            $($(#[doc = $subject_doc])* $subject($enum),)*
         }
+
+        $(
+            $(#[doc = $subject_doc])*
+            #[derive(Clone, PartialEq, Eq, Debug)]
+            #[allow(clippy::large_enum_variant, reason = "as for `Command`")]
+            pub enum $enum {
+                $($(#[doc = $doc])* $name($name),)*
+            }
+        )*
 
         impl Command {
             /// Returns the command's numeric tag in the Raft log, and its name for metrics.
             pub fn tag(&self) -> (u16, &'static str) {
-                match self { $(Command::$name(_) => ($tag, stringify!($name)),)* }
+                match self { $($(Command::$subject($enum::$name(_)) => ($tag, stringify!($name)),)*)* }
             }
 
             /// Returns the lowest cluster feature level at which this command may be proposed, so that all metadata
@@ -465,9 +478,9 @@ macro_rules! commands {
             /// Returns one sample value of each command.
             pub(super) fn samples(facts: &mut super::samples::SchemaFacts) -> Vec<Command> {
                 let mut all = Vec::new();
-                $(if facts.has(&[$($since)?]) {
-                    all.push(Command::$name(super::samples::Sample::sample(1, facts)));
-                })*
+                $($(if facts.has(&[$($since)?]) {
+                    all.push(<$name as super::samples::Sample>::sample(1, facts).into());
+                })*)*
                 all
             }
         }
@@ -476,351 +489,393 @@ macro_rules! commands {
             fn encode(&self, out: &mut Encoder) {
                 out.put_u16(self.tag().0);
                 match self {
-                    $(Command::$name(body) => {
+                    $($(Command::$subject($enum::$name(body)) => {
                         $(out.require($since);)?
                         body.encode(out);
-                    })*
+                    })*)*
                 }
             }
 
             fn decode(reader: &mut Decoder<'_>) -> Result<Command, DecodeError> {
                 match reader.u16()? {
-                    $($tag $(if reader.has($since))? => Codec::decode(reader).map(Command::$name),)*
+                    $($($tag $(if reader.has($since))? => <$name as Codec>::decode(reader).map(Command::from),)*)*
                     _ => Err(DecodeError::Invalid("command")),
                 }
             }
         }
 
-        $(impl From<$name> for Command {
+        $($(impl From<$name> for Command {
             fn from(body: $name) -> Command {
-                Command::$name(body)
+                Command::$subject($enum::$name(body))
             }
-        })*
+        })*)*
     };
 }
 
 commands! {
-    /// Initialises the cluster with its id.
-    InitCluster = 1,
-    /// Registers a storage node and its devices.
-    RegisterNode = 2,
-    /// Records the usage and health of devices.
-    ReportDevices = 3,
-    /// Creates a volume.
-    CreateVolume = 4,
-    /// Increases the size of a volume.
-    GrowVolume = 5,
-    /// Deletes a volume.
-    DeleteVolume = 6,
-    /// Grants a client the exclusive right to write to a volume, with a new fencing number that supersedes all earlier
-    /// clients.
-    Attach = 7,
-    /// Releases a client's right to write to a volume.
-    Detach = 8,
-    /// Takes a volume away from the guest that is using it.
-    EvictVolume = 92,
-    /// Decides whether a guest may use a volume, without taking it from a living guest.
-    ArbitrateClaim = 93,
-    /// Allows a remote host to use a volume.
-    AllowInitiator = 650,
-    /// Begins to fence remote hosts from a volume.
-    DenyInitiator = 651,
-    /// Has the holders fenced that don't confirm a denial, and completes the denials that a fence enforces.
-    AdvanceDenials = 652,
-    /// Records the address at which an export accepts remote hosts.
-    RegisterPortal = 653,
-    /// Creates a primary or a follower of a mirror.
-    CreateMirror = 720,
-    /// Changes the settings of a mirror, or adds members.
-    UpdateMirror = 721,
-    /// Removes members from a mirror.
-    RemoveMirrorVolumes = 722,
-    /// Deletes this side of a mirror.
-    DeleteMirror = 723,
-    /// Requests a round of a mirror.
-    SyncMirror = 724,
-    /// Clones the last point of a mirror.
-    TestMirror = 725,
-    /// Starts a switchover, withdraws an offer, or forces a promotion.
-    PromoteMirror = 726,
-    /// Makes this side of a mirror the follower.
-    DemoteMirror = 727,
-    /// Ends the round of a mirror.
-    FenceMirror = 728,
-    /// Starts a round of a mirror.
-    ClaimMirror = 729,
-    /// Prepares a follower for copying a point.
-    BeginPoint = 730,
-    /// Records the progress of a round.
-    SaveCursor = 731,
-    /// Completes a point at a follower.
-    CommitPoint = 732,
-    /// Adds the selected volumes to a primary before a point.
-    PreparePoint = 733,
-    /// Deletes points of a primary.
-    ReleasePoints = 734,
-    /// Makes a primary the follower in a switchover.
-    MakeOffer = 735,
-    /// Makes the offer of a switchover final.
-    TakeOffer = 736,
-    /// Makes a follower the primary in a switchover.
-    FinishSwitchover = 737,
-    /// Abandons a switchover.
-    CloseTicket = 738,
-    /// Turns the points of a primary into bookmarks.
-    BookmarkPoints = 739,
-    /// Gives a follower the interval of its primary.
-    AdoptInterval = 740,
-    /// Confirms an announced change of a volume's number of replicas and write quorum.
-    ConfirmQuorum = 491,
-    /// Assigns one more device to a group whose volume gets more replicas.
-    AddReplica = 492,
-    /// Changes the name, labels, description or schedules of a volume.
-    UpdateVolume = 170,
-    /// Moves a volume to the trash.
-    TrashVolume = 171,
-    /// Restores a volume from the trash.
-    RestoreVolume = 172,
-    /// Permanently deletes a volume that is in the trash.
-    PurgeVolume = 173,
-    /// Changes the schedules that belong to the cluster instead of one volume.
-    ChangeSchedules = 174,
-    /// Cancels the expiry of a deleted volume's backups.
-    CancelExpiry = 455,
-    /// Changes the membership of a volume's replica groups, at the request of the client that has attached the volume.
-    ConfigureGroups = 9,
-    /// Finishes a rolling upgrade by raising the cluster's feature level, which enables the new formats and commands.
-    RaiseFeatureLevel = 10,
-    /// Records that a metadata server's process has started, and which program version it runs.
-    NoteProgram = 300,
-    /// Records whether all processes support the next feature level, so that a rolling upgrade can be finished.
-    NoteReady = 301,
-    /// Appends a software version to the cluster's version history.
-    NoteVersion = 304,
-    /// Uses the formats of the test-only feature level.
-    #[since(TEST_LEVEL)]
-    NoteTestLevel = 65535,
-    /// Records a process that has claimed the identity of another running process.
-    NoteTwin = 310,
-    /// Reserves the right to restart the servers of one host.
-    ReserveRestart = 302,
-    /// Cancels a restart reservation.
-    CancelRestart = 303,
-    /// Adds a metadata server.
-    AddMember = 11,
-    /// Removes a metadata server.
-    RemoveMember = 12,
-    /// Records the address and directory id of a metadata server.
-    UpdateMember = 13,
-    /// Replaces a lost group member with a spare device.
-    ReplaceMember = 14,
-    /// Records which devices are unresponsive and which have returned.
-    NoteDevices = 15,
-    /// Starts moving a replica from an in-sync member to another device.
-    MoveMember = 16,
-    /// Starts or cancels draining a node.
-    DrainNode = 17,
-    /// Starts or cancels draining a device.
-    DrainDevice = 100,
-    /// Removes a node that has no replicas.
-    RemoveNode = 101,
-    /// Removes a device that has no replicas.
-    RemoveDevice = 102,
-    /// Starts or ends maintenance mode for a node.
-    SetMaintenance = 103,
-    /// Records that credentials belong to a host.
-    RegisterHost = 700,
-    /// Records the credential that a metadata server runs with.
-    NoteMemberCredential = 701,
-    /// Starts the maintenance of a host.
-    StartHostMaintenance = 702,
-    /// Ends the maintenance of a host.
-    EndHostMaintenance = 703,
-    /// Starts or cancels the removal of a running host.
-    DrainHost = 704,
-    /// Removes a host whose drain is complete.
-    FinishHostDrain = 705,
-    /// Removes a host at once.
-    RemoveHost = 706,
-    /// Ends time-limited records, such as maintenance windows, whose deadline has passed.
-    Expire = 104,
-    /// Records the path, model and serial number of the disks behind devices.
-    NoteHardware = 105,
-    /// Logs events about guests whose I/O is stalled.
-    NoteWaits = 107,
-    /// Adds the I/O of a period to the load archive.
-    NoteLoad = 500,
-    /// Records the I/O errors that guests have received.
-    NoteGuestErrors = 414,
-    /// Removes the recorded I/O errors of a volume's guests.
-    AcknowledgeGuestErrors = 415,
-    /// Mutes a health problem, like silencing an alert.
-    MuteProblem = 110,
-    /// Unmutes a health problem.
-    EndMute = 111,
-    /// Records that health problems have started or ended.
-    NoteProblems = 112,
-    /// Adds a receiver of notifications.
-    AddReceiver = 113,
-    /// Removes a receiver of notifications.
-    RemoveReceiver = 114,
-    /// Records which notifications a receiver has accepted, and whether deliveries to it fail.
-    NoteDelivery = 115,
-    /// Changes settings of the cluster.
-    ChangeSettings = 106,
-    /// Stores the key of an encrypted volume.
-    SetVolumeKey = 18,
-    /// Replaces a volume's wrapped key with another wrapping of the same key.
-    RekeyVolume = 19,
-    /// Registers a principal: a host, person or tool that may authenticate to the cluster.
-    CreatePrincipal = 20,
-    /// Starts a key rotation by giving a principal a second key.
-    RotatePrincipal = 21,
-    /// Records that a principal has started using its new key.
-    NoteKeyUsed = 22,
-    /// Finishes a key rotation by revoking the principal's old key.
-    FinishRotation = 23,
-    /// Revokes a principal and its keys.
-    RevokePrincipal = 24,
-    /// Assigns a device to another principal (a storage host's identity), which may then serve it.
-    AssignDevice = 25,
-    /// Registers a key for each service of a host, or revokes the credential that they have shared.
-    SplitPrincipal = 1050,
-    /// Logs an audit event saying that a caller reads a volume without attaching it.
-    NoteProbe = 26,
-    /// Registers an export process (which serves volumes to guests) each time it starts.
-    RegisterExport = 290,
-    /// Removes the record of an export process.
-    RemoveExport = 291,
-    /// Logs that a caller reads a snapshot.
-    NoteRead = 238,
-    /// Logs that a caller fetches a backup of the metadata.
-    NoteBackup = 239,
-    /// Queues a job on an external backup store that needs no volume snapshot, such as a restore or a verification.
-    QueueJob = 150,
-    /// Finishes a job on an external backup store, with the result reported by the backup worker that executed it.
-    FinishJob = 151,
-    /// Queues a restore into an existing volume.
-    QueueRestoreInPlace = 450,
-    /// Records how far a job has come.
-    SaveCheckpoint = 451,
-    /// Hands the target volume of a restore over to another client.
-    ClaimTarget = 452,
-    /// Queues a restore whose volume is usable at once.
-    QueueInstantRestore = 1100,
-    /// Links the volume of such a restore to its backup, and finishes the job.
-    FinishInstantRestore = 1101,
-    /// Records damage in the backup from which a volume is being filled.
-    NoteOriginDamage = 1102,
-    /// Cancels a backup-store job.
-    CancelJob = 152,
-    /// Removes the record of a backup store.
-    ForgetStore = 153,
-    /// Removes the backup records of volumes that were deleted, or of backup stores that were removed.
-    DropSeries = 154,
-    /// Records the sizes that a mover has measured in a backup store.
-    NoteUsage = 160,
-    /// Queues a sweep of a backup store with its own grace period.
-    QueueSweep = 161,
-    /// Records that a restored volume replaces one that had scheduled backups.
-    ExpectBackups = 440,
-    /// Starts replacing the cluster's root key.
-    RotateRoot = 240,
-    /// Records that a credential file has completed a step of the root key rotation.
-    NoteRootStep = 241,
-    /// Finishes one step of the root key rotation.
-    EndRootStep = 242,
-    /// Restores the list of revoked keys after a metadata recovery.
-    RestoreRevoked = 243,
-    /// Restores the rights of a principal (a registered host, person or tool) after a metadata recovery.
-    ConfirmPrincipal = 244,
-    /// Sets or removes the password of a person.
-    SetPassword = 950,
-    /// Gives the caller a one-time code for signing in to a console.
-    CreateSignInCode = 951,
-    /// Opens a person's session in a console.
-    OpenSession = 952,
-    /// Ends a session in a console.
-    CloseSession = 953,
-    /// Logs a wrong password.
-    NoteFailedSignIn = 954,
-    /// Records which replicas a device holds, for a metadata recovery.
-    NoteFound = 60,
-    /// Records which client has a volume attached, for a recovery of lost metadata.
-    NoteHolding = 61,
-    /// Registers a principal (a host, person or tool) again from its certificate, during a recovery of lost metadata.
-    ReadmitPrincipal = 62,
-    /// Finishes a metadata recovery.
-    FinishRecovery = 63,
-    /// Puts into service a volume whose replicas were reported too late for a metadata recovery.
-    AdoptVolume = 64,
-    /// Discards replicas that a metadata recovery found on devices and kept, but did not put into service.
-    DiscardFound = 65,
-    /// Starts an attempt to take a snapshot, by allocating for each volume the number that will label its writes after
-    /// the snapshot.
-    NumberLayers = 140,
-    /// Abandons an uncommitted attempt to take a snapshot.
-    EndAttempt = 141,
-    /// Commits snapshots of one or more volumes, taken at the same instant.
-    CreateSnapshots = 142,
-    /// Records the name, volumes and XML of a libvirt domain for its backups.
-    NoteDomain = 460,
-    /// Records that enough devices have stored all writes of the given snapshots and made the snapshots immutable.
-    ConfirmSnapshots = 229,
-    /// Deletes snapshots and bookmarks (markers of deleted snapshots, kept for listing changed blocks).
-    DeleteSnapshots = 143,
-    /// Locks a snapshot against deletion.
-    LockSnapshot = 225,
-    /// Advances the replicated clock that snapshot locks expire by.
-    AdvanceLockClock = 226,
-    /// Removes expired snapshot locks.
-    EndLocks = 227,
-    /// Ends snapshot locks before their time.
-    UnlockSnapshots = 50,
-    /// Admits the credential of a storage node, which may then receive replicas of locked snapshots.
-    AdmitPrincipal = 52,
-    /// Drops the replaced wrappings of a volume's key whose time is over.
-    DropFormerKeys = 53,
-    /// Makes a snapshot public or private.
-    PublishSnapshot = 228,
-    /// Records that all replicas have removed the data of a volume's deleted snapshot branches, so that reads no longer
-    /// have to exclude the writes made on those branches.
-    CloseSpans = 144,
-    /// Takes volumes away from their guests before a forced rollback.
-    EvictGuests = 145,
-    /// Rolls volumes back to snapshots.
-    RollBack = 146,
-    /// Creates a volume from a snapshot.
-    CloneVolume = 147,
-    /// Creates a volume from the current contents of another volume.
-    CloneHead = 130,
-    /// Starts flattening a clone: copying the remaining data of its origin snapshot into it.
-    FlattenVolume = 148,
-    /// Finishes flattening: removes the clone's link to its origin snapshot.
-    EndOrigin = 149,
-    /// Rolls back an unfinished import of data into a volume, after the importing client has disappeared.
-    UndoImport = 180,
-    /// Creates, replaces or deletes a placement profile: a named set of replication and device-selection settings for
-    /// volumes.
-    SetProfile = 181,
-    /// Asks the devices to compress all data of a volume now.
-    StartCompaction = 642,
-    /// Records the end of a compaction.
-    EndCompaction = 643,
-    /// Replaces the QoS limits set directly on a volume.
-    SetVolumeLimits = 216,
-    /// Applies changed default QoS limits to the next batch of volumes that inherit them.
-    InheritLimits = 217,
-    /// Creates or changes a tenant.
-    SetTenant = 222,
-    /// Deletes a tenant.
-    DeleteTenant = 223,
-    /// Records that a tenant has reached its quota of used bytes, or is below it again.
-    NoteTenantUsage = 224,
-    /// Changes a device's placement weight (its relative share of data), its storage medium or its IOPS capacity.
-    UpdateDevice = 182,
-    /// Changes the labels of a node.
-    UpdateNode = 183,
+    /// A command about the cluster as a whole: its metadata servers, exports, settings and upgrades.
+    Cluster(ClusterCommand) {
+        /// Initialises the cluster with its id.
+        InitCluster = 1,
+        /// Finishes a rolling upgrade by raising the cluster's feature level, which enables the new formats and
+        /// commands.
+        RaiseFeatureLevel = 10,
+        /// Records that a metadata server's process has started, and which program version it runs.
+        NoteProgram = 300,
+        /// Records whether all processes support the next feature level, so that a rolling upgrade can be finished.
+        NoteReady = 301,
+        /// Appends a software version to the cluster's version history.
+        NoteVersion = 304,
+        /// Uses the formats of the test-only feature level.
+        #[since(TEST_LEVEL)]
+        NoteTestLevel = 65535,
+        /// Reserves the right to restart the servers of one host.
+        ReserveRestart = 302,
+        /// Cancels a restart reservation.
+        CancelRestart = 303,
+        /// Adds a metadata server.
+        AddMember = 11,
+        /// Removes a metadata server.
+        RemoveMember = 12,
+        /// Records the address and directory id of a metadata server.
+        UpdateMember = 13,
+        /// Changes settings of the cluster.
+        ChangeSettings = 106,
+        /// Ends time-limited records, such as maintenance windows, whose deadline has passed.
+        Expire = 104,
+        /// Registers an export process (which serves volumes to guests) each time it starts.
+        RegisterExport = 290,
+        /// Removes the record of an export process.
+        RemoveExport = 291,
+        /// Records the address at which an export accepts remote hosts.
+        RegisterPortal = 653,
+        /// Records a process that has claimed the identity of another running process.
+        NoteTwin = 310,
+    }
+    /// A command about the rules for many volumes: tenants, profiles and schedules.
+    Policy(PolicyCommand) {
+        /// Creates or changes a tenant.
+        SetTenant = 222,
+        /// Deletes a tenant.
+        DeleteTenant = 223,
+        /// Records that a tenant has reached its quota of used bytes, or is below it again.
+        NoteTenantUsage = 224,
+        /// Creates, replaces or deletes a placement profile: a named set of replication and device-selection settings
+        /// for volumes.
+        SetProfile = 181,
+        /// Applies changed default QoS limits to the next batch of volumes that inherit them.
+        InheritLimits = 217,
+        /// Changes the schedules that belong to the cluster instead of one volume.
+        ChangeSchedules = 174,
+        /// Cancels the expiry of a deleted volume's backups.
+        CancelExpiry = 455,
+    }
+    /// A command about the existence, contents, settings and keys of a volume.
+    Volume(VolumeCommand) {
+        /// Creates a volume.
+        CreateVolume = 4,
+        /// Increases the size of a volume.
+        GrowVolume = 5,
+        /// Deletes a volume.
+        DeleteVolume = 6,
+        /// Changes the name, labels, description or schedules of a volume.
+        UpdateVolume = 170,
+        /// Moves a volume to the trash.
+        TrashVolume = 171,
+        /// Restores a volume from the trash.
+        RestoreVolume = 172,
+        /// Permanently deletes a volume that is in the trash.
+        PurgeVolume = 173,
+        /// Creates a volume from a snapshot.
+        CloneVolume = 147,
+        /// Creates a volume from the current contents of another volume.
+        CloneHead = 130,
+        /// Starts flattening a clone: copying the remaining data of its origin snapshot into it.
+        FlattenVolume = 148,
+        /// Finishes flattening: removes the clone's link to its origin snapshot.
+        EndOrigin = 149,
+        /// Rolls back an unfinished import of data into a volume, after the importing client has disappeared.
+        UndoImport = 180,
+        /// Rolls volumes back to snapshots.
+        RollBack = 146,
+        /// Stores the key of an encrypted volume.
+        SetVolumeKey = 18,
+        /// Replaces a volume's wrapped key with another wrapping of the same key.
+        RekeyVolume = 19,
+        /// Drops the replaced wrappings of a volume's key whose time is over.
+        DropFormerKeys = 53,
+        /// Replaces the QoS limits set directly on a volume.
+        SetVolumeLimits = 216,
+        /// Asks the devices to compress all data of a volume now.
+        StartCompaction = 642,
+        /// Records the end of a compaction.
+        EndCompaction = 643,
+    }
+    /// A command about the right to use a volume: attachments, claims and remote hosts.
+    Guest(GuestCommand) {
+        /// Grants a client the exclusive right to write to a volume, with a new fencing number that supersedes all
+        /// earlier clients.
+        Attach = 7,
+        /// Releases a client's right to write to a volume.
+        Detach = 8,
+        /// Takes a volume away from the guest that is using it.
+        EvictVolume = 92,
+        /// Decides whether a guest may use a volume, without taking it from a living guest.
+        ArbitrateClaim = 93,
+        /// Allows a remote host to use a volume.
+        AllowInitiator = 650,
+        /// Begins to fence remote hosts from a volume.
+        DenyInitiator = 651,
+        /// Has the holders fenced that don't confirm a denial, and completes the denials that a fence enforces.
+        AdvanceDenials = 652,
+        /// Takes volumes away from their guests before a forced rollback.
+        EvictGuests = 145,
+    }
+    /// A command about snapshots and their locks.
+    Snapshot(SnapshotCommand) {
+        /// Starts an attempt to take a snapshot, by allocating for each volume the number that will label its writes
+        /// after the snapshot.
+        NumberLayers = 140,
+        /// Abandons an uncommitted attempt to take a snapshot.
+        EndAttempt = 141,
+        /// Commits snapshots of one or more volumes, taken at the same instant.
+        CreateSnapshots = 142,
+        /// Records that enough devices have stored all writes of the given snapshots and made the snapshots immutable.
+        ConfirmSnapshots = 229,
+        /// Deletes snapshots and bookmarks (markers of deleted snapshots, kept for listing changed blocks).
+        DeleteSnapshots = 143,
+        /// Locks a snapshot against deletion.
+        LockSnapshot = 225,
+        /// Advances the replicated clock that snapshot locks expire by.
+        AdvanceLockClock = 226,
+        /// Removes expired snapshot locks.
+        EndLocks = 227,
+        /// Ends snapshot locks before their time.
+        UnlockSnapshots = 50,
+        /// Makes a snapshot public or private.
+        PublishSnapshot = 228,
+        /// Records that all replicas have removed the data of a volume's deleted snapshot branches, so that reads no
+        /// longer have to exclude the writes made on those branches.
+        CloseSpans = 144,
+    }
+    /// A command about the members of replica groups.
+    Replica(ReplicaCommand) {
+        /// Changes the membership of a volume's replica groups, at the request of the client that has attached the
+        /// volume.
+        ConfigureGroups = 9,
+        /// Replaces a lost group member with a spare device.
+        ReplaceMember = 14,
+        /// Starts moving a replica from an in-sync member to another device.
+        MoveMember = 16,
+        /// Confirms an announced change of a volume's number of replicas and write quorum.
+        ConfirmQuorum = 491,
+        /// Assigns one more device to a group whose volume gets more replicas.
+        AddReplica = 492,
+    }
+    /// A command about storage nodes, their devices and their hosts.
+    Node(NodeCommand) {
+        /// Registers a storage node and its devices.
+        RegisterNode = 2,
+        /// Records the usage and health of devices.
+        ReportDevices = 3,
+        /// Records which devices are unresponsive and which have returned.
+        NoteDevices = 15,
+        /// Starts or cancels draining a node.
+        DrainNode = 17,
+        /// Starts or cancels draining a device.
+        DrainDevice = 100,
+        /// Removes a node that has no replicas.
+        RemoveNode = 101,
+        /// Removes a device that has no replicas.
+        RemoveDevice = 102,
+        /// Starts or ends maintenance mode for a node.
+        SetMaintenance = 103,
+        /// Records the path, model and serial number of the disks behind devices.
+        NoteHardware = 105,
+        /// Changes a device's placement weight (its relative share of data), its storage medium or its IOPS capacity.
+        UpdateDevice = 182,
+        /// Changes the labels of a node.
+        UpdateNode = 183,
+        /// Assigns a device to another principal (a storage host's identity), which may then serve it.
+        AssignDevice = 25,
+        /// Records that credentials belong to a host.
+        RegisterHost = 700,
+        /// Records the credential that a metadata server runs with.
+        NoteMemberCredential = 701,
+        /// Starts the maintenance of a host.
+        StartHostMaintenance = 702,
+        /// Ends the maintenance of a host.
+        EndHostMaintenance = 703,
+        /// Starts or cancels the removal of a running host.
+        DrainHost = 704,
+        /// Removes a host whose drain is complete.
+        FinishHostDrain = 705,
+        /// Removes a host at once.
+        RemoveHost = 706,
+    }
+    /// A command about credentials and the root key.
+    Access(AccessCommand) {
+        /// Registers a principal: a host, person or tool that may authenticate to the cluster.
+        CreatePrincipal = 20,
+        /// Starts a key rotation by giving a principal a second key.
+        RotatePrincipal = 21,
+        /// Records that a principal has started using its new key.
+        NoteKeyUsed = 22,
+        /// Finishes a key rotation by revoking the principal's old key.
+        FinishRotation = 23,
+        /// Revokes a principal and its keys.
+        RevokePrincipal = 24,
+        /// Registers a key for each service of a host, or revokes the credential that they have shared.
+        SplitPrincipal = 1050,
+        /// Admits the credential of a storage node, which may then receive replicas of locked snapshots.
+        AdmitPrincipal = 52,
+        /// Restores the rights of a principal (a registered host, person or tool) after a metadata recovery.
+        ConfirmPrincipal = 244,
+        /// Starts replacing the cluster's root key.
+        RotateRoot = 240,
+        /// Records that a credential file has completed a step of the root key rotation.
+        NoteRootStep = 241,
+        /// Finishes one step of the root key rotation.
+        EndRootStep = 242,
+    }
+    /// A command about the passwords and sessions of the console.
+    Login(LoginCommand) {
+        /// Sets or removes the password of a person.
+        SetPassword = 950,
+        /// Gives the caller a one-time code for signing in to a console.
+        CreateSignInCode = 951,
+        /// Opens a person's session in a console.
+        OpenSession = 952,
+        /// Ends a session in a console.
+        CloseSession = 953,
+        /// Logs a wrong password.
+        NoteFailedSignIn = 954,
+    }
+    /// A command about backup stores and their jobs.
+    Backup(BackupCommand) {
+        /// Queues a job on an external backup store that needs no volume snapshot, such as a restore or a verification.
+        QueueJob = 150,
+        /// Finishes a job on an external backup store, with the result reported by the backup worker that executed it.
+        FinishJob = 151,
+        /// Queues a restore into an existing volume.
+        QueueRestoreInPlace = 450,
+        /// Records how far a job has come.
+        SaveCheckpoint = 451,
+        /// Hands the target volume of a restore over to another client.
+        ClaimTarget = 452,
+        /// Queues a restore whose volume is usable at once.
+        QueueInstantRestore = 1100,
+        /// Links the volume of such a restore to its backup, and finishes the job.
+        FinishInstantRestore = 1101,
+        /// Records damage in the backup from which a volume is being filled.
+        NoteOriginDamage = 1102,
+        /// Cancels a backup-store job.
+        CancelJob = 152,
+        /// Removes the record of a backup store.
+        ForgetStore = 153,
+        /// Removes the backup records of volumes that were deleted, or of backup stores that were removed.
+        DropSeries = 154,
+        /// Records the sizes that a mover has measured in a backup store.
+        NoteUsage = 160,
+        /// Queues a sweep of a backup store with its own grace period.
+        QueueSweep = 161,
+        /// Records that a restored volume replaces one that had scheduled backups.
+        ExpectBackups = 440,
+        /// Records the name, volumes and XML of a libvirt domain for its backups.
+        NoteDomain = 460,
+    }
+    /// A command about mirrors in a second cluster.
+    Mirror(MirrorCommand) {
+        /// Creates a primary or a follower of a mirror.
+        CreateMirror = 720,
+        /// Changes the settings of a mirror, or adds members.
+        UpdateMirror = 721,
+        /// Removes members from a mirror.
+        RemoveMirrorVolumes = 722,
+        /// Deletes this side of a mirror.
+        DeleteMirror = 723,
+        /// Requests a round of a mirror.
+        SyncMirror = 724,
+        /// Clones the last point of a mirror.
+        TestMirror = 725,
+        /// Starts a switchover, withdraws an offer, or forces a promotion.
+        PromoteMirror = 726,
+        /// Makes this side of a mirror the follower.
+        DemoteMirror = 727,
+        /// Ends the round of a mirror.
+        FenceMirror = 728,
+        /// Starts a round of a mirror.
+        ClaimMirror = 729,
+        /// Prepares a follower for copying a point.
+        BeginPoint = 730,
+        /// Records the progress of a round.
+        SaveCursor = 731,
+        /// Completes a point at a follower.
+        CommitPoint = 732,
+        /// Adds the selected volumes to a primary before a point.
+        PreparePoint = 733,
+        /// Deletes points of a primary.
+        ReleasePoints = 734,
+        /// Makes a primary the follower in a switchover.
+        MakeOffer = 735,
+        /// Makes the offer of a switchover final.
+        TakeOffer = 736,
+        /// Makes a follower the primary in a switchover.
+        FinishSwitchover = 737,
+        /// Abandons a switchover.
+        CloseTicket = 738,
+        /// Turns the points of a primary into bookmarks.
+        BookmarkPoints = 739,
+        /// Gives a follower the interval of its primary.
+        AdoptInterval = 740,
+    }
+    /// A command about the recovery of lost metadata.
+    Recovery(RecoveryCommand) {
+        /// Records which replicas a device holds, for a metadata recovery.
+        NoteFound = 60,
+        /// Records which client has a volume attached, for a recovery of lost metadata.
+        NoteHolding = 61,
+        /// Registers a principal (a host, person or tool) again from its certificate, during a recovery of lost
+        /// metadata.
+        ReadmitPrincipal = 62,
+        /// Restores the list of revoked keys after a metadata recovery.
+        RestoreRevoked = 243,
+        /// Finishes a metadata recovery.
+        FinishRecovery = 63,
+        /// Puts into service a volume whose replicas were reported too late for a metadata recovery.
+        AdoptVolume = 64,
+        /// Discards replicas that a metadata recovery found on devices and kept, but did not put into service.
+        DiscardFound = 65,
+    }
+    /// A command about problems, notifications, load and the audit trail.
+    Monitoring(MonitoringCommand) {
+        /// Logs events about guests whose I/O is stalled.
+        NoteWaits = 107,
+        /// Adds the I/O of a period to the load archive.
+        NoteLoad = 500,
+        /// Records the I/O errors that guests have received.
+        NoteGuestErrors = 414,
+        /// Removes the recorded I/O errors of a volume's guests.
+        AcknowledgeGuestErrors = 415,
+        /// Mutes a health problem, like silencing an alert.
+        MuteProblem = 110,
+        /// Unmutes a health problem.
+        EndMute = 111,
+        /// Records that health problems have started or ended.
+        NoteProblems = 112,
+        /// Adds a receiver of notifications.
+        AddReceiver = 113,
+        /// Removes a receiver of notifications.
+        RemoveReceiver = 114,
+        /// Records which notifications a receiver has accepted, and whether deliveries to it fail.
+        NoteDelivery = 115,
+        /// Logs an audit event saying that a caller reads a volume without attaching it.
+        NoteProbe = 26,
+        /// Logs that a caller reads a snapshot.
+        NoteRead = 238,
+        /// Logs that a caller fetches a backup of the metadata.
+        NoteBackup = 239,
+    }
 }
 
 /// Error in encoding or decoding a command.

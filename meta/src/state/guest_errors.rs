@@ -11,7 +11,7 @@ use cairn_proto::guests::{Claim, ClaimKind};
 use cairn_proto::ids::{ClientId, GuestName, VolumeId};
 
 use super::codec::{numbered, record};
-use super::command::{Command, VolumeRef};
+use super::command::{Command, GuestCommand, VolumeRef};
 use super::events::{Event, EventDetails};
 use super::guests::Liveness;
 use super::map::Map;
@@ -169,12 +169,14 @@ impl State {
             let has_new_turn = new.guests.turn != old.guests.turn;
             match command {
                 // An initiator that changes its path has not restarted, so its errors remain.
-                Command::ArbitrateClaim(claim) if has_new_turn && claim.claim.kind != ClaimKind::Path => {
+                Command::Guest(GuestCommand::ArbitrateClaim(claim))
+                    if has_new_turn && claim.claim.kind != ClaimKind::Path =>
+                {
                     let is_dead = claim.liveness == Liveness::Dead && claim.turn == old.guests.turn;
                     self.follow_grant(*id, old, &claim.claim, is_dead);
                 }
-                Command::ArbitrateClaim(claim) => self.follow_departure(*id, old, &claim.claim),
-                Command::Attach(attach) if attach.repair_worker => {
+                Command::Guest(GuestCommand::ArbitrateClaim(claim)) => self.follow_departure(*id, old, &claim.claim),
+                Command::Guest(GuestCommand::Attach(attach)) if attach.repair_worker => {
                     let was_served = old.is_guest_held() || (old.guests.shared && old.is_held_for_guest());
                     if was_served && !old.is_evicted() {
                         self.displaced_guests

@@ -119,7 +119,7 @@ fn a_code_works_once_and_its_session_ends_with_the_key() {
     assert_eq!(apply(state, CONSOLE, change), Err(Code::PrincipalNotFound));
     let late_ms = 5 + SIGN_IN_CODE_LIFETIME_MS;
     let late = state.review_sign_in(open(CODE, 20), late_ms, &mut Throttle::new(1), Duration::ZERO);
-    assert!(matches!(late, Ok(Command::NoteFailedSignIn(_))));
+    assert!(matches!(late, Ok(Command::Login(LoginCommand::NoteFailedSignIn(_)))));
     apply(state, CONSOLE, open(CODE, 20)).unwrap();
     // A retry of the same request succeeds.
     apply(state, CONSOLE, open(CODE, 20)).unwrap();
@@ -153,7 +153,7 @@ fn guesses_are_throttled_without_locking_the_person_out() {
         };
         let command = state.review_sign_in(attempt, 5, &mut throttle, Duration::ZERO);
         command
-            .map(|it| matches!(it, Command::OpenSession(_)))
+            .map(|it| matches!(it, Command::Login(LoginCommand::OpenSession(_))))
             .map_err(|it| it.code)
     };
     assert_eq!(review("anna", WRONG, 2), Ok(false));

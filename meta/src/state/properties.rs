@@ -263,7 +263,7 @@ fn check_replacement(
     outcome: &Result<Outcome, Refusal>,
     command: &Command,
 ) -> Result<(), TestCaseError> {
-    let (Command::ReplaceMember(command), Ok(_)) = (command, outcome) else {
+    let (Command::Replica(ReplicaCommand::ReplaceMember(command)), Ok(_)) = (command, outcome) else {
         return Ok(());
     };
     let id = GroupId {
@@ -361,10 +361,10 @@ proptest! {
         for mut command in story {
             // A random epoch would hardly ever match, so substitute the current one in most commands.
             match &mut command {
-                Command::ConfigureGroups(configure) if configure.changes[0].epoch.0 > 1 => {
+                Command::Replica(ReplicaCommand::ConfigureGroups(configure)) if configure.changes[0].epoch.0 > 1 => {
                     configure.changes[0].epoch = epoch;
                 }
-                Command::ReplaceMember(replace) if replace.epoch.0 > 1 => replace.epoch = epoch,
+                Command::Replica(ReplicaCommand::ReplaceMember(replace)) if replace.epoch.0 > 1 => replace.epoch = epoch,
                 _ => {}
             }
             let before = fixture.0.clone();

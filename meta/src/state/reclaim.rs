@@ -27,7 +27,7 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::planted::Planted;
 
 use super::access::Caller;
-use super::command::{CloneHead, CloneVolume, Command, Logged, PurgeVolume, RollBack, VolumeRef};
+use super::command::{CloneHead, CloneVolume, Command, Logged, PurgeVolume, RollBack, VolumeCommand, VolumeRef};
 use super::history::SnapshotOptions;
 use super::model::State;
 use crate::limits::RECLAIM_CANDIDATES_MAX;
@@ -69,9 +69,11 @@ impl Demand {
     fn volumes(&self, state: &State) -> Vec<VolumeId> {
         match self {
             Demand::Command(command) => match &**command {
-                Command::CloneVolume(clone) => vec![clone.source.0],
-                Command::CloneHead(clone) => vec![clone.source],
-                Command::GrowVolume(grow) => Vec::from_iter(state.find(&grow.volume).ok().map(|(id, _)| id)),
+                Command::Volume(VolumeCommand::CloneVolume(clone)) => vec![clone.source.0],
+                Command::Volume(VolumeCommand::CloneHead(clone)) => vec![clone.source],
+                Command::Volume(VolumeCommand::GrowVolume(grow)) => {
+                    Vec::from_iter(state.find(&grow.volume).ok().map(|(id, _)| id))
+                }
                 _ => Vec::new(),
             },
             Demand::Snapshots(names, _) => names.iter().map(|(id, _)| *id).collect(),
@@ -82,9 +84,9 @@ impl Demand {
     /// Returns the tenants to which the requested resources would be charged.
     fn tenants<'a>(&'a self, state: &'a State) -> BTreeSet<&'a str> {
         if let Demand::Command(command) = self
-            && let Command::CreateVolume(volume)
-            | Command::CloneVolume(CloneVolume { volume, .. })
-            | Command::CloneHead(CloneHead { volume, .. }) = &**command
+            && let Command::Volume(VolumeCommand::CreateVolume(volume))
+            | Command::Volume(VolumeCommand::CloneVolume(CloneVolume { volume, .. }))
+            | Command::Volume(VolumeCommand::CloneHead(CloneHead { volume, .. })) = &**command
         {
             return BTreeSet::from([volume.tenant.as_str()]);
         }
@@ -197,7 +199,9 @@ impl ReclaimPlanner<'_> {
         match self.demand {
             Demand::Command(command) => match (apply((**command).clone()), &**command) {
                 // A purge may remove the hidden snapshot that the clone would have shared. The caller then takes one.
-                (Err(refusal), Command::CloneHead(clone)) if refusal.code == Code::SnapshotNotFound => {
+                (Err(refusal), Command::Volume(VolumeCommand::CloneHead(clone)))
+                    if refusal.code == Code::SnapshotNotFound =>
+                {
                     clone.taken.is_none() && apply(clone.volume.clone().into()).is_ok()
                 }
                 (result, _) => result.is_ok(),

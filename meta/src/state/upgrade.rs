@@ -11,7 +11,7 @@ use cairn_proto::ids::{ClientId, NodeId};
 use cairn_proto::level::Level;
 
 use super::codec::record;
-use super::command::Command;
+use super::command::{ClusterCommand, Command, GuestCommand, NodeCommand};
 use super::events::{Event, EventDetails};
 use super::restarts::{Reservation, Server};
 use super::{Outcome, Refusal, State};
@@ -140,10 +140,10 @@ impl Command {
     fn joining_level(&self) -> Option<Level> {
         let reported = |level: Level| Some(level).filter(|level| *level != Level::default());
         match self {
-            Command::RegisterNode(it) => Some(Level(it.feature_level)),
-            Command::RegisterExport(it) => reported(it.export.level),
-            Command::Attach(it) => reported(it.process.level),
-            Command::AddMember(it) => reported(it.level),
+            Command::Node(NodeCommand::RegisterNode(it)) => Some(Level(it.feature_level)),
+            Command::Cluster(ClusterCommand::RegisterExport(it)) => reported(it.export.level),
+            Command::Guest(GuestCommand::Attach(it)) => reported(it.process.level),
+            Command::Cluster(ClusterCommand::AddMember(it)) => reported(it.level),
             _ => None,
         }
     }

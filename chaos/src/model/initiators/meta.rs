@@ -7,8 +7,8 @@ use cairn_meta::leader::{Context, Leader};
 use cairn_meta::raft::MetaStatus;
 use cairn_meta::state::access::Access;
 use cairn_meta::state::command::{
-    ArbitrateClaim, Attach, Command, CreateVolume, Detach, DeviceRegistration, InitCluster, Logged, RegisterNode,
-    VolumeRef, VolumeSettings,
+    ArbitrateClaim, Attach, Command, CreateVolume, Detach, DeviceRegistration, GuestCommand, InitCluster, Logged,
+    NodeCommand, RegisterNode, VolumeRef, VolumeSettings,
 };
 use cairn_meta::state::guests::Liveness;
 use cairn_meta::state::model::{FailureDomain, Member, Volume};
@@ -50,7 +50,7 @@ pub(in crate::model) fn node(number: u8) -> Command {
         displace: false,
         confirms_lost_writes: false,
     };
-    Command::RegisterNode(RegisterNode {
+    Command::Node(NodeCommand::RegisterNode(RegisterNode {
         name: format!("node-{number}"),
         run: [number; 16],
         domain: FailureDomain {
@@ -61,7 +61,7 @@ pub(in crate::model) fn node(number: u8) -> Command {
         version: "1".to_string(),
         feature_level: FEATURE_LEVEL.0,
         devices: vec![device],
-    })
+    }))
 }
 
 impl Meta {
@@ -201,7 +201,7 @@ impl Meta {
         self.call(EXPORT, |leader, cx, access| {
             leader.prepare_command(cx, access, &mut command)
         })?;
-        if always_moves && let Command::ArbitrateClaim(arbitrate) = &mut command {
+        if always_moves && let Command::Guest(GuestCommand::ArbitrateClaim(arbitrate)) = &mut command {
             arbitrate.liveness = Liveness::Dead;
         }
         match self.apply(Some(EXPORT), command)? {

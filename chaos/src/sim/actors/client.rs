@@ -19,7 +19,9 @@ use cairn_client::core::api::{
 };
 use cairn_client::fencing::api::{PlugPolicy, SessionId};
 use cairn_client::volume::api::{OpId, VolumeOp};
-use cairn_meta::state::command::{Attach, Command, ConfigureGroups, Detach, GroupChange, VolumeRef};
+use cairn_meta::state::command::{
+    Attach, Command, ConfigureGroups, Detach, GroupChange, GuestCommand, RecoveryCommand, ReplicaCommand, VolumeRef,
+};
 use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::recovery::NoteHolding;
 use cairn_meta::state::{Outcome, Refusal};
@@ -403,32 +405,34 @@ impl ClientActor {
                 revision,
                 table_revision,
                 next_write,
-            } => Request::Command(Command::Detach(Detach {
+            } => Request::Command(Command::Guest(GuestCommand::Detach(Detach {
                 next_write: next_write.map(|seq| seq.get()),
                 table_revision: *table_revision,
                 volume,
                 generation: *generation,
                 replicas_equal: *replicas_equal,
                 revision: *revision,
-            })),
-            MetaCall::ReportHolder(holding) => Request::Command(Command::NoteHolding(NoteHolding {
-                level: Default::default(),
-                client: self.client,
-                address: ctx.me.to_string(),
-                repair_worker: holding.is_repair_worker,
-                volume: holding.volume.clone(),
-            })),
+            }))),
+            MetaCall::ReportHolder(holding) => {
+                Request::Command(Command::Recovery(RecoveryCommand::NoteHolding(NoteHolding {
+                    level: Default::default(),
+                    client: self.client,
+                    address: ctx.me.to_string(),
+                    repair_worker: holding.is_repair_worker,
+                    volume: holding.volume.clone(),
+                })))
+            }
             MetaCall::Sources { snapshot, .. } => Request::Sources(request.id, *snapshot),
             MetaCall::Amend { generation, amendment } => {
                 Request::Command(snapshots::amend(volume, *generation, amendment))
             }
             MetaCall::Refresh | MetaCall::Probe => Request::Volume(request.id),
             MetaCall::Configure { generation, changes } => {
-                Request::Command(Command::ConfigureGroups(ConfigureGroups {
+                Request::Command(Command::Replica(ReplicaCommand::ConfigureGroups(ConfigureGroups {
                     volume,
                     generation: *generation,
                     changes: changes.iter().map(group_change).collect(),
-                }))
+                })))
             }
         };
         let call = self.call(ctx, question);
@@ -479,7 +483,7 @@ impl ClientActor {
                     turn: request.call.turn(),
                     process: Default::default(),
                 };
-                let call = self.call(ctx, Request::Command(Command::Attach(attach)));
+                let call = self.call(ctx, Request::Command(Command::Guest(GuestCommand::Attach(attach))));
                 let attaching = Attaching {
                     request,
                     tries,

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn_meta::state::command::{Attach, Command, VolumeRef};
+use cairn_meta::state::command::{Attach, Command, GuestCommand, VolumeRef};
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::capability::Capability;
@@ -120,7 +120,7 @@ impl Hostile {
     pub(super) fn repair(&mut self) -> Option<Command> {
         let known: Vec<VolumeId> = self.loot.keys().map(|holder| holder.volume).collect();
         let volume = VolumeRef::Id((!known.is_empty()).then(|| *self.rng.pick(&known))?);
-        Some(Command::Attach(Attach {
+        Some(Command::Guest(GuestCommand::Attach(Attach {
             volume,
             client: ClientId([0xbb; 16]),
             address: INTRUDER.to_string(),
@@ -130,7 +130,7 @@ impl Hostile {
             after: None,
             turn: None,
             process: Default::default(),
-        }))
+        })))
     }
 }
 

@@ -11,7 +11,7 @@ use cairn_api::internal::{self, FoundVolume, HeartbeatRequest, HeldGroup, Report
 use cairn_meta::convert;
 use cairn_meta::leader::{Context, Leader};
 use cairn_meta::state::access::Access;
-use cairn_meta::state::command::{Command, ConfigureGroups, ConfirmSnapshots, GroupChange, VolumeRef};
+use cairn_meta::state::command::{Command, ConfigureGroups, ConfirmSnapshots, GroupChange, ReplicaCommand, VolumeRef};
 use cairn_meta::state::model::State;
 use cairn_proto::ids::{DeviceId, Generation, GroupId, NodeId, Version};
 use cairn_proto::marks::Mark;
@@ -161,7 +161,7 @@ impl Lies {
                 changes: vec![change],
             });
             let is_admitted = leader.prepare_command(cx, access, &mut command).is_ok()
-                && matches!(&command, Command::ConfigureGroups(it) if it.changes[0].joining.is_empty());
+                && matches!(&command, Command::Replica(ReplicaCommand::ConfigureGroups(it)) if it.changes[0].joining.is_empty());
             if !is_admitted {
                 continue;
             }

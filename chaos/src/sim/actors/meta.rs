@@ -18,7 +18,7 @@ use cairn_meta::leader::{Action, Context, Leader, LeaderConfig, MemberInfo, Prop
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{MetaAction, MetaNode, NodeConfig, NodeError, RequestOutcome, Ticket};
 use cairn_meta::state::Refusal;
-use cairn_meta::state::command::{ChangeSettings, Command, InitCluster, Logged};
+use cairn_meta::state::command::{ChangeSettings, Command, InitCluster, Logged, ReplicaCommand, SnapshotCommand};
 use cairn_meta::state::model::{MovePurpose, State};
 use cairn_meta::state::upgrade::Program;
 use cairn_proto::ids::ClusterId;
@@ -343,10 +343,14 @@ impl MetaActor {
     /// Passes the leader's own decisions to the checkers that judge them.
     fn check_proposal(&self, ctx: &mut Ctx<'_>, command: &Command) {
         match (command, &self.sizes, &self.lies) {
-            (Command::MoveMember(moving), Some(sizes), _) if moving.purpose != MovePurpose::Safety => {
+            (Command::Replica(ReplicaCommand::MoveMember(moving)), Some(sizes), _)
+                if moving.purpose != MovePurpose::Safety =>
+            {
                 ctx.out.push(Output::Moves(judge_move(self.state(), sizes, moving)));
             }
-            (Command::ConfirmSnapshots(confirm), _, Some(lies)) => ctx.out.push(lies.check(self.state(), confirm)),
+            (Command::Snapshot(SnapshotCommand::ConfirmSnapshots(confirm)), _, Some(lies)) => {
+                ctx.out.push(lies.check(self.state(), confirm))
+            }
             _ => {}
         }
     }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_meta::state::Outcome;
-use cairn_meta::state::command::{Command, CreateVolume, DrainNode, GrowVolume, VolumeRef, VolumeSettings};
+use cairn_meta::state::command::{
+    Command, CreateVolume, DrainNode, GrowVolume, NodeCommand, VolumeCommand, VolumeRef, VolumeSettings,
+};
 use cairn_meta::state::identity::IdentitySource;
 use cairn_meta::state::model::{Spread, Volume};
 use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
@@ -158,18 +160,18 @@ impl OperatorActor {
             unresponsive: self.unresponsive.clone(),
         };
         let mut calls = Vec::new();
-        let request = Request::Command(Command::CreateVolume(command));
+        let request = Request::Command(Command::Volume(VolumeCommand::CreateVolume(command)));
         self.caller.call(ctx.now, request, &mut calls);
         ctx.send_calls(calls);
     }
 
     fn grow(&mut self, ctx: &mut Ctx<'_>, id: VolumeId, size_bytes: u64) {
-        let command = Command::GrowVolume(GrowVolume {
+        let command = Command::Volume(VolumeCommand::GrowVolume(GrowVolume {
             force: true,
             volume: VolumeRef::Id(id),
             size_bytes,
             unresponsive: self.gone.clone(),
-        });
+        }));
         let mut calls = Vec::new();
         let call = self.caller.call(ctx.now, Request::Command(command), &mut calls);
         ctx.send_calls(calls);
@@ -178,11 +180,11 @@ impl OperatorActor {
 
     fn drain(&mut self, ctx: &mut Ctx<'_>, node: NodeId, drain: bool) {
         let unresponsive = Vec::new();
-        let command = Command::DrainNode(DrainNode {
+        let command = Command::Node(NodeCommand::DrainNode(DrainNode {
             node,
             drain,
             unresponsive,
-        });
+        }));
         let mut calls = Vec::new();
         let call = self.caller.call(ctx.now, Request::Command(command), &mut calls);
         ctx.send_calls(calls);

@@ -15,7 +15,7 @@ use std::time::Duration;
 use cairn_api::Code;
 use cairn_client::core::api::VolumeHandle;
 use cairn_meta::leader::snapshot_jobs::JobRequest;
-use cairn_meta::state::command::{Command, FlattenVolume, VolumeRef};
+use cairn_meta::state::command::{Command, FlattenVolume, VolumeCommand, VolumeRef};
 use cairn_meta::state::history::{RequestId, Snapshot, SnapshotKind};
 use cairn_meta::state::model::Volume;
 use cairn_meta::state::{Refusal, State};
@@ -425,7 +425,7 @@ impl World {
     /// A new clone gets guests like any volume.
     fn note_clone(&mut self, id: VolumeId, volume: &Volume) -> Result<(), Broken> {
         let is_meant = |request: &&mut Request| match &request.order {
-            Order::Command(Command::CloneVolume(it)) => it.volume.name == volume.name,
+            Order::Command(Command::Volume(VolumeCommand::CloneVolume(it))) => it.volume.name == volume.name,
             _ => false,
         };
         let Some(request) = self.users.requests.iter_mut().find(is_meant) else {

@@ -368,7 +368,7 @@ fn groups_with_the_fewest_replicas_come_first_and_no_more_than_the_limits_at_onc
     }
     assert!(targets.values().all(|count| *count <= REBUILDS_MAX.1), "{targets:?}");
     let replaced = story.proposed.iter().filter_map(|command| match command {
-        Command::ReplaceMember(replace) => Some(GroupId {
+        Command::Replica(ReplicaCommand::ReplaceMember(replace)) => Some(GroupId {
             volume: replace.volume,
             index: replace.index,
         }),

@@ -168,6 +168,7 @@ mod tests {
     use super::*;
     use crate::leader::testing::{OWN_ID, Rig};
     use crate::state::Outcome;
+    use crate::state::command::MonitoringCommand;
     use crate::state::command::{Command, VolumeRef};
     use crate::state::samples::create_volume;
     use crate::{health, queries};
@@ -208,7 +209,7 @@ mod tests {
     fn archivals(rig: &Rig) -> usize {
         rig.proposed
             .iter()
-            .filter(|it| matches!(it, Command::NoteLoad(_)))
+            .filter(|it| matches!(it, Command::Monitoring(MonitoringCommand::NoteLoad(_))))
             .count()
     }
 

@@ -16,7 +16,7 @@ use crate::limits::{
 };
 use crate::queries::snapshots::is_unconfirmed;
 use crate::state::access::{Access, Caller};
-use crate::state::command::{Command, FenceMirror, Logged};
+use crate::state::command::{Command, FenceMirror, Logged, MirrorCommand};
 use crate::state::history::RequestId;
 use crate::state::mirrors::{Mirror, MirrorSource};
 use crate::state::{Refusal, is_name};
@@ -111,7 +111,10 @@ impl Leader {
         let before = cx.state.mirrors().get(name);
         if let Some(mirror) = before {
             self.view(cx).check_mirror_is_current(mirror)?;
-            if matches!(command, Command::MakeOffer(_) | Command::DemoteMirror(_)) {
+            if matches!(
+                command,
+                Command::Mirror(MirrorCommand::MakeOffer(_)) | Command::Mirror(MirrorCommand::DemoteMirror(_))
+            ) {
                 self.view(cx).check_mirror_unplugged(mirror)?;
             }
         }
@@ -147,10 +150,13 @@ impl Leader {
         self.term.mirrors.refresh(cx.state, cx.now);
         let status = self.term.mirrors.status_mut(name);
         match (&plan, command) {
-            (MirrorPlan::Propose, Command::MakeOffer(_)) if !status.take_allowance(cx.now) => {
+            (MirrorPlan::Propose, Command::Mirror(MirrorCommand::MakeOffer(_))) if !status.take_allowance(cx.now) => {
                 return Ok(MirrorPlan::Wait(PACED.to_string()));
             }
-            (MirrorPlan::Wait(_), Command::PromoteMirror(_) | Command::DeleteMirror(_)) => {
+            (
+                MirrorPlan::Wait(_),
+                Command::Mirror(MirrorCommand::PromoteMirror(_)) | Command::Mirror(MirrorCommand::DeleteMirror(_)),
+            ) => {
                 status.paused_until = cx.now + ms(JOB_REQUEST_TTL_MS);
                 let round = status.rounds.task;
                 self.term.mirrors.tasks.remove(&round);

@@ -12,7 +12,7 @@ use super::*;
 use crate::leader::testing::{Rig, VERSION};
 use crate::state::access::Caller;
 use crate::state::access_tests::{self, caller, principal};
-use crate::state::command::{Command, CreateVolume, RegisterExport, VolumeSettings};
+use crate::state::command::{Command, CreateVolume, NodeCommand, RegisterExport, VolumeSettings};
 use crate::state::exports::Export;
 use crate::state::protection::tests::key_owner;
 use crate::state::tests::{GIB, attach, create, device, node, registration};
@@ -205,7 +205,8 @@ fn a_repeated_request_does_not_give_up_a_host_that_reboots_during_its_drain() {
 #[test]
 fn a_drain_that_was_cancelled_meanwhile_is_not_finished() {
     let mut rig = cluster(4);
-    let Ok(Some(Command::RemoveHost(removal))) = plan_removal(&mut rig, &key_owner(), &remove("n4")) else {
+    let Ok(Some(Command::Node(NodeCommand::RemoveHost(removal)))) = plan_removal(&mut rig, &key_owner(), &remove("n4"))
+    else {
         panic!("an empty host needs no drain")
     };
     rig.apply(FinishHostDrain { removal });

@@ -7,7 +7,10 @@ use cairn_proto::ids::{ClientId, Layer, VolumeId};
 use cairn_proto::planted::Planted;
 
 use crate::state::Refusal;
-use crate::state::command::{ArbitrateClaim, Command, VolumeRef};
+use crate::state::command::{
+    ArbitrateClaim, BackupCommand, Command, GuestCommand, MirrorCommand, PolicyCommand, SnapshotCommand, VolumeCommand,
+    VolumeRef,
+};
 use crate::state::events::{Event, EventCause, EventKind};
 use crate::state::model::{State, Volume};
 
@@ -54,24 +57,28 @@ impl State {
             })
         };
         match command {
-            Command::Attach(attach) if !attach.repair_worker => self.check_writer(&attach.volume, attach.client, by),
-            Command::ArbitrateClaim(ArbitrateClaim { volume, claim, .. }) if !claim.kind.is_leaving() => {
+            Command::Guest(GuestCommand::Attach(attach)) if !attach.repair_worker => {
+                self.check_writer(&attach.volume, attach.client, by)
+            }
+            Command::Guest(GuestCommand::ArbitrateClaim(ArbitrateClaim { volume, claim, .. }))
+                if !claim.kind.is_leaving() =>
+            {
                 self.check_writer(volume, claim.run, by)
             }
-            Command::AllowInitiator(it) => not_follower(&it.volume),
-            Command::GrowVolume(it) => not_follower(&it.volume),
-            Command::EvictVolume(it) => not_follower(&it.volume),
-            Command::TrashVolume(it) => not_follower(&it.volume),
-            Command::DeleteVolume(it) if !it.force => not_follower(&it.volume),
-            Command::DeleteVolume(it) => self
+            Command::Guest(GuestCommand::AllowInitiator(it)) => not_follower(&it.volume),
+            Command::Volume(VolumeCommand::GrowVolume(it)) => not_follower(&it.volume),
+            Command::Guest(GuestCommand::EvictVolume(it)) => not_follower(&it.volume),
+            Command::Volume(VolumeCommand::TrashVolume(it)) => not_follower(&it.volume),
+            Command::Volume(VolumeCommand::DeleteVolume(it)) if !it.force => not_follower(&it.volume),
+            Command::Volume(VolumeCommand::DeleteVolume(it)) => self
                 .find(&it.volume)
                 .map_or(Ok(()), |(_, it)| self.check_not_switching(it)),
-            Command::UpdateVolume(it) if it.import.is_some() => not_follower(&it.volume),
-            Command::CloneHead(it) => not_follower(&VolumeRef::Id(it.source)),
-            Command::QueueRestoreInPlace(it) => not_follower(&VolumeRef::Id(it.volume)),
-            Command::LockSnapshot(it) => not_point(it.snapshot, "locked"),
-            Command::PublishSnapshot(it) => not_point(it.snapshot, "published"),
-            Command::DeleteTenant(it) => match self
+            Command::Volume(VolumeCommand::UpdateVolume(it)) if it.import.is_some() => not_follower(&it.volume),
+            Command::Volume(VolumeCommand::CloneHead(it)) => not_follower(&VolumeRef::Id(it.source)),
+            Command::Backup(BackupCommand::QueueRestoreInPlace(it)) => not_follower(&VolumeRef::Id(it.volume)),
+            Command::Snapshot(SnapshotCommand::LockSnapshot(it)) => not_point(it.snapshot, "locked"),
+            Command::Snapshot(SnapshotCommand::PublishSnapshot(it)) => not_point(it.snapshot, "published"),
+            Command::Policy(PolicyCommand::DeleteTenant(it)) => match self
                 .mirrors
                 .values()
                 .find(|mirror| !it.name.is_empty() && mirror.tenant == it.name)
@@ -147,14 +154,23 @@ impl State {
     pub(crate) fn is_command_of_round(&self, command: &Command) -> bool {
         let is_member = |volume: &VolumeRef| self.find(volume).is_ok_and(|(_, it)| it.mirror.is_some());
         match command {
-            Command::ClaimMirror(_) | Command::BeginPoint(_) | Command::SaveCursor(_) | Command::CommitPoint(_) => true,
-            Command::PreparePoint(_) | Command::ReleasePoints(_) => true,
-            Command::CreateSnapshots(it) => it.details.is_point(),
-            Command::NumberLayers(it) => it.volumes.iter().all(|(id, _)| is_member(&VolumeRef::Id(*id))),
-            Command::ConfirmSnapshots(it) => it.cuts.iter().all(|(id, _)| is_member(&VolumeRef::Id(*id))),
-            Command::Attach(it) => is_member(&it.volume),
-            Command::Detach(it) => is_member(&it.volume),
-            Command::ArbitrateClaim(it) => self.find(&it.volume).is_ok_and(|(_, it)| it.is_follower()),
+            Command::Mirror(MirrorCommand::ClaimMirror(_))
+            | Command::Mirror(MirrorCommand::BeginPoint(_))
+            | Command::Mirror(MirrorCommand::SaveCursor(_))
+            | Command::Mirror(MirrorCommand::CommitPoint(_)) => true,
+            Command::Mirror(MirrorCommand::PreparePoint(_)) | Command::Mirror(MirrorCommand::ReleasePoints(_)) => true,
+            Command::Snapshot(SnapshotCommand::CreateSnapshots(it)) => it.details.is_point(),
+            Command::Snapshot(SnapshotCommand::NumberLayers(it)) => {
+                it.volumes.iter().all(|(id, _)| is_member(&VolumeRef::Id(*id)))
+            }
+            Command::Snapshot(SnapshotCommand::ConfirmSnapshots(it)) => {
+                it.cuts.iter().all(|(id, _)| is_member(&VolumeRef::Id(*id)))
+            }
+            Command::Guest(GuestCommand::Attach(it)) => is_member(&it.volume),
+            Command::Guest(GuestCommand::Detach(it)) => is_member(&it.volume),
+            Command::Guest(GuestCommand::ArbitrateClaim(it)) => {
+                self.find(&it.volume).is_ok_and(|(_, it)| it.is_follower())
+            }
             _ => false,
         }
     }

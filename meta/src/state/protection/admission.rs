@@ -12,7 +12,7 @@ use cairn_proto::keys::Fingerprint;
 use cairn_trust::Role;
 
 use crate::state::codec::record;
-use crate::state::command::{Command, Logged};
+use crate::state::command::{AccessCommand, Command, Logged, RecoveryCommand};
 use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::map::Map;
 use crate::state::model::{Group, State};
@@ -115,7 +115,7 @@ impl State {
     /// has the principals before that command.
     pub(in crate::state) fn follow_admissions(&mut self, before: &Map<String, Principal>, logged: &Logged) {
         // A certificate does not show who had it issued, so a recovery can't trust it.
-        let is_readmission = matches!(logged.command, Command::ReadmitPrincipal(_));
+        let is_readmission = matches!(logged.command, Command::Recovery(RecoveryCommand::ReadmitPrincipal(_)));
         let has_cluster_key = logged
             .by
             .as_ref()
@@ -123,7 +123,8 @@ impl State {
         // The services of a host inherit the admission of the credential that they have shared (rule SP2).
         let is_inherited = matches!(
             &logged.command,
-            Command::SplitPrincipal(split) if before.get(&split.name).is_some_and(|it| self.is_admitted(it))
+            Command::Access(AccessCommand::SplitPrincipal(split))
+                if before.get(&split.name).is_some_and(|it| self.is_admitted(it))
         );
         let after = self.principals.clone();
         for (name, old, new) in after.changes_since(before) {

@@ -11,7 +11,8 @@ use crate::limits::ORIGINS_MAX;
 use crate::state::Refusal;
 use crate::state::access::{Access, Caller, Rpc};
 use crate::state::command::{
-    AssignDevice, ChangeSchedules, Command, CreatePrincipal, LockSnapshot, UpdateVolume, VolumeRef,
+    AccessCommand, AssignDevice, ChangeSchedules, Command, CreatePrincipal, LockSnapshot, NodeCommand, PolicyCommand,
+    RecoveryCommand, SnapshotCommand, UpdateVolume, VolumeCommand, VolumeRef,
 };
 use crate::state::model::{DeviceState, State};
 
@@ -40,32 +41,44 @@ impl State {
         command: &Command,
     ) -> Result<(), Refusal> {
         match command {
-            Command::RekeyVolume(rekey) => self.check_may_rekey(rekey, caller.has_cluster_key()),
-            Command::UpdateVolume(update) => self.check_volume_schedules(access, update),
-            Command::ChangeSchedules(change) => self.check_cluster_schedules(change),
+            Command::Volume(VolumeCommand::RekeyVolume(rekey)) => self.check_may_rekey(rekey, caller.has_cluster_key()),
+            Command::Volume(VolumeCommand::UpdateVolume(update)) => self.check_volume_schedules(access, update),
+            Command::Policy(PolicyCommand::ChangeSchedules(change)) => self.check_cluster_schedules(change),
             _ if caller.has_cluster_key() => Ok(()),
-            Command::LockSnapshot(lock) => self.check_may_lock(access, lock),
-            Command::FlattenVolume(flatten) => self.check_may_flatten(&flatten.volume),
+            Command::Snapshot(SnapshotCommand::LockSnapshot(lock)) => self.check_may_lock(access, lock),
+            Command::Volume(VolumeCommand::FlattenVolume(flatten)) => self.check_may_flatten(&flatten.volume),
 
-            Command::CreatePrincipal(create) => self.check_may_create(create),
-            Command::RotatePrincipal(rotate) => self.check_may_exclude(&rotate.name),
-            Command::RevokePrincipal(revoke) => self.check_may_exclude(&revoke.name),
-            Command::AssignDevice(assign) => self.check_may_assign(assign),
-            Command::RemoveNode(remove) => self.check_may_remove(self.devices_of(remove.node).map(|(id, _)| *id)),
-            Command::RemoveDevice(remove) => self.check_may_remove([remove.device].into_iter()),
+            Command::Access(AccessCommand::CreatePrincipal(create)) => self.check_may_create(create),
+            Command::Access(AccessCommand::RotatePrincipal(rotate)) => self.check_may_exclude(&rotate.name),
+            Command::Access(AccessCommand::RevokePrincipal(revoke)) => self.check_may_exclude(&revoke.name),
+            Command::Node(NodeCommand::AssignDevice(assign)) => self.check_may_assign(assign),
+            Command::Node(NodeCommand::RemoveNode(remove)) => {
+                self.check_may_remove(self.devices_of(remove.node).map(|(id, _)| *id))
+            }
+            Command::Node(NodeCommand::RemoveDevice(remove)) => self.check_may_remove([remove.device].into_iter()),
 
-            Command::DeleteSnapshots(delete) => delete.snapshots.iter().try_for_each(|(id, layer)| {
-                self.check_creator(access, (*id, *layer), "delete")?;
-                self.check_unserved_clones(*id, Some(*layer))
-            }),
-            Command::DeleteVolume(delete) => self.check_unserved_clones(self.find(&delete.volume)?.0, None),
-            Command::PurgeVolume(purge) => self.check_unserved_clones(self.find(&purge.volume)?.0, None),
-            Command::DiscardFound(discard) => match self.find_locked_clone(discard.volume, ORIGINS_MAX) {
-                Some(clone) => Err(self.locked_refusal(discard.volume, clone, NEEDS_KEY)),
-                None => Ok(()),
-            },
-            Command::FinishRecovery(finish) => self.check_may_lose(&finish.accept_loss, &finish.lost),
-            Command::AdoptVolume(adopt) => {
+            Command::Snapshot(SnapshotCommand::DeleteSnapshots(delete)) => {
+                delete.snapshots.iter().try_for_each(|(id, layer)| {
+                    self.check_creator(access, (*id, *layer), "delete")?;
+                    self.check_unserved_clones(*id, Some(*layer))
+                })
+            }
+            Command::Volume(VolumeCommand::DeleteVolume(delete)) => {
+                self.check_unserved_clones(self.find(&delete.volume)?.0, None)
+            }
+            Command::Volume(VolumeCommand::PurgeVolume(purge)) => {
+                self.check_unserved_clones(self.find(&purge.volume)?.0, None)
+            }
+            Command::Recovery(RecoveryCommand::DiscardFound(discard)) => {
+                match self.find_locked_clone(discard.volume, ORIGINS_MAX) {
+                    Some(clone) => Err(self.locked_refusal(discard.volume, clone, NEEDS_KEY)),
+                    None => Ok(()),
+                }
+            }
+            Command::Recovery(RecoveryCommand::FinishRecovery(finish)) => {
+                self.check_may_lose(&finish.accept_loss, &finish.lost)
+            }
+            Command::Recovery(RecoveryCommand::AdoptVolume(adopt)) => {
                 self.check_may_lose(adopt.accept_loss.then_some(adopt.volume).as_slice(), &adopt.lost)
             }
             _ => Ok(()),

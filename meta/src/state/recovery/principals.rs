@@ -9,7 +9,7 @@ use cairn_trust::{Role, Roles};
 
 use crate::state::access::Caller;
 use crate::state::codec::record;
-use crate::state::command::Command;
+use crate::state::command::{AccessCommand, Command, NodeCommand, RecoveryCommand};
 use crate::state::events::{Event, EventDetails};
 use crate::state::root::{RootChange, RotateRoot};
 use crate::state::{Outcome, Refusal, State};
@@ -142,11 +142,11 @@ impl State {
     pub(in crate::state) fn check_revocations_known(&self, caller: &Caller, command: &Command) -> Result<(), Refusal> {
         let is_report = matches!(
             command,
-            Command::RegisterNode(_)
-                | Command::NoteFound(_)
-                | Command::RestoreRevoked(_)
-                | Command::NoteHolding(_)
-                | Command::NoteRootStep(_)
+            Command::Node(NodeCommand::RegisterNode(_))
+                | Command::Recovery(RecoveryCommand::NoteFound(_))
+                | Command::Recovery(RecoveryCommand::RestoreRevoked(_))
+                | Command::Recovery(RecoveryCommand::NoteHolding(_))
+                | Command::Access(AccessCommand::NoteRootStep(_))
         );
         match is_report || caller.own_roles.is_some() || !self.recovery.reported.is_empty() {
             true => Ok(()),

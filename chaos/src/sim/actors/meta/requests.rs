@@ -10,7 +10,7 @@ use cairn_meta::leader::snapshot_jobs::Progress;
 use cairn_meta::leader::twins::Sender;
 use cairn_meta::raft::RequestOutcome;
 use cairn_meta::state::access::{Access, Caller};
-use cairn_meta::state::command::{Command, Logged, VolumeRef};
+use cairn_meta::state::command::{Command, GuestCommand, Logged, NodeCommand, RecoveryCommand, VolumeRef};
 use cairn_meta::state::model::{Device, Group, State};
 use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::ids::{DeviceId, Layer, NodeId, VolumeId};
@@ -179,7 +179,7 @@ impl MetaActor {
             }
             Request::Command(command) => command.clone(),
         };
-        if matches!(&command, Command::Attach(attach) if attach.address == INTRUDER) {
+        if matches!(&command, Command::Guest(GuestCommand::Attach(attach)) if attach.address == INTRUDER) {
             access.name = INTRUDER.to_string();
         }
         set_caller_level(&mut command, level);
@@ -299,9 +299,9 @@ impl MetaActor {
 /// Gives a command its caller's feature level, which production reads from a header of the call.
 fn set_caller_level(command: &mut Command, level: Level) {
     match command {
-        Command::Attach(attach) => attach.process.level = level,
-        Command::NoteHolding(holding) => holding.level = level,
-        Command::RegisterNode(register) => register.feature_level = level.0,
+        Command::Guest(GuestCommand::Attach(attach)) => attach.process.level = level,
+        Command::Recovery(RecoveryCommand::NoteHolding(holding)) => holding.level = level,
+        Command::Node(NodeCommand::RegisterNode(register)) => register.feature_level = level.0,
         _ => {}
     }
 }

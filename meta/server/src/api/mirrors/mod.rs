@@ -7,7 +7,7 @@ use cairn_api::{Code, FreeText};
 use cairn_meta::convert::{invalid, request_id, selector, to_volume};
 use cairn_meta::limits::MIRROR_MEMBERS_MAX;
 use cairn_meta::queries::mirrors as queries;
-use cairn_meta::state::command::{self, Command, VolumeRef};
+use cairn_meta::state::command::{self, Command, MirrorCommand, VolumeRef};
 use cairn_meta::state::history::RequestId;
 use cairn_meta::state::mirrors::{self, MirrorEdits, MirrorSource};
 use cairn_meta::state::{Refusal, State};
@@ -107,7 +107,7 @@ impl MirrorCall {
         };
         mirror.check_peer_id(peer.id).map_err(refusal_status)?;
         // The offer for an expired ticket passes to the new one.
-        let has_offer = peer.offer.is_some() && matches!(command, Command::PromoteMirror(_));
+        let has_offer = peer.offer.is_some() && matches!(command, Command::Mirror(MirrorCommand::PromoteMirror(_)));
         if peer.role() != MirrorRole::Primary && !has_offer {
             let message = format!(
                 "peer `{0}` is not the primary of mirror `{1}`: see `cairn mirror show {1}` there, or use --force",
@@ -115,7 +115,7 @@ impl MirrorCall {
             );
             return Err(refusal_status(Refusal::new(Code::NotPrimary, message)));
         }
-        if matches!(command, Command::PromoteMirror(_)) && !has_offer {
+        if matches!(command, Command::Mirror(MirrorCommand::PromoteMirror(_))) && !has_offer {
             self.check_can_follow(MirrorSource::of(&peer).map_err(refusal_status)?)
                 .await?;
         }

@@ -31,7 +31,7 @@ use crate::limits::{
     BALANCE_DEVICES_PER_SECOND, BALANCE_EMPTY_MOVES, BALANCE_MOVES, BALANCE_MOVES_PER_DEVICE, BALANCE_STEADY_MS,
     SPARE_SEARCHES_MAX,
 };
-use crate::state::command::{Command, MoveMember, ReplaceMember};
+use crate::state::command::{Command, MoveMember, ReplaceMember, ReplicaCommand};
 use crate::state::model::{MovePurpose, State};
 use crate::state::placement::{PlacementRule, SpareSelector, Vacancy};
 use crate::state::profiles::Medium;
@@ -191,13 +191,13 @@ pub(super) fn balance(
 
 impl<'a> Round<'a> {
     fn yield_to(&mut self, command: &Command) {
-        if let Command::MoveMember(MoveMember { volume, index, to, .. })
-        | Command::ReplaceMember(ReplaceMember {
+        if let Command::Replica(ReplicaCommand::MoveMember(MoveMember { volume, index, to, .. }))
+        | Command::Replica(ReplicaCommand::ReplaceMember(ReplaceMember {
             volume,
             index,
             spare: Some(to),
             ..
-        }) = *command
+        })) = *command
         {
             self.changing.insert(GroupId { volume, index });
             self.traffic.has_repairs = true;

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::leader::heal::condition::HealthEvaluator;
+use crate::state::command::ReplicaCommand;
 
 const V: VolumeId = VolumeId(1);
 const CLIENT: ClientId = ClientId([1; 16]);
@@ -281,7 +282,7 @@ fn much_trouble_is_visited_in_parts_and_the_worst_group_comes_first() {
     );
     assert!(story.visits(|story| story.pass(1)) <= 4 * SWEEP_MAX);
     let first = story.proposed.iter().find_map(|command| match command {
-        Command::ReplaceMember(replace) => Some(replace.volume.0),
+        Command::Replica(ReplicaCommand::ReplaceMember(replace)) => Some(replace.volume.0),
         _ => None,
     });
     assert_eq!(first, Some(COUNT));

@@ -165,8 +165,17 @@ pub struct DeviceOutcome {
     pub lost_writes: bool,
 }
 
+/// The parts of the state before a command with which [`State::follow_up`] compares. The maps share their memory.
+struct BeforeChange {
+    last_event: u64,
+    volumes: map::Map<VolumeId, Volume>,
+    principals: map::Map<String, principals::Principal>,
+    targets: map::Map<VolumeId, targets::Target>,
+}
+
 impl State {
-    /// Authorizes and applies one committed command. A refused command changes nothing.
+    /// Applies one committed command in stages: authorization, the guards of locks, levels and mirrors, the change,
+    /// and its follow-up. A refused command changes nothing.
     pub fn apply(&mut self, logged: &Logged) -> Result<Outcome, Refusal> {
         if self.cluster.is_none()
             && !matches!(
@@ -179,36 +188,47 @@ impl State {
                 "the cluster is still being initialised: try again shortly",
             ));
         }
-        let time_ms = logged.time_ms;
-        if let Some(caller) = &logged.by {
-            self.authorize(caller, time_ms, &logged.command)?;
-            self.check_locks(caller, &self.access(caller, time_ms)?, &logged.command)?;
+        let Logged { time_ms, by, command } = logged;
+        let name = by.as_ref().map_or("", |caller| &caller.name);
+        // Authorization comes first, so that no other refusal reveals anything to a caller without the right.
+        if let Some(caller) = by {
+            self.authorize(caller, *time_ms, command)?;
+            self.check_locks(caller, &self.access(caller, *time_ms)?, command)?;
         }
-        let by = logged.by.as_ref().map_or("", |caller| &caller.name);
-        let first_event = self.last_event + 1;
-        let volumes = self.volumes.clone();
-        let principals = self.principals.clone();
-        let targets = self.targets.clone();
-        let mut outcome = self.admit(time_ms, by, &logged.command);
-        self.follow_identities(time_ms, &volumes, &targets, outcome.as_mut().ok());
-        self.follow_admissions(&principals, logged);
-        self.follow_guests(&volumes, &logged.command);
-        if let Ok(Outcome::Volume(id, _)) = &outcome {
-            self.follow_settings(*id, volumes.get(id));
-        }
-        if let (Command::Volume(VolumeCommand::CreateVolume(_)), Some(caller), Ok(Outcome::Volume(id, _))) =
-            (&logged.command, &logged.by, &outcome)
-        {
-            self.note_creator(time_ms, caller, *id);
-        }
-        self.events
-            .change_range(first_event.., |_, event| event.by.clone_from(&logged.by));
+        self.check_joining_level(command)?;
+        self.check_mirror_guards(name, command)?;
+        let before = BeforeChange {
+            last_event: self.last_event,
+            volumes: self.volumes.clone(),
+            principals: self.principals.clone(),
+            targets: self.targets.clone(),
+        };
+        let mut outcome = self.dispatch(*time_ms, name, command);
+        self.follow_up(logged, &before, outcome.as_mut().ok());
         self.update_lookup();
         if self.self_checks_enabled() {
             assert_eq!(self.check_invariants(), Ok(()), "after {:?}", logged.command);
             assert!(self.is_indexed(), "the index is wrong after {:?}", logged.command);
         }
         outcome
+    }
+
+    /// Applies the rules that span subjects, by comparing the state with that `before` the command.
+    fn follow_up(&mut self, logged: &Logged, before: &BeforeChange, mut outcome: Option<&mut Outcome>) {
+        if outcome.is_some() {
+            self.follow_joining_level(&logged.command);
+        }
+        self.follow_identities(logged.time_ms, &before.volumes, &before.targets, outcome.as_deref_mut());
+        self.follow_admissions(&before.principals, logged);
+        self.follow_guests(&before.volumes, &logged.command);
+        if let Some(Outcome::Volume(id, _)) = outcome {
+            self.follow_settings(*id, before.volumes.get(id));
+            if let (Command::Volume(VolumeCommand::CreateVolume(_)), Some(caller)) = (&logged.command, &logged.by) {
+                self.note_creator(logged.time_ms, caller, *id);
+            }
+        }
+        self.events
+            .change_range(before.last_event + 1.., |_, event| event.by.clone_from(&logged.by));
     }
 
     fn init_cluster(&mut self, command: &InitCluster) -> Result<Outcome, Refusal> {

@@ -211,17 +211,18 @@ impl State {
         Err(Refusal::new(Code::FeatureLevel, message))
     }
 
-    /// Applies a command, unless it would admit a program that is incompatible with the cluster's feature level (rule
-    /// U3).
-    pub(super) fn admit(&mut self, time_ms: u64, by: &str, command: &Command) -> Result<Outcome, Refusal> {
-        let joining = command.joining_level();
-        joining.map_or(Ok(()), |level| self.check_program(level))?;
-        self.check_mirror_guards(by, command)?;
-        let outcome = self.dispatch(time_ms, by, command)?;
-        if joining == Some(self.feature_level) {
+    /// Refuses a command that would admit a program that is incompatible with the cluster's feature level (rule U3).
+    pub(super) fn check_joining_level(&self, command: &Command) -> Result<(), Refusal> {
+        command
+            .joining_level()
+            .map_or(Ok(()), |level| self.check_program(level))
+    }
+
+    /// Stops the timer of an upgrade if the successful `command` has admitted a program of the old level.
+    pub(super) fn follow_joining_level(&mut self, command: &Command) {
+        if command.joining_level() == Some(self.feature_level) {
             self.upgrade.ready_ms = None;
         }
-        Ok(outcome)
     }
 
     /// Checks that all processes recorded in the state support the next feature level (rule U2).

@@ -44,9 +44,99 @@ impl State {
     }
 
     /// Checks that no mirror forbids `command` of the principal `by`. Snapshots and rollbacks check this themselves,
-    /// because the leader runs their checks before it proposes them.
+    /// because the leader runs their checks before it proposes them. No match has a wildcard, so that a new command
+    /// needs a decision.
     pub(in crate::state) fn check_mirror_guards(&self, by: &str, command: &Command) -> Result<(), Refusal> {
-        let not_follower = |volume: &VolumeRef| self.find(volume).map_or(Ok(()), |(_, it)| it.check_not_follower());
+        match command {
+            Command::Volume(command) => self.guard_mirrored_volume(command),
+            Command::Guest(command) => self.guard_mirrored_guest(by, command),
+            Command::Snapshot(command) => self.guard_mirror_points(command),
+            Command::Backup(command) => match command {
+                BackupCommand::QueueRestoreInPlace(it) => self.refuse_follower(&VolumeRef::Id(it.volume)),
+                BackupCommand::QueueJob(_)
+                | BackupCommand::FinishJob(_)
+                | BackupCommand::SaveCheckpoint(_)
+                | BackupCommand::ClaimTarget(_)
+                | BackupCommand::QueueInstantRestore(_)
+                | BackupCommand::FinishInstantRestore(_)
+                | BackupCommand::NoteOriginDamage(_)
+                | BackupCommand::CancelJob(_)
+                | BackupCommand::ForgetStore(_)
+                | BackupCommand::DropSeries(_)
+                | BackupCommand::NoteUsage(_)
+                | BackupCommand::QueueSweep(_)
+                | BackupCommand::ExpectBackups(_)
+                | BackupCommand::NoteDomain(_) => Ok(()),
+            },
+            Command::Policy(command) => match command {
+                PolicyCommand::DeleteTenant(it) => self.check_tenant_has_no_mirror(&it.name),
+                PolicyCommand::SetTenant(_)
+                | PolicyCommand::NoteTenantUsage(_)
+                | PolicyCommand::SetProfile(_)
+                | PolicyCommand::InheritLimits(_)
+                | PolicyCommand::ChangeSchedules(_)
+                | PolicyCommand::CancelExpiry(_) => Ok(()),
+            },
+            // These maintain the mirrors themselves.
+            Command::Mirror(_) | Command::Recovery(_) => Ok(()),
+            // These change neither the contents of a volume nor who writes it.
+            Command::Cluster(_)
+            | Command::Replica(_)
+            | Command::Node(_)
+            | Command::Access(_)
+            | Command::Login(_)
+            | Command::Monitoring(_) => Ok(()),
+        }
+    }
+
+    fn guard_mirrored_volume(&self, command: &VolumeCommand) -> Result<(), Refusal> {
+        match command {
+            VolumeCommand::GrowVolume(it) => self.refuse_follower(&it.volume),
+            VolumeCommand::TrashVolume(it) => self.refuse_follower(&it.volume),
+            VolumeCommand::DeleteVolume(it) if !it.force => self.refuse_follower(&it.volume),
+            VolumeCommand::DeleteVolume(it) => self
+                .find(&it.volume)
+                .map_or(Ok(()), |(_, it)| self.check_not_switching(it)),
+            VolumeCommand::UpdateVolume(it) if it.import.is_some() => self.refuse_follower(&it.volume),
+            VolumeCommand::CloneHead(it) => self.refuse_follower(&VolumeRef::Id(it.source)),
+            VolumeCommand::CreateVolume(_)
+            | VolumeCommand::UpdateVolume(_)
+            | VolumeCommand::RestoreVolume(_)
+            | VolumeCommand::PurgeVolume(_)
+            | VolumeCommand::CloneVolume(_)
+            | VolumeCommand::FlattenVolume(_)
+            | VolumeCommand::EndOrigin(_)
+            | VolumeCommand::UndoImport(_)
+            | VolumeCommand::RollBack(_)
+            | VolumeCommand::SetVolumeKey(_)
+            | VolumeCommand::RekeyVolume(_)
+            | VolumeCommand::DropFormerKeys(_)
+            | VolumeCommand::SetVolumeLimits(_)
+            | VolumeCommand::StartCompaction(_)
+            | VolumeCommand::EndCompaction(_) => Ok(()),
+        }
+    }
+
+    fn guard_mirrored_guest(&self, by: &str, command: &GuestCommand) -> Result<(), Refusal> {
+        match command {
+            GuestCommand::Attach(attach) if !attach.repair_worker => {
+                self.check_writer(&attach.volume, attach.client, by)
+            }
+            GuestCommand::ArbitrateClaim(ArbitrateClaim { volume, claim, .. }) if !claim.kind.is_leaving() => {
+                self.check_writer(volume, claim.run, by)
+            }
+            GuestCommand::AllowInitiator(it) => self.refuse_follower(&it.volume),
+            GuestCommand::EvictVolume(it) => self.refuse_follower(&it.volume),
+            GuestCommand::Attach(_)
+            | GuestCommand::Detach(_)
+            | GuestCommand::ArbitrateClaim(_)
+            | GuestCommand::DenyInitiator(_)
+            | GuestCommand::AdvanceDenials(_)
+            | GuestCommand::EvictGuests(_) => Ok(()),
+        }
+    }
+
+    fn guard_mirror_points(&self, command: &SnapshotCommand) -> Result<(), Refusal> {
         let not_point = |(id, layer): (VolumeId, Layer), action| {
             let found = self
                 .volumes
@@ -57,43 +147,34 @@ impl State {
             })
         };
         match command {
-            Command::Guest(GuestCommand::Attach(attach)) if !attach.repair_worker => {
-                self.check_writer(&attach.volume, attach.client, by)
-            }
-            Command::Guest(GuestCommand::ArbitrateClaim(ArbitrateClaim { volume, claim, .. }))
-                if !claim.kind.is_leaving() =>
-            {
-                self.check_writer(volume, claim.run, by)
-            }
-            Command::Guest(GuestCommand::AllowInitiator(it)) => not_follower(&it.volume),
-            Command::Volume(VolumeCommand::GrowVolume(it)) => not_follower(&it.volume),
-            Command::Guest(GuestCommand::EvictVolume(it)) => not_follower(&it.volume),
-            Command::Volume(VolumeCommand::TrashVolume(it)) => not_follower(&it.volume),
-            Command::Volume(VolumeCommand::DeleteVolume(it)) if !it.force => not_follower(&it.volume),
-            Command::Volume(VolumeCommand::DeleteVolume(it)) => self
-                .find(&it.volume)
-                .map_or(Ok(()), |(_, it)| self.check_not_switching(it)),
-            Command::Volume(VolumeCommand::UpdateVolume(it)) if it.import.is_some() => not_follower(&it.volume),
-            Command::Volume(VolumeCommand::CloneHead(it)) => not_follower(&VolumeRef::Id(it.source)),
-            Command::Backup(BackupCommand::QueueRestoreInPlace(it)) => not_follower(&VolumeRef::Id(it.volume)),
-            Command::Snapshot(SnapshotCommand::LockSnapshot(it)) => not_point(it.snapshot, "locked"),
-            Command::Snapshot(SnapshotCommand::PublishSnapshot(it)) => not_point(it.snapshot, "published"),
-            Command::Policy(PolicyCommand::DeleteTenant(it)) => match self
-                .mirrors
-                .values()
-                .find(|mirror| !it.name.is_empty() && mirror.tenant == it.name)
-            {
-                Some(mirror) => {
-                    let message = format!(
-                        "tenant `{}` still has mirror `{}`: delete it first",
-                        it.name, mirror.name
-                    );
-                    Err(Refusal::new(Code::TenantInUse, message))
-                }
-                None => Ok(()),
-            },
-            _ => Ok(()),
+            SnapshotCommand::LockSnapshot(it) => not_point(it.snapshot, "locked"),
+            SnapshotCommand::PublishSnapshot(it) => not_point(it.snapshot, "published"),
+            SnapshotCommand::NumberLayers(_)
+            | SnapshotCommand::EndAttempt(_)
+            | SnapshotCommand::CreateSnapshots(_)
+            | SnapshotCommand::ConfirmSnapshots(_)
+            | SnapshotCommand::DeleteSnapshots(_)
+            | SnapshotCommand::AdvanceLockClock(_)
+            | SnapshotCommand::EndLocks(_)
+            | SnapshotCommand::UnlockSnapshots(_)
+            | SnapshotCommand::CloseSpans(_) => Ok(()),
         }
+    }
+
+    fn refuse_follower(&self, volume: &VolumeRef) -> Result<(), Refusal> {
+        self.find(volume).map_or(Ok(()), |(_, it)| it.check_not_follower())
+    }
+
+    fn check_tenant_has_no_mirror(&self, tenant: &str) -> Result<(), Refusal> {
+        let Some(mirror) = self
+            .mirrors
+            .values()
+            .find(|it| !tenant.is_empty() && it.tenant == tenant)
+        else {
+            return Ok(());
+        };
+        let message = format!("tenant `{tenant}` still has mirror `{}`: delete it first", mirror.name);
+        Err(Refusal::new(Code::TenantInUse, message))
     }
 
     /// Keeps the offered point whole on both sides. Otherwise a switchover would succeed with an older state of

@@ -33,55 +33,140 @@ impl Caller {
 }
 
 impl State {
-    /// Checks that no lock forbids `command`, which `caller` is authorized to send.
+    /// Checks that no lock forbids `command`, which `caller` is authorized to send. No match has a wildcard, so that a
+    /// new command needs a decision.
     pub(in crate::state) fn check_locks(
         &self,
         caller: &Caller,
         access: &Access,
         command: &Command,
     ) -> Result<(), Refusal> {
+        let has_key = caller.has_cluster_key();
         match command {
-            Command::Volume(VolumeCommand::RekeyVolume(rekey)) => self.check_may_rekey(rekey, caller.has_cluster_key()),
-            Command::Volume(VolumeCommand::UpdateVolume(update)) => self.check_volume_schedules(access, update),
-            Command::Policy(PolicyCommand::ChangeSchedules(change)) => self.check_cluster_schedules(change),
-            _ if caller.has_cluster_key() => Ok(()),
-            Command::Snapshot(SnapshotCommand::LockSnapshot(lock)) => self.check_may_lock(access, lock),
-            Command::Volume(VolumeCommand::FlattenVolume(flatten)) => self.check_may_flatten(&flatten.volume),
+            Command::Volume(command) => self.check_volume_locks(has_key, access, command),
+            Command::Policy(command) => match command {
+                PolicyCommand::ChangeSchedules(change) => self.check_cluster_schedules(change),
+                PolicyCommand::SetTenant(_)
+                | PolicyCommand::DeleteTenant(_)
+                | PolicyCommand::NoteTenantUsage(_)
+                | PolicyCommand::SetProfile(_)
+                | PolicyCommand::InheritLimits(_)
+                | PolicyCommand::CancelExpiry(_) => Ok(()),
+            },
+            Command::Snapshot(_) | Command::Access(_) | Command::Node(_) | Command::Recovery(_) if has_key => Ok(()),
+            Command::Snapshot(command) => self.check_snapshot_locks(access, command),
+            Command::Access(command) => self.check_credential_locks(command),
+            Command::Node(command) => self.check_node_locks(command),
+            Command::Recovery(command) => self.check_recovery_locks(command),
+            // These change no snapshot.
+            Command::Cluster(_) | Command::Guest(_) | Command::Login(_) | Command::Monitoring(_) => Ok(()),
+            // These remove snapshots and replicas only through functions that check locks, whoever the caller is.
+            Command::Replica(_) | Command::Backup(_) | Command::Mirror(_) => Ok(()),
+        }
+    }
 
-            Command::Access(AccessCommand::CreatePrincipal(create)) => self.check_may_create(create),
-            Command::Access(AccessCommand::RotatePrincipal(rotate)) => self.check_may_exclude(&rotate.name),
-            Command::Access(AccessCommand::RevokePrincipal(revoke)) => self.check_may_exclude(&revoke.name),
-            Command::Node(NodeCommand::AssignDevice(assign)) => self.check_may_assign(assign),
-            Command::Node(NodeCommand::RemoveNode(remove)) => {
-                self.check_may_remove(self.devices_of(remove.node).map(|(id, _)| *id))
+    fn check_volume_locks(&self, has_key: bool, access: &Access, command: &VolumeCommand) -> Result<(), Refusal> {
+        match command {
+            VolumeCommand::RekeyVolume(rekey) => self.check_may_rekey(rekey, has_key),
+            VolumeCommand::UpdateVolume(update) => self.check_volume_schedules(access, update),
+            VolumeCommand::FlattenVolume(_) | VolumeCommand::DeleteVolume(_) | VolumeCommand::PurgeVolume(_)
+                if has_key =>
+            {
+                Ok(())
             }
-            Command::Node(NodeCommand::RemoveDevice(remove)) => self.check_may_remove([remove.device].into_iter()),
+            VolumeCommand::FlattenVolume(flatten) => self.check_may_flatten(&flatten.volume),
+            VolumeCommand::DeleteVolume(delete) => self.check_unserved_clones(self.find(&delete.volume)?.0, None),
+            VolumeCommand::PurgeVolume(purge) => self.check_unserved_clones(self.find(&purge.volume)?.0, None),
+            VolumeCommand::CreateVolume(_)
+            | VolumeCommand::GrowVolume(_)
+            | VolumeCommand::TrashVolume(_)
+            | VolumeCommand::RestoreVolume(_)
+            | VolumeCommand::CloneVolume(_)
+            | VolumeCommand::CloneHead(_)
+            | VolumeCommand::EndOrigin(_)
+            | VolumeCommand::UndoImport(_)
+            | VolumeCommand::RollBack(_)
+            | VolumeCommand::SetVolumeKey(_)
+            | VolumeCommand::DropFormerKeys(_)
+            | VolumeCommand::SetVolumeLimits(_)
+            | VolumeCommand::StartCompaction(_)
+            | VolumeCommand::EndCompaction(_) => Ok(()),
+        }
+    }
 
-            Command::Snapshot(SnapshotCommand::DeleteSnapshots(delete)) => {
-                delete.snapshots.iter().try_for_each(|(id, layer)| {
-                    self.check_creator(access, (*id, *layer), "delete")?;
-                    self.check_unserved_clones(*id, Some(*layer))
-                })
-            }
-            Command::Volume(VolumeCommand::DeleteVolume(delete)) => {
-                self.check_unserved_clones(self.find(&delete.volume)?.0, None)
-            }
-            Command::Volume(VolumeCommand::PurgeVolume(purge)) => {
-                self.check_unserved_clones(self.find(&purge.volume)?.0, None)
-            }
-            Command::Recovery(RecoveryCommand::DiscardFound(discard)) => {
-                match self.find_locked_clone(discard.volume, ORIGINS_MAX) {
-                    Some(clone) => Err(self.locked_refusal(discard.volume, clone, NEEDS_KEY)),
-                    None => Ok(()),
-                }
-            }
-            Command::Recovery(RecoveryCommand::FinishRecovery(finish)) => {
-                self.check_may_lose(&finish.accept_loss, &finish.lost)
-            }
-            Command::Recovery(RecoveryCommand::AdoptVolume(adopt)) => {
+    fn check_snapshot_locks(&self, access: &Access, command: &SnapshotCommand) -> Result<(), Refusal> {
+        match command {
+            SnapshotCommand::LockSnapshot(lock) => self.check_may_lock(access, lock),
+            SnapshotCommand::DeleteSnapshots(delete) => delete.snapshots.iter().try_for_each(|(id, layer)| {
+                self.check_creator(access, (*id, *layer), "delete")?;
+                self.check_unserved_clones(*id, Some(*layer))
+            }),
+            SnapshotCommand::NumberLayers(_)
+            | SnapshotCommand::EndAttempt(_)
+            | SnapshotCommand::CreateSnapshots(_)
+            | SnapshotCommand::ConfirmSnapshots(_)
+            | SnapshotCommand::AdvanceLockClock(_)
+            | SnapshotCommand::EndLocks(_)
+            | SnapshotCommand::UnlockSnapshots(_)
+            | SnapshotCommand::PublishSnapshot(_)
+            | SnapshotCommand::CloseSpans(_) => Ok(()),
+        }
+    }
+
+    fn check_credential_locks(&self, command: &AccessCommand) -> Result<(), Refusal> {
+        match command {
+            AccessCommand::CreatePrincipal(create) => self.check_may_create(create),
+            AccessCommand::RotatePrincipal(rotate) => self.check_may_exclude(&rotate.name),
+            AccessCommand::RevokePrincipal(revoke) => self.check_may_exclude(&revoke.name),
+            AccessCommand::NoteKeyUsed(_)
+            | AccessCommand::FinishRotation(_)
+            | AccessCommand::SplitPrincipal(_)
+            | AccessCommand::AdmitPrincipal(_)
+            | AccessCommand::ConfirmPrincipal(_)
+            | AccessCommand::RotateRoot(_)
+            | AccessCommand::NoteRootStep(_)
+            | AccessCommand::EndRootStep(_) => Ok(()),
+        }
+    }
+
+    fn check_node_locks(&self, command: &NodeCommand) -> Result<(), Refusal> {
+        match command {
+            NodeCommand::AssignDevice(assign) => self.check_may_assign(assign),
+            NodeCommand::RemoveNode(remove) => self.check_may_remove(self.devices_of(remove.node).map(|(id, _)| *id)),
+            NodeCommand::RemoveDevice(remove) => self.check_may_remove([remove.device].into_iter()),
+            NodeCommand::RegisterNode(_)
+            | NodeCommand::ReportDevices(_)
+            | NodeCommand::NoteDevices(_)
+            | NodeCommand::DrainNode(_)
+            | NodeCommand::DrainDevice(_)
+            | NodeCommand::SetMaintenance(_)
+            | NodeCommand::NoteHardware(_)
+            | NodeCommand::UpdateDevice(_)
+            | NodeCommand::UpdateNode(_)
+            | NodeCommand::RegisterHost(_)
+            | NodeCommand::NoteMemberCredential(_)
+            | NodeCommand::StartHostMaintenance(_)
+            | NodeCommand::EndHostMaintenance(_)
+            | NodeCommand::DrainHost(_)
+            | NodeCommand::FinishHostDrain(_)
+            | NodeCommand::RemoveHost(_) => Ok(()),
+        }
+    }
+
+    fn check_recovery_locks(&self, command: &RecoveryCommand) -> Result<(), Refusal> {
+        match command {
+            RecoveryCommand::DiscardFound(discard) => match self.find_locked_clone(discard.volume, ORIGINS_MAX) {
+                Some(clone) => Err(self.locked_refusal(discard.volume, clone, NEEDS_KEY)),
+                None => Ok(()),
+            },
+            RecoveryCommand::FinishRecovery(finish) => self.check_may_lose(&finish.accept_loss, &finish.lost),
+            RecoveryCommand::AdoptVolume(adopt) => {
                 self.check_may_lose(adopt.accept_loss.then_some(adopt.volume).as_slice(), &adopt.lost)
             }
-            _ => Ok(()),
+            RecoveryCommand::NoteFound(_)
+            | RecoveryCommand::NoteHolding(_)
+            | RecoveryCommand::ReadmitPrincipal(_)
+            | RecoveryCommand::RestoreRevoked(_) => Ok(()),
         }
     }
 

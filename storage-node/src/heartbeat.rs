@@ -474,7 +474,7 @@ async fn marks(devices: &[Device], pending: &[internal::Mark]) -> Vec<internal::
 }
 
 /// Updates `last`, the last known status of a device whose thread has been unresponsive for `silence`. Clears its list
-/// of attached volumes, and marks the device as failed if `trouble` holds an error or `silence` has reached
+/// of attached volumes, and marks the device as failed if `error` holds an error or `silence` has reached
 /// `THREAD_TIMEOUT`.
 fn mark_status_stale(last: &mut HostStatus, error: Option<&str>, silence: Duration) {
     last.held.clear();

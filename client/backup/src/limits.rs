@@ -46,7 +46,7 @@ pub const RETAINED_BACKUPS_MAX: usize = 900;
 /// Time in milliseconds for which retention spares the backups of another cluster, from the first backup after a
 /// take-over (ID3): 30 days.
 pub const FOREIGN_BACKUPS_SPARED_MS: u64 = 30 * 86_400_000;
-/// Maximum size in bytes of a name or a setting stored in a backup.
+/// Maximum size in bytes of a name stored in a backup.
 pub const TEXT_BYTES_MAX: usize = 4096;
 /// Maximum size in bytes of a volume's settings in a backup, and of its domain.
 pub const MESSAGE_BYTES_MAX: usize = 512 << 10;

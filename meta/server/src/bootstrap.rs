@@ -126,7 +126,8 @@ impl Bootstrap {
         if credential.cluster_key.is_some() {
             self.merge_roots(credential)?;
             if self.state.settings().cluster_name.is_none() {
-                self.set_name(credential.cluster_name.as_deref())?;
+                let name = credential.cluster_name.as_deref();
+                self.set_name(name.filter(|it| cairn_meta::state::settings::check_cluster_name(it).is_ok()))?;
             }
             command.profile.roles = command.profile.roles.with(Role::Meta);
         }

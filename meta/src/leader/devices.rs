@@ -390,7 +390,7 @@ impl Leader {
             let moved = device.used_bytes != report.used_bytes
                 || device.capacity_bytes != report.capacity_bytes
                 || device.commit_seq < report.commit_seq
-                || (!device.lost_writes && device.problem != report.stored_trouble());
+                || (!device.lost_writes && device.problem != report.stored_error());
             let waited = now.saturating_since(tracked.written) >= Duration::from_millis(REPORT_INTERVAL_MS);
             if (urgent || (moved && waited)) && due.len() < REPORTS_MAX {
                 tracked.written = now;

@@ -70,7 +70,7 @@ pub use crate::state::upgrade::{NoteProgram, NoteReady, NoteTestLevel, RaiseFeat
 pub use crate::state::versions::NoteVersion;
 pub use crate::state::volume_settings::{SettingsPatch, VolumeSettings};
 
-/// Version of the command encoding; the first byte of every command. It has never changed.
+/// Version of the command encoding; the first byte of every command.
 pub const COMMAND_FORMAT: u8 = 2;
 
 variants! {
@@ -578,7 +578,7 @@ commands! {
         GrowVolume = 5,
         /// Deletes a volume.
         DeleteVolume = 6,
-        /// Changes the name, labels, description or schedules of a volume.
+        /// Changes the name, serial number or settings of a volume.
         UpdateVolume = 170,
         /// Moves a volume to the trash.
         TrashVolume = 171,

@@ -18,7 +18,7 @@ use crate::state::{DeviceOutcome, Outcome, Refusal, is_name};
 impl DeviceReport {
     /// Returns the beginning of the device's error, which is all that the replicated state keeps of it. The leader
     /// shows the full text from the latest heartbeat.
-    pub(crate) fn stored_trouble(&self) -> String {
+    pub(crate) fn stored_error(&self) -> String {
         self.error.chars().take(TEXT_BYTES_MAX / 4).collect()
     }
 }
@@ -292,7 +292,7 @@ impl State {
             device.used_bytes = report.used_bytes;
             device.commit_seq = device.commit_seq.max(report.commit_seq);
             if !device.lost_writes {
-                device.problem = report.stored_trouble();
+                device.problem = report.stored_error();
             }
             let (before, after) = match (device.state, report.failed) {
                 (before @ (DeviceState::Active | DeviceState::Failed), true) => (before, DeviceState::Failed),

@@ -182,14 +182,6 @@ impl Guests {
         self.lost.iter().map(|loser| loser.name).collect()
     }
 
-    /// Decides `claim`, a request to use the volume for a VM, and updates the record of the volume's users. `held` is
-    /// the fencing number of the requesting process if it has the volume attached. `is_dead` says whether the leader
-    /// considers the volume's current owner dead.
-    pub fn decide_claim(&mut self, time_ms: u64, claim: &Claim, held: Option<Generation>, is_dead: bool) -> Ruling {
-        let verdict = self.decide(time_ms, claim, held.is_some(), is_dead);
-        self.ruling(verdict, held)
-    }
-
     pub(super) fn ruling(&self, verdict: Verdict, held: Option<Generation>) -> Ruling {
         Ruling {
             verdict,

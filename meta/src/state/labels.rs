@@ -108,8 +108,19 @@ impl State {
         }
         let ended = old.history.import.filter(|_| new.history.import.is_none());
         let redundancy = self.patched_redundancy(old, patch);
+        if growth.is_some() && redundancy != old.target_redundancy() {
+            // Each of the two checks of the overcommit limit would miss the other's share.
+            let message = "an import that grows a volume can't also change its number of replicas";
+            return Err(Refusal::new(Code::InvalidArgument, message));
+        }
         self.check_redundancy(id, &new, redundancy, &command.unresponsive, command.force)?;
-        let sharing = match patch.shared {
+        // Beside other changes, `force` may be meant for those, so an unchanged `shared` evicts nobody.
+        let only_sharing = SettingsPatch {
+            shared: patch.shared,
+            ..SettingsPatch::default()
+        };
+        let is_alone = *patch == only_sharing && command.name.is_none() && command.serial.is_none();
+        let sharing = match patch.shared.filter(|shared| *shared != old.guests.shared || is_alone) {
             Some(shared) => self.check_sharing(id, shared, command.force)?.then_some(shared),
             None => None,
         };

@@ -381,7 +381,7 @@ fn size(bytes: u128) -> String {
     ByteSize(bytes.try_into().unwrap_or(u64::MAX)).to_string()
 }
 
-pub(super) fn tenant_exists(name: &str) -> Refusal {
+fn tenant_exists(name: &str) -> Refusal {
     let message = format!("tenant `{name}` already exists: change it with `cairn tenant set {name}`");
     Refusal::new(Code::NameTaken, message)
 }

@@ -200,7 +200,7 @@ mod tests {
             |it| it.replicas = Some(5),
             |it| it.write_quorum = Some(5),
             |it| it.description = Some("two\nlines".into()),
-            |it| it.profile = Some("unknown".into()),
+            |it| (it.replicas, it.profile) = (None, Some("unknown".into())),
             |it| it.shared = Some(true),
         ];
         let before = fixture.0.clone();

@@ -108,7 +108,7 @@ pub(crate) async fn create(
     report: &mut FinishJobRequest,
 ) -> Result<admin::Volume, JobError> {
     let meta = &job.mover.meta;
-    let stored = settings::creation(old);
+    let stored = settings::creation(old)?;
     let old_kek = (old.encrypted && !options.decrypt).then(|| stored.kek().to_string());
     let mut request = admin::CreateVolumeRequest {
         name: format!("{}{RESTORING}", job.order.volume),

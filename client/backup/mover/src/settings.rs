@@ -1,5 +1,6 @@
 //! Stores a volume's settings in its backups, and gives them to the volume that replaces it (ID4).
 
+use cairn_api::Code;
 use cairn_api::admin::{self, ListSchedulesRequest, Schedule, VolumeSettings};
 use cairn_api::internal::FinishJobRequest;
 use cairn_api::internal::finish_job_request::Kept;
@@ -28,10 +29,22 @@ pub(crate) async fn encode(job: &Job, volume: Option<&admin::Volume>) -> Result<
     Ok(settings.encode_to_vec())
 }
 
-/// Returns the settings with which a restore of `backup` creates its volume.
-pub(crate) fn creation(backup: &VolumeInfo) -> admin::CreateVolumeRequest {
-    let settings = VolumeSettings::decode(&backup.settings[..]).unwrap_or_default();
-    settings.creation.unwrap_or_default()
+/// Returns the settings with which a restore of `backup` creates its volume. Fails if they are malformed.
+pub(crate) fn creation(backup: &VolumeInfo) -> Result<admin::CreateVolumeRequest, JobError> {
+    let settings = VolumeSettings::decode(&backup.settings[..]).map_err(|error| {
+        JobError::new(
+            Code::BackupDamaged,
+            format!("the backup's settings are malformed: {error}"),
+        )
+    })?;
+    // No mover stores these. Whoever else can write to the store must not bypass a limit or select a schedule.
+    Ok(admin::CreateVolumeRequest {
+        force: false,
+        labels: Default::default(),
+        group_bytes: 0,
+        serial: None,
+        ..settings.creation.unwrap_or_default()
+    })
 }
 
 async fn cluster_schedules(job: &Job) -> Result<Vec<Schedule>, JobError> {

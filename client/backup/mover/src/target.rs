@@ -73,10 +73,7 @@ fn check_encryption(
 ) -> Result<(), JobError> {
     let own = target.key.as_ref().map(|key| &key.kek);
     let is_requested = own.map_or(options.decrypt, |kek| options.kek.as_ref() == Some(kek));
-    if !backup.encrypted
-        || is_requested
-        || own.is_some_and(|kek| crate::settings::creation(backup).kek.as_ref() == Some(kek))
-    {
+    if !backup.encrypted || is_requested || (own.is_some() && crate::settings::creation(backup)?.kek.as_ref() == own) {
         return Ok(());
     }
     let option = own.map_or("--decrypt".to_string(), |kek| format!("--kek {kek}"));

@@ -907,6 +907,13 @@ async fn share(global: &Global, ops: &Ops, args: &SetVolume) -> Result<(), Failu
         volume: VolumeSelector::id(before.id),
         ..update_request(args)
     };
+    let only_sharing = UpdateVolumeRequest {
+        volume: request.volume.clone(),
+        shared: args.shared,
+        force: args.force,
+        ..Default::default()
+    };
+    let is_only_change = request == only_sharing;
     let volume = update(&ops.meta, &args.name, request).await?;
     let now = if volume.shared {
         "shared"
@@ -917,7 +924,8 @@ async fn share(global: &Global, ops: &Ops, args: &SetVolume) -> Result<(), Failu
         // The guest may have shut down cleanly in the meantime. Only the event log shows whether it was evicted, so the
         // wording is neutral.
         Some(former) => format!("now; {} has lost access to it", former.description),
-        None if before.shared == volume.shared => "already".to_string(),
+        None if !is_only_change => return output::show(global.json, &Json(&volume), || facts(&volume).render()),
+        None if before.shared == volume.shared => "already: nothing was changed".to_string(),
         None => "now".to_string(),
     };
     output::show(global.json, &Json(&volume), || {

@@ -127,6 +127,7 @@ pub(super) async fn request(plan: &mut Plan) -> Result<(), Failure> {
     for ((service, key), issued) in keys.into_iter().zip(response.credentials) {
         let credential = Credential {
             roots: Roots::from_bytes(&issued.roots),
+            cluster_name: issued.cluster_name,
             name: plan.principal(service),
             key,
             certificate: Certificate(issued.certificate),

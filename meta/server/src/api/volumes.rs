@@ -107,12 +107,12 @@ fn requested_settings(
     cluster: &ClusterView<'_>,
 ) -> Result<command::VolumeSettings, Refusal> {
     let mut settings = command::VolumeSettings {
-        allow_single_replica: request.allow_single_replica,
+        allow_single_replica: request.allow_single_replica || base.allow_single_replica,
         on_full: on_full(request.on_full)?.unwrap_or(base.on_full),
         compression: compression(request.compression)?.unwrap_or(base.compression),
-        kek: request.kek.clone(),
-        shared: request.shared,
-        labels: request.labels.clone(),
+        kek: request.kek.clone().or(base.kek),
+        shared: request.shared || base.shared,
+        labels: base.labels.into_iter().chain(request.labels.clone()).collect(),
         profile: String::new(),
         ..base
     };

@@ -5,8 +5,8 @@ use cairn_client::fencing::api::{
     Arrival, Challenge, ClaimMode, Effect, GuestAction, GuestEvent, RequiredAccess, SessionId,
 };
 use cairn_client::fencing::{Gate, api, limits};
-use cairn_meta::state::guests::Guests;
-use cairn_proto::guests::{Claim, ClaimKind, Guest, Ruling, Verdict};
+use cairn_meta::state::guests::{Guests, Liveness};
+use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Ruling, Verdict};
 use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName, GuestTurn};
 use cairn_proto::time::Time;
 
@@ -79,9 +79,13 @@ impl Bench {
 
     /// Meta answers the claim in flight.
     fn rule(&mut self) -> &mut Bench {
-        let ruling = self
-            .meta
-            .decide_claim(1, &self.claim.take().unwrap(), Generation::new(1), false);
+        let ruling = self.meta.arbitrate(
+            1,
+            &self.claim.take().unwrap(),
+            ClaimTerms::default(),
+            Generation::new(1),
+            Liveness::Dead,
+        );
         self.tell(GuestEvent::Ruling(Ok(ruling)));
         self
     }
@@ -181,7 +185,13 @@ fn a_guest_that_arrives_after_an_eviction_waits_for_a_new_attachment() {
         assert_eq!(bench.started, [1]);
 
         // They report the evicted guest's attachment as lost.
-        let ruling = bench.meta.decide_claim(1, &bench.claim.take().unwrap(), None, false);
+        let ruling = bench.meta.arbitrate(
+            1,
+            &bench.claim.take().unwrap(),
+            ClaimTerms::default(),
+            None,
+            Liveness::Dead,
+        );
         bench.tell(GuestEvent::Ruling(Ok(ruling)));
         bench
             .rule()
@@ -275,7 +285,13 @@ fn old_knowledge_neither_closes_a_connection_nor_ends_the_owner() {
         .submit(2, RequiredAccess::Write, 2)
         .rule()
         .submit(1, RequiredAccess::Read, 3);
-    let ruling = old.decide_claim(1, &bench.claim.take().unwrap(), None, false);
+    let ruling = old.arbitrate(
+        1,
+        &bench.claim.take().unwrap(),
+        ClaimTerms::default(),
+        None,
+        Liveness::Dead,
+    );
     bench.tell(GuestEvent::Ruling(Ok(ruling)));
     bench.submit(2, RequiredAccess::Write, 4);
     assert_eq!((bench.started, bench.closed), (vec![1, 2, 4], vec![0]));

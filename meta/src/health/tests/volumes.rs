@@ -131,7 +131,6 @@ pub(super) fn a_volume_has_few_replicas_from_when_more_fit_until_it_has_them(cas
     rig.apply(create_with(1));
     case.given(rig)
         .caused_by("v", |rig| {
-            // The nodes of the rig register with the first feature level.
             rig.add_node(2);
             rig.pass(2);
         })

@@ -130,7 +130,13 @@ fn the_oldest_loser_is_pushed_out_and_a_recovery_keeps_the_names() {
     );
     assert!(
         recovered
-            .decide_claim(1, &story.claim(1, 66, ClaimKind::Disconnect).claim, None, false)
+            .arbitrate(
+                1,
+                &story.claim(1, 66, ClaimKind::Disconnect).claim,
+                ClaimTerms::default(),
+                None,
+                Liveness::Unknown
+            )
             .is_vacant
     );
 }
@@ -231,7 +237,13 @@ fn readers_push_out_no_zombie_and_take_nothing_after_a_recovery() {
     };
     assert_eq!(
         recovered
-            .decide_claim(1, &story.claim(3, 99, ClaimKind::Read).claim, None, false)
+            .arbitrate(
+                1,
+                &story.claim(3, 99, ClaimKind::Read).claim,
+                ClaimTerms::default(),
+                None,
+                Liveness::Unknown
+            )
             .verdict,
         Verdict::ReadAlongside
     );
@@ -300,7 +312,9 @@ fn a_follower_outlasts_restarts_but_no_other_guest() {
     recovered.turn = story.guests().turn;
     let plug = story.claim(2, 3, ClaimKind::Plug);
     assert_eq!(
-        recovered.decide_claim(1, &plug.claim, None, false).verdict,
+        recovered
+            .arbitrate(1, &plug.claim, ClaimTerms::default(), None, Liveness::Alive)
+            .verdict,
         Verdict::Following
     );
     assert_eq!(story.send(&plug), Verdict::Following);
@@ -459,13 +473,6 @@ fn a_connecting_guest_is_refused_without_a_trace_unless_the_volume_allows_tcp_ta
     ));
     let remote = story.claim(2, 2, ClaimKind::Take).claim;
     assert_eq!(story.arbitrate(remote, tcp, Liveness::Alive), Verdict::Granted);
-    assert_eq!(
-        story.refusal(DeleteVolume {
-            volume: by_name("v"),
-            force: true
-        }),
-        None
-    );
 }
 
 #[test]

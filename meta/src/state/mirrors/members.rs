@@ -181,7 +181,7 @@ impl State {
     }
 
     /// Tries on a copy of the state whether the follower `mirror` can begin a point with the volumes of `source`, at
-    /// the Unix time `time_ms`, without the `silent` devices.
+    /// the Unix time `time_ms`, without the `unresponsive` devices.
     ///
     /// # Errors
     /// The refusal that the round would get, for example for lack of space, or for a name that is taken.

@@ -90,7 +90,8 @@ pub(super) async fn run(meta: &MetaClient, json: bool, args: &Restore) -> Result
 }
 
 /// Chooses the backups to restore from `backups`, which are sorted by series and age. `volumes` exist in this cluster,
-/// whose id is `here`. `source` is the id of the only cluster to restore from, or a prefix of it.
+/// whose id is `here`. `source` is the name or the id of the only cluster to restore from. A prefix of the id needs
+/// eight characters, so that a name such as `dc1` is not taken for one.
 fn plan<'a>(
     backups: &'a [StoredBackup],
     volumes: &[Volume],
@@ -110,9 +111,11 @@ fn plan<'a>(
     }
     if let Some(source) = source {
         // A name selects the whole cluster, including the series whose last backup precedes a renaming.
-        let matching = backups
-            .iter()
-            .filter(|it| it.cluster_name == source || it.cluster_id.starts_with(source));
+        let matching = backups.iter().filter(|it| {
+            it.cluster_name == source
+                || it.cluster_id == source
+                || (source.len() >= 8 && it.cluster_id.starts_with(source))
+        });
         let clusters = BTreeSet::from_iter(matching.map(|it| &it.cluster_id));
         newest.retain(|it| clusters.contains(&it.cluster_id));
     }
@@ -346,9 +349,10 @@ mod tests {
 
         backups.push(backup("third", 1, "db", 9));
         assert!(plan(&backups, &volumes, "new", None, &[], false).is_err());
+        assert!(plan(&backups, &volumes, "new", Some("ol"), &[], false).is_err());
         assert_eq!(
             times(
-                &plan(&backups, &volumes, "new", Some("ol"), &[], false)
+                &plan(&backups, &volumes, "new", Some("old"), &[], false)
                     .unwrap()
                     .restores
             ),

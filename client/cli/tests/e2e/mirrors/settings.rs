@@ -89,6 +89,21 @@ fn every_setting_is_inherited_unless_the_operation_excludes_it() {
     assert_eq!(settings(&a, "copy"), all);
     assert_eq!(settings(&a, "restored"), all);
 
+    // Without a profile the placement is the volume's own, and without encryption a copy starts as a clone.
+    for line in [
+        "volume create own 1M --replicas 2 --failure-domain device --on-full error",
+        "snapshot create own@s",
+        "volume copy own@s own-copy",
+        "volume clone own@s own-clone",
+        "backup create own",
+        "backup restore own@latest own-restored",
+    ] {
+        ask(&a, line);
+    }
+    for name in ["own-copy", "own-clone", "own-restored"] {
+        assert_eq!(settings(&a, name), settings(&a, "own"), "{name}");
+    }
+
     // These are too large for the descriptors on the devices.
     let recovered = VolumeSettings {
         labels: default.labels,

@@ -143,7 +143,6 @@ impl JobScheduler {
             jobs: self.jobs.iter_mut().map(|(id, job)| (*id, job.report())).collect(),
             queries: self.queries.keys().copied().collect(),
             leaving: false,
-            slots_per_store: true,
             restore_address: self.origins.as_ref().map(OriginServer::address).unwrap_or_default(),
             origins: self.origins.as_ref().map(OriginServer::errors).unwrap_or_default(),
             instance_id: cairn_api::instance::of_machine(),

@@ -61,7 +61,6 @@ impl Leader {
             level,
             stores: request.stores.into_iter().collect(),
             jobs: request.jobs,
-            has_slots_per_store: request.slots_per_store,
             restore_address: single_line(&request.restore_address, TEXT_BYTES_MAX),
             origin_errors: origins::errors_of(cx.state, &request.origins),
             last_seen: cx.now,

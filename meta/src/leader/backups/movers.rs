@@ -29,8 +29,6 @@ pub(crate) struct Mover {
     pub(crate) level: Level,
     pub(crate) stores: BTreeSet<String>,
     pub(crate) jobs: BTreeMap<u64, JobProgress>,
-    /// Whether the mover has separate job slots for each store, which older movers lack.
-    pub(crate) has_slots_per_store: bool,
     /// Address at which the mover serves backups to volumes that are being filled; empty if it does not.
     pub(crate) restore_address: String,
     /// The reason why reads wait, for each volume whose backup the mover can't read.
@@ -43,7 +41,6 @@ impl Mover {
         let jobs = self.jobs.keys().filter_map(|id| state.backups.open.get(id));
         Slots {
             used: jobs.map(Share::of).collect(),
-            are_per_store: self.has_slots_per_store,
         }
     }
 }

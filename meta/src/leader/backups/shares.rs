@@ -46,8 +46,6 @@ impl<'a> Share<'a> {
 #[derive(Debug)]
 pub(super) struct Slots<'a> {
     pub(super) used: Vec<Share<'a>>,
-    /// False for an older mover, which runs `COMMON_JOB_SLOTS` jobs in total.
-    pub(super) are_per_store: bool,
 }
 
 impl Slots<'_> {
@@ -57,9 +55,6 @@ impl Slots<'_> {
 
     /// Returns whether the mover may start a job of `share`.
     pub(super) fn admits(&self, share: Share<'_>) -> bool {
-        if !self.are_per_store {
-            return self.used.len() < COMMON_JOB_SLOTS;
-        }
         let running = || self.used.iter().filter(|it| it.store == share.store);
         let count = running().count();
         count < COMMON_JOB_SLOTS
@@ -88,7 +83,7 @@ mod tests {
             tenants in 1..=TENANTS.len(),
             steps in proptest::collection::vec((0..TENANTS.len(), 0..3usize, 0..40usize), 0..200),
         ) {
-            let mut slots = Slots { used: Vec::new(), are_per_store: true };
+            let mut slots = Slots { used: Vec::new() };
             for (tenant, class, ended) in steps {
                 let next = share("nas", TENANTS[tenant % tenants], CLASSES[class]);
                 if slots.admits(next) {

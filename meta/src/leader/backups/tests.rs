@@ -243,7 +243,6 @@ fn a_free_slot_goes_to_the_tenant_with_the_fewest_jobs_and_each_store_has_its_ow
     let id = (String::new(), 1);
     let report = Mover {
         stores: ["s3".into(), "nas".into()].into(),
-        has_slots_per_store: true,
         ..Mover::default()
     };
     let state = &leader.fixture.0;

@@ -10,6 +10,9 @@ use crate::keys::sha256;
 /// Maximum length of a serial number, in virtio-blk as in NVMe.
 pub const SERIAL_BYTES_MAX: usize = 20;
 
+/// The punctuation that udev copies unchanged into the name of a link.
+const SERIAL_PUNCTUATION: &str = "#+-.:=@_";
+
 /// What a guest knows a disk by. Unlike a volume's id, it passes to the volume's replacement, in any cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskIdentity {
@@ -34,14 +37,18 @@ impl DiskIdentity {
     }
 }
 
-/// A disk's serial number: 1 to 20 printable ASCII characters. It neither begins nor ends with a space, because NVMe
-/// pads it with spaces.
+/// A disk's serial number: 1 to 20 ASCII letters, digits or characters of `#+-.:=@_`.
+///
+/// udev replaces other characters with `_`, so two serial numbers would share a link in `/dev/disk/by-id` despite rule
+/// SN5. Some versions make a directory of a slash, and a second link in `/dev` of the text after a space.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Serial([u8; SERIAL_BYTES_MAX]);
 
 /// Error: a text is not a valid [`Serial`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("a serial number must have 1 to {SERIAL_BYTES_MAX} printable ASCII characters, and no space at either end")]
+#[error(
+    "a serial number must have 1 to {SERIAL_BYTES_MAX} ASCII letters, digits or characters of `{SERIAL_PUNCTUATION}`"
+)]
 pub struct ParseSerialError;
 
 impl Serial {
@@ -83,8 +90,8 @@ impl FromStr for Serial {
     type Err = ParseSerialError;
 
     fn from_str(text: &str) -> Result<Serial, ParseSerialError> {
-        let is_printable = text.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic());
-        if !is_printable || text.trim() != text || !(1..=SERIAL_BYTES_MAX).contains(&text.len()) {
+        let is_allowed = |it: char| it.is_ascii_alphanumeric() || SERIAL_PUNCTUATION.contains(it);
+        if !text.chars().all(is_allowed) || !(1..=SERIAL_BYTES_MAX).contains(&text.len()) {
             return Err(ParseSerialError);
         }
         let mut bytes = [0; SERIAL_BYTES_MAX];
@@ -111,7 +118,7 @@ mod tests {
 
     #[test]
     fn serial_accepts_only_short_printable_text() {
-        for text in ["a", "WD-WX 11", "12345678901234567890"] {
+        for text in ["a", "WD-WX_11", "#+-.:=@_", "12345678901234567890"] {
             let mut bytes = Vec::new();
             text.parse::<Serial>().unwrap().encode(&mut bytes);
             assert_eq!(Serial::decode(&mut Reader::new(&bytes)).unwrap().as_str(), text);
@@ -121,6 +128,14 @@ mod tests {
         }
         for byte in [0, 0xff] {
             assert!(Serial::decode(&mut Reader::new(&[byte; SERIAL_BYTES_MAX])).is_err());
+        }
+    }
+
+    #[test]
+    fn serial_refuses_characters_that_udev_changes() {
+        for character in r#" /\!"$%&'()*,;<>?[]^`{|}~"#.chars() {
+            let text = format!("a{character}b");
+            assert_eq!(text.parse::<Serial>(), Err(ParseSerialError), "{text}");
         }
     }
 

@@ -6,6 +6,7 @@ mod bad_input;
 mod commands;
 mod counter;
 mod denials;
+mod identity;
 mod paths;
 mod reference;
 mod rig;
@@ -55,6 +56,8 @@ fn commands_and_volume_features_work_with_remote_hosts() {
     volumes::growth_is_announced_on_both_paths(rig);
     volumes::an_encrypted_volume_leaves_no_plaintext_on_the_device(rig);
     volumes::limits_metrics_and_explanations_apply(rig);
+    identity::volumes_of_one_host_share_no_identifier(rig);
+    identity::identifiers_survive_growth_renaming_and_a_restart(rig);
     access::a_connect_may_be_retried_while_meta_is_away(rig);
     access::a_host_must_be_confirmed_after_a_recovery(rig);
 }

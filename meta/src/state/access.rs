@@ -340,8 +340,7 @@ impl Access {
     ) -> Result<(), Refusal> {
         self.check(rpc)?;
         // A mover may write to a user's volume that it overwrites, but may neither change nor delete it.
-        let overwrites =
-            |id| !matches!(rpc, Rpc::UpdateVolume | Rpc::DeleteVolume) && state.overwrites.contains_key(&id);
+        let overwrites = |id| !matches!(rpc, Rpc::UpdateVolume | Rpc::DeleteVolume) && state.backups.is_overwriting(id);
         let restores =
             |id, volume| self.roles.has(Role::Mover) && (state.is_being_restored(id, volume) || overwrites(id));
         let mirrors = |volume: &Volume| {

@@ -16,8 +16,20 @@ use super::events::{Event, EventDetails};
 use super::guests::Liveness;
 use super::map::Map;
 use super::model::Volume;
+use super::parts::tables;
 use super::{Outcome, Refusal, State};
 use crate::limits::{GUEST_ERRORS_PER_VOLUME_MAX, WAIT_EVENTS_MAX};
+
+tables! {
+    /// The replicated records about the errors of guests.
+    pub(crate) struct GuestErrorState {
+        /// The I/O errors that guests have received, by volume. No list is empty.
+        by_volume: Map<VolumeId, Vec<GuestError>>,
+        /// For each volume, the last guest that has lost it because it seemed dead. Unlike those of an evicted guest,
+        /// its errors count.
+        displaced: Map<VolumeId, GuestName>,
+    }
+}
 
 numbered! {
     /// The reason why a guest's request has failed.
@@ -88,7 +100,7 @@ impl State {
     /// Returns the recorded errors of guests by volume, oldest first. During and after a metadata recovery, it may
     /// include volumes that are not in service.
     pub fn guest_errors(&self) -> &Map<VolumeId, Vec<GuestError>> {
-        &self.guest_errors
+        &self.guest_errors.by_volume
     }
 
     /// Whether `error` counts: its guest was not evicted from volume `id`, and has not been restarted (rule E2).
@@ -98,7 +110,7 @@ impl State {
         };
         let guests = &volume.guests;
         if error.cause == ErrorCause::Fenced {
-            let displaced = self.displaced_guests.get(&id);
+            let displaced = self.guest_errors.displaced.get(&id);
             return displaced.is_some_and(|name| guests.shared || *name == error.guest);
         }
         match guests.lost.iter().find(|loser| loser.name == error.guest) {
@@ -120,7 +132,7 @@ impl State {
             if !self.is_error_relevant(*id, error) {
                 continue;
             }
-            let is_new = merge(self.guest_errors.get_or_insert_with(*id, Vec::new), error);
+            let is_new = merge(self.guest_errors.by_volume.get_or_insert_with(*id, Vec::new), error);
             if !is_new || !error.is_critical {
                 continue;
             }
@@ -146,7 +158,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let (id, volume) = self.find(&command.volume)?;
         let name = volume.name.clone();
-        let Some(errors) = self.guest_errors.remove(&id) else {
+        let Some(errors) = self.guest_errors.by_volume.remove(&id) else {
             let message = format!("volume `{name}` has no guest errors: `cairn health guests` lists those that do");
             return Err(Refusal::new(Code::InvalidArgument, message));
         };
@@ -161,8 +173,8 @@ impl State {
         let after = self.volumes.clone();
         for (id, old, new) in after.changes_since(before) {
             let Some(new) = new.filter(|volume| volume.trash.is_none()) else {
-                self.guest_errors.remove(id);
-                self.displaced_guests.remove(id);
+                self.guest_errors.by_volume.remove(id);
+                self.guest_errors.displaced.remove(id);
                 continue;
             };
             let Some(old) = old else { continue };
@@ -179,11 +191,12 @@ impl State {
                 Command::Guest(GuestCommand::Attach(attach)) if attach.repair_worker => {
                     let was_served = old.is_guest_held() || (old.guests.shared && old.is_held_for_guest());
                     if was_served && !old.is_evicted() {
-                        self.displaced_guests
+                        self.guest_errors
+                            .displaced
                             .insert(*id, owner_of(old).unwrap_or(GuestName::NONE));
                     }
                 }
-                _ if has_new_turn => drop(self.displaced_guests.remove(id)),
+                _ if has_new_turn => drop(self.guest_errors.displaced.remove(id)),
                 _ => {}
             }
         }
@@ -198,12 +211,12 @@ impl State {
         let is_anonymous = name == GuestName::NONE;
         let is_other = former != Some(name);
         match former {
-            Some(former) if is_dead && is_other => drop(self.displaced_guests.insert(id, former)),
+            Some(former) if is_dead && is_other => drop(self.guest_errors.displaced.insert(id, former)),
             // The displaced guest had got the volume back, and now loses it for another reason.
             _ if old.is_held_for_guest()
-                && (old.guests.shared || (is_other && self.displaced_guests.get(&id) == former.as_ref())) =>
+                && (old.guests.shared || (is_other && self.guest_errors.displaced.get(&id) == former.as_ref())) =>
             {
-                self.displaced_guests.remove(&id);
+                self.guest_errors.displaced.remove(&id);
             }
             _ => {}
         }
@@ -219,17 +232,17 @@ impl State {
     fn follow_departure(&mut self, id: VolumeId, old: &Volume, claim: &Claim) {
         let name = claim.guest.name;
         let has_stopped = matches!(claim.kind, ClaimKind::Disconnect | ClaimKind::Exited);
-        if has_stopped && owner_of(old) != Some(name) && self.displaced_guests.get(&id) == Some(&name) {
-            self.displaced_guests.remove(&id);
+        if has_stopped && owner_of(old) != Some(name) && self.guest_errors.displaced.get(&id) == Some(&name) {
+            self.guest_errors.displaced.remove(&id);
             self.retain_errors(id, |error| error.guest != name);
         }
     }
 
     fn retain_errors(&mut self, id: VolumeId, keep: impl Fn(&GuestError) -> bool) {
-        let mut errors = self.guest_errors.remove(&id).unwrap_or_default();
+        let mut errors = self.guest_errors.by_volume.remove(&id).unwrap_or_default();
         errors.retain(keep);
         if !errors.is_empty() {
-            self.guest_errors.insert(id, errors);
+            self.guest_errors.by_volume.insert(id, errors);
         }
     }
 }

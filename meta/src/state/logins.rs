@@ -18,11 +18,36 @@ use crate::state::access::Caller;
 use crate::state::codec::record;
 use crate::state::command::Command;
 use crate::state::events::{Event, EventDetails};
+use crate::state::map::Map;
+use crate::state::parts::tables;
 use crate::state::principals::{Principal, PrincipalProfile};
 use crate::state::{Outcome, Refusal, State};
 
 /// The roles that a person who signs in to a console may have.
 const PERSON_ROLES: [Role; 4] = [Role::Operator, Role::Observer, Role::Provisioner, Role::Backup];
+
+tables! {
+    /// The means by which people sign in to consoles, and their sessions.
+    pub(crate) struct Logins {
+        /// The passwords of people, by name.
+        passwords: Map<String, Password>,
+        /// The last unused sign-in code of each person.
+        sign_in_codes: Map<String, SignInCode>,
+        /// The sessions in shared consoles, by their keys.
+        sessions: Map<Fingerprint, Session>,
+    }
+}
+
+#[cfg(test)]
+impl Logins {
+    pub(super) fn password(&self, name: &str) -> Option<&Password> {
+        self.passwords.get(name)
+    }
+
+    pub(super) fn session_count(&self) -> usize {
+        self.sessions.len()
+    }
+}
 
 record! {
     /// The password of a person.
@@ -125,7 +150,7 @@ fn wrong_password(code: Code) -> Refusal {
 impl State {
     /// Returns whether the person `name` has a password.
     pub fn has_password(&self, name: &str) -> bool {
-        self.passwords.contains_key(name)
+        self.logins.passwords.contains_key(name)
     }
 
     /// Returns whether the principal with `key` has a password.
@@ -159,7 +184,7 @@ impl State {
 
     /// Returns the claims for the certificate of the session with `key`, or `None` if there is no such session.
     pub fn session_claims(&self, key: Fingerprint) -> Option<Claims> {
-        let session = self.sessions.get(&key)?;
+        let session = self.logins.sessions.get(&key)?;
         let principal = self.principals.get(&session.name)?;
         Some(Claims {
             expires_unix_s: Some(session.expires_ms.div_ceil(1000)),
@@ -170,7 +195,7 @@ impl State {
 
     /// Returns the key of `principal` for which `caller` acts at `time_ms`: that of its session, or else its own.
     pub(super) fn acting_key(&self, caller: &Caller, principal: &Principal, time_ms: u64) -> Fingerprint {
-        match self.sessions.get(&caller.key) {
+        match self.logins.sessions.get(&caller.key) {
             Some(session) if session.name == caller.name && time_ms < session.expires_ms => {
                 session.credential_key.unwrap_or(principal.key)
             }
@@ -196,7 +221,7 @@ impl State {
         if self.is_open(&attempt) || self.matching_code(&attempt, time_ms).is_some() {
             return Ok(attempt.into());
         }
-        let password = self.passwords.get(&attempt.name);
+        let password = self.logins.passwords.get(&attempt.name);
         let subject = match password.is_some_and(|it| it.addresses.contains(&attempt.address)) {
             true => format!("{} {}", attempt.name, attempt.address),
             false => attempt.name.clone(),
@@ -243,13 +268,14 @@ impl State {
     }
 
     fn is_open(&self, attempt: &OpenSession) -> bool {
-        self.sessions
+        self.logins
+            .sessions
             .get(&attempt.key)
             .is_some_and(|it| it.name == attempt.name)
     }
 
     fn is_password_right(&self, attempt: &OpenSession, time_ms: u64) -> bool {
-        let password = self.passwords.get(&attempt.name);
+        let password = self.logins.passwords.get(&attempt.name);
         password.is_some_and(|it| it.verifier == attempt.verifier)
             && self.unexpired_principal(&attempt.name, time_ms).is_some()
     }
@@ -257,7 +283,7 @@ impl State {
     /// Returns the code that `attempt` has entered. A code never sets a password (rule SI4).
     fn matching_code(&self, attempt: &OpenSession, time_ms: u64) -> Option<&SignInCode> {
         let principal = self.unexpired_principal(&attempt.name, time_ms)?;
-        self.sign_in_codes.get(&attempt.name).filter(|code| {
+        self.logins.sign_in_codes.get(&attempt.name).filter(|code| {
             code.verifier == attempt.verifier
                 && time_ms < code.expires_ms
                 && attempt.new_verifier.is_none()
@@ -277,7 +303,8 @@ impl State {
         self.forget_logins(name);
         if let Some(verifier) = verifier {
             let addresses = Vec::new();
-            self.passwords
+            self.logins
+                .passwords
                 .insert(name.to_string(), Password { verifier, addresses });
         }
         let details = EventDetails::PasswordSet {
@@ -304,7 +331,7 @@ impl State {
             key: command.key,
             expires_ms: time_ms.saturating_add(SIGN_IN_CODE_LIFETIME_MS),
         };
-        self.sign_in_codes.insert(by.to_string(), code);
+        self.logins.sign_in_codes.insert(by.to_string(), code);
         Ok(Outcome::Done)
     }
 
@@ -319,7 +346,7 @@ impl State {
         if credential_key.is_none() && !self.is_password_right(command, time_ms) {
             return Err(wrong_password(Code::PrincipalNotFound));
         }
-        if self.sessions.contains_key(&command.key) {
+        if self.logins.sessions.contains_key(&command.key) {
             return Err(Refusal::new(Code::InvalidArgument, "another session has this key"));
         }
         let end_ms = self.principal(name)?.expires_ms.unwrap_or(u64::MAX);
@@ -327,9 +354,9 @@ impl State {
             self.replace_password(time_ms, name, command.new_verifier);
         }
         if credential_key.is_some() {
-            self.sign_in_codes.remove(name);
+            self.logins.sign_in_codes.remove(name);
         }
-        if let Some(password) = self.passwords.get_mut(name) {
+        if let Some(password) = self.logins.passwords.get_mut(name) {
             password.addresses.retain(|known| known != address);
             password.addresses.insert(0, address.clone());
             password.addresses.truncate(KNOWN_ADDRESSES_MAX);
@@ -343,7 +370,7 @@ impl State {
             credential_key,
             expires_ms: time_ms.saturating_add(SESSION_LIFETIME_MS).min(end_ms),
         };
-        self.sessions.insert(command.key, session);
+        self.logins.sessions.insert(command.key, session);
         let details = EventDetails::SignedIn {
             credential: name.clone(),
             address: address.clone(),
@@ -355,8 +382,12 @@ impl State {
     }
 
     pub(super) fn close_session(&mut self, time_ms: u64, by: &str, command: &CloseSession) -> Result<Outcome, Refusal> {
-        if self.sessions.get(&command.key).is_some_and(|it| it.console == by)
-            && let Some(session) = self.sessions.remove(&command.key)
+        if self
+            .logins
+            .sessions
+            .get(&command.key)
+            .is_some_and(|it| it.console == by)
+            && let Some(session) = self.logins.sessions.remove(&command.key)
         {
             let details = EventDetails::SignedOut {
                 credential: session.name,
@@ -379,31 +410,31 @@ impl State {
     /// Removes the password, the code and the sessions of the principal `name`, also those that it has opened as a
     /// console (rule SI3).
     pub(super) fn forget_logins(&mut self, name: &str) {
-        self.passwords.remove(name);
-        self.sign_in_codes.remove(name);
+        self.logins.passwords.remove(name);
+        self.logins.sign_in_codes.remove(name);
         self.end_sessions(|session| session.name == name || session.console == name);
     }
 
     /// Removes all passwords, codes and sessions from a recovered state (rule SI7).
     pub(super) fn forget_all_logins(&mut self) {
-        self.passwords.clear();
-        self.sign_in_codes.clear();
-        self.sessions.clear();
+        self.logins.passwords.clear();
+        self.logins.sign_in_codes.clear();
+        self.logins.sessions.clear();
     }
 
     fn end_sessions(&mut self, has_ended: impl Fn(&Session) -> bool) {
-        let ended = self.sessions.iter().filter(|(_, session)| has_ended(session));
+        let ended = self.logins.sessions.iter().filter(|(_, session)| has_ended(session));
         for key in Vec::from_iter(ended.map(|(key, _)| *key)) {
-            self.sessions.remove(&key);
+            self.logins.sessions.remove(&key);
         }
     }
 
     /// If `limit` sessions match `is_counted`, ends the one that would expire first.
     fn make_room_for_session(&mut self, limit: usize, is_counted: impl Fn(&Session) -> bool) {
-        let counted = self.sessions.iter().filter(|(_, session)| is_counted(session));
+        let counted = self.logins.sessions.iter().filter(|(_, session)| is_counted(session));
         let counted = Vec::from_iter(counted.map(|(key, session)| (session.expires_ms, *key)));
         if let Some((_, key)) = counted.iter().min().filter(|_| counted.len() >= limit) {
-            self.sessions.remove(key);
+            self.logins.sessions.remove(key);
         }
     }
 }

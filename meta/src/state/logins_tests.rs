@@ -90,7 +90,7 @@ fn a_session_ends_with_its_password_its_person_and_its_console() {
         apply(state, CONSOLE, open(PASSWORD, 20)).unwrap();
         apply(state, by, ending.clone()).unwrap();
         assert!(!is_signed_in(state, 20), "{ending:?}");
-        let password = state.passwords.get("anna").map(|it| it.verifier);
+        let password = state.logins.password("anna").map(|it| it.verifier);
         assert_eq!(password == Some([PASSWORD; 32]), keeps_password, "{ending:?}");
     }
 }
@@ -177,7 +177,7 @@ fn a_person_has_a_bounded_number_of_sessions() {
         apply(state, CONSOLE, open(PASSWORD, key)).unwrap();
         assert!(is_signed_in(state, key));
     }
-    assert_eq!(state.sessions.len(), SESSIONS_PER_PERSON_MAX);
+    assert_eq!(state.logins.session_count(), SESSIONS_PER_PERSON_MAX);
 }
 
 #[test]

@@ -422,12 +422,7 @@ tables! {
         /// Ids of the metadata servers that were removed.
         pub(crate) former_members: Vec<u64>,
         pub(crate) principals: Map<String, Principal>,
-        /// The passwords of people, by name.
-        pub(crate) passwords: Map<String, super::logins::Password>,
-        /// The last unused sign-in code of each person.
-        pub(crate) sign_in_codes: Map<String, super::logins::SignInCode>,
-        /// The sessions in shared consoles, by their keys.
-        pub(crate) sessions: Map<Fingerprint, super::logins::Session>,
+        pub(crate) logins: super::logins::Logins,
         /// Fingerprints of the revoked credential keys, oldest first. Entries are removed only when the cluster's root
         /// key is replaced.
         pub(crate) revoked: Vec<Fingerprint>,
@@ -449,11 +444,7 @@ tables! {
         pub(crate) devices: Map<DeviceId, Device>,
         pub(crate) nodes: Map<NodeId, Node>,
         pub(crate) exports: Map<String, super::exports::Export>,
-        /// The I/O errors that guests have received, by volume. No list is empty.
-        pub(crate) guest_errors: Map<VolumeId, Vec<super::guest_errors::GuestError>>,
-        /// For each volume, the last guest that has lost it because it seemed dead. Unlike those of an evicted guest,
-        /// its errors count.
-        pub(crate) displaced_guests: Map<VolumeId, cairn_proto::ids::GuestName>,
+        pub(crate) guest_errors: super::guest_errors::GuestErrorState,
         pub(crate) twins: super::twins::Twins,
         pub(crate) hosts: super::hosts::Hosts,
         pub(crate) sets: super::sets::SetState,
@@ -465,12 +456,6 @@ tables! {
         pub(crate) backups: super::backups::BackupState,
         /// The bytes that each backup store holds.
         pub(crate) store_usage: super::backups::usage::Usage,
-        /// The last checkpoint of each open job that has one.
-        pub(crate) job_checkpoints: Map<u64, Vec<u8>>,
-        /// The existing volumes that open restore jobs overwrite.
-        pub(crate) overwrites: Map<VolumeId, super::backups::Overwrite>,
-        /// The backups from which volumes are being filled.
-        pub(crate) backup_origins: Map<VolumeId, super::backups::instant::BackupOrigin>,
         pub(crate) tenants: Map<String, super::tenants::Tenant>,
         /// Monotonic clock by which snapshot deletion locks expire: total time in milliseconds during which the cluster
         /// had both a leader and a locked snapshot.

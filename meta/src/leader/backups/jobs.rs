@@ -362,8 +362,8 @@ pub(super) fn to_job(state: &State, id: u64, now_ms: Option<u64>) -> MoverJob {
         created_unix_ms: job.created_ms,
         grace_ms: state.store_usage.grace_of(id),
         checkpoint: state
-            .job_checkpoints
-            .get(&id)
+            .backups
+            .checkpoint(id)
             .and_then(|it| JobCheckpoint::from_bytes(it)),
     }
 }

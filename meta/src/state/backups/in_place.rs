@@ -65,7 +65,7 @@ impl State {
             job: self.backups.last_job,
             size_bytes: command.size_bytes,
         };
-        self.overwrites.insert(command.volume, overwrite);
+        self.backups.overwrites.insert(command.volume, overwrite);
         Ok(Outcome::Done)
     }
 
@@ -109,14 +109,14 @@ impl State {
 
     /// Returns the volume that the open job `job` overwrites.
     pub(crate) fn overwritten_by(&self, job: u64) -> Option<VolumeId> {
-        let found = self.overwrites.iter().find(|(_, it)| it.job == job);
+        let found = self.backups.overwrites.iter().find(|(_, it)| it.job == job);
         found.map(|(id, _)| *id)
     }
 
     /// Ends the import into volume `id`, which a mover has overwritten, and gives the volume the backup's size.
     pub(super) fn finish_in_place(&mut self, time_ms: u64, id: VolumeId) -> Result<(), Refusal> {
         self.find_live(&VolumeRef::Id(id))?;
-        let size_bytes = self.overwrites[&id].size_bytes;
+        let size_bytes = self.backups.overwrites[&id].size_bytes;
         let (_, volume) = self.find_mut(&VolumeRef::Id(id))?;
         volume.finish_import_keeping_undo(time_ms.saturating_add(UNDONE_KEPT_MS));
         // The mover has cleared the rest, so a later growth shows zeroes. A clone can't be smaller than its origin.

@@ -102,14 +102,16 @@ impl State {
     /// Returns the location of the backup from which volume `id` is being filled.
     pub(crate) fn backup_origin(&self, id: VolumeId) -> Option<&BackupOrigin> {
         // The devices may have had a newer record of the volume than the copy from which the metadata was recovered.
-        self.backup_origins
+        self.backups
+            .origins
             .get(&id)
             .filter(|_| self.volumes.get(&id).is_some_and(Volume::is_filling))
     }
 
     /// Iterates over the volumes that are being filled from a known location, including those in the trash.
     pub(crate) fn filling_volumes(&self) -> impl Iterator<Item = (VolumeId, &BackupOrigin)> {
-        self.backup_origins
+        self.backups
+            .origins
             .keys()
             .filter_map(|id| Some((*id, self.backup_origin(*id)?)))
     }
@@ -152,7 +154,7 @@ impl State {
             ..spec.clone()
         };
         self.check_job_spec(&checked, &[&spec.volume])?;
-        let is_counted = resumed.is_some_and(|id| self.backup_origins.contains_key(&id));
+        let is_counted = resumed.is_some_and(|id| self.backups.origins.contains_key(&id));
         if !is_counted {
             self.check_filling_limits(&spec)?;
         }
@@ -237,7 +239,7 @@ impl State {
             store: origin.spec.store.clone(),
         };
         self.volumes.insert(id, linked);
-        self.backup_origins.insert(id, origin);
+        self.backups.origins.insert(id, origin);
         let outcome = self.finish_job(time_ms, finish);
         if self.volumes.contains_key(&id) {
             self.log_volume_event(id, time_ms, details);

@@ -89,7 +89,7 @@ fn no_job_deletes_a_usable_volume_or_gives_it_another_backup() {
     fixture.apply(attach("new", 1, false)).unwrap();
     let before = fixture.0.volumes[&NEW].clone();
     assert_eq!(before.history.origin, Some(CloneOrigin::backup(TAG, GIB)));
-    fixture.0.backup_origins.clear();
+    fixture.0.backups.origins.clear();
     assert!(!fixture.0.is_origin_gone(NEW));
     for job in 2..=4 {
         fixture.apply(instant(job, true)).unwrap();
@@ -146,7 +146,7 @@ fn the_backup_stays_until_the_volume_is_filled() {
         epochs: fixture.0.groups_of(NEW).map(|(_, group)| group.epoch).collect(),
     };
     fixture.apply(end).unwrap();
-    assert!(fixture.0.backup_origins.is_empty());
+    assert!(fixture.0.backups.origins.is_empty());
     fixture.apply(delete(4, "b1")).unwrap();
     assert_eq!(fixture.refused(instant(5, true)), Code::InvalidArgument);
 }
@@ -167,12 +167,12 @@ fn zeroes_need_the_consent_of_the_user() {
 #[test]
 fn a_tenant_gets_only_its_share_of_the_filling_volumes() {
     let mut state = filling().0;
-    let mut origin = state.backup_origins[&NEW].clone();
+    let mut origin = state.backups.origins[&NEW].clone();
     origin.spec = restore("v", "busy/new");
     for number in 0..TENANT_BACKUP_ORIGINS_MAX as u64 {
         assert_eq!(state.check_filling_limits(&origin.spec), Ok(()));
         state.volumes.insert(VolumeId(10 + number), state.volumes[&NEW].clone());
-        state.backup_origins.insert(VolumeId(10 + number), origin.clone());
+        state.backups.origins.insert(VolumeId(10 + number), origin.clone());
     }
     assert_eq!(
         state.check_filling_limits(&origin.spec).unwrap_err().code,

@@ -63,6 +63,12 @@ tables! {
         pub(crate) last_job: u64,
         pub open: Map<u64, Job>,
         pub ended: Map<u64, Job>,
+        /// The last checkpoint of each open job that has one.
+        checkpoints: Map<u64, Vec<u8>>,
+        /// The existing volumes that open restore jobs overwrite.
+        overwrites: Map<VolumeId, Overwrite>,
+        /// The backups from which volumes are being filled.
+        origins: Map<VolumeId, instant::BackupOrigin>,
     }
 }
 
@@ -368,6 +374,21 @@ impl JobSpec {
 }
 
 impl BackupState {
+    /// Returns the last checkpoint of the open job `id`.
+    pub(crate) fn checkpoint(&self, id: u64) -> Option<&Vec<u8>> {
+        self.checkpoints.get(&id)
+    }
+
+    /// Returns whether an open restore job overwrites volume `id`.
+    pub(super) fn is_overwriting(&self, id: VolumeId) -> bool {
+        self.overwrites.contains_key(&id)
+    }
+
+    /// Drops the location of the backup from which volume `id` was being filled.
+    pub(super) fn forget_origin(&mut self, id: VolumeId) {
+        self.origins.remove(&id);
+    }
+
     /// Returns the open or ended job `id`. Fails if it is unknown, or has been dropped from the history.
     pub fn job(&self, id: u64) -> Result<&Job, Refusal> {
         self.open

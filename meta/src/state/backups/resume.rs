@@ -44,7 +44,7 @@ impl State {
             return Err(no_job(command.id));
         }
         check_checkpoint(&command.checkpoint)?;
-        self.job_checkpoints.insert(command.id, command.checkpoint.clone());
+        self.backups.checkpoints.insert(command.id, command.checkpoint.clone());
         Ok(Outcome::Done)
     }
 
@@ -67,14 +67,14 @@ impl State {
     /// Returns whether an open restore job fills volume `id`, so that the leader must not undo its import (rule JC2).
     pub(crate) fn is_restore_target(&self, id: VolumeId) -> bool {
         let is_partial = || self.volumes.get(&id).is_some_and(|it| self.is_being_restored(id, it));
-        self.overwrites.contains_key(&id) || is_partial()
+        self.backups.overwrites.contains_key(&id) || is_partial()
     }
 
     /// Drops the checkpoint of a job that has ended, and releases the volume that it was overwriting.
     pub(super) fn release_job(&mut self, job: u64) {
-        self.job_checkpoints.remove(&job);
+        self.backups.checkpoints.remove(&job);
         if let Some(id) = self.overwritten_by(job) {
-            self.overwrites.remove(&id);
+            self.backups.overwrites.remove(&id);
         }
     }
 }

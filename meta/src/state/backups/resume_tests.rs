@@ -91,7 +91,10 @@ fn a_restore_passes_to_the_next_client_with_its_checkpoint() {
         fixture.0.volumes[&partial].holder.is_some(),
         "a repeated claim changes nothing"
     );
-    assert_eq!(State::decode(&fixture.0.encode()).unwrap().job_checkpoints[&1], [7; 3]);
+    assert_eq!(
+        State::decode(&fixture.0.encode()).unwrap().backups.checkpoints[&1],
+        [7; 3]
+    );
 
     fixture
         .apply(FinishJob {
@@ -100,7 +103,7 @@ fn a_restore_passes_to_the_next_client_with_its_checkpoint() {
         })
         .unwrap();
     assert_eq!(fixture.0.names["new"], partial);
-    assert!(fixture.0.job_checkpoints.is_empty());
+    assert!(fixture.0.backups.checkpoints.is_empty());
     assert_eq!(fixture.refused(save(3)), Code::JobNotFound);
 }
 

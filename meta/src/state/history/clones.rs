@@ -288,7 +288,7 @@ impl State {
     /// snapshot `origin`. If that snapshot was already deleted and kept only for its clones, it is removed together
     /// with the last one.
     pub(in crate::state) fn release_origin(&mut self, time_ms: u64, clone: VolumeId, origin: &CloneOrigin) {
-        self.backup_origins.remove(&clone);
+        self.backups.forget_origin(clone);
         let may_end_retention = self.may_end_retention(origin.volume);
         self.change_source(origin, |source| {
             source.clones.remove(&clone);

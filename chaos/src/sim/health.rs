@@ -154,6 +154,8 @@ impl World {
                 .any(|it| it.replicas < cairn_meta::limits::DEFAULT_REPLICAS || it.replica_change.is_some()),
             // The seed may end before the operator has upgraded every process.
             VersionsMixed => self.options.upgrade,
+            // A recovery has dropped an increase of the replicas, or schedules (rule M13).
+            VolumeUnfinished => self.options.recoveries > 0 && state.volumes().values().any(|it| it.losses.any()),
             // The simulated disks are tiny.
             NearlyFull | PoolFull | NoRebuildRoom => true,
             VolumesDegraded | VolumesUnavailable | OneReplicaLeft | NoSpare | CopyStalled => {

@@ -130,6 +130,12 @@ pub enum Event {
         /// The volume's new size.
         size: ByteSize,
     },
+    /// This client has changed the volume's record at the metadata servers. Later operations wait for the new
+    /// descriptor (rule M12).
+    Revised {
+        /// The volume whose record has changed.
+        volume: VolumeHandle,
+    },
     /// Supplies the key of an encrypted volume that was opened without it. Must be delivered before the metadata
     /// response that lets I/O proceed: the grant of write access, or the confirmation of a read made without write
     /// access.

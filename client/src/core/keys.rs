@@ -36,6 +36,8 @@ pub(super) struct Capabilities {
     waiting: Vec<(OpToken, Operation)>,
     /// Whether the newest capability was signed by the root key that is being retired.
     has_old_root: bool,
+    /// Whether all operations wait for the next descriptor.
+    awaits_descriptor: bool,
 }
 
 impl Capabilities {
@@ -46,6 +48,7 @@ impl Capabilities {
             size,
             waiting: Vec::new(),
             has_old_root: false,
+            awaits_descriptor: false,
         }
     }
 
@@ -97,7 +100,8 @@ impl Attachment {
     pub(super) fn submit(&mut self, now: Time, op: OpToken, operation: Operation) {
         let is_beyond = self.capabilities.is_beyond(operation.range());
         // A check whether blocks are blank is the first step of a write, so it waits too.
-        if is_beyond && (!operation.is_read() || matches!(operation, Operation::Blank { .. })) {
+        let is_write = !operation.is_read() || matches!(operation, Operation::Blank { .. });
+        if self.capabilities.awaits_descriptor || (is_beyond && is_write) {
             return self.capabilities.waiting.push((op, operation));
         }
         self.coordinator
@@ -118,6 +122,7 @@ impl Attachment {
 
     fn take_descriptor(&mut self, now: Time, described: SizedDescriptor, groups: &[GroupConfig]) {
         self.capabilities.descriptor_size = described.size;
+        self.capabilities.awaits_descriptor = false;
         self.coordinator
             .handle(now, replication::Event::Descriptor(Box::new(described.descriptor)));
         self.coordinator
@@ -136,6 +141,16 @@ impl Attachment {
 }
 
 impl ClientCore {
+    /// Fetches the volume's descriptor, and holds operations back until it arrives.
+    pub(super) fn handle_revised(&mut self, handle: VolumeHandle) {
+        if let Some(attachment) = self.volumes.get_mut(&handle).and_then(|volume| volume.attachment()) {
+            attachment.capabilities.awaits_descriptor = true;
+            // A refresh in flight may have been processed before the change, so issue a new one.
+            let refresh = &mut attachment.refresh;
+            (refresh.request, refresh.is_wanted, refresh.requested_at) = (None, true, None);
+        }
+    }
+
     /// Starts the rotation to the client's new key `key`.
     pub(super) fn handle_key_rotated(&mut self, key: Fingerprint) {
         (self.rotation.key, self.rotation.tick_at) = (Some(key), Some(self.now));
@@ -197,6 +212,7 @@ impl ClientCore {
             .is_some_and(|old| newest.is_valid(old, self.config.cluster));
         let is_wanted = has_old_key
             || has_old_root
+            || attachment.capabilities.awaits_descriptor
             || u64::from(newest.chunks) < size.chunks()
             || attachment.capabilities.descriptor_size < size;
         attachment.capabilities.has_old_root = has_old_root;

@@ -192,6 +192,7 @@ impl ClientCore {
                 }
                 self.want_capability(volume);
             }
+            Event::Revised { volume } => self.handle_revised(volume),
             Event::Incarnation(card) => self.adopt_incarnation(card),
             Event::Rotated(key) => self.handle_key_rotated(key),
             Event::RootRetires(root) => self.handle_root_retiring(root),

@@ -170,6 +170,13 @@ impl Context<'_> {
         self.driver.core.size(handle)
     }
 
+    /// Makes later operations wait until the client has fetched the open volume's descriptor again.
+    pub(crate) fn note_revised(&mut self) {
+        if let Some(volume) = self.driver.volumes.handle_of_user(self.slot.id.key) {
+            self.driver.core.handle(self.driver.now, api::Event::Revised { volume });
+        }
+    }
+
     /// Records that the open volume has grown to `size`. Needed only while another client may hold the volume, because
     /// a holder learns of that by itself.
     pub fn grow(&mut self, size: ByteSize) {

@@ -282,6 +282,12 @@ impl Volume {
         }
     }
 
+    /// Reports that the program has changed the volume's record at the metadata servers, such as by starting an
+    /// import. The devices then get the new record before any later write.
+    pub fn note_revised(&self) {
+        self.usage.address.send(handle::Message::Revised);
+    }
+
     /// Closes the volume: waits for operations in flight, and gives up write access. Closing the last handle also
     /// unregisters the program as the volume's user. It may open the volume again later, but must then discard any
     /// cached content.

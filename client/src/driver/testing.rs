@@ -142,6 +142,7 @@ impl Core for TestCore {
             Event::Incarnation(_) => "incarnation".to_string(),
             Event::Revoked(_) => "revoked".to_string(),
             Event::Unlocked { .. } => "unlocked".to_string(),
+            Event::Revised { .. } => "revised".to_string(),
             Event::Grown { size, .. } => format!("grown {}", size.0),
             Event::Meta(response) => format!("meta {}", response.request.0),
             Event::RepairVolume { description, .. } => format!("repair {}", description.name),

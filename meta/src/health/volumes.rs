@@ -256,13 +256,23 @@ pub(super) fn failing_schedules(cluster: &ClusterView<'_>, access: &Access) -> O
     Some(Problem::new(ProblemCode::ScheduleFailing, message).with_extent(1 + others))
 }
 
-/// Returns a problem for each volume that an interrupted import or CLI command has left unfinished. Covers only volumes
-/// that the caller may see.
+/// Returns a problem for each volume that an interrupted import, a CLI command or a metadata recovery has left
+/// unfinished. Covers only volumes that the caller may see.
 pub(crate) fn unfinished(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem> {
     let settled_ms = cluster.clocks().expiry_ms().saturating_sub(COMMAND_SILENCE_MS);
     let left = cluster.state.watchlist().unfinished.iter().filter_map(|id| {
         let volume = &cluster.state.volumes()[id];
         let name = &volume.name;
+        if volume.history.import.is_none() && !volume.is_partial() {
+            let message = format!(
+                "the metadata recovery has kept the data of volume `{name}`, but lost {}: set that again, then run \
+                 `cairn volume adopt id:{}`",
+                volume.losses.description()?,
+                id.0
+            );
+            let problem = Problem::new(ProblemCode::VolumeUnfinished, message).about(name);
+            return cluster.may_access(access, Rpc::GetVolume, *id).then_some(problem);
+        }
         let is_marked = volume.history.import.is_some() || volume.created_ms <= settled_ms;
         if !is_marked || cluster.state.is_restore_target(*id) || !cluster.may_access(access, Rpc::GetVolume, *id) {
             return None;
@@ -278,6 +288,10 @@ pub(crate) fn unfinished(cluster: &ClusterView<'_>, access: &Access) -> Vec<Prob
         }
         let message = match volume.history.import {
             Some(_) => format!("an import into volume `{name}` was interrupted and is being rolled back"),
+            None if name.ends_with(cairn_api::names::RESTORING) => format!(
+                "volume `{name}` is incomplete because its restore was interrupted: run `cairn volume delete {name} \
+                 --now`, and repeat the restore"
+            ),
             None => format!(
                 "volume `{name}` is incomplete because the command that was creating it was interrupted: run that \
                  command again, or run `cairn volume delete {name} --now`"

@@ -91,9 +91,15 @@ impl CompressionState {
         self.ended.remove(&id);
     }
 
-    pub(super) fn forget_compactions(&mut self) {
-        self.running.clear();
-        self.ended = Map::default();
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let CompressionState {
+            // Lost: a compaction changes no contents, and can be started again.
+            running,
+            ended,
+        } = self;
+        running.clear();
+        ended.clear();
     }
 }
 

@@ -31,6 +31,17 @@ tables! {
     }
 }
 
+impl GuestErrorState {
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let GuestErrorState {
+            // From the backup, or lost: these only report.
+            by_volume: _,
+            displaced: _,
+        } = self;
+    }
+}
+
 numbered! {
     /// The reason why a guest's request has failed.
     pub enum ErrorCause {

@@ -142,6 +142,9 @@ impl State {
         }
         if !events.is_empty() {
             new.revise_urgently();
+        } else if new.attributes.schedules.is_empty() != old.attributes.schedules.is_empty() {
+            // The descriptor says whether there are schedules to lose (rule M13).
+            new.revise();
         }
         for (differs, details) in [
             (

@@ -79,6 +79,18 @@ tables! {
     }
 }
 
+impl LoadArchive {
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let LoadArchive {
+            // From the backup, or lost: these are statistics.
+            cluster: _,
+            volumes: _,
+            devices: _,
+        } = self;
+    }
+}
+
 impl IoTotals {
     fn combine(self, other: IoTotals, operation: &impl Fn(u64, u64) -> u64) -> IoTotals {
         IoTotals {

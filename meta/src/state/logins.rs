@@ -38,6 +38,21 @@ tables! {
     }
 }
 
+impl Logins {
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let Logins {
+            // Lost on purpose: the backup may have a secret that has leaked since (rule SI7).
+            passwords,
+            sign_in_codes,
+            sessions,
+        } = self;
+        passwords.clear();
+        sign_in_codes.clear();
+        sessions.clear();
+    }
+}
+
 #[cfg(test)]
 impl Logins {
     pub(super) fn password(&self, name: &str) -> Option<&Password> {
@@ -413,13 +428,6 @@ impl State {
         self.logins.passwords.remove(name);
         self.logins.sign_in_codes.remove(name);
         self.end_sessions(|session| session.name == name || session.console == name);
-    }
-
-    /// Removes all passwords, codes and sessions from a recovered state (rule SI7).
-    pub(super) fn forget_all_logins(&mut self) {
-        self.logins.passwords.clear();
-        self.logins.sign_in_codes.clear();
-        self.logins.sessions.clear();
     }
 
     fn end_sessions(&mut self, has_ended: impl Fn(&Session) -> bool) {

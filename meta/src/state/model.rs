@@ -234,6 +234,8 @@ record! {
         pub holder_revoked: bool,
         /// The change of `replicas` and `write_quorum` that is in progress.
         pub replica_change: Option<super::redundancy::ReplicaChange>,
+        /// The protection that a metadata recovery has lost, until an operator has acknowledged that.
+        pub losses: super::recovery::Losses,
     }
 }
 

@@ -151,6 +151,10 @@ impl Volume {
             replicas: lower.replicas,
             write_quorum: lower.write_quorum,
             replica_change: None,
+            losses: super::recovery::Losses {
+                redundancy: self.losses.redundancy || lower != self.target_redundancy(),
+                ..self.losses
+            },
             ..self.clone()
         }
     }

@@ -201,6 +201,7 @@ impl State {
             replicas_equal: true,
             holder_revoked: false,
             replica_change: None,
+            losses: Default::default(),
             mirror: None,
         };
         volume.qos.inherited = self.defaults_of(&volume);

@@ -24,7 +24,7 @@ pub(crate) struct Watchlist {
     pub(crate) unsettled: Set<VolumeId>,
     /// Volumes held by a repair worker: a storage node that has attached the volume only to repair it.
     pub(crate) in_repair: Set<VolumeId>,
-    /// Volumes that an import, copy or restore is filling, or has left incomplete.
+    /// Volumes that an import, copy or restore is filling, or that it or a metadata recovery has left incomplete.
     pub(crate) unfinished: Set<VolumeId>,
     pub(crate) unclaimed: Set<VolumeId>,
     /// Volumes whose number of replicas or write quorum is changing.
@@ -71,7 +71,7 @@ impl Watchlist {
             it.holder.as_ref().is_some_and(|holder| holder.repair_worker)
         });
         follow(&mut self.unfinished, |it| {
-            it.trash.is_none() && (it.history.import.is_some() || it.is_partial())
+            it.trash.is_none() && (it.history.import.is_some() || it.is_partial() || it.losses.any())
         });
         follow(&mut self.unclaimed, |it| it.unclaimed);
         follow(&mut self.ageing, |it| {

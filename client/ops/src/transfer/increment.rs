@@ -132,6 +132,13 @@ pub(super) async fn apply(
     .await?;
     // Reopen the volume, because beginning the import may have grown it.
     let disk = session.attach(name).await?;
+    // The devices must know of the import before its first write (rule M12).
+    disk.volume.note_revised();
+    disk.touch().await?;
+    // The new record may come from recovered metadata, which has lost the start of the import.
+    if !session.look_up_patiently(name).await?.importing {
+        return Err(Failure::failed("the import was interrupted before its first write").hint("Run the command again."));
+    }
     let mut writer = Writer::new(disk.clone(), false, Some(session.ops.meter(name, image.length())));
     let written = in_thread(move || {
         // A rollback can shrink the source disk. If it grows again, later increments assume zeroes past the smaller

@@ -149,6 +149,22 @@ fn answers_count_only_from_members_that_have_the_configuration() {
 }
 
 #[test]
+fn write_after_a_change_of_the_record_waits_until_a_quorum_has_the_descriptor() {
+    let mut bench = Bench::with_bug(Planted::Nothing);
+    (bench.metadata.revision, bench.meta_down) = (2, true);
+    bench.tell(Event::Revised { volume: V });
+    bench.write(2, 0);
+    assert!(!bench.has_done(2));
+    bench.refuse_on(&[2, 3], "Describe");
+    bench.meta_down = false;
+    bench.pass(A_WHILE);
+    assert!(!bench.has_done(2));
+    bench.refuse_on(&[2], "");
+    bench.pass(A_WHILE);
+    assert!(bench.has_done(2));
+}
+
+#[test]
 fn a_write_to_what_has_grown_waits_until_a_quorum_has_the_new_size() {
     for (planted, is_early) in [(Planted::Nothing, false), (Planted::WriteBeforeDescribe, BUILT_IN)] {
         let mut bench = Bench::with_bug(planted);

@@ -33,6 +33,8 @@ type BasesReply = oneshot::Sender<Result<Bases, MetaError>>;
 /// A control message from a library `Volume` to its handler on the I/O thread.
 pub(super) enum Message {
     ListBases(BasesReply),
+    /// The program has changed the volume's record.
+    Revised,
     /// Stop using the volume. Carries a sender if the program has called `close` and is waiting for write access to be
     /// given up.
     Leave(Option<oneshot::Sender<()>>),
@@ -139,6 +141,7 @@ impl Frontend for Handle {
             Event::Request(op, waiter) => cx.submit(Tag(self.waiters.insert(waiter)), op, self.is_read_only),
             Event::Message(message) => match *message.downcast().expect("only its volume has its address") {
                 Message::Leave(closer) => return self.end(cx, closer),
+                Message::Revised => cx.note_revised(),
                 Message::ListBases(reply) => {
                     let entry = self.listers.vacant_entry();
                     if cx.list_bases(Tag(entry.key()), None, DESCRIBE_DEADLINE).is_ok() {

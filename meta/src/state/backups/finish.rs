@@ -443,9 +443,6 @@ impl State {
                 cancelled(time_ms, "the job was interrupted by a metadata recovery"),
             );
         }
-        // An operator may have cancelled an expiry since the copy of the metadata was made.
-        self.upkeep.deleted.clear();
-        self.sets.open = Default::default();
         self.backups.last_job = self.backups.last_job.max(first_id);
     }
 }

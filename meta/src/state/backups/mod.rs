@@ -374,6 +374,26 @@ impl JobSpec {
 }
 
 impl BackupState {
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let BackupState {
+            // From the backup, or lost. The backups themselves are in their stores.
+            stores: _,
+            series: _,
+            ended: _,
+            // From the backup. Otherwise reads of the unfilled part block, and `origin-missing` is reported.
+            origins: _,
+            // Derived from the incarnation, in `abandon_jobs`.
+            last_job: _,
+            // Lost: `abandon_jobs` cancels the jobs, and their volumes are rolled back or reported (M12).
+            open: _,
+            checkpoints,
+            overwrites,
+        } = self;
+        checkpoints.clear();
+        overwrites.clear();
+    }
+
     /// Returns the last checkpoint of the open job `id`.
     pub(crate) fn checkpoint(&self, id: u64) -> Option<&Vec<u8>> {
         self.checkpoints.get(&id)

@@ -115,6 +115,18 @@ impl StoreUsage {
 }
 
 impl Usage {
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let Usage {
+            // Derived: movers measure the stores again.
+            stores: _,
+            series: _,
+            // Lost with the jobs.
+            graces,
+        } = self;
+        graces.clear();
+    }
+
     /// Returns the totals of `store`, or `None` if no mover has measured it.
     pub fn totals(&self, store: &str) -> Option<&StoreUsage> {
         self.stores.get(store)

@@ -6,6 +6,7 @@
 //! 2. The snapshot of the contents before the import is kept until the import ends.
 //! 3. An import is either finished by its client or rolled back by the leader. The import of an open restore job
 //!    passes from one client to the next instead (rule JC2).
+//! 4. The start and the end of an import raise the revision of the descriptor (rule M12).
 //!
 //! The leader must do the rollback, because otherwise:
 //!
@@ -101,6 +102,9 @@ impl Volume {
             return Err(Refusal::new(Code::StaleGeneration, message));
         }
         if step.finish {
+            if self.history.import.is_some() {
+                self.revise_urgently();
+            }
             self.history.imported_by = Some(client);
             self.end_import();
             return Ok(());
@@ -117,7 +121,9 @@ impl Volume {
             self.history.table.roll_back(undo, number, cut)?;
             self.set_expiry(undo, None);
         }
-        self.history.import = Some(import);
+        if self.history.import.replace(import) != Some(import) {
+            self.revise();
+        }
         Ok(())
     }
 
@@ -160,6 +166,21 @@ impl Volume {
         }
     }
 
+    /// Keeps a recovered import only if its rollback is possible. Call it once the snapshots are recovered.
+    ///
+    /// A table without the snapshot of the old contents is from before the first write or from after the end, so the
+    /// contents are whole. A new volume has no such snapshot. It may be complete, so the leader must not delete it: it
+    /// keeps its temporary name, which is a health problem.
+    pub(in crate::state) fn recover_import(&mut self) {
+        let undone = self.history.undone_import.filter(|(_, head)| *head == self.layer);
+        let mut known = undone.map(|(import, _)| import).into_iter().chain(self.history.import);
+        let import = known.find(|it| it.undo.is_some_and(|undo| self.snapshot(undo).is_ok()));
+        self.history.import = import;
+        if let Some(undo) = import.and_then(|it| it.undo) {
+            self.set_expiry(undo, None);
+        }
+    }
+
     fn end_import(&mut self) {
         if let Some(undo) = self.history.import.take().and_then(|import| import.undo) {
             self.set_expiry(undo, Some(0));
@@ -197,7 +218,9 @@ impl State {
             keep_undone: false,
         };
         let before = volume.clone();
-        self.find_mut(&VolumeRef::Id(id))?.1.end_import();
+        let (_, volume) = self.find_mut(&VolumeRef::Id(id))?;
+        volume.end_import();
+        volume.history.undone_import = Some((command.import, volume.layer));
         if let Err(refusal) = self.roll_back(time_ms, "", &rollback) {
             self.volumes.insert(id, before);
             return Err(refusal);

@@ -100,6 +100,9 @@ record! {
         pub import: Option<Import>,
         /// The client that finished the most recent import, used to recognise its retries.
         pub imported_by: Option<ClientId>,
+        /// The last import that was rolled back, and the layer that it wrote to. A recovery that finds this layer as
+        /// the head repeats the rollback (rule M12).
+        pub undone_import: Option<(Import, Layer)>,
     }
 }
 

@@ -91,11 +91,23 @@ impl Hosts {
     /// Drops what a metadata recovery invalidates. Member ids may be used again, and a removal that was cancelled
     /// after the backup must not resume.
     pub(super) fn reset_for_recovery(&mut self) {
-        self.members.clear();
-        self.retired_members.clear();
-        self.maintenance.clear();
-        self.drains.clear();
-        self.removed.clear();
+        let Hosts {
+            // From the backup, or lost.
+            credentials: _,
+            retired_nodes: _,
+            exposures: _,
+            // Lost on purpose.
+            members,
+            retired_members,
+            maintenance,
+            drains,
+            removed,
+        } = self;
+        members.clear();
+        retired_members.clear();
+        maintenance.clear();
+        drains.clear();
+        removed.clear();
     }
 
     pub(super) fn forget_member(&mut self, id: u64) {

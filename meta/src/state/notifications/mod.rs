@@ -33,6 +33,18 @@ tables! {
 }
 
 impl NotificationState {
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let NotificationState {
+            // Derived: the leader compares these with the current problems.
+            open: _,
+            // From the backup, or lost.
+            receivers: _,
+            outbox: _,
+            last_id: _,
+        } = self;
+    }
+
     fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id

@@ -36,6 +36,18 @@ tables! {
 }
 
 impl Protection {
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let Protection {
+            // Derived: a node that returns by its certificate alone is not admitted.
+            unadmitted: _,
+            // From the backup, or lost: a rekey can then not be undone. The current key is in the descriptor.
+            former_keys: _,
+            // From the backup, or lost: a lock that has ended may then return, but none ends early.
+            lock_ends: _,
+        } = self;
+    }
+
     /// Removes the records of a volume that no longer exists.
     pub(super) fn forget_volume(&mut self, id: VolumeId) {
         self.former_keys.remove(&id);

@@ -5,6 +5,7 @@ use cairn_proto::descriptor::{BODY_BYTES_MAX, Descriptor};
 use cairn_proto::ids::{ClusterId, ClusterIncarnation, ExportId, Family, Generation, GuestName, Revision, VolumeId};
 use cairn_proto::keys::SecretKey;
 
+use super::Losses;
 use crate::limits::PROFILE_NAME_BYTES_MAX;
 use crate::state::codec::{Codec as _, record};
 use crate::state::guests::Guests;
@@ -50,8 +51,21 @@ impl DescriptorGuests {
 
 impl Guests {
     pub(crate) fn for_descriptor(&self) -> DescriptorGuests {
+        // No `..` here: each new field needs a decision (rule M11).
+        let Guests {
+            // Recovered, the guests without their descriptions and claims.
+            shared,
+            guest: _,
+            lost: _,
+            // Derived: a recovery starts a new turn, and the last family is that of the guest.
+            turn: _,
+            last_family: _,
+            // Lost: the next claim is decided as if no migration or displacement had begun.
+            handover: _,
+            is_displaced: _,
+        } = self;
         DescriptorGuests {
-            shared: self.shared,
+            shared: *shared,
             name: self.name(),
             export: self.named().map(|guest| guest.export).unwrap_or_default(),
             process: self.named().and_then(|guest| guest.process),
@@ -74,6 +88,57 @@ impl State {
 }
 
 impl Volume {
+    /// Returns the part of the record that devices store.
+    fn for_descriptor(&self) -> Volume {
+        let known = self.for_recovery();
+        // No `..` here: each new field needs a decision (rule M11).
+        Volume {
+            // Recovered. A change must call `revise`, or `revise_urgently` if its loss would do harm.
+            name: known.name,
+            named: known.named,
+            identity: known.identity,
+            is_replaced: known.is_replaced,
+            tenant: known.tenant,
+            trash: known.trash,
+            size_bytes: known.size_bytes,
+            layout: known.layout,
+            replicas: known.replicas,
+            write_quorum: known.write_quorum,
+            allow_single_replica: known.allow_single_replica,
+            mirror: known.mirror,
+            on_full: known.on_full,
+            compression: known.compression,
+            tcp_takeover: known.tcp_takeover,
+            qos: known.qos,
+            checksum: known.checksum,
+            spread: known.spread,
+            profile: known.profile,
+            key: known.key,
+            created_ms: known.created_ms,
+            // Recovered in part. The guests follow the record, as `DescriptorGuests`.
+            history: known.history.for_descriptor(),
+            guests: Guests::default(),
+            // Derived in `serve` from these values and the reports (M4, M6, M10).
+            layer: known.layer,
+            revision: known.revision,
+            revision_needed: known.revision_needed,
+            generation_floor: known.generation_floor,
+            // Derived in `serve` from the reports alone (M4, M7).
+            generation: Generation::NONE,
+            holder: None,
+            holder_revoked: false,
+            unclaimed: false,
+            replicas_equal: false,
+            // Lost, though a backup has the attributes. `losses` reports what protected the data (M13).
+            attributes: Default::default(),
+            replica_change: None,
+            losses: Losses {
+                schedules: known.losses.schedules || !known.attributes.schedules.is_empty(),
+                ..known.losses
+            },
+        }
+    }
+
     /// Builds the signed summary of the volume that devices store so that lost metadata can be recovered. It is the
     /// volume's record without its current writer, labels, description, schedules and snapshots.
     pub fn descriptor(
@@ -83,18 +148,7 @@ impl Volume {
         cluster: ClusterId,
         incarnation: ClusterIncarnation,
     ) -> Descriptor {
-        let lasting = Volume {
-            generation: Generation::NONE,
-            holder: None,
-            attributes: Default::default(),
-            replicas_equal: false,
-            holder_revoked: false,
-            unclaimed: false,
-            guests: Guests::default(),
-            history: self.history.for_descriptor(),
-            ..self.for_recovery()
-        };
-        let mut content = (lasting, self.guests.for_descriptor());
+        let mut content = (self.for_descriptor(), self.guests.for_descriptor());
         let mut body = content.encode_with_level();
         if self.history.locked_until_ms().is_some() {
             let spans_max = BODY_BYTES_MAX.saturating_sub(body.len()) / LockSpan::BYTES;

@@ -29,7 +29,8 @@ record! {
 }
 
 record! {
-    /// Command that puts into service a volume that had too few replicas when the metadata recovery finished.
+    /// Command that puts into service a volume that had too few replicas when the metadata recovery finished. For a
+    /// volume in service, it acknowledges the [`Losses`](super::Losses) instead.
     pub struct AdoptVolume {
         /// The volume to put into service, which the recovery has found on devices.
         pub volume: VolumeId,
@@ -142,6 +143,11 @@ impl State {
             self.rejoin_mirror(time_ms, id, command.accept_loss);
             let name = &self.volumes[&id].name;
             self.log_event(Event::new(time_ms, EventDetails::VolumeAdopted).of_volume(id, name));
+        } else if self.volumes[&id].losses.any() {
+            let volume = self.volumes.get_mut(&id).expect("it was just found");
+            volume.losses = Default::default();
+            volume.revise();
+            self.log_volume_event(id, time_ms, EventDetails::VolumeAdopted);
         }
         Ok(Outcome::Volume(id, self.volumes[&id].clone()))
     }
@@ -334,6 +340,8 @@ impl State {
             },
             ..old
         };
+        // A backup has supplied the schedules that the descriptor lacks. A follower gets them from its primary.
+        volume.losses.schedules &= volume.attributes.schedules.is_empty() && !volume.is_follower();
         let locks = std::mem::take(&mut volume.history.described_locks);
         self.restore_history(time_ms, id, &mut volume, found.history);
         if volume.trash.is_none() {

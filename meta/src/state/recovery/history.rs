@@ -60,12 +60,32 @@ impl History {
     /// Returns the part of the snapshot history that is stored in the volume's descriptor, the summary that devices
     /// keep for metadata recovery.
     pub(super) fn for_descriptor(&self) -> History {
+        // No `..` here: each new field needs a decision (rule M11).
         History {
+            // Recovered from the descriptor.
             last_number: self.last_number,
             origin: self.origin,
             flatten: self.flatten,
             largest_bytes: self.largest_bytes,
-            ..History::default()
+            import: self.import,
+            undone_import: self.undone_import,
+            // Recovered: the caller fills the rest of the descriptor with these.
+            described_locks: Vec::new(),
+            // Recovered from the devices' own tables (M10).
+            table: ViewTable::default(),
+            // Derived from the table. Names, labels and expiries need a backup; without one nothing expires.
+            snapshots: BTreeMap::new(),
+            // Derived in `restore_history`, which assumes that anything may have changed.
+            table_applied: false,
+            guest_generation: Default::default(),
+            found_revision: Default::default(),
+            rewritten: Default::default(),
+            changes: Default::default(),
+            // Lost: these only recognise retries.
+            rollback: None,
+            imported_by: None,
+            // Lost: the evicted guest is among the lost ones, but no repair worker is sent to fence its client.
+            evicted: None,
         }
     }
 }
@@ -74,7 +94,8 @@ impl State {
     /// Restores the snapshot tree and the snapshot records of `volume` from `found`, the information that a metadata
     /// recovery has collected. The caller must then call [`link_clones`](Self::link_clones).
     pub(super) fn restore_history(&self, time_ms: u64, id: VolumeId, volume: &mut Volume, found: DiscoveredHistory) {
-        let table = self.committed(id, &found.table);
+        let undo = volume.history.import.and_then(|import| import.undo);
+        let table = self.committed(id, &found.table, undo);
         // The descriptor and the table may be from different sides of a rollback. Using the larger size loses no data.
         if volume.layer != table.head() {
             volume.size_bytes = volume.extent_bytes();
@@ -116,18 +137,22 @@ impl State {
         if !table.is_first() {
             volume.history.table = table.with_revision(TableRevision(table.revision().0.saturating_add(RECOVERY_STEP)));
         }
+        volume.recover_import();
     }
 
     /// Returns the snapshot tree `table` without its snapshot that was attempted but is not known to be committed, if
-    /// it has one. That snapshot is kept if a clone of it exists, which proves that it was committed after all.
-    fn committed(&self, id: VolumeId, table: &ViewTable) -> ViewTable {
+    /// it has one. That snapshot is kept if a clone of it exists, or if it is `undo`, that of an import. Either proves
+    /// that it was committed after all.
+    fn committed(&self, id: VolumeId, table: &ViewTable, undo: Option<Layer>) -> ViewTable {
         let is_cloned = |view: &&View| {
             self.origins_in(id)
                 .map(|(_, origin)| origin)
                 .any(|it| (it.volume, it.layer, it.cut) == (id, view.layer, view.cut))
         };
         let before = table.abort_attempt();
-        let proven = table.uncommitted().filter(is_cloned);
+        let proven = table
+            .uncommitted()
+            .filter(|view| is_cloned(view) || Some(view.layer) == undo);
         proven
             .and_then(|view| before.snapshot(table.head(), view.cut).ok())
             .unwrap_or(before)

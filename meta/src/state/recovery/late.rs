@@ -4,7 +4,7 @@ use cairn_proto::ids::*;
 use cairn_proto::replication::GroupConfig;
 use cairn_proto::volume_report::VolumeReport;
 
-use super::ReportedConfig;
+use super::{NoteHolding, ReportedConfig};
 use crate::limits::{LATE_EPOCHS_MAX, LATE_GENERATIONS_MAX, RECOVERY_STEP};
 use crate::state::events::{Event, EventDetails};
 use crate::state::model::{Group, Holder, State, Volume};
@@ -77,6 +77,19 @@ impl State {
             ..first
         };
         added.for_each(|index| self.put_group(id(index), group.clone()));
+    }
+
+    /// Adopts the start or the end of an import of which only a late holder knows (rule M12).
+    pub(super) fn note_late_import(&mut self, id: VolumeId, holding: &NoteHolding, reported: &Volume) {
+        let volume = self.volumes.get_mut(&id).expect("the volume is served");
+        let is_own = |volume: &Volume| volume.history.import.is_some_and(|it| it.client == holding.client);
+        if is_own(reported) {
+            volume.history.import = reported.history.import;
+            volume.recover_import();
+        } else if reported.history.import.is_none() && !is_own(volume) && !holding.repair_worker {
+            // No other client gets the volume before the import has ended, and a rollback would undo its writes.
+            volume.history.import = None;
+        }
     }
 
     /// Raises the volume's next fencing token, next snapshot number and group epochs above the values in `report`, so

@@ -1,5 +1,5 @@
 //! Recovers lost metadata from the devices, the holders and an optional backup. `proto/RULES.md` has the rules M1 to
-//! M10, each with the data loss that it prevents.
+//! M13, each with the data loss that it prevents.
 //!
 //! [`State::recover`] takes every volume out of service and turns it into a [`DiscoveredVolume`] record. Devices and
 //! holders then report what they know (`report.rs`). Finally the operator puts the volumes back into service
@@ -12,6 +12,7 @@
 
 mod descriptor;
 mod discovered;
+mod fields;
 mod finish;
 mod history;
 mod late;
@@ -31,6 +32,7 @@ use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 pub use descriptor::DescriptorGuests;
 pub use discovered::{Coverage, DiscoveredGroup, DiscoveredVolume, ReportedConfig};
+pub use fields::Losses;
 pub use finish::{AdoptVolume, DiscardFound, FinishRecovery};
 pub use history::DiscoveredHistory;
 pub use principals::{ConfirmPrincipal, RestoreRevoked};
@@ -128,15 +130,12 @@ impl State {
             // The lost cluster may have been in the middle of an upgrade (rule U4).
             self.feature_level = FEATURE_LEVEL.previous();
         }
-        self.upgrade = Default::default();
-        self.hosts.reset_for_recovery();
         self.recovery.last_grants = self.last_grants();
         self.abandon_jobs(restart.time_ms, restart.incarnation.0);
         self.unconfirm_initiators();
         self.unserve_all();
-        self.forget_all_logins();
+        self.reset_tables();
         (self.incarnation, self.members, self.former_members) = (restart.incarnation, restart.members, Vec::new());
-        self.nodes.change_range(.., |_, node| node.run = NO_RUN);
         self.reset_mirrors(restart.time_ms);
         let first = restart.incarnation.0;
         if !restart.planted.is(Planted::IdsNotRaised) {
@@ -152,8 +151,6 @@ impl State {
                 // The low bits of an incarnation are random.
                 false => GENERATION_STEP + first as u32 % GENERATION_STEP,
             },
-            reported: BTreeSet::new(),
-            lost: BTreeSet::new(),
             ..self.recovery
         };
         let details = EventDetails::RecoveryBegan { incarnation: first };
@@ -215,7 +212,6 @@ impl State {
             self.recovery.discovered.insert(id, found);
         }
         self.groups = Default::default();
-        self.compression.forget_compactions();
         self.reindex();
     }
 

@@ -225,6 +225,7 @@ impl State {
                 }
                 if let Some(reported) = report.descriptor.as_ref().and_then(Volume::from_descriptor) {
                     self.restore_late_locks(time_ms, id, &reported);
+                    self.note_late_import(id, command, &reported);
                 }
             }
             self.volumes[&id].holder.as_ref().is_some_and(is_same)

@@ -113,6 +113,18 @@ impl DeletedBackups {
 }
 
 impl UpkeepState {
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let UpkeepState {
+            // From the backup, or lost: the tasks then run again.
+            done: _,
+            failed: _,
+            // Lost on purpose: an operator may have cancelled an expiry since the backup.
+            deleted,
+        } = self;
+        deleted.clear();
+    }
+
     /// Returns whether `job` is to delete all backups that its schedule has made of a deleted volume. That is no longer
     /// so if the expiry has been cancelled or postponed since the job was queued.
     pub(crate) fn is_final(&self, job: &Job) -> bool {

@@ -49,6 +49,21 @@ tables! {
     }
 }
 
+impl SetState {
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let SetState {
+            // From the backup, or lost with the schedules that they describe.
+            domains: _,
+            domain_of: _,
+            history: _,
+            // Lost with the jobs.
+            open,
+        } = self;
+        open.clear();
+    }
+}
+
 /// The volumes that one schedule backs up at the same instant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct VolumeSet {

@@ -1,0 +1,150 @@
+//! What a metadata recovery does with each field of the state (rule M11). A field is *recovered* from the devices,
+//! *derived* from other data, or *lost*; a backup supplies many of the lost ones, as they were at its time.
+//!
+//! The patterns here, in each `reset_for_recovery` and in each `for_descriptor` have no `..`, so a new field does not
+//! compile until it is listed. If its loss changes data, its protection or its encryption, then put it into the
+//! descriptor, block the volume, or add it to [`Losses`].
+
+use super::{NO_RUN, Recovery};
+use crate::state::codec::record;
+use crate::state::model::State;
+
+record! {
+    /// The protection of a volume that a metadata recovery has lost (rule M13). In a descriptor: what a recovery from
+    /// that descriptor would lose.
+    #[derive(Copy, Default)]
+    pub struct Losses {
+        /// An unfinished increase of the number of replicas or of the write quorum.
+        pub redundancy: bool,
+        /// The volume's own snapshot and backup schedules.
+        pub schedules: bool,
+    }
+}
+
+impl Losses {
+    /// Returns whether anything was lost.
+    pub fn any(self) -> bool {
+        self != Losses::default()
+    }
+
+    /// Names the losses for an operator; `None` if there are none.
+    pub(crate) fn description(self) -> Option<String> {
+        let Losses { redundancy, schedules } = self;
+        let names = [
+            redundancy.then_some("an increase of its replicas or write quorum"),
+            schedules.then_some("its schedules"),
+        ];
+        self.any()
+            .then(|| Vec::from_iter(names.into_iter().flatten()).join(" and "))
+    }
+}
+
+impl State {
+    /// Drops from each table what a recovery must not rely on. [`State::recover`] takes the steps that span subjects.
+    pub(super) fn reset_tables(&mut self) {
+        let State {
+            // Recovered from descriptors and configurations (M5, M6, MR11).
+            volumes: _,
+            groups: _,
+            mirrors: _,
+            // Recovered from the devices (M9, U4).
+            revoked: _,
+            feature_level: _,
+            // Derived from the parameters of the recovery and from credentials (M1, M3, M9).
+            cluster: _,
+            incarnation: _,
+            last_volume: _,
+            last_node: _,
+            members: _,
+            former_members: _,
+            principals: _,
+            root: _,
+            refreshed: _,
+            // Derived: the processes register again. Labels, weights and drains need a backup.
+            nodes,
+            devices: _,
+            exports: _,
+            portals: _,
+            twins: _,
+            upgrade,
+            // Derived from `volumes`.
+            names: _,
+            lookup: _,
+            // From the backup, or zero: only differences count.
+            deletions: _,
+            releases: _,
+            lock_clock_ms: _,
+            // From the backup, or lost. Either way no host connects until it is allowed again.
+            targets: _,
+            // From the backup, or lost: a recovered mirror accepts no round until it gets a role (MR11).
+            fenced_rounds: _,
+            // From the backup, or lost, with the quotas, the profiles and the cluster's schedules.
+            settings: _,
+            tenants: _,
+            // From the backup, or lost: these only record the past.
+            versions: _,
+            usage_days: _,
+            last_event: _,
+            events: _,
+            // Only for tests.
+            test_level_noted_ms: _,
+            planted: _,
+            // The subject decides.
+            recovery,
+            logins,
+            guest_errors,
+            compression,
+            hosts,
+            backups,
+            store_usage,
+            notifications,
+            upkeep,
+            sets,
+            protection,
+            load_archive,
+        } = self;
+        *upgrade = Default::default();
+        nodes.change_range(.., |_, node| node.run = NO_RUN);
+        recovery.reset_for_recovery();
+        logins.reset_for_recovery();
+        guest_errors.reset_for_recovery();
+        compression.reset_for_recovery();
+        hosts.reset_for_recovery();
+        backups.reset_for_recovery();
+        store_usage.reset_for_recovery();
+        notifications.reset_for_recovery();
+        upkeep.reset_for_recovery();
+        sets.reset_for_recovery();
+        protection.reset_for_recovery();
+        load_archive.reset_for_recovery();
+    }
+}
+
+impl Recovery {
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let Recovery {
+            // Derived in `State::recover`.
+            has_begun: _,
+            is_active: _,
+            source_ms: _,
+            generation_step: _,
+            unknown: _,
+            last_grants: _,
+            // Derived from credentials, in addition to what the backup has.
+            has_new_root: _,
+            former_roots: _,
+            unconfirmed: _,
+            returned: _,
+            // Recovered from the reports, in addition to what the backup has.
+            discovered: _,
+            newer: _,
+            device_level: _,
+            // Lost on purpose: each device must report again (M8).
+            reported,
+            lost,
+        } = self;
+        reported.clear();
+        lost.clear();
+    }
+}

@@ -242,7 +242,7 @@ mod tests {
             .unwrap();
         let new = descriptor(&fixture.0);
         assert!(new.order_key() > old.order_key());
-        let recovered = Volume::from_descriptor(&new).unwrap();
+        let recovered = Volume::from_descriptor(&new, fixture.0.feature_level).unwrap();
         assert_eq!(
             (recovered.compression, recovered.on_full),
             (Compression::Off, OnFull::Wait)

@@ -236,6 +236,9 @@ record! {
         pub replica_change: Option<super::redundancy::ReplicaChange>,
         /// The protection that a metadata recovery has lost, until an operator has acknowledged that.
         pub losses: super::recovery::Losses,
+        /// Unix time in milliseconds of the command `NoteTestLevel`, so that tests have descriptors of a later level.
+        #[since(TEST_LEVEL)]
+        pub test_level_noted_ms: Option<u64>,
     }
 }
 

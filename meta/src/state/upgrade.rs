@@ -75,8 +75,8 @@ record! {
 }
 
 record! {
-    /// Command of [`Level::TEST_ONLY`], which sets that level's field of the state. A leader that supports the level
-    /// proposes it once, so that each test of an upgrade writes a new command and a new field.
+    /// Command of [`Level::TEST_ONLY`], which sets that level's fields of the state and of each volume. A leader that
+    /// supports the level proposes it once, so that each test of an upgrade writes a new command and new fields.
     pub struct NoteTestLevel {
         /// Unix time in milliseconds to record.
         pub time_ms: u64,
@@ -279,6 +279,10 @@ impl State {
 
     pub(super) fn note_test_level(&mut self, command: &NoteTestLevel) -> Result<Outcome, Refusal> {
         self.test_level_noted_ms = Some(command.time_ms);
+        self.volumes.change_range(.., |_, volume| {
+            volume.test_level_noted_ms = Some(command.time_ms);
+            volume.revise();
+        });
         Ok(Outcome::Done)
     }
 
@@ -332,6 +336,7 @@ impl State {
         self.check_ready()?;
         self.await_restart(self.upgrade.reserved.keys().next().copied())?;
         (self.feature_level, self.upgrade.ready_ms) = (level, None);
+        self.read_deferred_descriptors(time_ms);
         self.log_event(Event::new(time_ms, EventDetails::UpgradeFinished { level }));
         Ok(Outcome::Done)
     }

@@ -202,6 +202,7 @@ impl State {
             holder_revoked: false,
             replica_change: None,
             losses: Default::default(),
+            test_level_noted_ms: None,
             mirror: None,
         };
         volume.qos.inherited = self.defaults_of(&volume);

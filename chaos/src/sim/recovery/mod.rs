@@ -368,7 +368,8 @@ impl World {
             let Some(state) = world.state_with_all_reports().cloned() else {
                 return Ok(false);
             };
-            for (&volume, found) in state.discovered() {
+            // A volume with a descriptor of the next level waits until the leader has raised the level (rule U4).
+            for (&volume, found) in state.discovered().iter().filter(|(_, it)| it.deferred.is_none()) {
                 // A member may never have had a copy. All devices are there, so accepting the loss must lose nothing.
                 let accept_loss = found.coverage(&state.recovery().reported) != Coverage::Complete;
                 world.count(if accept_loss { "adopt-short" } else { "adopt" });

@@ -1,9 +1,11 @@
 //! Builds and parses volume descriptors, and tracks their revision. A descriptor is a signed summary of a volume's
 //! record that devices store for metadata recovery.
 
+use cairn_proto::codec::Reader;
 use cairn_proto::descriptor::{BODY_BYTES_MAX, Descriptor};
 use cairn_proto::ids::{ClusterId, ClusterIncarnation, ExportId, Family, Generation, GuestName, Revision, VolumeId};
 use cairn_proto::keys::SecretKey;
+use cairn_proto::level::Level;
 
 use super::Losses;
 use crate::limits::PROFILE_NAME_BYTES_MAX;
@@ -75,6 +77,11 @@ impl Guests {
     }
 }
 
+/// Returns the feature level of the record in `descriptor`, which a program of any level can read.
+pub(super) fn level_of(descriptor: &Descriptor) -> Level {
+    Level(Reader::new(descriptor.body()).u32().unwrap_or_default())
+}
+
 impl State {
     /// Returns the descriptor of volume `id` (the summary of its record that devices store for metadata recovery),
     /// signed with `root`. `None` if the volume is not in service.
@@ -115,6 +122,7 @@ impl Volume {
             profile: known.profile,
             key: known.key,
             created_ms: known.created_ms,
+            test_level_noted_ms: known.test_level_noted_ms,
             // Recovered in part. The guests follow the record, as `DescriptorGuests`.
             history: known.history.for_descriptor(),
             guests: Guests::default(),
@@ -160,7 +168,13 @@ impl Volume {
 
     /// Decodes the volume record from `descriptor`, the copy that a device stored for metadata recovery. Returns `None`
     /// if it is malformed or has invalid values. Does not check the signature, which may be from a lost root key.
-    pub(in crate::state) fn from_descriptor(descriptor: &Descriptor) -> Option<Volume> {
+    ///
+    /// Also returns `None` above the cluster's `level`: only some members could decode the record, and no snapshot
+    /// could store it (rule U4).
+    pub(in crate::state) fn from_descriptor(descriptor: &Descriptor, level: Level) -> Option<Volume> {
+        if level_of(descriptor) > level {
+            return None;
+        }
         let (volume, guests) = <(Volume, DescriptorGuests)>::decode_with_level(descriptor.body()).ok()?;
         let volume = Volume {
             guests: guests.restored(),

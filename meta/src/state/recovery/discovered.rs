@@ -4,12 +4,15 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairn_proto::descriptor::Descriptor;
 use cairn_proto::ids::*;
+use cairn_proto::level::Level;
 use cairn_proto::limits::REPLICAS_MAX;
 use cairn_proto::replication::{GroupConfig, Provenance};
 use cairn_proto::volume_report::VolumeReport;
 
 use super::DiscoveredHistory;
+use super::descriptor::level_of;
 use crate::limits::FOUND_REPLICAS_MAX;
 use crate::state::codec::record;
 use crate::state::model::{Holder, Volume};
@@ -21,6 +24,9 @@ record! {
         /// The newest metadata record of the volume that the recovery has found, if any (rule M6). Its `generation` and
         /// `holder` fields are ignored.
         pub record: Option<Volume>,
+        /// A descriptor that is newer than `record`, but has the next feature level. The volume is not served until the
+        /// cluster has reached that level (rule U4).
+        pub deferred: Option<Descriptor>,
         /// Incarnation of the cluster's metadata (it increases with each recovery) in which `record` was written. Used
         /// with the revision to pick the newest record.
         pub described_by: ClusterIncarnation,
@@ -123,35 +129,18 @@ impl DiscoveredVolume {
     /// Adds `report` to the information that the metadata recovery has about the volume. The report comes from `device`
     /// or, if that is `None`, from a client that has the volume attached. Returns the record that a newer descriptor in
     /// the report has replaced, if any.
-    pub(super) fn merge_report(&mut self, report: &VolumeReport, device: Option<DeviceId>) -> Option<Volume> {
-        let mut replaced = None;
+    pub(super) fn merge_report(
+        &mut self,
+        report: &VolumeReport,
+        device: Option<DeviceId>,
+        level: Level,
+    ) -> Option<Volume> {
         if report.sealed > self.generation {
             (self.generation, self.holder) = (report.sealed, None);
         }
         self.sealed_on.extend(device);
         if let Some(shown) = &report.table {
             self.history.merge_table(shown);
-        }
-        if let Some(descriptor) = &report.descriptor
-            && let Some(record) = Volume::from_descriptor(descriptor)
-        {
-            self.revision = self.revision.max(record.revision);
-            if self
-                .record
-                .as_ref()
-                .is_none_or(|known| (self.described_by, known.revision) < descriptor.order_key())
-            {
-                // A descriptor contains no notes, so keep those from the backup.
-                replaced = self.record.take();
-                let notes = replaced.as_ref().map(|old| old.attributes.clone()).unwrap_or_default();
-                (self.record, self.described_by) = (
-                    Some(Volume {
-                        attributes: notes,
-                        ..record
-                    }),
-                    descriptor.order_key().0,
-                );
-            }
         }
         for (index, config) in &report.groups {
             let copies = &mut self.merge_config(*index, config).copies;
@@ -161,7 +150,36 @@ impl DiscoveredVolume {
                 copies.retain(|id, _| Some(*id) != oldest);
             }
         }
-        replaced
+        self.merge_descriptor(report.descriptor.as_ref()?, level)
+    }
+
+    /// Keeps `descriptor` if it is the newest one. `level` is the cluster's. Returns the record that it replaces.
+    pub(super) fn merge_descriptor(&mut self, descriptor: &Descriptor, level: Level) -> Option<Volume> {
+        let order = descriptor.order_key();
+        let is_newer = self
+            .record
+            .as_ref()
+            .is_none_or(|known| (self.described_by, known.revision) < order);
+        if level_of(descriptor) == level.next() {
+            if is_newer && self.deferred.as_ref().is_none_or(|known| known.order_key() < order) {
+                self.deferred = Some(descriptor.clone());
+            }
+            return None;
+        }
+        let record = Volume::from_descriptor(descriptor, level)?;
+        self.revision = self.revision.max(record.revision);
+        if !is_newer {
+            return None;
+        }
+        self.deferred.take_if(|known| known.order_key() <= order);
+        self.described_by = order.0;
+        // A descriptor contains no attributes, so keep those from the backup.
+        let attributes = self
+            .record
+            .as_ref()
+            .map(|old| old.attributes.clone())
+            .unwrap_or_default();
+        self.record.replace(Volume { attributes, ..record })
     }
 
     pub(super) fn merge_config(&mut self, index: GroupIndex, config: &GroupConfig) -> &mut DiscoveredGroup {

@@ -102,6 +102,16 @@ impl State {
         }
         self.recovery.is_active = false;
         self.declare_lost(time_ms, missing);
+        // U2 covers the holders too, but their volumes are not served yet.
+        let has_old_holder = self
+            .discovered()
+            .values()
+            .filter_map(|found| found.holder.as_ref())
+            .any(|it| !it.repair_worker && it.process.level == self.feature_level);
+        if let Some(level) = self.level_to_regain().filter(|_| !has_old_holder) {
+            // If a process lacks the level, the leader raises it later, and reports a problem until then.
+            let _ = self.raise_feature_level(time_ms, &RaiseFeatureLevel { level });
+        }
 
         for id in Vec::from_iter(self.discovered().keys().copied()) {
             if let Ok(groups) = self.plan(id, command.accept_loss.contains(&id)) {
@@ -118,10 +128,6 @@ impl State {
         let left = self.discovered().len() as u64;
         let details = EventDetails::RecoveryFinished { recovered, left };
         self.log_event(Event::new(time_ms, details));
-        if let Some(level) = self.level_to_regain() {
-            // If a process lacks the level, the leader raises it later, and reports a problem until then.
-            let _ = self.raise_feature_level(time_ms, &RaiseFeatureLevel { level });
-        }
         Ok(Outcome::Done)
     }
 
@@ -155,6 +161,10 @@ impl State {
     pub(in crate::state) fn discard_found(&mut self, time_ms: u64, command: &DiscardFound) -> Result<Outcome, Refusal> {
         self.check_not_recovering()?;
         let id = command.volume;
+        // An unread descriptor may have locks. One of a level that no process supports is forged, and protects nothing.
+        if self.level_to_regain().is_some() {
+            self.check_not_deferred(id)?;
+        }
         self.check_is_no_origin(id)?;
         self.check_discovered_unlocked(time_ms, id)?;
         let (name, details) = match (self.recovery.discovered.remove(&id), self.recovery.newer.remove(&id)) {
@@ -176,6 +186,18 @@ impl State {
         let event = Event::new(time_ms, details);
         self.log_event(event.of_volume(id, &name.unwrap_or_default()));
         Ok(Outcome::Done)
+    }
+
+    fn check_not_deferred(&self, id: VolumeId) -> Result<(), Refusal> {
+        if self.discovered().get(&id).is_none_or(|found| found.deferred.is_none()) {
+            return Ok(());
+        }
+        let text = format!(
+            "the record of volume {id} needs feature level {}: finish the recovery without it, upgrade all hosts, and \
+             run `cairn volume adopt {id}`",
+            self.feature_level.next()
+        );
+        Err(Refusal::new(Code::FeatureLevel, text))
     }
 
     fn check_declared_lost(&self, missing: &BTreeSet<DeviceId>, lost: &[DeviceUuid]) -> Result<(), Refusal> {
@@ -214,6 +236,10 @@ impl State {
     /// service.
     fn plan(&self, id: VolumeId, accept_loss: bool) -> Result<Vec<Group>, Refusal> {
         let found = self.discovered().get(&id).ok_or_else(|| not_listed(id))?;
+        // A descriptor of a level that no process supports is forged, and must not block the volume for good.
+        if !accept_loss || self.level_to_regain().is_some() {
+            self.check_not_deferred(id)?;
+        }
         let known = found
             .record
             .as_ref()

@@ -47,10 +47,15 @@ impl State {
     /// any device yet, but the client's VM is already using them.
     pub(super) fn note_late_holder(&mut self, holder: Holder, report: &VolumeReport) {
         self.raise_counters_above(report);
+        let level = self.feature_level;
         let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
         (volume.generation, volume.holder, volume.unclaimed) = (report.sealed, Some(holder), false);
         volume.history.guest_generation = report.sealed;
-        let Some(reported) = report.descriptor.as_ref().and_then(Volume::from_descriptor) else {
+        let Some(reported) = report
+            .descriptor
+            .as_ref()
+            .and_then(|it| Volume::from_descriptor(it, level))
+        else {
             return;
         };
         let known = volume.group_count();
@@ -96,6 +101,7 @@ impl State {
     /// that no number is used twice. A report that arrives after a metadata recovery may contain higher values, from an
     /// earlier recovery that the latest one did not know of.
     fn raise_counters_above(&mut self, report: &VolumeReport) {
+        let level = self.feature_level;
         let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
         // The bounds keep a compromised node from exhausting the generations and epochs of a volume.
         let sealed = report.sealed.get();
@@ -105,7 +111,10 @@ impl State {
             *floor = sealed + self.recovery.generation_step;
             volume.note_rewritten();
         }
-        let record = report.descriptor.as_ref().and_then(Volume::from_descriptor);
+        let record = report
+            .descriptor
+            .as_ref()
+            .and_then(|it| Volume::from_descriptor(it, level));
         let head = report.table.as_ref().map(|shown| shown.table.head());
         let last = &mut volume.history.last_number.0;
         if let Some(Layer(shown)) = head.max(record.map(|reported| reported.history.last_number))

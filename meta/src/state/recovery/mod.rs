@@ -16,6 +16,8 @@ mod fields;
 mod finish;
 mod history;
 mod late;
+#[cfg(test)]
+mod level_tests;
 mod principals;
 mod report;
 #[cfg(test)]

@@ -11,6 +11,7 @@ use cairn_proto::volume_report::VolumeReport;
 use cairn_trust::{Claims, Role};
 
 use super::DiscoveredVolume;
+use super::descriptor::level_of;
 use crate::limits::{EPOCH_MAX, PRINCIPALS_MAX, TEXT_BYTES_MAX, VOLUMES_MAX};
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
@@ -134,14 +135,18 @@ impl State {
         }
         // A node can't open a device above its own level, so a higher one would be a lie that no upgrade satisfies.
         let node = self.nodes.get(&self.devices[&device].node);
-        let level = command.level.min(Level(node.map_or(0, |it| it.feature_level)));
-        self.recovery.device_level = self.recovery.device_level.max(level);
+        let supported = Level(node.map_or(0, |it| it.feature_level));
+        // A device may get a descriptor of the new level before its own format is raised.
+        let descriptors = command.volumes.iter().filter_map(|report| report.descriptor.as_ref());
+        let shown = descriptors.map(level_of).fold(command.level, Level::max);
+        self.recovery.device_level = self.recovery.device_level.max(shown.min(supported));
+        let level = self.feature_level;
         // Skip invalid reports: a holder can leave garbage on a device, and that must not block the other volumes.
         for report in command.volumes.iter().filter(|report| is_valid_report(report)) {
             if self.volumes.contains_key(&report.volume) {
                 self.note_late_copy(time_ms, device, report);
             } else if let Some(found) = self.discovered_mut(report.volume)
-                && let Some(old) = found.merge_report(report, Some(device))
+                && let Some(old) = found.merge_report(report, Some(device), level)
             {
                 self.note_newer_record(time_ms, report.volume, &old);
             }
@@ -156,6 +161,21 @@ impl State {
             self.releases += 1;
         }
         Ok(Outcome::Done)
+    }
+
+    /// Decodes the descriptors that have waited for the feature level that the cluster has just reached (rule U4).
+    pub(in crate::state) fn read_deferred_descriptors(&mut self, time_ms: u64) {
+        let level = self.feature_level;
+        for id in Vec::from_iter(self.discovered().keys().copied()) {
+            let found = self.recovery.discovered.get_mut(&id).expect("it was just listed");
+            if let Some(descriptor) = found.deferred.take()
+                && let Some(old) = found.merge_descriptor(&descriptor, level)
+            {
+                self.note_newer_record(time_ms, id, &old);
+            }
+        }
+        // The end of a recovery looks up the names and origins of these records within the same command.
+        self.update_lookup();
     }
 
     /// Returns the `DiscoveredVolume` record of volume `id`, creating it if needed. Returns `None` if the volume is
@@ -217,13 +237,24 @@ impl State {
         };
         let is_same =
             |known: &Holder| (known.client, &*known.principal, known.generation) == (command.client, by, generation);
+        let level = self.feature_level;
+        let described_at = report.descriptor.as_ref().map(level_of).unwrap_or_default();
         let holds = if let Some(volume) = self.volumes.get(&id) {
             if volume.unclaimed && generation >= volume.generation {
+                if described_at > level {
+                    // The descriptor may have a size or a key that no device knows.
+                    let message = format!("volume {id} needs feature level {described_at}: run `cairn upgrade finish`");
+                    return Err(Refusal::new(Code::Recovering, message));
+                }
                 self.note_late_holder(holder, &report);
                 if let Some(shown) = &report.table {
                     self.note_late_table(time_ms, id, &shown.table);
                 }
-                if let Some(reported) = report.descriptor.as_ref().and_then(Volume::from_descriptor) {
+                if let Some(reported) = report
+                    .descriptor
+                    .as_ref()
+                    .and_then(|it| Volume::from_descriptor(it, level))
+                {
                     self.restore_late_locks(time_ms, id, &reported);
                     self.note_late_import(id, command, &reported);
                 }
@@ -233,8 +264,9 @@ impl State {
             let is_first = generation == found.generation && found.holder.as_ref().is_none_or(is_same);
             let holds = is_first || generation > found.generation;
             if holds {
-                let replaced = found.merge_report(&report, None);
+                let replaced = found.merge_report(&report, None, level);
                 found.holder.get_or_insert(holder);
+                self.recovery.device_level = self.recovery.device_level.max(described_at.min(command.level));
                 if let Some(old) = replaced {
                     self.note_newer_record(time_ms, id, &old);
                 }

@@ -168,7 +168,7 @@ fn a_lower_quorum_is_described_first_and_used_last() {
     assert_eq!(fixture.0, before, "the command can be repeated");
     assert_eq!(volume(&fixture).quorums().in_sync_min(), 2);
     let descriptor = fixture.0.descriptor(V, &ClusterKey([1; 32]).root()).unwrap();
-    let described = Volume::from_descriptor(&descriptor).unwrap();
+    let described = Volume::from_descriptor(&descriptor, fixture.0.feature_level).unwrap();
     assert_eq!(described.redundancy(), Redundancy::majority(1));
     let recovered = fixture.0.clone().recover(restart(1000)).unwrap();
     let found = recovered.discovered()[&V].record.clone().unwrap();

@@ -18,6 +18,8 @@ mod history;
 mod late;
 #[cfg(test)]
 mod level_tests;
+#[cfg(test)]
+mod operation_tests;
 mod principals;
 mod report;
 #[cfg(test)]

@@ -8,7 +8,7 @@ use super::{MIB, Model};
 use crate::support::cluster::{WHOLE_BOUND, ends, json, says};
 use crate::support::{cairn, start_with};
 
-fn await_unused(dev: &Dev, name: &str) {
+pub(super) fn await_unused(dev: &Dev, name: &str) {
     let is_unused = || {
         let volume = json(dev, &["volume", "show", name]);
         volume["name"] == name

@@ -3,6 +3,7 @@
 mod in_place;
 mod instant;
 mod kills;
+mod lost_metadata;
 mod replacements;
 mod resume;
 mod shares;

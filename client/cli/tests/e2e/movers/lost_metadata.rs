@@ -1,0 +1,61 @@
+//! The metadata is lost while long operations are half done (rules M12 and M13).
+
+use super::MIB;
+use super::in_place::await_unused;
+use super::resume::{await_bytes, backed_up, queue, start_with_slow_store};
+use crate::recover::{ask, recover, wait_for, wait_heard};
+use crate::support::cluster::{ends, json};
+
+/// Interrupts a restore in place and one into a new volume, and runs `cairn meta recover` with `args`.
+fn interrupt_and_recover(args: &str) {
+    let dev = &mut start_with_slow_store("1G", "2MiB");
+    let mut later = backed_up(dev, "vm", 64 * MIB);
+    later.write(0, 64 * MIB);
+    let mut source = backed_up(dev, "source", 64 * MIB);
+    await_unused(dev, "vm");
+    ask(dev, "meta backup before");
+    await_unused(dev, "source");
+    ends(dev, 0, "schedule set own --volume source --every 366d --keep 1");
+    source.write(0, 4096);
+
+    let jobs = ["vm@latest vm --in-place --yes", "source@latest new"]
+        .map(|what| queue(dev, &format!("backup restore {what} --store slow")));
+    for job in jobs {
+        await_bytes(dev, job, MIB);
+    }
+    dev.kill("mover");
+
+    recover(dev, args);
+    wait_heard(dev, 3);
+    ask(dev, "meta recover finish");
+    // The rollback waits until the mover counts as dead.
+    assert_eq!(json(dev, &["volume", "show", "vm"])["importing"], true);
+    for words in [
+        "`vm` was interrupted",
+        "`new.restoring` is incomplete",
+        "lost its schedules",
+    ] {
+        wait_for(dev, "status", |said| said["problems"].to_string().contains(words));
+    }
+    ends(dev, 0, "setting set dead-after 5s");
+    await_unused(dev, "vm");
+    later.assert_is("vm");
+    source.assert_is("source");
+    ends(dev, 3, "volume show new");
+    ends(dev, 0, "volume delete new.restoring --now --yes");
+    let id = json(dev, &["volume", "show", "source"])["id"].take();
+    ends(dev, 0, &format!("volume adopt id:{id}"));
+    wait_for(dev, "status", |said| {
+        !said["problems"].to_string().contains("volume-unfinished")
+    });
+}
+
+#[test]
+fn interrupted_restores_are_undone_or_reported_after_a_recovery_from_the_devices() {
+    interrupt_and_recover("");
+}
+
+#[test]
+fn interrupted_restores_are_undone_or_reported_after_a_recovery_from_an_older_backup() {
+    interrupt_and_recover("--backup before");
+}

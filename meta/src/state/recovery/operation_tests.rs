@@ -1,0 +1,230 @@
+//! The metadata is lost in the middle of a long operation (rules M12 and M13). Mirrors, locks and rekeys have such
+//! tests with their own rules.
+
+use cairn_api::Code;
+use cairn_proto::ids::{ClientId, Layer, VolumeId};
+use cairn_proto::volume_report::VolumeReport;
+
+use super::AdoptVolume;
+use super::tests::{finish, holding, recovered, told};
+use crate::state::State;
+use crate::state::backups::tests::{done, queue, restore};
+use crate::state::backups::{ClaimTarget, FinishJob, QueueJob, QueueRestoreInPlace};
+use crate::state::command::{Attach, GrowVolume};
+use crate::state::history::tests::{V, W, clone};
+use crate::state::history::{FlattenVolume, Import, ImportStep, UndoImport};
+use crate::state::labels::tests::update;
+use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
+
+const IMPORTER: ClientId = ClientId([2; 16]);
+/// The layer with the contents of `v` before the operation.
+const OLD: Layer = Layer(0);
+
+type Step = fn(&mut Fixture);
+
+/// The start and the end of each operation that overwrites `v`.
+const OVERWRITES: [(Step, Step); 2] = [
+    (begin_restore, |it| {
+        drop(it.apply(FinishJob { restored: V, ..done(1) }).unwrap())
+    }),
+    (begin_increment, |it| step_import(it, "v", None, true)),
+];
+
+fn begin_restore(fixture: &mut Fixture) {
+    let QueueJob { request, spec } = queue(1, restore("v", "v"));
+    fixture
+        .apply(QueueRestoreInPlace {
+            request,
+            spec,
+            volume: V,
+            size_bytes: GIB,
+        })
+        .unwrap();
+    fixture
+        .apply(ClaimTarget {
+            id: 1,
+            client: IMPORTER,
+        })
+        .unwrap();
+    fixture.apply(attach("v", 2, false)).unwrap();
+}
+
+fn begin_increment(fixture: &mut Fixture) {
+    fixture.apply(attach("v", 2, false)).unwrap();
+    let undo = fixture.take(V, "undo");
+    step_import(fixture, "v", Some(undo), false);
+}
+
+fn step_import(fixture: &mut Fixture, name: &str, undo: Option<Layer>, finish: bool) {
+    let step = ImportStep {
+        import: Import { client: IMPORTER, undo },
+        finish,
+        size_bytes: 0,
+    };
+    fixture.apply(update(name, |it| it.import = Some(step))).unwrap();
+}
+
+/// Runs `operation` on a cluster whose volume `v` was used. Also returns what a recovery may start from: nothing, and
+/// backups from before and after `operation`.
+fn after(operation: Step) -> (Fixture, [State; 3]) {
+    let mut old = Fixture::with_volume();
+    old.apply(attach("v", 1, false)).unwrap();
+    old.release(V, true);
+    let before = old.0.clone();
+    operation(&mut old);
+    let sources = [State::default(), before, old.0.clone()];
+    (old, sources)
+}
+
+fn recover(from: &State, reports: &[&VolumeReport]) -> Fixture {
+    let mut new = recovered(from, 10);
+    new.hear(&[1, 2, 3], reports);
+    new.hear(&[4], &[]);
+    new.apply(finish(&[], &[])).unwrap();
+    new
+}
+
+fn undo_import(fixture: &mut Fixture) {
+    fixture.release(V, true);
+    let import = fixture.0.volumes[&V].abandoned_import().unwrap();
+    fixture.apply(UndoImport { volume: V, import }).unwrap();
+}
+
+fn is_reported(fixture: &Fixture, id: VolumeId) -> bool {
+    fixture.0.watchlist().unfinished.iter().any(|it| *it == id)
+}
+
+fn assert_blocked_until_rolled_back(mut new: Fixture) {
+    assert!(is_reported(&new, V));
+    assert_eq!(new.refused(attach("v", 3, true)), Code::Recovering);
+    let repair = Attach {
+        repair_worker: true,
+        displace: Some(new.0.volumes[&V].generation),
+        ..attach("v", 9, false)
+    };
+    new.apply(repair).unwrap();
+    undo_import(&mut new);
+    assert_eq!(new.history().rollback.as_ref().unwrap().snapshot, OLD);
+    new.apply(attach("v", 3, false)).unwrap();
+}
+
+#[test]
+fn half_overwritten_volume_is_blocked_until_it_is_rolled_back() {
+    for (begin, _) in OVERWRITES {
+        let (old, sources) = after(begin);
+        for from in &sources {
+            assert_blocked_until_rolled_back(recover(from, &[&told(&old, V)]));
+        }
+    }
+}
+
+#[test]
+fn finished_import_is_not_rolled_back_by_an_older_backup_or_descriptor() {
+    for (begin, end) in OVERWRITES {
+        let (mut old, sources) = after(begin);
+        let marked = told(&old, V);
+        end(&mut old);
+        old.release(V, true);
+        old.apply(attach("v", 3, false)).unwrap();
+        for from in &sources {
+            assert_eq!(recover(from, &[&told(&old, V)]).history().import, None);
+            let mut new = recover(from, &[&marked]);
+            new.apply(holding(3, &told(&old, V))).unwrap();
+            assert_eq!(new.history().import, None);
+        }
+    }
+}
+
+#[test]
+fn late_importer_brings_back_an_import_that_no_device_knows() {
+    for (begin, _) in OVERWRITES {
+        let (old, [nothing, before, _]) = after(begin);
+        let mut new = recover(&nothing, &[&told(&Fixture(before), V)]);
+        new.apply(holding(2, &told(&old, V))).unwrap();
+        assert_blocked_until_rolled_back(new);
+    }
+}
+
+#[test]
+fn rollback_of_an_import_is_repeated_if_the_devices_lack_its_table() {
+    let (mut old, sources) = after(begin_increment);
+    let table = told(&old, V).table;
+    undo_import(&mut old);
+    let torn = VolumeReport { table, ..told(&old, V) };
+    for from in &sources {
+        assert_blocked_until_rolled_back(recover(from, &[&torn]));
+        assert_eq!(recover(from, &[&told(&old, V)]).history().import, None);
+    }
+}
+
+#[test]
+fn half_filled_new_volume_is_reported_and_not_deleted() {
+    for (name, is_import) in [("w.restoring", true), ("w.importing-1", true), ("w.copying", false)] {
+        let (mut old, [nothing, before, _]) = after(|_| ());
+        old.apply(create(name, GIB)).unwrap();
+        old.apply(attach(name, 2, false)).unwrap();
+        if is_import {
+            step_import(&mut old, name, None, false);
+        }
+        for from in [&nothing, &before, &old.0] {
+            let new = recover(from, &[&told(&old, V), &told(&old, W)]);
+            assert!(is_reported(&new, W) && new.0.names[name] == W);
+            assert_eq!(new.0.volumes[&W].abandoned_import(), None);
+        }
+    }
+}
+
+#[test]
+fn rollback_flatten_and_resize_survive_once_the_devices_know_them() {
+    let operations: [Step; 3] = [
+        |it| {
+            let snapshot = it.take(V, "s");
+            let rollback = it.rollback(snapshot, false);
+            it.apply(rollback).unwrap();
+        },
+        |it| {
+            let snapshot = it.take(V, "s");
+            it.apply(clone(V, snapshot, "w")).unwrap();
+            it.apply(FlattenVolume { volume: by_name("w") }).unwrap();
+        },
+        |it| {
+            it.apply(GrowVolume {
+                force: true,
+                volume: by_name("v"),
+                size_bytes: 2 * GIB,
+                unresponsive: Vec::new(),
+            })
+            .unwrap();
+        },
+    ];
+    let contents = |fixture: &Fixture| {
+        let volumes = fixture.0.volumes.values();
+        Vec::from_iter(volumes.map(|it| (it.layer, it.size_bytes, it.history.origin, it.history.flatten)))
+    };
+    for operation in operations {
+        let (old, sources) = after(operation);
+        let reports = Vec::from_iter(old.0.volumes.keys().map(|id| told(&old, *id)));
+        for from in &sources {
+            assert_eq!(contents(&recover(from, &Vec::from_iter(&reports))), contents(&old));
+        }
+    }
+}
+
+#[test]
+fn lost_increase_of_replicas_is_reported_until_it_is_acknowledged() {
+    let (old, sources) = after(|it| {
+        it.apply(node("n4", [""; 3], vec![registration(device(4))])).unwrap();
+        it.apply(update("v", |it| it.settings.replicas = Some(4))).unwrap();
+    });
+    for from in &sources {
+        let mut new = recover(from, &[&told(&old, V)]);
+        assert!(new.0.volumes[&V].replicas == 3 && is_reported(&new, V));
+        new.apply(AdoptVolume {
+            volume: V,
+            lost: Vec::new(),
+            accept_loss: false,
+        })
+        .unwrap();
+        assert!(!is_reported(&new, V));
+    }
+}

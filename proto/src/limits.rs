@@ -45,7 +45,7 @@ pub const MEMBERS_MAX: usize = 8;
 pub const STALE_MAX: usize = 16;
 /// Maximum encoded size in bytes of a volume's descriptor, the signed record of its name, size, key and settings that
 /// devices store.
-pub const DESCRIPTOR_BYTES_MAX: usize = 3 << 10;
+pub const DESCRIPTOR_BYTES_MAX: usize = 3584;
 /// Maximum number of metadata server addresses in an `IncarnationCard`, the signed record that names the servers after
 /// a metadata recovery.
 pub const META_ADDRESSES_MAX: usize = 7;

@@ -178,6 +178,7 @@ impl Volume {
         let (volume, guests) = <(Volume, DescriptorGuests)>::decode_with_level(descriptor.body()).ok()?;
         let volume = Volume {
             guests: guests.restored(),
+            replica_change: None,
             attributes: Default::default(),
             ..volume
         };

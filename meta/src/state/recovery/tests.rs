@@ -17,6 +17,7 @@ use crate::state::command::{
 use crate::state::history::tests::{clone, delete};
 use crate::state::model::VolumeKey;
 use crate::state::protection::tests::lock;
+use crate::state::samples::{Sample, SchemaFacts};
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
 use crate::state::trash::tests::{retain, trash};
 
@@ -637,6 +638,21 @@ fn the_largest_record_comes_back_from_its_descriptor() {
     let new = &new.0.volumes[&V];
     assert!(old.guests.for_descriptor() == new.guests.for_descriptor() && old.guests.turn < new.guests.turn);
     assert_eq!((&old.name, &old.tenant, &old.key), (&new.name, &new.tenant, &new.key));
+
+    // A sample has every optional field, also those that exclude each other. Signing panics if they do not fit.
+    let mut full = crate::state::model::Volume {
+        name: old.name.clone(),
+        tenant: old.tenant.clone(),
+        profile: old.profile.clone(),
+        key: old.key.clone(),
+        ..Sample::sample(1, &mut SchemaFacts::at(cairn_proto::level::Level::TEST_ONLY))
+    };
+    full.guests.lost.clone_from(&old.guests.lost);
+    full.history.snapshots.clear();
+    let descriptor = full.descriptor(V, &cairn_trust::generate_key(), Default::default(), Default::default());
+    let mirror_names = 2 * cairn_api::limits::MIRROR_NAME_BYTES_MAX;
+    let lock_spans = 16 * crate::state::history::LockSpan::BYTES;
+    assert!(descriptor.body().len() + mirror_names + lock_spans <= cairn_proto::descriptor::BODY_BYTES_MAX);
 }
 
 #[test]

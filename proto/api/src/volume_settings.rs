@@ -59,6 +59,7 @@ impl VolumeSettings {
     pub fn is_default(&self) -> bool {
         let default = VolumeSettings {
             creation: self.creation.clone(),
+            volume: self.volume.clone(),
             cluster_id: self.cluster_id.clone(),
             store: self.store.clone(),
             identity: self.identity.clone(),

@@ -23,6 +23,7 @@ pub(crate) async fn encode(job: &Job, volume: Option<&admin::Volume>) -> Result<
         cluster_schedules,
         cluster_id: job.mover.meta.identity().cluster().to_string(),
         store: job.order.store.clone(),
+        volume: volume.map(|it| it.name.clone()).unwrap_or_default(),
         identity: volume.map(admin::Volume::identity),
         ..volume.map(VolumeSettings::of).unwrap_or_default()
     };
@@ -86,7 +87,10 @@ pub(crate) async fn restore(
     let found = read(store, &order.store, catalog, backup).await?;
     let mut settings = found.unwrap_or_default();
     let has_its_place = catalog.owner.cluster == cluster && catalog.owner.name == order.volume;
-    report.kept = settings.identity.take().and_then(|it| kept_identity(job, catalog, it));
+    // The guest in this backup knows the identity of its own time. A later one may be that of a replaced volume.
+    let own = store.reader(catalog.series, backup, false).await?;
+    let own = VolumeSettings::from_backup(&own.volume().settings, &order.store);
+    report.kept = own.and_then(|it| kept_identity(job, catalog, it));
     if !has_its_place && !order.restore.as_ref().is_some_and(|it| it.take_over || it.settings) {
         if !settings.is_default() {
             let text = "the new volume has no labels, limits or schedules; --settings or --take-over restores them";
@@ -119,14 +123,16 @@ pub(crate) async fn restore(
     Ok(())
 }
 
-/// Returns what the restored volume keeps of the identity of its `original` (rules SN2 and SN4).
-fn kept_identity(job: &Job, catalog: &Catalog, original: admin::DiskIdentity) -> Option<Kept> {
+/// Returns what the restored volume keeps of the identity in a backup's `settings` (rules SN2 and SN4).
+fn kept_identity(job: &Job, catalog: &Catalog, settings: VolumeSettings) -> Option<Kept> {
+    let original = settings.identity?;
     let options = job.order.restore.as_ref()?;
     let has_its_name = catalog.owner.name == job.order.volume;
     if options.take_over || (has_its_name && catalog.owner.cluster == job.mover.meta.identity().cluster()) {
         return Some(Kept::Identity(original));
     }
-    (has_its_name || options.settings || options.keep_serial).then_some(Kept::Serial(original.serial))
+    let had_its_name = settings.volume == job.order.volume;
+    (has_its_name || had_its_name || options.settings || options.keep_serial).then_some(Kept::Serial(original.serial))
 }
 
 /// Removes the selector from a schedule of a cluster.

@@ -185,7 +185,13 @@ impl State {
             // After a metadata recovery, a volume may have a guest that has not reported yet.
             let is_detached = volume.check_unused("").is_ok() && !volume.unclaimed && self.target(id).is_none();
             if self.other_owners(id).is_empty() {
-                self.set_replaced(id, false);
+                // A recovery may not serve the replacement yet, which must keep the identity when it is adopted.
+                let is_owner = |it: &Volume| it.identity.uuid == uuid && !it.is_replaced;
+                let is_replaced = self
+                    .discovered()
+                    .values()
+                    .any(|it| it.record.as_ref().is_some_and(is_owner));
+                self.set_replaced(id, is_replaced);
             } else if is_detached {
                 self.set_replaced(id, false);
                 self.change_identity(time_ms, id, IdentitySource::Fresh);

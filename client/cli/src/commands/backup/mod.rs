@@ -169,6 +169,9 @@ pub(crate) struct Restore {
     /// Replace corrupt or missing blocks with zeroes, and report their locations
     #[arg(long)]
     skip_damaged: bool,
+    /// Give the new volume the serial number of the original, as --set does
+    #[arg(long)]
+    keep_serial: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -406,7 +409,7 @@ fn restore_request(args: &Restore, backup: BackupSelector, name: &str) -> Restor
         options: Some(RestoreOptions {
             take_over: args.take_over,
             // The copy of a whole VM must find its disks.
-            keep_serial: args.sets.set,
+            keep_serial: args.sets.set || args.keep_serial,
             as_of_unix_ms: args.as_of,
             decrypt: args.decrypt,
             skip_damaged: args.skip_damaged,

@@ -90,6 +90,7 @@ impl Member {
             (args.take_over, " --take-over"),
             (args.in_place, " --in-place"),
             (args.now, " --now"),
+            (!args.take_over && !args.in_place, " --keep-serial"),
             (args.settings, " --settings"),
             (args.decrypt, " --decrypt"),
             (args.skip_damaged, " --skip-damaged"),

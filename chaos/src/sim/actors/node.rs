@@ -618,6 +618,11 @@ impl NodeActor {
                 };
                 ctx.note(format_args!("has opened its device at commit {}", store.commit_seq()));
                 if store.note(NoteSubject::TestOnly).is_some() {
+                    assert_eq!(
+                        store.level(),
+                        cairn_proto::level::Level::TEST_ONLY,
+                        "a device has a record above its level (rule U1)"
+                    );
                     ctx.out.push(Output::Count("new-level-records"));
                 }
                 self.serve(ctx, *store);

@@ -248,7 +248,7 @@ impl Superblock {
             ro_compat,
             incompat,
         };
-        if superblock.level() <= FEATURE_LEVEL {
+        if superblock.level() <= Level::TEST_ONLY {
             check_places(&mut reader, blocks)?;
         }
         Ok(superblock)

@@ -70,6 +70,7 @@ mod tests {
     use crate::checker::history::Broken;
     use crate::checker::pattern::content_of;
     use crate::sim::ending::Goal;
+    use crate::sim::guest::Plan;
     use crate::sim::nemesis::FaultKind;
     use crate::sim::network::NetworkOptions;
     use crate::sim::options::{Ending, Options};
@@ -116,7 +117,8 @@ mod tests {
         let node = usize::from(node);
         for at in (0..world.disks[node].device.geometry().blocks).map(DeviceBlock) {
             let content = content_of(world.disks[node].device.peek(at));
-            if content.is_some_and(|content| world.group_at(0, content.block) == group) {
+            if let Some(content) = content.filter(|content| world.group_at(0, content.block) == group) {
+                world.disks[node].harmed.push(content);
                 world.disks[node].device.flip_bit(at, 0);
             }
         }
@@ -171,6 +173,48 @@ mod tests {
                 "{replicas} replicas, {head_start_s} s ahead: {result:?}"
             );
         }
+    }
+
+    #[test]
+    fn reads_fail_only_until_the_replaced_device_returns() -> Result<(), Broken> {
+        if !cairn_testkit::runs_long_tests() {
+            return Ok(());
+        }
+        let mut world = written_cluster(2, Planted::Nothing)?;
+        let group = world.group_at(0, world.options.volumes[0].regions[0].0);
+        let [corrupting, replaced] = world.in_sync_nodes(group).unwrap().try_into().unwrap();
+        // The checker expects corruption only on the victim, which it derives from the seed.
+        world.options.rot = true;
+        while world.victim() != corrupting {
+            world.options.seed += 1;
+        }
+        world.kill(Process::Node(replaced), true);
+        corrupt(&mut world, corrupting, group);
+        world.pass(Duration::from_secs(120))?;
+        // `read_everything` would wait until all processes run.
+        let session = world.open(0, 0)?;
+        world.collect_network();
+        world.pass(Duration::from_secs(10))?;
+        let (first, count) = world.options.volumes[0].regions[0];
+        for block in first..first + count.min(64) {
+            world.submit(session, Plan::read(block, 1))?;
+            world.collect_network();
+        }
+        world.pass(Duration::from_secs(30))?;
+        let errors = std::mem::take(&mut world.errors);
+        assert!(
+            errors.contains_key("DamagedUntilReturn") && !errors.contains_key("Damaged"),
+            "{errors:?}"
+        );
+
+        world.start(Process::Node(replaced))?;
+        world.pass(Duration::from_secs(120))?;
+        world.read_everything()?;
+        assert!(world.errors.is_empty(), "{:?}", world.errors);
+        world
+            .history
+            .check(&|_, block| world.group_at(0, block).index.0)
+            .map(drop)
     }
 
     #[test]

@@ -837,21 +837,6 @@ fn a_group_that_stays_unavailable_counts_as_degraded_too() {
     assert_kept(&run_seed_with(90_608_430, given, Keep::Hash).0);
 }
 
-#[test]
-fn a_block_that_a_rebuild_marked_as_lost_is_repaired_when_the_replaced_device_returns() {
-    let given = Given {
-        upgrade: Mixing::Sometimes,
-        ..Given::default()
-    };
-    let (report, _) = run_seed_with(90_608_192, given, Keep::Hash);
-    assert_kept(&report);
-    let errors = &report.stats.errors;
-    assert!(
-        errors.contains_key("DamagedUntilReturn") && !errors.contains_key("Damaged"),
-        "{errors:?}"
-    );
-}
-
 /// Runs a seed as `chaos sim --compression` does.
 fn run_compressing(seed: u64) -> Report {
     let given = Given {

@@ -105,12 +105,16 @@ fn some_cuts_while_random_bytes_fill_a_compressed_device() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
-    let totals = passes(&CrashRun {
-        requests: 100,
-        cut_every: 31,
-        ..short(27)
+    // Any change of the store shifts what a seed does, so the test takes the first one that reaches the case.
+    let runs = (27..200).map(short).filter(|run| run.random_requests > 0);
+    let mut totals = runs.map(|run| {
+        passes(&CrashRun {
+            requests: 100,
+            cut_every: 31,
+            ..run
+        })
     });
-    assert!(totals.compressed > 0 && totals.no_space > 0, "{totals:?}");
+    assert!(totals.any(|it| it.compressed > 0 && it.no_space > 0));
 }
 
 /// With the rig's short ages, failed rewrites are retried more than 10,000 times before the write's deadline.

@@ -1,0 +1,164 @@
+use std::time::Duration;
+
+use cairn_proto::disk::DeviceBlock;
+use cairn_proto::ids::GroupId;
+use cairn_proto::planted::Planted;
+
+use super::*;
+use crate::checker::history::Broken;
+use crate::checker::pattern::content_of;
+use crate::sim::ending::Goal;
+use crate::sim::guest::Plan;
+use crate::sim::nemesis::FaultKind;
+use crate::sim::network::NetworkOptions;
+use crate::sim::options::{Ending, Options};
+use crate::sim::process::Process;
+use crate::sim::trace::{Keep, Trace};
+
+/// Returns a cluster with one spare node, in which a volume was written without faults and then released.
+fn written_cluster(replicas: u8, planted: Planted) -> Result<World, Broken> {
+    let mut options = Options {
+        metas: 1,
+        nodes: replicas + 1,
+        late_nodes: 0,
+        clients: 1,
+        racks: 0,
+        lonely: false,
+        rot: false,
+        loss: false,
+        model_store: false,
+        faulty: Duration::from_secs(2),
+        rebuild_after: Duration::from_secs(6),
+        ending: Ending::Released,
+        network: NetworkOptions::calm(Duration::from_micros(100)),
+        planted,
+        ..Options::of_seed(1)
+    };
+    options.volumes.truncate(1);
+    options.set_copies(replicas);
+    options.volumes[0].allow_single_replica = false;
+    options.faults.weights = FaultKind::ALL.map(|_| 0);
+    let mut world = World::new(options, Trace::new(Keep::Hash));
+    world.set_up()?;
+    world.load()?;
+    world.heal()?;
+    // `heal` schedules a start of every process, which would undo an early kill.
+    world.pass(Duration::from_secs(1))?;
+    world.complete()?;
+    world.end_sessions()?;
+    world.reach(Goal::Settled)?;
+    Ok(world)
+}
+
+/// Flips a bit in each block of `group` on the device of `node`.
+fn corrupt(world: &mut World, node: u8, group: GroupId) {
+    let node = usize::from(node);
+    for at in (0..world.disks[node].device.geometry().blocks).map(DeviceBlock) {
+        let content = content_of(world.disks[node].device.peek(at));
+        if let Some(content) = content.filter(|content| world.group_at(0, content.block) == group) {
+            world.disks[node].harmed.push(content);
+            world.disks[node].device.flip_bit(at, 0);
+        }
+    }
+}
+
+/// One member goes down, the replicas of all others are corrupted, and a spare replaces it. Then the cluster loses
+/// power twice. The replaced device returns `head_start` before the others, and the whole volume is read.
+fn return_after_power_cuts(replicas: u8, head_start: Duration, planted: Planted) -> Result<(), Broken> {
+    let mut world = written_cluster(replicas, planted)?;
+    let group = world.group_at(0, world.options.volumes[0].regions[0].0);
+    let mut members = world.in_sync_nodes(group).unwrap();
+    let replaced = members.pop().unwrap();
+    world.kill(Process::Node(replaced), true);
+    members.into_iter().for_each(|node| corrupt(&mut world, node, group));
+    world.pass(Duration::from_secs(120))?;
+    let members = world.in_sync_nodes(group).unwrap();
+    assert!(
+        members.len() == usize::from(replicas) && !members.contains(&replaced),
+        "{members:?}"
+    );
+
+    // The first restart writes a checkpoint, so the second one finds no loss marker in the log.
+    for &node in &members {
+        world.kill(Process::Node(node), true);
+        world.start(Process::Node(node))?;
+    }
+    world.pass(Duration::from_secs(30))?;
+    members.iter().for_each(|node| world.kill(Process::Node(*node), true));
+    world.kill(Process::Meta(0), true);
+    world.start(Process::Meta(0))?;
+    world.start(Process::Node(replaced))?;
+    world.pass(head_start)?;
+    members.iter().try_for_each(|node| world.start(Process::Node(*node)))?;
+    world.pass(Duration::from_secs(120))?;
+    world.read_everything()?;
+    world.come_to_rest()?;
+    world
+        .history
+        .check(&|_, block| world.group_at(0, block).index.0)
+        .map(drop)
+}
+
+#[test]
+fn a_replaced_device_repairs_lost_blocks_after_the_cluster_has_lost_power() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
+    for (replicas, head_start_s) in [(2, 0), (2, 60), (3, 0), (3, 60)] {
+        let result = return_after_power_cuts(replicas, Duration::from_secs(head_start_s), Planted::Nothing);
+        assert!(
+            result.is_ok(),
+            "{replicas} replicas, {head_start_s} s ahead: {result:?}"
+        );
+    }
+}
+
+#[test]
+fn reads_fail_only_until_the_replaced_device_returns() -> Result<(), Broken> {
+    if !cairn_testkit::runs_long_tests() {
+        return Ok(());
+    }
+    let mut world = written_cluster(2, Planted::Nothing)?;
+    let group = world.group_at(0, world.options.volumes[0].regions[0].0);
+    let [corrupting, replaced] = world.in_sync_nodes(group).unwrap().try_into().unwrap();
+    // The checker expects corruption only on the victim, which it derives from the seed.
+    world.options.rot = true;
+    while world.victim() != corrupting {
+        world.options.seed += 1;
+    }
+    world.kill(Process::Node(replaced), true);
+    corrupt(&mut world, corrupting, group);
+    world.pass(Duration::from_secs(120))?;
+    // `read_everything` would wait until all processes run.
+    let session = world.open(0, 0)?;
+    world.collect_network();
+    world.pass(Duration::from_secs(10))?;
+    let (first, count) = world.options.volumes[0].regions[0];
+    for block in first..first + count.min(64) {
+        world.submit(session, Plan::read(block, 1))?;
+        world.collect_network();
+    }
+    world.pass(Duration::from_secs(30))?;
+    let errors = std::mem::take(&mut world.errors);
+    assert!(
+        errors.contains_key("DamagedUntilReturn") && !errors.contains_key("Damaged"),
+        "{errors:?}"
+    );
+
+    world.start(Process::Node(replaced))?;
+    world.pass(Duration::from_secs(120))?;
+    world.read_everything()?;
+    assert!(world.errors.is_empty(), "{:?}", world.errors);
+    world
+        .history
+        .check(&|_, block| world.group_at(0, block).index.0)
+        .map(drop)
+}
+
+#[test]
+#[cfg(feature = "canary")]
+fn the_last_good_copy_is_deleted_if_the_stores_forget_the_loss() {
+    let result = return_after_power_cuts(2, Duration::ZERO, Planted::LossForgotten);
+    let promise = result.err().map(|broken| broken.promise);
+    assert_eq!(promise, Some("no error without a cause"));
+}

@@ -400,6 +400,7 @@ impl Engine {
     /// Adopts a compression policy. See [`Store::set_compression`](super::Store::set_compression).
     pub(crate) fn set_compression(&mut self, now: Time, policy: Option<Arc<CompressionPolicy>>, is_automatic: bool) {
         self.update_fullness();
+        self.compaction.compression.interrupt_wait(now);
         let backlog = &mut self.compaction.compression.backlog;
         backlog.set_policy(now, &self.cx.index, policy, is_automatic);
         // Blocks that buffered changes have replaced would otherwise still count after the request.

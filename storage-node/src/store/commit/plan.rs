@@ -681,9 +681,10 @@ impl Planner<'_> {
             .waits_since_checkpoint
             .get_or_insert(self.cx.io.counters.checkpoints);
         if soon < needed || self.cx.io.counters.checkpoints >= since + CHECKPOINTS_FOR_SPACE {
+            let lacking = needed.saturating_sub(soon);
             if self
                 .compression
-                .may_relieve(self.cx.io.now(), queued.since, needed.saturating_sub(soon))
+                .may_relieve(self.cx.io.now(), &self.cx.index, queued.since, lacking)
             {
                 if soon < needed {
                     queued.waits_since_checkpoint = None;

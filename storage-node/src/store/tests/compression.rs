@@ -17,7 +17,7 @@ use cairn_proto::units::BlockRange;
 use super::rig::*;
 use crate::store::api::WriteContent;
 use crate::store::format::record::Target;
-use crate::store::limits::{RELIEF_STALL_MAX, TIGHT_PERCENT};
+use crate::store::limits::{POLICY_DELAY_MAX, RELIEF_STALL_MAX, RELIEF_WAIT_MAX, TIGHT_PERCENT};
 use crate::store::{
     CompressionPolicy, Counters, ScrubCursor, StoreError, StoreLimits, StoreReply, StoreRequest, Urgency,
 };
@@ -60,6 +60,32 @@ impl Volume {
             seq: 0,
             expected: BTreeMap::new(),
         }
+    }
+
+    /// Returns a volume whose replica is younger than the device's policy.
+    fn with_new_replica(device_blocks: u64) -> Volume {
+        let mut volume = Volume::new(device_blocks);
+        volume.rig.call(StoreRequest::DropReplica {
+            group: GROUP,
+            epoch: Epoch(1),
+        });
+        volume.rig.create();
+        volume
+    }
+
+    /// Writes compressible data until a write gets no response, and returns that write's ticket.
+    fn fill_until_a_write_waits(&mut self) -> u64 {
+        let mut submit = |page: u32| {
+            let (range, bytes) = (blocks(page * 256, 256), self.generate(256, HALF));
+            let checksums = range_checksums(GROUP.volume, range, &bytes);
+            let content = WriteContent::Data { bytes, checksums };
+            let ticket = self
+                .rig
+                .submit(write(Layer(0), range, version(u64::from(page) + 1), content));
+            self.rig.settle();
+            (!self.rig.replies.contains_key(&ticket)).then_some(ticket)
+        };
+        (0..16).find_map(&mut submit).expect("a write waits")
     }
 
     /// Returns a volume with `pages` MiB of compressed half-random data.
@@ -409,13 +435,8 @@ fn random_bytes_fill_the_device_leave_room_for_repairs_and_can_be_discarded() {
 #[test]
 fn a_write_stops_waiting_for_a_pass_that_frees_nothing() {
     let mut volume = Volume::new(4 << 10);
+    let waiting = volume.fill_until_a_write_waits();
     let rig = &mut volume.rig;
-    let mut submit = |page: u32| {
-        let ticket = rig.submit(write_request(0, page * 256, 256, u64::from(page) + 1));
-        rig.settle();
-        (!rig.replies.contains_key(&ticket)).then_some(ticket)
-    };
-    let waiting = (0..16).find_map(&mut submit).unwrap();
     let since = rig.now;
     assert_eq!(rig.store.compression_demand(since).unwrap().urgency, Urgency::Blocking);
     (0..2).for_each(|_| rig.advance_time());
@@ -474,18 +495,41 @@ fn a_request_compresses_hot_data_and_reports_its_progress() {
 
 #[test]
 fn a_new_replica_stays_raw_until_a_later_policy_includes_it() {
-    let mut volume = Volume::new(8 << 10);
-    volume.rig.call(StoreRequest::DropReplica {
-        group: GROUP,
-        epoch: Epoch(1),
-    });
-    volume.rig.create();
+    let mut volume = Volume::with_new_replica(8 << 10);
     volume.fill(1, HALF);
     for expected in [0, 256] {
         volume.set_policy(CompressionPolicy::default(), true);
         volume.wait(90 * MINUTE);
         assert_eq!(volume.rig.store.space().compressed, expected);
     }
+}
+
+#[test]
+fn a_write_without_space_waits_for_the_policy_of_a_new_replica() {
+    for (policy, succeeds) in [(CompressionPolicy::default(), true), (excluding_the_volume(), false)] {
+        let mut volume = Volume::with_new_replica(4 << 10);
+        let waiting = volume.fill_until_a_write_waits();
+        let since = volume.rig.now;
+        volume.rig.now += POLICY_DELAY_MAX;
+        volume.set_policy(policy, true);
+        volume.rig.compress_until_answered(waiting);
+        let reply = &volume.rig.replies[&waiting];
+        assert_eq!(matches!(reply, StoreReply::Durable { .. }), succeeds, "{reply:?}");
+        assert!(volume.rig.now < since + RELIEF_WAIT_MAX);
+    }
+}
+
+#[test]
+fn a_write_stops_waiting_for_a_policy_that_does_not_arrive() {
+    let mut volume = Volume::with_new_replica(4 << 10);
+    let waiting = volume.fill_until_a_write_waits();
+    let since = volume.rig.now;
+    volume.rig.compress_until_answered(waiting);
+    assert!(matches!(
+        volume.rig.replies[&waiting],
+        StoreReply::Failed(StoreError::NoSpace)
+    ));
+    assert!(volume.rig.now <= since + RELIEF_WAIT_MAX);
 }
 
 #[test]

@@ -57,7 +57,9 @@ impl Rig {
     pub fn compress_until_answered(&mut self, ticket: u64) {
         let mut waited = Duration::ZERO;
         let mut instant_steps = 0;
-        while !self.replies.contains_key(&ticket) && self.store.compression_demand(self.now).is_some() {
+        let is_active =
+            |rig: &Rig| rig.store.compression_demand(rig.now).is_some() || rig.store.poll_timeout().is_some();
+        while !self.replies.contains_key(&ticket) && is_active(self) {
             assert!(waited <= RELIEF_WAIT_MAX, "a request waits too long for compression");
             assert!(instant_steps < STEPS_MAX, "a request waits, and no time passes");
             let before = self.now;

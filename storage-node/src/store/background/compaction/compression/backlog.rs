@@ -109,6 +109,30 @@ impl Backlog {
             }
     }
 
+    /// Returns the age from which a current policy is assumed to know a replica.
+    fn policy_delay(&self) -> Duration {
+        POLICY_DELAY_MAX.min(self.limits.copies_cold_after)
+    }
+
+    /// Returns the time by which a policy should allow the compression of the new replicas. Returns `None` if that could
+    /// not free `blocks` blocks.
+    pub(super) fn policy_expected_by(&self, index: &Index, blocks: u64) -> Option<Time> {
+        let policy = self.policy.as_ref().filter(|_| self.is_automatic)?;
+        let mut raw_blocks = 0;
+        let mut newest = None;
+        for (group, created) in &self.new_replicas {
+            let held = index.replicas().get(group).map_or(0, |replica| replica.blocks);
+            if held > 0 && !policy.excluded.contains(&group.volume) {
+                raw_blocks += held;
+                newest = newest.max(Some(*created));
+            }
+        }
+        // The second delay is for the heartbeat that brings the policy.
+        newest
+            .filter(|_| raw_blocks > blocks)
+            .map(|created| created + 2 * self.policy_delay())
+    }
+
     /// Adopts a current policy, and schedules a scan of each replica whose changes were not tracked before.
     pub(crate) fn set_policy(
         &mut self,
@@ -117,7 +141,7 @@ impl Backlog {
         policy: Option<Arc<CompressionPolicy>>,
         is_automatic: bool,
     ) {
-        let delay = POLICY_DELAY_MAX.min(self.limits.copies_cold_after);
+        let delay = self.policy_delay();
         let is_unknown = |created: &Time| now < *created + delay;
         if self.policy == policy && self.is_automatic == is_automatic && self.new_replicas.values().all(is_unknown) {
             return;

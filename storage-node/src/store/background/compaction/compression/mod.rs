@@ -27,6 +27,7 @@ use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::commit::plan::BatchBuilder;
 use crate::store::context::Context;
 use crate::store::format::entry::Entry;
+use crate::store::index::Index;
 use crate::store::limits::{
     COMPRESSION_STEP_WINDOWS, CompressionLimits, RELIEF_BLOCKS_MAX, RELIEF_STALL_MAX, RELIEF_WAIT_MAX,
 };
@@ -96,7 +97,7 @@ impl Compression {
 
     /// Records that a write, queued `since` then, lacks `blocks` free blocks. Returns whether it should wait for
     /// compression to free them (rule CP11).
-    pub(crate) fn may_relieve(&mut self, now: Time, since: Time, blocks: u64) -> bool {
+    pub(crate) fn may_relieve(&mut self, now: Time, index: &Index, since: Time, blocks: u64) -> bool {
         if !self.backlog.has_shortage(since) {
             // The write arrived after the previous shortage, so compression gets another chance.
             self.stalled_since = None;
@@ -105,10 +106,15 @@ impl Compression {
         if now >= since + RELIEF_WAIT_MAX {
             self.no_waits_until = now + RELIEF_WAIT_MAX;
         }
-        if !self.has_work(now) || blocks > RELIEF_BLOCKS_MAX || now < self.no_waits_until {
+        if blocks > RELIEF_BLOCKS_MAX || now < self.no_waits_until {
             return false;
         }
-        let deadline = (*self.stalled_since.get_or_insert(now) + RELIEF_STALL_MAX).min(since + RELIEF_WAIT_MAX);
+        let gain_expected_by = if self.has_work(now) {
+            *self.stalled_since.get_or_insert(now) + RELIEF_STALL_MAX
+        } else {
+            self.backlog.policy_expected_by(index, blocks).unwrap_or(now)
+        };
+        let deadline = gain_expected_by.min(since + RELIEF_WAIT_MAX);
         if now < deadline {
             self.wait_deadline = Some(self.wait_deadline.map_or(deadline, |other| other.min(deadline)));
         }
@@ -118,6 +124,11 @@ impl Compression {
     /// Returns the time at which the writes that wait for compression must be evaluated again.
     pub(crate) fn wait_deadline(&self) -> Option<Time> {
         self.wait_deadline
+    }
+
+    /// Has the waiting writes evaluated again at once, because a new policy may have given compression work, or none.
+    pub(crate) fn interrupt_wait(&mut self, now: Time) {
+        self.wait_deadline = self.wait_deadline.map(|deadline| deadline.min(now));
     }
 
     /// Forgets the deadline if it has passed. A write that still waits sets it again when it is evaluated.

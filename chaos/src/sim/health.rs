@@ -136,14 +136,19 @@ impl World {
             Ok(found) => found,
             Err(message) => return Some(message),
         };
-        let is_explained =
-            |code: &str| ProblemCode::parse(code).is_some_and(|code| self.has_lasting_cause(state, code));
-        let problem = status.problems.iter().find(|problem| !is_explained(&problem.code))?;
+        let is_explained = |code: &str, subject: &str| {
+            ProblemCode::parse(code).is_some_and(|code| self.has_lasting_cause(state, code, subject))
+        };
+        let problem = status
+            .problems
+            .iter()
+            .find(|problem| !is_explained(&problem.code, &problem.subject))?;
         Some(format!("{}: {}", problem.code, problem.message))
     }
 
-    /// Whether this seed has done something that only an operator could undo, and that `code` rightly reports.
-    fn has_lasting_cause(&self, state: &State, code: ProblemCode) -> bool {
+    /// Whether this seed has done something that only an operator could undo, and that `code` rightly reports
+    /// about `subject`.
+    fn has_lasting_cause(&self, state: &State, code: ProblemCode, subject: &str) -> bool {
         use ProblemCode::*;
         let has_lost_devices = self.options.loss || self.setup.has_renewed();
         match code {
@@ -155,7 +160,10 @@ impl World {
             // The seed may end before the operator has upgraded every process.
             VersionsMixed => self.options.upgrade,
             // A recovery has dropped an increase of the replicas, or schedules (rule M13).
-            VolumeUnfinished => self.options.recoveries > 0 && state.volumes().values().any(|it| it.losses.any()),
+            VolumeUnfinished => {
+                let mut live = state.volumes().values().filter(|it| it.trash.is_none());
+                self.options.recoveries > 0 && live.any(|it| it.name == subject && it.losses.any())
+            }
             // The simulated disks are tiny.
             NearlyFull | PoolFull | NoRebuildRoom => true,
             VolumesDegraded | VolumesUnavailable | OneReplicaLeft | NoSpare | CopyStalled => {

@@ -801,7 +801,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: volume-unfinished, severity: warning}
             exp_annotations:
-              summary: A volume is incomplete because an import or a cairn volume copy was interrupted
+              summary: An import or a copy of a volume was interrupted, or a metadata recovery has lost its settings
               runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#volume-unfinished
   - interval: 1m
     input_series:

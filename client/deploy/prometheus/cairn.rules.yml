@@ -423,7 +423,7 @@ groups:
         for: 1m
         labels: {code: volume-unfinished, severity: warning}
         annotations:
-          summary: A volume is incomplete because an import or a cairn volume copy was interrupted
+          summary: An import or a copy of a volume was interrupted, or a metadata recovery has lost its settings
           runbook_url: *runbook
       - alert: CairnRecovering
         expr: max by (job, code, subject) (cairn_meta_problem{code="recovering"}) > 0

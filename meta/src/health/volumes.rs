@@ -266,9 +266,10 @@ pub(crate) fn unfinished(cluster: &ClusterView<'_>, access: &Access) -> Vec<Prob
         if volume.history.import.is_none() && !volume.is_partial() {
             let message = format!(
                 "the metadata recovery has kept the data of volume `{name}`, but lost {}: set that again, then run \
-                 `cairn volume adopt id:{}`",
+                 `cairn volume adopt id:{} --acknowledge {}`",
                 volume.losses.description()?,
-                id.0
+                id.0,
+                volume.losses.argument()
             );
             let problem = Problem::new(ProblemCode::VolumeUnfinished, message).about(name);
             return cluster.may_access(access, Rpc::GetVolume, *id).then_some(problem);

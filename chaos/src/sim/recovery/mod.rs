@@ -378,6 +378,7 @@ impl World {
                         volume,
                         lost: Vec::new(),
                         accept_loss,
+                        acknowledge: Default::default(),
                     }
                     .into(),
                 )?;

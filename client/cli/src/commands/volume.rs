@@ -78,7 +78,7 @@ Example:
     /// Move a volume and its snapshots to the trash
     #[command(visible_alias = "rm")]
     Delete(DeleteVolume),
-    /// Bring online a volume that a metadata recovery left offline
+    /// Bring online a volume that a metadata recovery left offline, or acknowledge its lost settings
     Adopt(AdoptVolume),
 }
 

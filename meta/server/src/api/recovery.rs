@@ -8,7 +8,7 @@ use cairn_meta::convert::parse;
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::recovery::awaits_clients;
 use cairn_meta::limits::{MISSING_LISTED_MAX, PAGE_MAX};
-use cairn_meta::state::recovery::{AdoptVolume, Coverage, DiscardFound, DiscoveredVolume, FinishRecovery};
+use cairn_meta::state::recovery::{AdoptVolume, Coverage, DiscardFound, DiscoveredVolume, FinishRecovery, Losses};
 use cairn_meta::state::{Refusal, State};
 use cairn_proto::ids::{DeviceId, DeviceUuid, VolumeId};
 use cairn_proto::keys::REVOKED_KEYS_MAX;
@@ -61,6 +61,10 @@ pub(crate) async fn adopt_volume(call: Call, request: AdoptVolumeRequest) -> Res
         volume: VolumeId(request.volume_id),
         lost: uuids(&request.lost)?,
         accept_loss: request.accept_loss,
+        acknowledge: Losses {
+            redundancy: request.acknowledge_redundancy,
+            schedules: request.acknowledge_schedules,
+        },
     };
     let adopted = call.propose_and_update(
         |_, _| Ok(adopt.into()),

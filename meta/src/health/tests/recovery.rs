@@ -60,6 +60,7 @@ fn adopt_volume(rig: &mut Rig) {
         volume: V,
         lost: Vec::new(),
         accept_loss: false,
+        acknowledge: Default::default(),
     });
     rig.pass(1);
 }

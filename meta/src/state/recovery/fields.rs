@@ -22,9 +22,30 @@ record! {
 }
 
 impl Losses {
+    /// Nothing was lost.
+    pub const NONE: Losses = Losses {
+        redundancy: false,
+        schedules: false,
+    };
+
     /// Returns whether anything was lost.
     pub fn any(self) -> bool {
-        self != Losses::default()
+        self != Losses::NONE
+    }
+
+    /// Returns the losses that are not among `acknowledged`.
+    pub(super) fn without(self, acknowledged: Losses) -> Losses {
+        Losses {
+            redundancy: self.redundancy && !acknowledged.redundancy,
+            schedules: self.schedules && !acknowledged.schedules,
+        }
+    }
+
+    /// Returns the value of `cairn volume adopt --acknowledge` for these losses.
+    pub(crate) fn argument(self) -> String {
+        let Losses { redundancy, schedules } = self;
+        let names = [redundancy.then_some("redundancy"), schedules.then_some("schedules")];
+        Vec::from_iter(names.into_iter().flatten()).join(",")
     }
 
     /// Names the losses for an operator; `None` if there are none.

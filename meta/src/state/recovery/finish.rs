@@ -7,7 +7,7 @@ use cairn_proto::ids::*;
 use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 use cairn_proto::replication::{GroupConfig, Provenance};
 
-use super::{DiscoveredVolume, NO_NODE, NO_RUN};
+use super::{DiscoveredVolume, Losses, NO_NODE, NO_RUN};
 use crate::limits::{RECOVERY_STEP, STALE_MAX};
 use crate::state::codec::record;
 use crate::state::events::{Event, EventDetails};
@@ -29,8 +29,8 @@ record! {
 }
 
 record! {
-    /// Command that puts into service a volume that had too few replicas when the metadata recovery finished. For a
-    /// volume in service, it acknowledges the [`Losses`](super::Losses) instead.
+    /// Command that puts into service a volume that had too few replicas when the metadata recovery finished, and
+    /// acknowledges its losses. A volume that is already in service gets only the acknowledgement.
     pub struct AdoptVolume {
         /// The volume to put into service, which the recovery has found on devices.
         pub volume: VolumeId,
@@ -39,6 +39,8 @@ record! {
         pub lost: Vec<DeviceUuid>,
         /// Whether to serve the volume even though acknowledged writes may be missing.
         pub accept_loss: bool,
+        /// The losses that the operator has seen. Any others remain a problem (rule M13).
+        pub acknowledge: Losses,
     }
 }
 
@@ -149,9 +151,11 @@ impl State {
             self.rejoin_mirror(time_ms, id, command.accept_loss);
             let name = &self.volumes[&id].name;
             self.log_event(Event::new(time_ms, EventDetails::VolumeAdopted).of_volume(id, name));
-        } else if self.volumes[&id].losses.any() {
-            let volume = self.volumes.get_mut(&id).expect("it was just found");
-            volume.losses = Default::default();
+        }
+        let remaining = self.volumes[&id].losses.without(command.acknowledge);
+        if remaining != self.volumes[&id].losses {
+            let volume = self.volumes.get_mut(&id).expect("the volume is served");
+            volume.losses = remaining;
             volume.revise();
             self.log_volume_event(id, time_ms, EventDetails::VolumeAdopted);
         }

@@ -16,6 +16,7 @@ const ADOPT: AdoptVolume = AdoptVolume {
     volume: V,
     lost: Vec::new(),
     accept_loss: false,
+    acknowledge: super::Losses::NONE,
 };
 
 fn register(fixture: &mut Fixture, number: u8, level: Level) {

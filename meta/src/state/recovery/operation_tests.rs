@@ -5,8 +5,8 @@ use cairn_api::Code;
 use cairn_proto::ids::{ClientId, Layer, VolumeId};
 use cairn_proto::volume_report::VolumeReport;
 
-use super::AdoptVolume;
 use super::tests::{finish, holding, recovered, told};
+use super::{AdoptVolume, Losses};
 use crate::state::State;
 use crate::state::backups::tests::{done, queue, restore};
 use crate::state::backups::{ClaimTarget, FinishJob, QueueJob, QueueRestoreInPlace};
@@ -210,21 +210,47 @@ fn rollback_flatten_and_resize_survive_once_the_devices_know_them() {
     }
 }
 
+fn raise_replicas(fixture: &mut Fixture) {
+    fixture
+        .apply(node("n4", [""; 3], vec![registration(device(4))]))
+        .unwrap();
+    fixture.apply(update("v", |it| it.settings.replicas = Some(4))).unwrap();
+}
+
+fn adopt(acknowledge: Losses) -> AdoptVolume {
+    AdoptVolume {
+        volume: V,
+        lost: Vec::new(),
+        accept_loss: false,
+        acknowledge,
+    }
+}
+
 #[test]
 fn lost_increase_of_replicas_is_reported_until_it_is_acknowledged() {
-    let (old, sources) = after(|it| {
-        it.apply(node("n4", [""; 3], vec![registration(device(4))])).unwrap();
-        it.apply(update("v", |it| it.settings.replicas = Some(4))).unwrap();
-    });
+    let (old, sources) = after(raise_replicas);
     for from in &sources {
         let mut new = recover(from, &[&told(&old, V)]);
         assert!(new.0.volumes[&V].replicas == 3 && is_reported(&new, V));
-        new.apply(AdoptVolume {
-            volume: V,
-            lost: Vec::new(),
-            accept_loss: false,
-        })
+        new.apply(adopt(Losses {
+            redundancy: true,
+            ..Losses::NONE
+        }))
         .unwrap();
         assert!(!is_reported(&new, V));
+    }
+}
+
+#[test]
+fn adoption_keeps_the_losses_that_it_does_not_name() {
+    let (old, [nothing, ..]) = after(raise_replicas);
+    let mut new = recover(&nothing, &[&told(&old, V)]);
+    for schedules in [false, true] {
+        new.apply(adopt(Losses {
+            schedules,
+            ..Losses::NONE
+        }))
+        .unwrap();
+        assert!(is_reported(&new, V));
     }
 }

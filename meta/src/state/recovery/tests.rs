@@ -228,6 +228,7 @@ fn an_unknown_volume_survives_two_recoveries_and_is_adopted_when_all_members_are
         volume: V,
         lost: vec![],
         accept_loss: false,
+        acknowledge: Losses::NONE,
     };
     new.hear(&[1, 2], &[&replica]);
     assert_eq!(new.refused(adopt.clone()), Code::NotEnoughDevices);
@@ -467,6 +468,7 @@ fn no_lock_gets_shorter_and_a_locked_volume_is_not_discarded() {
             volume: V,
             lost: Vec::new(),
             accept_loss: true,
+            acknowledge: Losses::NONE,
         })
         .unwrap();
         assert!(ends(&old).iter().zip(ends(&new)).all(|(old, new)| *old <= new));

@@ -10,7 +10,7 @@ pub(crate) use begin::backup;
 use cairn_api::{Json, MetaClient, admin};
 use cairn_ops::Failure;
 use cairn_proto::ids::ClusterId;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use report::Report;
 
 use super::block_on;
@@ -92,15 +92,25 @@ pub(crate) struct FinishRecovery {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  cairn volume adopt 57")]
+#[command(after_help = "Example:\n  cairn volume adopt 57\n  cairn volume adopt id:57 --acknowledge schedules")]
 pub(crate) struct AdoptVolume {
-    /// Volume ID or name, as shown by `cairn meta recover status`
+    /// Volume ID or name, as shown by `cairn meta recover status`; id:N for a volume that is online
     pub(crate) volume: String,
+    /// Stop reporting that the recovery has lost these settings of the volume, as named by `cairn status`
+    #[arg(long, value_name = "LOSS", value_enum, value_delimiter = ',')]
+    pub(crate) acknowledge: Vec<Loss>,
     /// Bring the volume online from the replicas reported so far, accepting that writes may be lost
     #[arg(long)]
     pub(crate) accept_loss: bool,
     #[command(flatten)]
     pub(crate) give_up: GiveUpArgs,
+}
+
+/// A setting of a volume that a metadata recovery can lose.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Loss {
+    Redundancy,
+    Schedules,
 }
 
 #[derive(Args, Debug)]
@@ -195,10 +205,15 @@ pub(super) async fn adopt(global: &Global, meta: &MetaClient, args: &AdoptVolume
             args.accept_loss.then(|| args.volume.clone()).as_slice(),
         )?,
         accept_loss: args.accept_loss,
+        acknowledge_redundancy: args.acknowledge.contains(&Loss::Redundancy),
+        acknowledge_schedules: args.acknowledge.contains(&Loss::Schedules),
     };
     let response = meta.adopt_volume(request).await;
     let volume = response.map_err(|error| Failure::of_meta("adopt the volume", &meta.endpoints(), &error))?;
-    let message = format!("adopted volume {}: it is now available as {}\n", volume.id, volume.name);
+    let message = match args.acknowledge.is_empty() {
+        true => format!("adopted volume {}: it is now available as {}\n", volume.id, volume.name),
+        false => format!("acknowledged the loss for volume {}\n", volume.name),
+    };
     output::show(global.json, &Json(&volume), || message)
 }
 

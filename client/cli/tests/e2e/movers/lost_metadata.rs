@@ -44,7 +44,11 @@ fn interrupt_and_recover(args: &str) {
     ends(dev, 3, "volume show new");
     ends(dev, 0, "volume delete new.restoring --now --yes");
     let id = json(dev, &["volume", "show", "source"])["id"].take();
-    ends(dev, 0, &format!("volume adopt id:{id}"));
+    let acknowledge = format!("volume adopt id:{id} --acknowledge schedules");
+    wait_for(dev, "status", |said| {
+        said["problems"].to_string().contains(&acknowledge)
+    });
+    ends(dev, 0, &acknowledge);
     wait_for(dev, "status", |said| {
         !said["problems"].to_string().contains("volume-unfinished")
     });

@@ -13,6 +13,7 @@ use super::layout::{ChildId, Layout};
 use super::ready::Progress;
 use super::say;
 use super::state::DevState;
+use crate::commands::recover::describe_losses;
 use crate::limits::RECOVERY_POLL_INTERVAL;
 use crate::output::count;
 use crate::serve::meta::failure;
@@ -98,6 +99,7 @@ pub(super) async fn finish(layout: &Layout, meta: &MetaClient, nodes: u32, progr
     progress.wait_for(format!(
         "all devices to report their contents; if a device is lost, see `{command}`"
     ));
+    let mut shown = Vec::new();
     loop {
         match meta.get_recovery(admin::GetRecoveryRequest {}).await {
             Ok(now) if !now.recovering && now.volumes.is_empty() => return,
@@ -108,7 +110,15 @@ pub(super) async fn finish(layout: &Layout, meta: &MetaClient, nodes: u32, progr
                 );
             }
             Ok(now) if now.missing_devices.is_empty() && now.nodes_heard.len() >= nodes as usize => {
-                let finished = meta.finish_recovery(admin::FinishRecoveryRequest::default()).await;
+                if shown != now.losses {
+                    describe_losses(&now).lines().for_each(|line| say!("{line}"));
+                    shown.clone_from(&now.losses);
+                }
+                let request = admin::FinishRecoveryRequest {
+                    acknowledged_losses: shown.clone(),
+                    ..Default::default()
+                };
+                let finished = meta.finish_recovery(request).await;
                 if finished.is_ok() {
                     say!("recovered {} from the devices", count(now.complete_count, "volume"));
                 }

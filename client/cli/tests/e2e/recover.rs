@@ -242,7 +242,11 @@ fn yesterdays_metadata_gives_no_new_volume_the_data_of_another() {
     copy(&automatic_backup(&mut dev), &dev.path().join("hourly"));
     recover(&mut dev, "--backup hourly");
     wait_heard(&dev, 3);
-    ask(&dev, "meta recover finish");
+    let shown = attempt(&dev, "meta recover finish").expect_success().err;
+    assert!(
+        shown.contains("Changes after") && shown.contains("profiles and quotas"),
+        "{shown}"
+    );
     assert_eq!(ask(&dev, "volume show today")["labels"], json!({"tier": "gold"}));
     guest.write(8192, &[7; 4096]);
     assert_eq!(guest.read(0, 12288), [7; 12288]);

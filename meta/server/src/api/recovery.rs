@@ -40,13 +40,17 @@ pub(crate) async fn finish_recovery(call: Call, request: FinishRecoveryRequest) 
         lost: uuids(&request.lost)?,
         accept_loss: request.accept_loss.into_iter().map(VolumeId).collect(),
     };
+    let acknowledged = request.acknowledged_losses;
     let finished = call.propose_and_update(
-        |cluster, _| match awaits_clients(cluster) {
+        move |cluster, _| match awaits_clients(cluster) {
             true => Err(Refusal::new(
                 Code::Busy,
                 "clients are still reporting their attachments to the recovered cluster: try again",
             )),
-            false => Ok(finish.into()),
+            false => cluster
+                .state
+                .check_losses_acknowledged(&acknowledged)
+                .map(|()| finish.into()),
         },
         |_, leader, cx| {
             leader.request_usage_reports();
@@ -138,6 +142,7 @@ fn describe(state: &State, awaits_clients: bool) -> Recovery {
         volumes: volumes.into_iter().take(PAGE_MAX).collect(),
         principals_returned: returned.take(REVOKED_KEYS_MAX).cloned().collect(),
         awaits_clients,
+        losses: state.cluster_losses().iter().copied().map(String::from).collect(),
     }
 }
 

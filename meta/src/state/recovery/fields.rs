@@ -3,11 +3,29 @@
 //!
 //! The patterns here, in each `reset_for_recovery` and in each `for_descriptor` have no `..`, so a new field does not
 //! compile until it is listed. If its loss changes data, its protection or its encryption, then put it into the
-//! descriptor, block the volume, or add it to [`Losses`].
+//! descriptor, block the volume, or add it to [`Losses`] or [`CLUSTER_LOSSES`].
+
+use cairn_api::Code;
 
 use super::{NO_RUN, Recovery};
+use crate::state::Refusal;
 use crate::state::codec::record;
 use crate::state::model::State;
+
+/// What a recovery loses without a trace on the devices, so that it cannot tell whether there was anything to lose. A
+/// backup shortens the period, but not the list.
+const CLUSTER_LOSSES: &[&str] = &[
+    "schedules, the labels by which they select volumes, and backup stores",
+    "cluster settings, profiles and quotas",
+    "notification receivers",
+    "labels, weights, media and drains of nodes and devices",
+    "names and expiry times of snapshots",
+    "warnings that the cluster key was exposed: rotate it if that was due",
+    "former keys of volumes, with which a rekey is undone",
+    "a rollback or an eviction that reached no device: check recent ones before a guest starts",
+    "a rekey that reached no device: check each volume before you destroy an old key",
+    "a resize or an increase of replicas that reached no device",
+];
 
 record! {
     /// The protection of a volume that a metadata recovery has lost (rule M13). In a descriptor: what a recovery from
@@ -61,6 +79,30 @@ impl Losses {
 }
 
 impl State {
+    /// Describes what the last recovery may have lost in the whole cluster (rule M13). Empty if there was no recovery.
+    pub fn cluster_losses(&self) -> &'static [&'static str] {
+        if self.recovery.has_begun { CLUSTER_LOSSES } else { &[] }
+    }
+
+    /// Checks that a request to finish the recovery in progress repeats all of [`State::cluster_losses`]. The proposer
+    /// checks this, because the wording may differ between the servers' versions.
+    ///
+    /// # Errors
+    /// `invalid-argument`, with the first loss that is missing.
+    pub fn check_losses_acknowledged(&self, acknowledged: &[String]) -> Result<(), Refusal> {
+        let mut losses = self.cluster_losses().iter().copied();
+        match losses.find(|loss| !acknowledged.iter().any(|it| it.as_str() == *loss)) {
+            Some(loss) if self.is_recovering() => {
+                let text = format!(
+                    "the request does not acknowledge a possible loss ({loss}): run `cairn meta recover finish`, or \
+                     pass the recovery's `losses` as `acknowledged_losses`"
+                );
+                Err(Refusal::new(Code::InvalidArgument, text))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Drops from each table what a recovery must not rely on. [`State::recover`] takes the steps that span subjects.
     pub(super) fn reset_tables(&mut self) {
         let State {
@@ -99,7 +141,7 @@ impl State {
             targets: _,
             // From the backup, or lost: a recovered mirror accepts no round until it gets a role (MR11).
             fenced_rounds: _,
-            // From the backup, or lost, with the quotas, the profiles and the cluster's schedules.
+            // From the backup, or lost: see `CLUSTER_LOSSES`.
             settings: _,
             tenants: _,
             // From the backup, or lost: these only record the past.

@@ -254,3 +254,16 @@ fn adoption_keeps_the_losses_that_it_does_not_name() {
         assert!(is_reported(&new, V));
     }
 }
+
+#[test]
+fn finishing_needs_each_cluster_loss_acknowledged() {
+    let (old, sources) = after(|_| ());
+    assert!(old.0.cluster_losses().is_empty());
+    for from in &sources {
+        let state = recovered(from, 10).0;
+        let all = Vec::from_iter(state.cluster_losses().iter().copied().map(String::from));
+        state.check_losses_acknowledged(&all).unwrap();
+        let refusal = state.check_losses_acknowledged(&all[1..]).unwrap_err();
+        assert_eq!(refusal.code, Code::InvalidArgument);
+    }
+}

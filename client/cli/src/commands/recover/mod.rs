@@ -12,6 +12,7 @@ use cairn_ops::Failure;
 use cairn_proto::ids::ClusterId;
 use clap::{Args, Subcommand, ValueEnum};
 use report::Report;
+pub(crate) use report::describe_losses;
 
 use super::block_on;
 use super::meta::FirstServer;
@@ -73,7 +74,7 @@ pub(crate) enum RecoverCommand {
     /// Show which nodes have reported, and which volumes are fully recovered
     #[command(after_help = "Example:\n  cairn meta recover status")]
     Status,
-    /// Finish the recovery, and bring the fully recovered volumes online
+    /// Finish the recovery: list what it may have lost, and bring the fully recovered volumes online
     Finish(FinishRecovery),
     /// Delete an unrecovered volume, or discard a recovered volume's late-reported replicas
     Discard(DiscardArgs),
@@ -145,7 +146,12 @@ pub(crate) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
             RecoverCommand::Discard(args) => discard(&meta, args).await,
         }
     })?;
-    output::show(global.json, &Json(&report.0), || report.text())
+    output::show(global.json, &Json(&report.0), || match command {
+        RecoverCommand::Status if !report.losses.is_empty() => {
+            format!("{}\n{}", report.text(), describe_losses(&report))
+        }
+        RecoverCommand::Status | RecoverCommand::Finish(_) | RecoverCommand::Discard(_) => report.text(),
+    })
 }
 
 async fn fetch_report(meta: &MetaClient) -> Result<Report, Failure> {
@@ -176,7 +182,12 @@ async fn finish(meta: &MetaClient, args: &FinishRecovery) -> Result<Report, Fail
     let request = admin::FinishRecoveryRequest {
         accept_loss: accept_loss.collect::<Result<_, _>>()?,
         lost: confirm_lost_devices(&report, &args.give_up, &args.accept_loss)?,
+        acknowledged_losses: report.losses.clone(),
     };
+    // Show them first: the request may take effect even if this command fails or is interrupted.
+    if report.recovering {
+        describe_losses(&report).lines().for_each(output::print_stderr);
+    }
     let response = meta.finish_recovery(request).await;
     // With many volumes, the server keeps working long after the request has timed out, so check whether it finished
     // anyway.

@@ -167,6 +167,16 @@ impl Report {
     }
 }
 
+/// Lists what `recovery` may have lost in the whole cluster. Whoever acknowledges the losses must show this.
+pub(crate) fn describe_losses(recovery: &admin::Recovery) -> String {
+    let what = match recovery.source_unix_ms {
+        Some(time) => format!("Changes after {} to the following", utc(time)),
+        None => "Without a metadata backup, the following".to_string(),
+    };
+    let losses = recovery.losses.join("\n  - ");
+    format!("{what} are not recovered. Check them, and set them again:\n  - {losses}\n")
+}
+
 fn only<T>(mut found: impl Iterator<Item = T>, what: &str, text: &str) -> Result<T, Failure> {
     let failure = match (found.next(), found.next()) {
         (Some(one), None) => return Ok(one),

@@ -144,13 +144,15 @@ impl Volume {
     }
 
     /// Returns this record as a recovery of the metadata may rely on it: without a change in progress, and with the
-    /// lower of the old and the new values (rule RC4).
+    /// lower of the old and the new values (rule RC4). A pending eviction becomes a revocation of the holder.
     pub(super) fn for_recovery(&self) -> Volume {
         let lower = self.redundancy().lower_bound(self.target_redundancy());
         Volume {
             replicas: lower.replicas,
             write_quorum: lower.write_quorum,
             replica_change: None,
+            // A recovery starts a new turn, which would cancel the eviction.
+            holder_revoked: self.holder_revoked || self.is_evicted(),
             losses: super::recovery::Losses {
                 redundancy: self.losses.redundancy || lower != self.target_redundancy(),
                 ..self.losses

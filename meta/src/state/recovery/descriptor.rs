@@ -131,10 +131,14 @@ impl Volume {
             revision: known.revision,
             revision_needed: known.revision_needed,
             generation_floor: known.generation_floor,
+            // Recovered only to name an attachment that has yet to be fenced. `serve` derives the current generation.
+            holder_revoked: known.holder_revoked,
+            generation: match known.holder_revoked {
+                true => known.generation,
+                false => Generation::NONE,
+            },
             // Derived in `serve` from the reports alone (M4, M7).
-            generation: Generation::NONE,
             holder: None,
-            holder_revoked: false,
             unclaimed: false,
             replicas_equal: false,
             // Lost, though a backup has the attributes. `losses` reports what protected the data (M13).

@@ -344,10 +344,13 @@ impl State {
         let revision = Revision(found.revision.0.saturating_add(RECOVERY_STEP));
         let highest = found.generation.get().max(old.generation_floor);
         let is_revoked = |name: &str| !name.is_empty() && !self.principals.contains_key(name);
-        let holder_revoked = found
-            .holder
-            .as_ref()
-            .is_some_and(|holder| is_revoked(&holder.principal));
+        // A later attachment has done the fencing, and does not raise the revision of the record.
+        let awaits_fence = old.holder_revoked && old.generation == found.generation;
+        let holder_revoked = awaits_fence
+            || found
+                .holder
+                .as_ref()
+                .is_some_and(|holder| is_revoked(&holder.principal));
         let mut volume = Volume {
             name: match old.trash {
                 Some(_) => old.name.clone(),
@@ -358,7 +361,7 @@ impl State {
             revision_needed: revision,
             generation: found.generation,
             generation_floor: highest.saturating_add(self.recovery.generation_step),
-            unclaimed: found.holder.is_none(),
+            unclaimed: found.holder.is_none() && !awaits_fence,
             holder: found.holder.filter(|_| !holder_revoked),
             holder_revoked,
             replicas_equal: false,

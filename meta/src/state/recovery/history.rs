@@ -84,7 +84,7 @@ impl History {
             // Lost: these only recognise retries.
             rollback: None,
             imported_by: None,
-            // Lost: the evicted guest is among the lost ones, but no repair worker is sent to fence its client.
+            // Recovered as `Volume::holder_revoked`, which also sends a repair worker to fence the client.
             evicted: None,
         }
     }

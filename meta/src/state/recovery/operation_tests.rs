@@ -10,7 +10,7 @@ use super::{AdoptVolume, Losses};
 use crate::state::State;
 use crate::state::backups::tests::{done, queue, restore};
 use crate::state::backups::{ClaimTarget, FinishJob, QueueJob, QueueRestoreInPlace};
-use crate::state::command::{Attach, GrowVolume};
+use crate::state::command::{Attach, EvictVolume, GrowVolume};
 use crate::state::history::tests::{V, W, clone};
 use crate::state::history::{FlattenVolume, Import, ImportStep, UndoImport};
 use crate::state::labels::tests::update;
@@ -265,5 +265,49 @@ fn finishing_needs_each_cluster_loss_acknowledged() {
         state.check_losses_acknowledged(&all).unwrap();
         let refusal = state.check_losses_acknowledged(&all[1..]).unwrap_err();
         assert_eq!(refusal.code, Code::InvalidArgument);
+    }
+}
+
+fn evict_holder(fixture: &mut Fixture) {
+    fixture.apply(attach("v", 2, false)).unwrap();
+    let turn = fixture.0.volumes[&V].guests.turn;
+    fixture
+        .apply(EvictVolume {
+            volume: by_name("v"),
+            turn,
+        })
+        .unwrap();
+}
+
+#[test]
+fn evicted_holder_is_fenced_whenever_it_reports() {
+    let (old, sources) = after(evict_holder);
+    let report = told(&old, V);
+    for from in &sources {
+        for is_early in [false, true] {
+            let mut new = recovered(from, 10);
+            new.hear(&[1, 2, 3], &[&report]);
+            new.hear(&[4], &[]);
+            if is_early {
+                new.apply(holding(2, &report)).unwrap();
+            }
+            new.apply(finish(&[], &[])).unwrap();
+            assert!(new.0.volumes[&V].holder_revoked);
+            assert_eq!(new.refused(holding(2, &report)), Code::StaleGeneration);
+        }
+    }
+}
+
+#[test]
+fn recovered_eviction_spares_a_later_holder() {
+    let (mut old, sources) = after(evict_holder);
+    let descriptor = told(&old, V).descriptor;
+    old.apply(attach("v", 3, true)).unwrap();
+    let report = VolumeReport {
+        descriptor,
+        ..told(&old, V)
+    };
+    for from in &sources {
+        recover(from, &[&report]).apply(holding(3, &report)).unwrap();
     }
 }

@@ -10,7 +10,10 @@ use cairn_api::Code;
 use super::{NO_RUN, Recovery};
 use crate::state::Refusal;
 use crate::state::codec::record;
-use crate::state::model::State;
+use crate::state::history::Snapshot;
+use crate::state::model::{Device, Node, State};
+use crate::state::nodes::DeviceAttributes;
+use crate::state::settings::Settings;
 
 /// What a recovery loses without a trace on the devices, so that it cannot tell whether there was anything to lose. A
 /// backup shortens the period, but not the list.
@@ -18,7 +21,8 @@ const CLUSTER_LOSSES: &[&str] = &[
     "schedules, the labels by which they select volumes, and backup stores",
     "cluster settings, profiles and quotas",
     "notification receivers",
-    "labels, weights, media and drains of nodes and devices",
+    "labels, weights, media, IOPS and drains of nodes and devices",
+    "warnings that a device has lost writes",
     "names and expiry times of snapshots",
     "warnings that the cluster key was exposed: rotate it if that was due",
     "former keys of volumes, with which a rekey is undone",
@@ -211,3 +215,112 @@ impl Recovery {
         lost.clear();
     }
 }
+
+// The records within the tables. These patterns never run: they only make the compiler ask about each new field.
+const _: fn(&Settings) = |record| {
+    let Settings {
+        // From the backup, or lost: see `CLUSTER_LOSSES`.
+        cluster_name: _,
+        rebuild_after_ms: _,
+        trash_keep_ms: _,
+        slow_after_ms: _,
+        max_lock_ms: _,
+        dead_after_ms: _,
+        finish_upgrade_after_ms: _,
+        purge_when_full: _,
+        overcommit_percent: _,
+        refuse_overcommit: _,
+        balance_paused: _,
+        profiles: _,
+        schedules: _,
+        // From the backup, or lost with the defaults that were being propagated.
+        inherit_from: _,
+        // From the backup, or lost: the problems are then reported again.
+        mutes: _,
+    } = record;
+};
+
+const _: fn(&Node) = |record| {
+    let Node {
+        // Derived: the node registers again.
+        name: _,
+        principal: _,
+        run: _,
+        domain: _,
+        version: _,
+        feature_level: _,
+        // From the backup, or lost: see `CLUSTER_LOSSES`.
+        labels: _,
+        draining: _,
+        // From the backup, or lost: the replicas of an absent node are then rebuilt earlier.
+        maintenance_until_ms: _,
+    } = record;
+};
+
+const _: fn(&Device) = |record| {
+    let Device {
+        // Derived: the device registers again, or is declared lost (M8).
+        node: _,
+        principal: _,
+        addresses: _,
+        capacity_bytes: _,
+        used_bytes: _,
+        state: _,
+        problem: _,
+        unresponsive: _,
+        run: _,
+        // From the backup, or lost: see `CLUSTER_LOSSES`. The sequence number continues from the next registration.
+        commit_seq: _,
+        lost_writes: _,
+        // See the next pattern.
+        attributes: _,
+    } = record;
+};
+
+const _: fn(&DeviceAttributes) = |record| {
+    let DeviceAttributes {
+        // Derived: the device registers again.
+        hardware: _,
+        // From the backup, or lost: see `CLUSTER_LOSSES`.
+        draining: _,
+        medium: _,
+        weight: _,
+        iops: _,
+        // From the backup, or lost: these only measure waiting times.
+        absent_ms: _,
+        gone_ms: _,
+    } = record;
+};
+
+const _: fn(&Snapshot) = |record| {
+    let Snapshot {
+        // Recovered from the devices' tables (M10). Bookmarks need a backup.
+        kind: _,
+        view: _,
+        cut: _,
+        // Recovered from the descriptor, in `restore_locks`.
+        lock: _,
+        // Derived in `restore_history` and `link_clones`. Without a backup, the size is the volume's largest.
+        size_bytes: _,
+        clones: _,
+        may_have_clones: _,
+        // From the backup, or derived: the devices confirm the snapshot again (T2).
+        confirmed: _,
+        // From the backup, or lost: see `CLUSTER_LOSSES`. The snapshot is then kept until it is deleted by hand.
+        name: _,
+        expires_ms: _,
+        schedule: _,
+        labels: _,
+        // From the backup, or lost: these only describe how the snapshot was taken.
+        request: _,
+        is_multi_volume: _,
+        is_frozen: _,
+        freeze_failure: _,
+        taken_ms: _,
+        creator: _,
+        // From the backup, or lost: the volume then counts as changed.
+        changes: _,
+        // Lost on purpose: the snapshot may have been made private after the backup.
+        public: _,
+    } = record;
+};

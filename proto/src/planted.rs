@@ -340,6 +340,10 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     WaitReportedOnce = ("wait-reported-once", "client"),
     /// Planted bug: after a metadata recovery, new volume ids continue directly from the highest known one.
     IdsNotRaised = ("ids-not-raised", "meta"),
+    /// Planted bug: a metadata recovery serves a half-overwritten volume without its import (rule M12).
+    ImportNotRecovered = ("import-not-recovered", "meta"),
+    /// Planted bug: a metadata recovery does not report the protection that a volume has lost (rule M13).
+    LossesNotReported = ("losses-not-reported", "meta"),
     /// Planted bug: after a metadata recovery, fencing tokens continue directly from the highest known one, so one may
     /// be granted twice.
     GenerationsNotRaised = ("generations-not-raised", "meta"),

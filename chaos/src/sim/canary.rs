@@ -107,6 +107,8 @@ const HIDDEN: &[Planted] = &[
     Planted::ConfirmedUncopied,
     Planted::ConfirmedUndescribed,
     Planted::ProbeKeepsQuorum,
+    Planted::ImportNotRecovered,
+    Planted::LossesNotReported,
 ];
 
 /// Bugs that show only where all metadata is lost.

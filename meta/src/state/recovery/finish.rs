@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use cairn_api::Code;
 use cairn_proto::ids::*;
 use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
+use cairn_proto::planted::Planted;
 use cairn_proto::replication::{GroupConfig, Provenance};
 
 use super::{DiscoveredVolume, Losses, NO_NODE, NO_RUN};
@@ -375,6 +376,9 @@ impl State {
         };
         // A backup has supplied the schedules that the descriptor lacks. A follower gets them from its primary.
         volume.losses.schedules &= volume.attributes.schedules.is_empty() && !volume.is_follower();
+        if self.planted.is(Planted::LossesNotReported) {
+            volume.losses = Losses::NONE;
+        }
         let locks = std::mem::take(&mut volume.history.described_locks);
         self.restore_history(time_ms, id, &mut volume, found.history);
         if volume.trash.is_none() {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use cairn_api::Code;
 use cairn_proto::ids::{Generation, Layer, TableRevision, VolumeId};
+use cairn_proto::planted::Planted;
 use cairn_proto::tasks::CloneOrigin;
 use cairn_proto::views::{StampedTable, View, ViewTable, Visibility};
 
@@ -138,6 +139,9 @@ impl State {
             volume.history.table = table.with_revision(TableRevision(table.revision().0.saturating_add(RECOVERY_STEP)));
         }
         volume.recover_import();
+        if self.planted.is(Planted::ImportNotRecovered) {
+            volume.history.import = None;
+        }
     }
 
     /// Returns the snapshot tree `table` without its snapshot that was attempted but is not known to be committed, if

@@ -3,6 +3,7 @@
 
 use cairn_api::Code;
 use cairn_proto::ids::{ClientId, Layer, VolumeId};
+use cairn_proto::planted::{BUILT_IN, Planted};
 use cairn_proto::volume_report::VolumeReport;
 
 use super::tests::{finish, holding, recovered, told};
@@ -77,9 +78,14 @@ fn after(operation: Step) -> (Fixture, [State; 3]) {
 }
 
 fn recover(from: &State, reports: &[&VolumeReport]) -> Fixture {
+    recover_with(Planted::Nothing, from, reports)
+}
+
+fn recover_with(planted: Planted, from: &State, reports: &[&VolumeReport]) -> Fixture {
     let mut new = recovered(from, 10);
     new.hear(&[1, 2, 3], reports);
     new.hear(&[4], &[]);
+    new.0.planted = planted;
     new.apply(finish(&[], &[])).unwrap();
     new
 }
@@ -309,5 +315,19 @@ fn recovered_eviction_spares_a_later_holder() {
     };
     for from in &sources {
         recover(from, &[&report]).apply(holding(3, &report)).unwrap();
+    }
+}
+
+#[test]
+fn planted_bugs_hide_an_interrupted_operation() {
+    let cases: [(Planted, Step); 2] = [
+        (Planted::ImportNotRecovered, begin_restore),
+        (Planted::LossesNotReported, raise_replicas),
+    ];
+    for (bug, operation) in cases {
+        let (old, [nothing, ..]) = after(operation);
+        let is_hidden = |planted| !is_reported(&recover_with(planted, &nothing, &[&told(&old, V)]), V);
+        assert!(!is_hidden(Planted::Nothing));
+        assert_eq!(is_hidden(bug), BUILT_IN, "{bug:?}");
     }
 }

@@ -205,6 +205,7 @@ impl Recovery {
             returned: _,
             // Recovered from the reports, in addition to what the backup has.
             discovered: _,
+            served_from: _,
             newer: _,
             device_level: _,
             // Lost on purpose: each device must report again (M8).

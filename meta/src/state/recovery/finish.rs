@@ -342,6 +342,10 @@ impl State {
         let name = self.free_name(id, self.discovered()[&id].name().unwrap_or_default());
         let found = self.recovery.discovered.remove(&id).expect("the volume has a plan");
         let old = found.record.expect("the volume has a plan");
+        // An earlier recovery that the holder has missed too made the record look newer, but learned nothing from it.
+        if found.holder.is_none() && !old.unclaimed {
+            self.recovery.served_from.insert(id, (found.described_by, old.revision));
+        }
         let revision = Revision(found.revision.0.saturating_add(RECOVERY_STEP));
         let highest = found.generation.get().max(old.generation_floor);
         let is_revoked = |name: &str| !name.is_empty() && !self.principals.contains_key(name);

@@ -113,6 +113,7 @@ impl State {
             guest_generation: volume.generation,
             changes: crate::state::history::Changes::after_recovery(Layer(last_number)),
             found_revision: table.revision(),
+            imported_by: volume.history.imported_by,
             snapshots: surviving(found.snapshots, &table),
             ..volume.history.for_descriptor()
         };

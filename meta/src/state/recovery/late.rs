@@ -4,7 +4,7 @@ use cairn_proto::ids::*;
 use cairn_proto::replication::GroupConfig;
 use cairn_proto::volume_report::VolumeReport;
 
-use super::{NoteHolding, ReportedConfig};
+use super::ReportedConfig;
 use crate::limits::{LATE_EPOCHS_MAX, LATE_GENERATIONS_MAX, RECOVERY_STEP};
 use crate::state::events::{Event, EventDetails};
 use crate::state::model::{Group, Holder, State, Volume};
@@ -43,21 +43,50 @@ impl State {
     }
 
     /// Accepts a client that attached a volume before a metadata recovery, but reports this only after the volume is
-    /// back in service. Adopts the volume size and encryption key that the client reports: they may not have reached
-    /// any device yet, but the client's VM is already using them.
-    pub(super) fn note_late_holder(&mut self, holder: Holder, report: &VolumeReport) {
+    /// back in service.
+    pub(super) fn note_late_holder(&mut self, time_ms: u64, holder: Holder, report: &VolumeReport) {
         self.raise_counters_above(report);
-        let level = self.feature_level;
-        let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
+        let (id, client, is_repair_worker) = (report.volume, holder.client, holder.repair_worker);
+        let volume = self.volumes.get_mut(&id).expect("the volume is served");
         (volume.generation, volume.holder, volume.unclaimed) = (report.sealed, Some(holder), false);
         volume.history.guest_generation = report.sealed;
-        let Some(reported) = report
-            .descriptor
-            .as_ref()
-            .and_then(|it| Volume::from_descriptor(it, level))
-        else {
-            return;
-        };
+        let current = self.current_record(report);
+        self.recovery.served_from.remove(&id);
+        if let Some(reported) = &current {
+            self.note_late_record(report, reported.clone());
+        }
+        if let Some(shown) = &report.table {
+            self.note_late_table(time_ms, id, &shown.table);
+        }
+        if let Some(reported) = &current {
+            self.restore_late_locks(time_ms, id, reported);
+            self.note_late_import(id, client, reported);
+        }
+        // No other client gets the volume during an import, and a rollback would undo its writes (rule M12). That is so
+        // however old its descriptor is.
+        if !is_repair_worker && self.record_in(report).is_some_and(|it| it.history.import.is_none()) {
+            let volume = self.volumes.get_mut(&id).expect("the volume is served");
+            if volume.history.import.take_if(|it| it.client != client).is_some() {
+                volume.revise_urgently();
+            }
+        }
+    }
+
+    fn record_in(&self, report: &VolumeReport) -> Option<Volume> {
+        Volume::from_descriptor(report.descriptor.as_ref()?, self.feature_level)
+    }
+
+    /// Returns the record in a late holder's `report`, unless the recovery has found a newer one (rule M6).
+    fn current_record(&self, report: &VolumeReport) -> Option<Volume> {
+        let age = report.descriptor.as_ref()?.order_key();
+        let found = self.recovery.served_from.get(&report.volume);
+        self.record_in(report).filter(|_| found.is_none_or(|it| *it <= age))
+    }
+
+    /// Adopts the volume size and encryption key of a late holder: they may not have reached any device yet, but its VM
+    /// is already using them.
+    fn note_late_record(&mut self, report: &VolumeReport, reported: Volume) {
+        let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
         let known = volume.group_count();
         volume.size_bytes = volume.size_bytes.max(reported.size_bytes);
         volume.history.largest_bytes = volume.history.largest_bytes.max(reported.history.largest_bytes);
@@ -84,16 +113,13 @@ impl State {
         added.for_each(|index| self.put_group(id(index), group.clone()));
     }
 
-    /// Adopts the start or the end of an import of which only a late holder knows (rule M12).
-    pub(super) fn note_late_import(&mut self, id: VolumeId, holding: &NoteHolding, reported: &Volume) {
+    /// Adopts an import of which only the late holder `client` knows, unless it has finished it since (rule M12).
+    fn note_late_import(&mut self, id: VolumeId, client: ClientId, reported: &Volume) {
         let volume = self.volumes.get_mut(&id).expect("the volume is served");
-        let is_own = |volume: &Volume| volume.history.import.is_some_and(|it| it.client == holding.client);
-        if is_own(reported) {
+        let has_finished = volume.history.imported_by == Some(client);
+        if !has_finished && reported.history.import.is_some_and(|it| it.client == client) {
             volume.history.import = reported.history.import;
             volume.recover_import();
-        } else if reported.history.import.is_none() && !is_own(volume) && !holding.repair_worker {
-            // No other client gets the volume before the import has ended, and a rollback would undo its writes.
-            volume.history.import = None;
         }
     }
 
@@ -101,7 +127,7 @@ impl State {
     /// that no number is used twice. A report that arrives after a metadata recovery may contain higher values, from an
     /// earlier recovery that the latest one did not know of.
     fn raise_counters_above(&mut self, report: &VolumeReport) {
-        let level = self.feature_level;
+        let record = self.record_in(report);
         let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
         // The bounds keep a compromised node from exhausting the generations and epochs of a volume.
         let sealed = report.sealed.get();
@@ -111,10 +137,6 @@ impl State {
             *floor = sealed + self.recovery.generation_step;
             volume.note_rewritten();
         }
-        let record = report
-            .descriptor
-            .as_ref()
-            .and_then(|it| Volume::from_descriptor(it, level));
         let head = report.table.as_ref().map(|shown| shown.table.head());
         let last = &mut volume.history.last_number.0;
         if let Some(Layer(shown)) = head.max(record.map(|reported| reported.history.last_number))

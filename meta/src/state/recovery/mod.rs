@@ -90,6 +90,9 @@ tables! {
         /// the recovery started from. Lets the client keep the volume even if it never received the response to that
         /// grant (rule M4).
         pub last_grants: Map<VolumeId, LastGrant>,
+        /// For each volume that was put back into service without its holder: the age of the record that was found, as
+        /// a descriptor's order key. An older descriptor of a late holder is ignored (rule M6).
+        pub served_from: Map<VolumeId, (ClusterIncarnation, Revision)>,
         /// Devices that have finished reporting their replicas to the recovery.
         pub reported: BTreeSet<DeviceId>,
         /// Devices that the operator has declared lost, so that the recovery does not wait for them.
@@ -215,6 +218,8 @@ impl State {
             }
             self.recovery.discovered.insert(id, found);
         }
+        let ages = self.recovery.served_from.iter().map(|(id, age)| (*id, *age));
+        self.recovery.served_from = ages.filter(|(id, _)| self.discovered().contains_key(id)).collect();
         self.groups = Default::default();
         self.reindex();
     }

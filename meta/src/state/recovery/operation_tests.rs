@@ -142,6 +142,44 @@ fn finished_import_is_not_rolled_back_by_an_older_backup_or_descriptor() {
 }
 
 #[test]
+fn late_importer_does_not_revive_an_import_that_ended_before_the_recovery() {
+    for (begin, end) in OVERWRITES {
+        let (mut old, [nothing, ..]) = after(begin);
+        let stale = told(&old, V);
+        end(&mut old);
+        for mut new in [recover(&old.0, &[&stale]), recover(&nothing, &[&told(&old, V)])] {
+            new.apply(holding(2, &stale)).unwrap();
+            assert_eq!(new.history().import, None);
+        }
+    }
+}
+
+#[test]
+fn late_importer_does_not_revive_an_import_that_ended_after_the_recovery() {
+    let (old, sources) = after(begin_increment);
+    let report = told(&old, V);
+    for from in &sources {
+        let mut new = recover(from, &[&report]);
+        step_import(&mut new, "v", None, true);
+        new.apply(holding(2, &report)).unwrap();
+        assert_eq!(new.history().import, None);
+    }
+}
+
+#[test]
+fn late_importer_is_not_outdated_by_a_recovery_that_it_missed() {
+    let (old, [nothing, before, _]) = after(begin_increment);
+    let unmarked = told(&Fixture(before), V);
+    let first = recover(&nothing, &[&unmarked]);
+    let mut second = recovered(&first.0, 20);
+    second.hear(&[1, 2, 3], &[&unmarked]);
+    second.hear(&[4], &[]);
+    second.apply(finish(&[], &[])).unwrap();
+    second.apply(holding(2, &told(&old, V))).unwrap();
+    assert!(second.history().import.is_some());
+}
+
+#[test]
 fn late_importer_brings_back_an_import_that_no_device_knows() {
     for (begin, _) in OVERWRITES {
         let (old, [nothing, before, _]) = after(begin);

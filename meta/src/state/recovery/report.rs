@@ -16,7 +16,7 @@ use crate::limits::{EPOCH_MAX, PRINCIPALS_MAX, TEXT_BYTES_MAX, VOLUMES_MAX};
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
 use crate::state::events::{Event, EventCause, EventDetails};
-use crate::state::model::{Holder, State, Volume};
+use crate::state::model::{Holder, State};
 use crate::state::principals::{Principal, PrincipalProfile};
 use crate::state::{Outcome, Refusal};
 
@@ -246,18 +246,7 @@ impl State {
                     let message = format!("volume {id} needs feature level {described_at}: run `cairn upgrade finish`");
                     return Err(Refusal::new(Code::Recovering, message));
                 }
-                self.note_late_holder(holder, &report);
-                if let Some(shown) = &report.table {
-                    self.note_late_table(time_ms, id, &shown.table);
-                }
-                if let Some(reported) = report
-                    .descriptor
-                    .as_ref()
-                    .and_then(|it| Volume::from_descriptor(it, level))
-                {
-                    self.restore_late_locks(time_ms, id, &reported);
-                    self.note_late_import(id, command, &reported);
-                }
+                self.note_late_holder(time_ms, holder, &report);
             }
             self.volumes[&id].holder.as_ref().is_some_and(is_same)
         } else if let Some(found) = self.discovered_mut(id) {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use cairn_api::Code;
-use cairn_proto::ids::{ClientId, NodeId};
+use cairn_proto::ids::{ClientId, NodeId, VolumeId};
 use cairn_proto::level::Level;
 
 use super::codec::record;
@@ -232,7 +232,10 @@ impl State {
     /// are known.
     pub fn check_ready(&self) -> Result<(), Refusal> {
         self.check_not_recovering()?;
-        let mut all = self.servers().chain(self.attached_clients());
+        let servers = self
+            .servers()
+            .filter(|it| !matches!(it.process, ProcessRef::Node(id, _) if self.has_outdated_level(id)));
+        let mut all = servers.chain(self.attached_clients());
         all.try_for_each(|it| it.check_has(self.feature_level.next()))
     }
 
@@ -327,17 +330,20 @@ impl State {
         time_ms: u64,
         command: &RaiseFeatureLevel,
     ) -> Result<Outcome, Refusal> {
-        let level = command.level;
-        let next = self.feature_level.next();
-        if level < next {
-            return Ok(Outcome::Done);
+        if command.level > self.feature_level {
+            let deferred = self.enter_level(time_ms, command.level)?;
+            self.adopt_complete(time_ms, deferred);
         }
+        Ok(Outcome::Done)
+    }
+
+    /// Raises the cluster to `level`, subject to rule U2. Returns the recovered volumes that have waited for it.
+    pub(super) fn enter_level(&mut self, time_ms: u64, level: Level) -> Result<Vec<VolumeId>, Refusal> {
         self.check_program(level)?;
         self.check_ready()?;
         self.await_restart(self.upgrade.reserved.keys().next().copied())?;
         (self.feature_level, self.upgrade.ready_ms) = (level, None);
-        self.read_deferred_descriptors(time_ms);
         self.log_event(Event::new(time_ms, EventDetails::UpgradeFinished { level }));
-        Ok(Outcome::Done)
+        Ok(self.read_deferred_descriptors(time_ms))
     }
 }

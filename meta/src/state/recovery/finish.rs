@@ -15,7 +15,6 @@ use crate::state::events::{Event, EventDetails};
 use crate::state::guests::Guests;
 use crate::state::model::{Device, DeviceState, Group, Move, State, Volume};
 use crate::state::trash::TrashRecord;
-use crate::state::upgrade::RaiseFeatureLevel;
 use crate::state::{Outcome, Refusal};
 
 record! {
@@ -113,7 +112,7 @@ impl State {
             .any(|it| !it.repair_worker && it.process.level == self.feature_level);
         if let Some(level) = self.level_to_regain().filter(|_| !has_old_holder) {
             // If a process lacks the level, the leader raises it later, and reports a problem until then.
-            let _ = self.raise_feature_level(time_ms, &RaiseFeatureLevel { level });
+            let _ = self.enter_level(time_ms, level);
         }
 
         for id in Vec::from_iter(self.discovered().keys().copied()) {
@@ -163,6 +162,27 @@ impl State {
         Ok(Outcome::Volume(id, self.volumes[&id].clone()))
     }
 
+    /// Puts into service those of the found volumes `ids` that need no decision of an operator.
+    pub(in crate::state) fn adopt_complete(&mut self, time_ms: u64, ids: Vec<VolumeId>) {
+        let mut served = Vec::new();
+        for id in ids {
+            let missing = self.missing_of(self.discovered()[&id].listed_devices());
+            if missing.is_empty()
+                && let Ok(groups) = self.plan(id, false)
+            {
+                self.serve(time_ms, id, groups);
+                served.push(id);
+            }
+        }
+        for id in &served {
+            self.link_clones(*id);
+        }
+        for id in served {
+            self.rejoin_mirror(time_ms, id, false);
+            self.log_volume_event(id, time_ms, EventDetails::VolumeAdopted);
+        }
+    }
+
     pub(in crate::state) fn discard_found(&mut self, time_ms: u64, command: &DiscardFound) -> Result<Outcome, Refusal> {
         self.check_not_recovering()?;
         let id = command.volume;
@@ -197,9 +217,13 @@ impl State {
         if self.discovered().get(&id).is_none_or(|found| found.deferred.is_none()) {
             return Ok(());
         }
+        let remedy = match self.check_ready() {
+            _ if self.is_recovering() => "finish the recovery without it first".to_string(),
+            Err(refusal) => refusal.message,
+            Ok(()) => "run `cairn upgrade finish`".to_string(),
+        };
         let text = format!(
-            "the record of volume {id} needs feature level {}: finish the recovery without it, upgrade all hosts, and \
-             run `cairn volume adopt {id}`",
+            "volume {id} waits for feature level {}: {remedy}",
             self.feature_level.next()
         );
         Err(Refusal::new(Code::FeatureLevel, text))

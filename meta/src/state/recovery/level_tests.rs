@@ -3,8 +3,8 @@
 use cairn_api::Code;
 use cairn_proto::level::Level;
 
-use super::tests::{finish, recovered, told};
-use super::{AdoptVolume, DiscardFound, NoteFound};
+use super::tests::{finish, holding, recovered, told};
+use super::{AdoptVolume, DiscardFound, NoteFound, NoteHolding};
 use crate::state::State;
 use crate::state::command::{NoteTestLevel, RaiseFeatureLevel, RegisterNode};
 use crate::state::history::tests::V;
@@ -27,26 +27,38 @@ fn register(fixture: &mut Fixture, number: u8, level: Level) {
     fixture.apply(command).unwrap();
 }
 
+/// Returns a cluster with an attached volume, before and after its upgrade.
+fn upgrade() -> (Fixture, Fixture) {
+    let mut cluster = Fixture::with_volume();
+    cluster.apply(attach("v", 1, false)).unwrap();
+    let before = Fixture(cluster.0.clone());
+    cluster.0.feature_level = NEW;
+    cluster.apply(NoteTestLevel { time_ms: 7 }).unwrap();
+    (before, cluster)
+}
+
+/// Begins a recovery, in which nodes of `levels` report the volume of `old`.
+fn reported(from: &State, old: &Fixture, levels: &[Level]) -> Fixture {
+    let mut new = recovered(from, 10);
+    for (number, level) in (1..).zip(levels) {
+        register(&mut new, number, *level);
+        let found = NoteFound {
+            level: OLD,
+            device: device(number),
+            incarnation: new.0.incarnation,
+            volumes: vec![told(old, V)],
+            last: true,
+        };
+        new.apply(found).unwrap();
+    }
+    new
+}
+
 /// Returns finished recoveries, without and with a backup, in which nodes of `levels` have reported a new descriptor.
 fn recoveries(levels: [Level; 3]) -> [Fixture; 2] {
-    let mut old = Fixture::with_volume();
-    old.apply(attach("v", 1, false)).unwrap();
-    let backup = old.0.clone();
-    old.0.feature_level = NEW;
-    old.apply(NoteTestLevel { time_ms: 7 }).unwrap();
-    [State::default(), backup].map(|from| {
-        let mut new = recovered(&from, 10);
-        for (number, level) in (1..).zip(levels) {
-            register(&mut new, number, level);
-            let found = NoteFound {
-                level: OLD,
-                device: device(number),
-                incarnation: new.0.incarnation,
-                volumes: vec![told(&old, V)],
-                last: true,
-            };
-            new.apply(found).unwrap();
-        }
+    let (before, after) = upgrade();
+    [State::default(), before.0].map(|from| {
+        let mut new = reported(&from, &after, &levels);
         assert_eq!(State::decode(&new.0.encode()).as_ref(), Ok(&new.0));
         new.apply(finish(&[], &[])).unwrap();
         assert_eq!(State::decode(&new.0.encode()).unwrap().volumes, new.0.volumes);
@@ -68,10 +80,10 @@ fn descriptor_of_the_next_level_is_read_when_the_recovery_ends() {
 fn volume_of_the_next_level_waits_for_the_last_old_node() {
     for mut new in recoveries([NEW, NEW, OLD]) {
         assert_eq!(new.refused(ADOPT), Code::FeatureLevel);
+        assert!(new.apply(ADOPT).unwrap_err().message.contains("node/n3"));
         assert_eq!(new.refused(DiscardFound { volume: V }), Code::FeatureLevel);
         register(&mut new, 3, NEW);
         new.apply(RaiseFeatureLevel { level: NEW }).unwrap();
-        new.apply(ADOPT).unwrap();
         assert_eq!(new.0.volumes[&V].test_level_noted_ms, Some(7));
     }
 }
@@ -83,4 +95,39 @@ fn forged_descriptor_does_not_raise_the_level_of_old_programs() {
         assert_eq!(new.refused(ADOPT), Code::FeatureLevel);
         new.apply(DiscardFound { volume: V }).unwrap();
     }
+}
+
+#[test]
+fn lost_node_of_an_older_backup_does_not_hold_the_level_back() {
+    let (before, after) = upgrade();
+    let mut new = reported(&before.0, &after, &[NEW; 2]);
+    new.apply(finish(&[3], &[])).unwrap();
+    assert!(new.0.feature_level == NEW && new.0.volumes.contains_key(&V));
+    let with_old_program = RegisterNode {
+        feature_level: OLD.0,
+        ..node("n3", [""; 3], vec![registration(device(3))])
+    };
+    assert_eq!(new.refused(with_old_program), Code::FeatureLevel);
+    register(&mut new, 3, NEW);
+
+    // Nothing proves that this upgrade was finished, so the node may still have the old program.
+    let mut new = reported(&before.0, &before, &[NEW; 2]);
+    new.apply(finish(&[3], &[])).unwrap();
+    assert_eq!(new.refused(RaiseFeatureLevel { level: NEW }), Code::FeatureLevel);
+}
+
+#[test]
+fn late_holder_of_the_next_level_raises_the_level_once_all_support_it() {
+    let (before, after) = upgrade();
+    let mut new = reported(&before.0, &before, &[NEW, NEW, OLD]);
+    new.apply(finish(&[], &[])).unwrap();
+    let late = |level| NoteHolding {
+        level,
+        ..holding(1, &told(&after, V))
+    };
+    assert_eq!(new.refused(late(NEW)), Code::Recovering);
+    register(&mut new, 3, NEW);
+    assert_eq!(new.refused(late(OLD)), Code::Recovering);
+    new.apply(late(NEW)).unwrap();
+    assert!(new.0.feature_level == NEW && new.0.volumes[&V].holder.is_some());
 }

@@ -16,6 +16,7 @@ mod fields;
 mod finish;
 mod history;
 mod late;
+mod level;
 #[cfg(test)]
 mod level_tests;
 #[cfg(test)]

@@ -163,21 +163,6 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Decodes the descriptors that have waited for the feature level that the cluster has just reached (rule U4).
-    pub(in crate::state) fn read_deferred_descriptors(&mut self, time_ms: u64) {
-        let level = self.feature_level;
-        for id in Vec::from_iter(self.discovered().keys().copied()) {
-            let found = self.recovery.discovered.get_mut(&id).expect("it was just listed");
-            if let Some(descriptor) = found.deferred.take()
-                && let Some(old) = found.merge_descriptor(&descriptor, level)
-            {
-                self.note_newer_record(time_ms, id, &old);
-            }
-        }
-        // The end of a recovery looks up the names and origins of these records within the same command.
-        self.update_lookup();
-    }
-
     /// Returns the `DiscoveredVolume` record of volume `id`, creating it if needed. Returns `None` if the volume is
     /// known to be deleted, or its id cannot have been allocated before the metadata recovery.
     fn discovered_mut(&mut self, id: VolumeId) -> Option<&mut DiscoveredVolume> {
@@ -243,8 +228,7 @@ impl State {
             if volume.unclaimed && generation >= volume.generation {
                 if described_at > level {
                     // The descriptor may have a size or a key that no device knows.
-                    let message = format!("volume {id} needs feature level {described_at}: run `cairn upgrade finish`");
-                    return Err(Refusal::new(Code::Recovering, message));
+                    self.regain_level_for_holder(time_ms, id, described_at, command.level)?;
                 }
                 self.note_late_holder(time_ms, holder, &report);
             }

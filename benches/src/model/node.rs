@@ -66,6 +66,7 @@ fn format(device: &mut Device, now: &mut Nanos, id: DeviceId) -> anyhow::Result<
         cluster: CLUSTER,
         device: id.uuid,
         incarnation: id.incarnation,
+        program_level: cairn_proto::level::FEATURE_LEVEL,
         checksum: ChecksumAlgorithm::Crc32,
     };
     let mut formatter = Store::format(params, device.geometry())?;

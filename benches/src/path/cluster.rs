@@ -240,6 +240,7 @@ impl Node {
             cluster: CLUSTER,
             device: device.uuid,
             incarnation: device.incarnation,
+            program_level: cairn_proto::level::FEATURE_LEVEL,
             checksum: ChecksumAlgorithm::Crc32,
         };
         // Room for what is written anew while the old is not given back yet.

@@ -42,6 +42,7 @@ pub fn format_params() -> FormatParams {
         cluster: ClusterId([1; 16]),
         device: DeviceUuid([2; 16]),
         incarnation: Incarnation(1),
+        program_level: cairn_proto::level::FEATURE_LEVEL,
         checksum: ChecksumAlgorithm::Crc32,
     }
 }

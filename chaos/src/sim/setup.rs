@@ -226,6 +226,7 @@ impl Setup {
             cluster: self.cluster,
             device: device.uuid,
             incarnation: device.incarnation,
+            program_level: cairn_proto::level::FEATURE_LEVEL,
             checksum: ChecksumAlgorithm::Crc32,
         };
         let mut formatter = Store::format(params, disk.device.geometry()).expect("the length is allowed");
@@ -380,6 +381,7 @@ impl Setup {
         source: State,
         incarnation: ClusterIncarnation,
         time_ms: u64,
+        program_level: Level,
     ) -> Result<IncarnationCard, Refusal> {
         let restart = RecoveryParams {
             cluster: self.cluster,
@@ -387,6 +389,7 @@ impl Setup {
             members: (1..=u64::from(self.metas)).map(|id| (id, member(id))).collect(),
             time_ms,
             source_ms: source.cluster().map_or(0, |_| time_ms),
+            program_level,
             planted: self.planted,
         };
         let first = bootstrap_with(&source.recover(restart)?);

@@ -100,6 +100,7 @@ impl Bootstrap {
             members: self.state.members().clone(),
             time_ms: unix_ms(),
             source_ms: old.time_ms,
+            program_level: cairn_api::program_level(),
             planted: Planted::Nothing,
         };
         self.state = old

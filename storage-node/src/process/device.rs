@@ -364,6 +364,7 @@ fn new_format_params(cluster: ClusterId) -> Result<FormatParams, NodeError> {
         cluster,
         device: DeviceUuid(random()?),
         incarnation: Incarnation(u64::from_le_bytes(random()?).max(1)),
+        program_level: cairn_api::program_level(),
         checksum: ChecksumAlgorithm::Crc32,
     })
 }

@@ -112,6 +112,7 @@ impl FormatPlan {
             cluster,
             device,
             incarnation,
+            program_level: cairn_api::program_level(),
             checksum: ChecksumAlgorithm::Crc32,
         };
         let path = self.path;

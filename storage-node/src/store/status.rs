@@ -6,7 +6,7 @@ use std::time::Duration;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::disk::DiskError;
 use cairn_proto::ids::{ClusterId, DeviceUuid, Epoch, GroupId, Incarnation};
-use cairn_proto::level::LevelError;
+use cairn_proto::level::{Level, LevelError};
 
 use crate::store::limits::LOST_PARTS_NOTED_MAX;
 
@@ -19,6 +19,8 @@ pub struct FormatParams {
     pub device: DeviceUuid,
     /// Distinguishes this formatting of the device from earlier ones. Either random or incremented.
     pub incarnation: Incarnation,
+    /// Feature level of the program that formats the device.
+    pub program_level: Level,
     /// Checksum algorithm for the device's data blocks.
     pub checksum: ChecksumAlgorithm,
 }

@@ -306,6 +306,7 @@ impl Cluster {
             members: BTreeMap::new(),
             time_ms: self.now_ms,
             source_ms: 0,
+            program_level: FEATURE_LEVEL,
             planted: Planted::Nothing,
         })?;
         self.state.plant(self.planted);

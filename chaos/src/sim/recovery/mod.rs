@@ -256,7 +256,7 @@ impl World {
         let time_ms = true_unix_ms(self.now());
         let second = (time_ms / 1000).max(self.recoveries.incarnation().unix_s() + 1);
         let incarnation = ClusterIncarnation::at(second, self.recoveries.rng.word() as u32);
-        let card = self.setup.recover(source, incarnation, time_ms);
+        let card = self.setup.recover(source, incarnation, time_ms, self.levels.cluster);
         let card = card.map_err(|refusal| self.broken("lost metadata is recovered", refusal.message))?;
         self.recoveries.cards = [Some(card.into()), self.recoveries.cards[0].take()];
         self.recoveries.seen.listings.clear();

@@ -379,6 +379,7 @@ fn a_recovery_runs_no_old_job_and_uses_no_old_id() {
         members: state.members.clone(),
         time_ms: 9,
         source_ms: 5,
+        program_level: cairn_proto::level::FEATURE_LEVEL,
         planted: Default::default(),
     };
     let recovered = Fixture(state.recover(restart).unwrap());

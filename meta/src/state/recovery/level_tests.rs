@@ -3,8 +3,8 @@
 use cairn_api::Code;
 use cairn_proto::level::Level;
 
-use super::tests::{finish, holding, recovered, told};
-use super::{AdoptVolume, DiscardFound, NoteFound, NoteHolding};
+use super::tests::{finish, holding, recovered, restart, told};
+use super::{AdoptVolume, DiscardFound, NoteFound, NoteHolding, RecoveryParams};
 use crate::state::State;
 use crate::state::command::{NoteTestLevel, RaiseFeatureLevel, RegisterNode};
 use crate::state::history::tests::V;
@@ -130,4 +130,13 @@ fn late_holder_of_the_next_level_raises_the_level_once_all_support_it() {
     assert_eq!(new.refused(late(OLD)), Code::Recovering);
     new.apply(late(NEW)).unwrap();
     assert!(new.0.feature_level == NEW && new.0.volumes[&V].holder.is_some());
+}
+
+#[test]
+fn recovery_without_a_backup_begins_one_level_below_its_program() {
+    let params = RecoveryParams {
+        program_level: NEW.next(),
+        ..restart(10)
+    };
+    assert_eq!(State::default().recover(params).unwrap().feature_level, NEW);
 }

@@ -32,7 +32,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_api::Code;
 use cairn_proto::ids::*;
 use cairn_proto::keys::{Fingerprint, PublicKey};
-use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 pub use descriptor::DescriptorGuests;
@@ -123,6 +122,8 @@ pub struct RecoveryParams {
     /// Unix time in milliseconds at which the old state (a backup's or a surviving server's) was current; 0 if there is
     /// no old state.
     pub source_ms: u64,
+    /// Feature level of the program that starts the recovery.
+    pub program_level: Level,
     /// The deliberate bug to enable, for checking that tests detect it. Normally `Planted::Nothing`.
     pub planted: Planted,
 }
@@ -136,7 +137,7 @@ impl State {
         self.check_recovery_params(&restart)?;
         if self.cluster.replace(restart.cluster).is_none() {
             // The lost cluster may have been in the middle of an upgrade (rule U4).
-            self.feature_level = FEATURE_LEVEL.previous();
+            self.feature_level = restart.program_level.previous();
         }
         self.recovery.last_grants = self.last_grants();
         self.abandon_jobs(restart.time_ms, restart.incarnation.0);

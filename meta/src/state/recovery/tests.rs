@@ -43,6 +43,7 @@ pub(crate) fn restart(second: u64) -> RecoveryParams {
         members: BTreeMap::new(),
         time_ms: second * 1000,
         source_ms: 0,
+        program_level: FEATURE_LEVEL,
         planted: Planted::Nothing,
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DiskCompletion, DiskGeometry, DiskOp};
 use cairn_proto::ids::DeviceId;
-use cairn_proto::level::FEATURE_LEVEL;
+use cairn_proto::level::Level;
 
 use crate::store::api::StoreAction;
 use crate::store::format::checkpoint_header::CheckpointHeader;
@@ -24,6 +24,7 @@ use crate::store::status::{FormatParams, OpenError};
 #[derive(Debug)]
 pub struct Formatter {
     identity: Identity,
+    program_level: Level,
     volatile_cache: bool,
     io: Io,
     in_flight: usize,
@@ -58,6 +59,7 @@ impl Formatter {
                 blocks: geometry.blocks.min(DEVICE_BLOCKS_MAX),
                 iops: 0,
             },
+            program_level: params.program_level,
             volatile_cache: geometry.volatile_cache,
             io: Io::default(),
             in_flight: 0,
@@ -92,7 +94,7 @@ impl Formatter {
                         ro_compat: 0,
                         incompat: 0,
                     }
-                    .raised_to(FEATURE_LEVEL.previous())
+                    .raised_to(self.program_level.previous())
                 };
                 (0..)
                     .zip(copies)

@@ -83,6 +83,7 @@ pub fn params() -> FormatParams {
         cluster: ClusterId([1; 16]),
         device: DeviceUuid([2; 16]),
         incarnation: Incarnation(3),
+        program_level: cairn_proto::level::FEATURE_LEVEL,
         checksum: ChecksumAlgorithm::Crc32,
     }
 }

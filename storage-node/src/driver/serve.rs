@@ -263,6 +263,10 @@ impl DeviceLoop {
 
     pub(super) fn handle_frame(&mut self, conn: ConnId, envelope: Envelope) {
         let is_hello = matches!(envelope.message, Message::Hello(_));
+        if matches!(envelope.message, Message::TestOnly(_)) {
+            // The message has no other effect that a test of upgrades could observe.
+            tracing::info!(device = %self.device, "received the test-only message");
+        }
         self.metrics.received(&envelope);
         self.host.handle(self.now, HostEvent::Frame { conn, envelope });
         if is_hello {

@@ -4,6 +4,7 @@
 //! start and must change nothing. Each version must be able to read the snapshots and backups of the other.
 
 mod copies;
+mod formats;
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -101,7 +102,11 @@ pub(super) fn play(run: &mut Run, programs: &Programs) -> Result<(), Failure> {
             }
         }
         run.step("copies", None, |run| copies.add_and_check(run))?;
+        if matches!(side, Side::Old) {
+            formats::check_no_message(run)?;
+        }
     }
+    formats::check_stored(run, false)?;
     run.step("upgrade-finish", Some(PAUSE_MAX), finish)?;
     run.step("copies", None, |run| copies.add_and_check(run))?;
     if level(run)? > first_level {
@@ -116,6 +121,10 @@ pub(super) fn play(run: &mut Run, programs: &Programs) -> Result<(), Failure> {
     } else if programs.old.is_none() {
         let message = "the feature level has not risen: build `cairn` with the feature `canary`, or pass --old";
         return Err(Failure::new(FailureKind::Setup, message.to_string()));
+    }
+    if programs.old.is_none() {
+        formats::check_message(run)?;
+        formats::check_stored(run, true)?;
     }
     // All that was written at the new level is read again.
     let servers = run.cluster.servers();

@@ -71,6 +71,8 @@ mod reads;
 mod rebuild;
 mod recording;
 mod recover;
+#[cfg(feature = "canary")]
+mod recover_level;
 mod refusals;
 mod reload;
 mod replicas;

@@ -152,7 +152,8 @@ impl Report {
             false => {
                 "Bring the missing devices back online. Run `cairn volume adopt ID` to bring a pending volume \
                  online, or\n`cairn meta recover discard ID` to erase it; in state `newer replica`, this erases only \
-                 the replicas that reported late."
+                 the replicas that reported late.\nIf `cairn status` reports `versions-mixed`, resolve that first: \
+                 volumes that only wait for it come online by themselves."
             }
         };
         let risk = if self.missing_devices.is_empty() {

@@ -115,6 +115,7 @@ pub fn upgrade(cluster: &ClusterView<'_>, after: &str) -> Upgrade {
         next_level: next.map(|level| level.0),
         waits_for: next.and_then(|_| cluster.check_ready().err()).map(|it| it.message),
         finish_unix_ms: state.finish_ms(),
+        level_to_regain: state.level_to_regain().map(|level| level.0),
         history: Vec::from_iter(state.versions.iter().map(|(since_ms, it)| PastVersion {
             version: it.version.clone(),
             feature_level: it.level.0,

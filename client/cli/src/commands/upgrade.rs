@@ -173,10 +173,15 @@ fn history(versions: &[PastVersion]) -> String {
 }
 
 fn summary(upgrade: &Upgrade) -> String {
-    let next = match (upgrade.next_level, &upgrade.waits_for) {
-        (None, _) => String::new(),
-        (Some(_), Some(who)) => format!(" You can still downgrade.\n{who}."),
-        (Some(level), None) => {
+    let next = match (upgrade.level_to_regain, upgrade.next_level, &upgrade.waits_for) {
+        (Some(level), _, who) => format!(
+            " It was at level {level} before its metadata was recovered, so you can't downgrade.\n{}.",
+            who.as_deref()
+                .unwrap_or("It returns to that level by itself once all processes support it")
+        ),
+        (None, None, _) => String::new(),
+        (None, Some(_), Some(who)) => format!(" You can still downgrade.\n{who}."),
+        (None, Some(level), None) => {
             let or_else = upgrade.finish_unix_ms.map(|at| format!(", or until {}", utc(at)));
             format!(
                 " All processes support feature level {level}.\nYou can downgrade until you run `cairn upgrade \
@@ -186,4 +191,26 @@ fn summary(upgrade: &Upgrade) -> String {
         }
     };
     format!("\nThe cluster is at feature level {}.{next}\n", upgrade.feature_level)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Upgrade, summary};
+
+    #[test]
+    fn summary_offers_no_downgrade_below_the_level_of_the_devices() {
+        for waits_for in [None, Some("node/n3 is outdated".to_string())] {
+            let mut upgrade = Upgrade {
+                feature_level: 3,
+                next_level: Some(4),
+                waits_for,
+                ..Upgrade::default()
+            };
+            assert!(summary(&upgrade).contains("You can "));
+            upgrade.level_to_regain = Some(4);
+            let text = summary(&upgrade);
+            assert!(text.contains("can't downgrade") && !text.contains("You can "), "{text}");
+            assert_eq!(text.contains("node/n3"), upgrade.waits_for.is_some());
+        }
+    }
 }

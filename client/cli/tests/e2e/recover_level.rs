@@ -60,6 +60,7 @@ fn recovery_from_an_older_backup_reports_its_level_until_the_last_process_return
     wait_heard(&dev, 3);
     assert_eq!(ask(&dev, "meta recover finish --yes")["volumes"][0]["name"], "demo");
     wait_for(&dev, "status", is_reported);
+    assert_eq!(ask(&dev, "upgrade")["level_to_regain"], NEW);
     assert_eq!(ask(&dev, "upgrade")["feature_level"], FEATURE_LEVEL.0);
 
     dev.restart("export", &export);

@@ -119,8 +119,9 @@ pub(super) async fn finish(layout: &Layout, meta: &MetaClient, nodes: u32, progr
                     ..Default::default()
                 };
                 let finished = meta.finish_recovery(request).await;
-                if finished.is_ok() {
-                    say!("recovered {} from the devices", count(now.complete_count, "volume"));
+                if let Ok(left) = finished {
+                    let recovered = now.volume_count.saturating_sub(left.volume_count);
+                    say!("recovered {} from the devices", count(recovered, "volume"));
                 }
             }
             _ => {}

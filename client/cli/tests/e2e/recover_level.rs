@@ -44,6 +44,7 @@ fn recovery_without_a_backup_ends_at_the_level_of_the_devices() {
         processes.iter().all(|it| it["feature_level"] == NEW)
     });
     assert_eq!(ask(&dev, "upgrade")["feature_level"], FEATURE_LEVEL.0);
+    assert_eq!(ask(&dev, "meta recover status")["volumes"][0]["state"], "awaits_level");
     ask(&dev, "meta recover finish --yes");
     assert_eq!(ask(&dev, "upgrade")["feature_level"], NEW);
     assert_eq!(disk(&dev, "demo").read(0, 4096), DATA);

@@ -10,6 +10,11 @@ use crate::state::model::State;
 use crate::state::upgrade::RaiseFeatureLevel;
 
 impl State {
+    /// Returns whether the found volume `id` waits for a level that the cluster is known to have had.
+    pub fn awaits_level(&self, id: VolumeId) -> bool {
+        self.level_to_regain().is_some() && self.discovered().get(&id).is_some_and(|it| it.deferred.is_some())
+    }
+
     /// Decodes the descriptors that have waited for the level that the cluster has just reached. Returns their volumes.
     pub(in crate::state) fn read_deferred_descriptors(&mut self, time_ms: u64) -> Vec<VolumeId> {
         let level = self.feature_level;

@@ -79,6 +79,7 @@ fn descriptor_of_the_next_level_is_read_when_the_recovery_ends() {
 #[test]
 fn volume_of_the_next_level_waits_for_the_last_old_node() {
     for mut new in recoveries([NEW, NEW, OLD]) {
+        assert!(new.0.awaits_level(V));
         assert_eq!(new.refused(ADOPT), Code::FeatureLevel);
         assert!(new.apply(ADOPT).unwrap_err().message.contains("node/n3"));
         assert_eq!(new.refused(DiscardFound { volume: V }), Code::FeatureLevel);
@@ -91,6 +92,7 @@ fn volume_of_the_next_level_waits_for_the_last_old_node() {
 #[test]
 fn forged_descriptor_does_not_raise_the_level_of_old_programs() {
     for mut new in recoveries([OLD; 3]) {
+        assert!(!new.0.awaits_level(V));
         assert_eq!((new.0.feature_level, new.0.level_to_regain()), (OLD, None));
         assert_eq!(new.refused(ADOPT), Code::FeatureLevel);
         new.apply(DiscardFound { volume: V }).unwrap();

@@ -134,6 +134,7 @@ impl Report {
                     RecoveredState::Incomplete => "incomplete",
                     RecoveredState::NotSeen | RecoveredState::Unspecified => "no replica found",
                     RecoveredState::NewerReplica => "newer replica",
+                    RecoveredState::AwaitsLevel => "awaits feature level",
                 },
             ]);
         }
@@ -141,6 +142,13 @@ impl Report {
     }
 
     fn advice(&self) -> String {
+        let awaits_level = |volume: &admin::RecoveredVolume| volume.state() == RecoveredState::AwaitsLevel;
+        let level = if self.volumes.iter().any(awaits_level) {
+            "A volume that awaits a feature level is read when the recovery has finished and all processes support \
+             that level\n(see `cairn upgrade`). If it is complete, it then comes online by itself.\n"
+        } else {
+            ""
+        };
         let next = match self.recovering {
             true if self.missing_devices.is_empty() => {
                 "When all storage nodes are listed above, run: cairn meta recover finish"
@@ -149,11 +157,11 @@ impl Report {
             false if self.volumes.is_empty() => {
                 "All known volumes are online. Add more metadata servers with `cairn serve meta --join`."
             }
+            false if self.volumes.iter().all(awaits_level) => "Upgrade or remove the outdated processes.",
             false => {
                 "Bring the missing devices back online. Run `cairn volume adopt ID` to bring a pending volume \
                  online, or\n`cairn meta recover discard ID` to erase it; in state `newer replica`, this erases only \
-                 the replicas that reported late.\nIf `cairn status` reports `versions-mixed`, resolve that first: \
-                 volumes that only wait for it come online by themselves."
+                 the replicas that reported late."
             }
         };
         let risk = if self.missing_devices.is_empty() {
@@ -163,7 +171,7 @@ impl Report {
         };
         format!(
             "{risk}Re-registered credentials of users and tools must be confirmed with `cairn access confirm \
-             NAME`.\n{next}\n"
+             NAME`.\n{level}{next}\n"
         )
     }
 }
@@ -190,4 +198,28 @@ fn only<T>(mut found: impl Iterator<Item = T>, what: &str, text: &str) -> Result
     Err(failure.hint(
         "Run `cairn meta recover status` to see the IDs. Use `id:7` to select ID 7 if another volume is named 7.",
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{RecoveredState, Report, admin};
+
+    #[test]
+    fn status_does_not_advise_discarding_a_volume_that_awaits_its_level() {
+        let volume = admin::RecoveredVolume {
+            state: RecoveredState::AwaitsLevel.into(),
+            ..Default::default()
+        };
+        let report = Report(admin::Recovery {
+            nodes_heard: vec!["n1".to_string()],
+            volumes: vec![volume],
+            ..Default::default()
+        });
+        let text = report.text();
+        assert!(
+            text.contains("awaits feature level") && text.contains("`cairn upgrade`"),
+            "{text}"
+        );
+        assert!(!text.contains("discard"), "{text}");
+    }
 }

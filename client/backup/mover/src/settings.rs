@@ -123,7 +123,8 @@ pub(crate) async fn restore(
     Ok(())
 }
 
-/// Returns what the restored volume keeps of the identity in a backup's `settings` (rules SN2 and SN4).
+/// Returns what the restored volume keeps of the identity in a backup's `settings` (rules SN2 and SN4). Meta
+/// withholds the UUID if the job may not take it from the volume that has it.
 fn kept_identity(job: &Job, catalog: &Catalog, settings: VolumeSettings) -> Option<Kept> {
     let original = settings.identity?;
     let options = job.order.restore.as_ref()?;

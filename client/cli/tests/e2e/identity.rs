@@ -68,21 +68,23 @@ fn replacements_keep_the_identity_and_copies_get_a_new_one() {
         ("snapshot rollback db@s --yes", "db"),
         ("backup restore db@latest db --in-place --yes", "db"),
         ("volume delete db --yes; trash restore db", "db"),
-        ("volume rename db first --force; backup restore db@latest db", "db"),
+        ("backup restore db@latest heir --take-over --yes", "heir"),
+        ("backup create db --take-back", "db"),
+        ("volume rename db first --force; backup restore db@latest db", "first"),
         (
-            "volume rename db second --force; backup restore db@latest db --now",
+            "volume rename db second --force; volume delete first --yes; backup restore db@latest db",
             "db",
         ),
-        ("backup restore db@latest heir --take-over --yes", "heir"),
+        ("volume delete db --yes; backup restore db@latest db --now", "db"),
     ] {
         for line in lines.split("; ") {
             ends(dev, 0, line);
         }
         assert_eq!(identity(name), original, "{lines}");
     }
-    for replaced in ["first", "second", "db"] {
-        assert!(serials.insert(guest_serial(dev, replaced)), "{replaced}");
-    }
+    assert!(serials.insert(guest_serial(dev, "heir")));
+    let beside = identity("second");
+    assert!(beside.0 == original.0 && beside.1 != original.1, "{beside:?}");
 }
 
 #[test]

@@ -324,7 +324,7 @@ pub(super) fn to_job(state: &State, id: u64, now_ms: Option<u64>) -> MoverJob {
     MoverJob {
         id,
         resumed_volume_id: instant.and_then(|it| it.resumed).unwrap_or_default().0,
-        take_back: backed_up.is_some() && !order.series.is_empty(),
+        take_back: order.takes_back(),
         cluster_name: state.cluster_name(),
         cluster_schedules: backed_up.map_or(Vec::new(), |id| cluster_schedules(state, id)),
         kind: order.kind.to_proto().into(),

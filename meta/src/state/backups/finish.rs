@@ -100,6 +100,7 @@ impl State {
         }
         if end.failure.is_none() {
             self.note_full_backup(&job.spec);
+            self.warn_of_lost_identity(&job.spec, &mut end);
         }
         let is_read = end.failure.as_ref().is_none_or(|it| it.is(Code::BackupDamaged));
         self.note_damage(&job.spec, is_read, &command.damage);
@@ -140,7 +141,7 @@ impl State {
         if let Some(restore) = &order.restore {
             self.name_restored(time_ms, &restore.target, command.restored)?;
             if let Some(source) = command.identity {
-                self.change_identity(time_ms, command.restored, source);
+                self.restore_identity(time_ms, order, command.restored, source);
             }
             if restore.take_over {
                 let id = order.series.clone();

@@ -10,6 +10,7 @@
 
 mod finish;
 pub(crate) mod full_backups;
+mod identity;
 mod in_place;
 pub mod instant;
 #[cfg(test)]
@@ -28,6 +29,7 @@ use std::collections::BTreeMap;
 
 use cairn_api::names::RESTORING;
 use cairn_api::{Code, admin};
+use cairn_proto::identity::DiskIdentity;
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_trust::Role;
 pub use finish::{CancelJob, DropSeries, FinishJob, ForgetStore};
@@ -134,6 +136,8 @@ record! {
         pub lost_bytes: u64,
         /// Time (Unix milliseconds) and cause of the failure, if the last backup failed.
         pub failure: Option<(u64, JobFailureReason)>,
+        /// The identity that the volume has lost to another volume of this series, until it takes it back (rule SN2).
+        pub lost_identity: Option<DiskIdentity>,
     }
 }
 
@@ -361,6 +365,11 @@ pub fn tenant_of(volume: &str) -> &str {
 }
 
 impl JobSpec {
+    /// Returns whether the job is a backup that first takes its series back from another volume (rule ID2).
+    pub(crate) fn takes_back(&self) -> bool {
+        self.kind == JobKind::Backup && self.owner.is_some() && !self.series.is_empty()
+    }
+
     pub(crate) fn target(&self) -> Option<&str> {
         self.restore.as_ref().map(|restore| restore.target.as_str())
     }

@@ -233,6 +233,7 @@ impl State {
                 };
                 self.backups.series.get_or_insert_with((owner, number), new).named_ms = named_ms;
                 order.backup = utc_stamp(named_ms);
+                self.take_back_identity(time_ms, &order);
             }
             if !by.is_empty() {
                 self.log_event(order.event(

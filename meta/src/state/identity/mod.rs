@@ -33,7 +33,7 @@ variants! {
 
 impl Volume {
     /// Returns whether a guest can get the volume, and so see its identity.
-    fn shows_identity(&self) -> bool {
+    pub(in crate::state) fn shows_identity(&self) -> bool {
         self.trash.is_none() && !self.is_follower()
     }
 }
@@ -138,7 +138,8 @@ impl State {
         let mut arrivals = Vec::new();
         for (id, old, new) in self.volumes.changes_since(volumes) {
             uuids.extend(replaced(new));
-            if shown(old) != shown(new) {
+            let is_reinstated = replaced(old).is_some() && replaced(new).is_none();
+            if shown(old) != shown(new) || is_reinstated {
                 uuids.extend(shown(old).into_iter().chain(shown(new)));
                 let is_restored = shown(old).is_some();
                 let is_promoted = old.is_some_and(Volume::is_follower) && new.is_some_and(|it| it.mirror.is_some());
@@ -181,9 +182,6 @@ impl State {
             .volumes_with(uuid)
             .filter(|(_, it)| it.is_replaced && it.shows_identity());
         for id in Vec::from_iter(replaced.map(|(id, _)| id)) {
-            let volume = &self.volumes[&id];
-            // After a metadata recovery, a volume may have a guest that has not reported yet.
-            let is_detached = volume.check_unused("").is_ok() && !volume.unclaimed && self.target(id).is_none();
             if self.other_owners(id).is_empty() {
                 // A recovery may not serve the replacement yet, which must keep the identity when it is adopted.
                 let is_owner = |it: &Volume| it.identity.uuid == uuid && !it.is_replaced;
@@ -192,7 +190,7 @@ impl State {
                     .values()
                     .any(|it| it.record.as_ref().is_some_and(is_owner));
                 self.set_replaced(id, is_replaced);
-            } else if is_detached {
+            } else if self.is_identity_unused(id) {
                 self.set_replaced(id, false);
                 self.change_identity(time_ms, id, IdentitySource::Fresh);
                 self.outdate_backups(id);
@@ -200,7 +198,15 @@ impl State {
         }
     }
 
-    fn set_replaced(&mut self, id: VolumeId, is_replaced: bool) {
+    /// Returns whether no guest or NVMe host relies on the identity of volume `id`.
+    pub(in crate::state) fn is_identity_unused(&self, id: VolumeId) -> bool {
+        let volume = &self.volumes[&id];
+        // After a metadata recovery, a volume may have a guest that has not reported yet.
+        volume.check_unused("").is_ok() && !volume.unclaimed && self.target(id).is_none()
+    }
+
+    /// Marks volume `id` as replaced or not. If a command clears the mark, the volume takes its UUID from the owner.
+    pub(in crate::state) fn set_replaced(&mut self, id: VolumeId, is_replaced: bool) {
         if let Some(volume) = self.volumes.get_mut(&id).filter(|it| it.is_replaced != is_replaced) {
             volume.is_replaced = is_replaced;
             volume.revise();

@@ -6,7 +6,8 @@ use cairn_trust::Role;
 use super::*;
 use crate::leader::testing::Rig;
 use crate::state::access_tests::{apply, principal};
-use crate::state::backups::tests::{done, failed, queue, restore};
+use crate::state::backups::tests::{backup, done, failed, queue, restore};
+use crate::state::backups::{CancelJob, JobSpec};
 use crate::state::command::{CreateVolume, FinishJob, RestoreVolume, UpdateVolume, VolumeRef};
 use crate::state::history::tests::{V, W, clone};
 use crate::state::labels::tests::update;
@@ -20,10 +21,23 @@ impl Fixture {
         self.0.volumes[&self.0.names[name]].identity
     }
 
-    /// Restores a backup of `v` as `new`. The mover reports `end`, and that the volume replaces `v`.
+    /// Restores a backup of `v` as `new` with a take-over. The mover reports `end`, and that the volume replaces `v`.
     fn replace_v(&mut self, identity: DiskIdentity, end: FinishJob) {
+        self.restore_v(restore_of(V, true), identity, end);
+    }
+
+    /// Queues a backup with which volume `id` takes the series back, and returns the job's id.
+    fn queue_take_back(&mut self, id: VolumeId) -> u64 {
+        let mut command = backup(&self.0, &[id]);
+        command.snapshots[0].closed = self.ready(id, "").snapshots[0].closed;
+        command.details.job.as_mut().unwrap().series = "series".into();
+        self.apply(command).unwrap();
+        *self.0.backups.open.keys().next().unwrap()
+    }
+
+    fn restore_v(&mut self, spec: JobSpec, identity: DiskIdentity, end: FinishJob) {
         self.apply(principal("mover", 9, &[Role::Mover])).unwrap();
-        self.apply(queue(1, restore("v", "new"))).unwrap();
+        self.apply(queue(1, spec)).unwrap();
         apply(&mut self.0, Some(("mover", 9)), create("new.restoring", GIB)).unwrap();
         self.0.volumes.get_mut(&W).unwrap().history.import = Some(crate::state::history::Import {
             client: Default::default(),
@@ -58,6 +72,22 @@ fn with_volume() -> (Fixture, DiskIdentity) {
     let fixture = Fixture::with_volume();
     let identity = fixture.identity("v");
     (fixture, identity)
+}
+
+/// Returns a job that restores a backup of the series of `owner` as `new`.
+fn restore_of(owner: VolumeId, take_over: bool) -> JobSpec {
+    let mut spec = restore("v", "new");
+    (spec.owner, spec.series) = (Some(owner), "series".into());
+    spec.restore.as_mut().unwrap().take_over = take_over;
+    spec
+}
+
+/// Returns a state in which job 1 has backed up `v`, and the identity of `v`.
+fn with_backup() -> (Fixture, DiskIdentity) {
+    let (mut fixture, original) = with_volume();
+    let job = fixture.back_up(&[V]);
+    fixture.apply(done(job)).unwrap();
+    (fixture, original)
 }
 
 fn allow(rig: &mut Rig, volume: &str, nqn: &str) -> Result<(), Code> {
@@ -120,6 +150,72 @@ fn failed_restore_leaves_the_identity_with_the_original() {
     let (mut fixture, original) = with_volume();
     fixture.replace_v(original, failed(1, Code::StoreMissing));
     assert_eq!(fixture.identity("v"), original);
+}
+
+#[test]
+fn restore_takes_no_uuid_from_a_volume_that_keeps_its_series() {
+    for spec in [restore_of(V, false), restore_of(VolumeId(9), true)] {
+        let (mut fixture, original) = with_volume();
+        fixture.restore_v(spec, original, done(1));
+        assert_eq!(fixture.identity("v"), original);
+        let new = fixture.identity("new");
+        assert!(new.serial == original.serial && new.uuid != original.uuid);
+    }
+}
+
+#[test]
+fn take_back_returns_the_identity_even_if_its_backup_is_cancelled() {
+    let (mut fixture, original) = with_backup();
+    fixture.replace_v(original, done(2));
+    let id = fixture.back_up(&[V]);
+    assert_unrelated(fixture.identity("v"), original);
+    fixture.apply(CancelJob { id }).unwrap();
+    for (volume, winner, loser) in [(V, "v", "new"), (W, "new", "v")] {
+        let id = fixture.queue_take_back(volume);
+        fixture.apply(CancelJob { id }).unwrap();
+        assert_eq!(fixture.identity(winner), original);
+        assert_unrelated(fixture.identity(loser), original);
+    }
+}
+
+#[test]
+fn take_back_undoes_a_restore_that_replaced_a_volume_in_the_trash() {
+    let (mut fixture, original) = with_backup();
+    fixture.apply(trash("v", false)).unwrap();
+    fixture.restore_v(restore_of(V, false), original, done(2));
+    assert_eq!(fixture.identity("new"), original);
+    assert_unrelated(fixture.untrash(V), original);
+    fixture.apply(trash("new", false)).unwrap();
+    fixture.queue_take_back(V);
+    assert_eq!(fixture.identity("v"), original);
+}
+
+#[test]
+fn take_back_lets_an_attached_original_keep_its_identity() {
+    let (mut fixture, original) = with_backup();
+    fixture.apply(attach("v", 1, false)).unwrap();
+    fixture.replace_v(original, done(2));
+    fixture.queue_take_back(V);
+    assert_unrelated(fixture.identity("new"), original);
+    fixture.release(V, true);
+    assert_eq!(fixture.identity("v"), original);
+}
+
+#[test]
+fn take_back_warns_instead_of_changing_an_identity_in_use() {
+    let (mut fixture, original) = with_backup();
+    fixture.replace_v(original, done(2));
+    fixture.apply(attach("v", 1, false)).unwrap();
+    for is_attached in [true, false] {
+        let id = fixture.queue_take_back(V);
+        fixture.apply(done(id)).unwrap();
+        let end = fixture.0.backups.ended[&id].end.as_ref().unwrap();
+        assert_eq!(end.note.contains(original.serial.as_str()), is_attached);
+        assert_eq!(fixture.identity("v") != original, is_attached);
+        if is_attached {
+            fixture.release(V, true);
+        }
+    }
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::LazyLock;
 
+use cairn_proto::identity::DiskIdentity;
 use cairn_proto::ids::{DeviceId, GroupId, GroupIndex, VolumeId};
 use cairn_proto::layout::Layout;
 
@@ -148,6 +149,7 @@ impl State {
                 new,
                 Volume {
                     name: format!("copy-{new}"),
+                    identity: DiskIdentity::derive(&new.0.to_le_bytes()),
                     replica_change: None,
                     mirror: None,
                     ..volume.clone()

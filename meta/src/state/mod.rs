@@ -245,6 +245,7 @@ impl State {
         self.backups.check()?;
         self.check_targets()?;
         self.check_mirrors()?;
+        self.check_identities()?;
         let fail = |what: String| Err(what);
         let named = self.volumes.values().filter(|volume| volume.trash.is_none()).count();
         if self.names.len() != named {

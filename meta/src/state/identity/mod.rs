@@ -169,6 +169,20 @@ impl State {
         }
     }
 
+    /// Checks that at most one volume owns each UUID (rule SN3).
+    pub(in crate::state) fn check_identities(&self) -> Result<(), String> {
+        let mut owned = BTreeSet::new();
+        for (id, volume) in &self.volumes {
+            if volume.shows_identity() && !volume.is_replaced && !owned.insert(volume.identity.uuid) {
+                return Err(format!(
+                    "volume {id} and another one both own UUID {}",
+                    volume.identity.uuid
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the other volumes that show the UUID of volume `id`, and are not replaced.
     fn other_owners(&self, id: VolumeId) -> Vec<VolumeId> {
         let all = self.volumes_with(self.volumes[&id].identity.uuid);

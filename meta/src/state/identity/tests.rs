@@ -2,6 +2,7 @@
 
 use cairn_proto::ids::{ClusterId, Layer};
 use cairn_trust::Role;
+use proptest::prelude::*;
 
 use super::*;
 use crate::leader::testing::Rig;
@@ -315,4 +316,47 @@ fn tenant_neither_takes_nor_blocks_the_identity_of_another() {
     allow(rig, "t/v", "nqn.a").unwrap();
     allow(rig, "v", "nqn.a").unwrap();
     assert_eq!(rig.fixture.identity("v"), original);
+}
+
+#[test]
+fn invariant_check_reports_two_owners_of_a_uuid() {
+    let (mut fixture, original) = with_volume();
+    fixture.apply(create("w", GIB)).unwrap();
+    fixture.0.volumes.get_mut(&W).unwrap().identity = original;
+    assert!(fixture.0.check_invariants().unwrap_err().contains("both own UUID"));
+}
+
+proptest! {
+    #[test]
+    fn uuid_has_one_owner_while_any_volume_shows_it(steps in prop::collection::vec((0..5u8, 1..5u64), 0..30)) {
+        let (mut fixture, original) = with_backup();
+        fixture.apply(attach("v", 1, false)).unwrap();
+        fixture.replace_v(original, done(2));
+        for (step, id) in steps {
+            let id = VolumeId(id);
+            let known = fixture.0.volumes.get(&id).cloned();
+            let is_held = known.as_ref().is_some_and(|it| it.holder.is_some());
+            let name = known.map_or_else(|| format!("v{}", id.0), |it| it.name);
+            let identity = IdentitySource::Inherited(original);
+            // A step may be refused.
+            let _ = match step {
+                0 => fixture.apply(CreateVolume { identity, ..create(&name, GIB) }),
+                1 => fixture.apply(trash(&name, false)),
+                2 => fixture.apply(RestoreVolume { volume: VolumeRef::Id(id), name: None }),
+                3 if is_held => {
+                    fixture.release(id, true);
+                    Ok(Outcome::Done)
+                }
+                3 => fixture.apply(attach(&name, 1, false)),
+                _ => {
+                    let mut take_back = backup(&fixture.0, &[id]);
+                    take_back.details.job.as_mut().unwrap().series = "series".into();
+                    fixture.apply(take_back)
+                }
+            };
+            let shown = Vec::from_iter(fixture.0.volumes_with(original.uuid).filter(|(_, it)| it.shows_identity()));
+            prop_assert_eq!(shown.iter().filter(|(_, it)| !it.is_replaced).count(), shown.len().min(1));
+            prop_assert!(shown.iter().all(|(_, it)| !it.is_replaced || it.holder.is_some()));
+        }
+    }
 }

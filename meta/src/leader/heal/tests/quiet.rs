@@ -72,6 +72,7 @@ impl Story {
             state.volumes.insert(
                 volume,
                 Volume {
+                    identity: cairn_proto::identity::DiskIdentity::derive(name.as_bytes()),
                     name,
                     ..state.volumes()[&V].clone()
                 },

@@ -491,6 +491,24 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     MirrorNamesKept = ("mirror-names-kept", "mirror"),
     /// Planted bug: a follower deletes its previous point at the commit (rule MR17).
     MirrorNoFallback = ("mirror-no-fallback", "mirror"),
+    /// Planted bug: an identity follows from counters alone, so two clusters derive the same one (rule SN1).
+    IdentityFromCounters = ("identity-from-counters", "identity"),
+    /// Planted bug: a follower ignores a change of its primary's identity (rule SN2).
+    FollowerKeepsIdentity = ("follower-keeps-identity", "identity"),
+    /// Planted bug: a restore takes the UUID of a volume whose series it does not take over (rule SN2).
+    AnyRestoreTakesUuid = ("any-restore-takes-uuid", "identity"),
+    /// Planted bug: a replaced volume keeps its identity after it is detached (rule SN3).
+    ReplacedKeepsIdentity = ("replaced-keeps-identity", "identity"),
+    /// Planted bug: a replaced volume gets a new identity while it has a guest or a host (rule SN3).
+    IdentityRenewedInUse = ("identity-renewed-in-use", "identity"),
+    /// Planted bug: a volume of a drill has the UUID of its original (rule SN4).
+    DrillKeepsUuid = ("drill-keeps-uuid", "identity"),
+    /// Planted bug: an NVMe host is allowed on two volumes with one UUID (rule SN5).
+    UuidOfferedTwice = ("uuid-offered-twice", "identity"),
+    /// Planted bug: a volume inherits the UUID that a volume of another tenant has (rule SN6).
+    UuidCrossesTenants = ("uuid-crosses-tenants", "identity"),
+    /// Planted bug: the serial number of a volume with NVMe hosts can be set (rule SN7).
+    SerialSetWithHosts = ("serial-set-with-hosts", "identity"),
     /// Planted bug: the metadata service gives two snapshot attempts the same snapshot number, which also tags the
     /// writes made after the snapshot (rule V11).
     ReusedNumber = ("reused-number", "meta"),

@@ -2,6 +2,7 @@
 
 use cairn_proto::identity::DiskIdentity;
 use cairn_proto::ids::{DiskUuid, VolumeId};
+use cairn_proto::planted::Planted;
 
 use super::{JobResult, JobSpec};
 use crate::state::State;
@@ -68,6 +69,7 @@ impl State {
         let takes_series = spec.takes_back() || spec.restore.as_ref().is_some_and(|it| it.take_over);
         let mut live = self.volumes_with(uuid).filter(|(_, it)| it.trash.is_none());
         live.all(|(id, it)| takes_series && (it.is_follower() || self.has_owned_series(spec, id)))
+            || self.planted.is(Planted::AnyRestoreTakesUuid)
     }
 
     fn has_owned_series(&self, spec: &JobSpec, id: VolumeId) -> bool {

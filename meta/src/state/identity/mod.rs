@@ -1,13 +1,14 @@
 //! Gives volumes their disk identities, and passes an identity on to a replacement (rules SN1 to SN7).
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 use std::collections::BTreeSet;
 
 use cairn_api::Code;
 use cairn_proto::identity::{DiskIdentity, Serial};
 use cairn_proto::ids::{DiskUuid, VolumeId};
+use cairn_proto::planted::Planted;
 
 use crate::state::codec::{fields, variants};
 use crate::state::events::EventDetails;
@@ -49,9 +50,11 @@ impl State {
     ) -> DiskIdentity {
         // The cluster's id is random. The time matters if an old copy of the metadata repeats the counters.
         let counters = [self.incarnation.0, id.0, self.last_event, time_ms].map(u64::to_le_bytes);
-        let fresh = DiskIdentity::derive(&[&self.cluster.unwrap_or_default().0[..], counters.as_flattened()].concat());
+        let cluster = self.cluster.filter(|_| !self.planted.is(Planted::IdentityFromCounters));
+        let fresh = DiskIdentity::derive(&[&cluster.unwrap_or_default().0[..], counters.as_flattened()].concat());
         match source {
             IdentitySource::Fresh => fresh,
+            IdentitySource::Inherited(old) if self.planted.is(Planted::UuidCrossesTenants) => old,
             IdentitySource::Inherited(old) if self.volumes_with(old.uuid).all(|(_, it)| it.tenant == tenant) => old,
             IdentitySource::Inherited(DiskIdentity { serial, .. }) | IdentitySource::WithSerial(serial) => {
                 DiskIdentity { serial, ..fresh }
@@ -80,6 +83,9 @@ impl State {
 
     /// Gives the follower's volume `id` the identity that its primary has now.
     pub(in crate::state) fn follow_primary_identity(&mut self, time_ms: u64, id: VolumeId, primary: DiskIdentity) {
+        if self.planted.is(Planted::FollowerKeepsIdentity) {
+            return;
+        }
         let source = IdentitySource::Inherited(primary);
         let volume = &self.volumes[&id];
         // Without this check, each round would derive another UUID while a different tenant has the primary's.
@@ -93,7 +99,9 @@ impl State {
     pub(in crate::state) fn check_may_set_serial(&self, id: VolumeId, force: bool) -> Result<(), Refusal> {
         let volume = &self.volumes[&id];
         volume.check_not_follower()?;
-        self.check_no_initiators(id)?;
+        if !self.planted.is(Planted::SerialSetWithHosts) {
+            self.check_no_initiators(id)?;
+        }
         if force {
             return Ok(());
         }
@@ -107,7 +115,8 @@ impl State {
         let lists_host = |target: &Target| target.initiators.iter().any(|it| it.nqn == nqn);
         let same_uuid = self
             .volumes_with(volume.identity.uuid)
-            .filter(|(other, _)| self.target(*other).is_some_and(lists_host));
+            .filter(|(other, _)| self.target(*other).is_some_and(lists_host))
+            .filter(|_| !self.planted.is(Planted::UuidOfferedTwice));
         let offered = self.lookup().targets_by_nqn.of(nqn);
         let same_serial = offered
             .filter_map(|other| Some((*other, self.volumes.get(other)?)))
@@ -192,6 +201,9 @@ impl State {
 
     /// Gives a new identity to each replaced volume with `uuid` that is detached, unless its replacement is gone.
     fn renew_replaced(&mut self, time_ms: u64, uuid: DiskUuid) {
+        if self.planted.is(Planted::ReplacedKeepsIdentity) {
+            return;
+        }
         let replaced = self
             .volumes_with(uuid)
             .filter(|(_, it)| it.is_replaced && it.shows_identity());
@@ -204,7 +216,7 @@ impl State {
                     .values()
                     .any(|it| it.record.as_ref().is_some_and(is_owner));
                 self.set_replaced(id, is_replaced);
-            } else if self.is_identity_unused(id) {
+            } else if self.is_identity_unused(id) || self.planted.is(Planted::IdentityRenewedInUse) {
                 self.set_replaced(id, false);
                 self.change_identity(time_ms, id, IdentitySource::Fresh);
                 self.outdate_backups(id);

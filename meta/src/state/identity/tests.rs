@@ -1,6 +1,7 @@
 //! The identity of each volume after each operation. `mirrors/tests.rs` has those of mirrors.
 
 use cairn_proto::ids::{ClusterId, Layer};
+use cairn_proto::planted::BUILT_IN;
 use cairn_trust::Role;
 use proptest::prelude::*;
 
@@ -39,7 +40,10 @@ impl Fixture {
     fn restore_v(&mut self, spec: JobSpec, identity: DiskIdentity, end: FinishJob) {
         self.apply(principal("mover", 9, &[Role::Mover])).unwrap();
         self.apply(queue(1, spec)).unwrap();
+        // `apply` compares the state with its decoded copy, which has no planted bug.
+        let planted = std::mem::take(&mut self.0.planted);
         apply(&mut self.0, Some(("mover", 9)), create("new.restoring", GIB)).unwrap();
+        self.0.plant(planted);
         self.0.volumes.get_mut(&W).unwrap().history.import = Some(crate::state::history::Import {
             client: Default::default(),
             undo: None,
@@ -58,6 +62,14 @@ impl Fixture {
             Ok(Outcome::Volume(_, volume)) => volume.identity,
             other => panic!("{other:?}"),
         }
+    }
+}
+
+/// Runs `test` without a bug. In a build with planted bugs, it must also fail with each of `bugs`.
+pub(in crate::state) fn passes_only_without(bugs: &[Planted], test: fn(Planted)) {
+    test(Planted::Nothing);
+    for &bug in bugs {
+        assert_eq!(std::panic::catch_unwind(|| test(bug)).is_err(), BUILT_IN, "{bug}");
     }
 }
 
@@ -105,16 +117,23 @@ fn set_serial(force: bool) -> UpdateVolume {
 
 #[test]
 fn new_volumes_and_clones_get_new_identities() {
-    let (mut fixture, original) = with_volume();
-    let snapshot = fixture.ready(V, "s");
-    fixture.apply(snapshot).unwrap();
-    fixture.apply(clone(V, Layer(0), "clone")).unwrap();
-    assert_unrelated(fixture.identity("clone"), original);
+    let bugs = [Planted::IdentityFromCounters];
+    passes_only_without(&bugs, |planted| {
+        let mut fixture = Fixture::new(3);
+        fixture.0.plant(planted);
+        fixture.apply(create("v", GIB)).unwrap();
+        let original = fixture.identity("v");
+        let snapshot = fixture.ready(V, "s");
+        fixture.apply(snapshot).unwrap();
+        fixture.apply(clone(V, Layer(0), "clone")).unwrap();
+        assert_unrelated(fixture.identity("clone"), original);
 
-    let mut elsewhere = Fixture::new(3);
-    elsewhere.0.cluster = Some(ClusterId([8; 16]));
-    elsewhere.apply(create("v", GIB)).unwrap();
-    assert_unrelated(elsewhere.identity("v"), original);
+        let mut elsewhere = Fixture::new(3);
+        elsewhere.0.plant(planted);
+        elsewhere.0.cluster = Some(ClusterId([8; 16]));
+        elsewhere.apply(create("v", GIB)).unwrap();
+        assert_unrelated(elsewhere.identity("v"), original);
+    });
 }
 
 #[test]
@@ -131,19 +150,23 @@ fn rollback_trash_and_rename_keep_the_identity() {
 
 #[test]
 fn replaced_volume_gets_a_new_identity_once_it_is_detached() {
-    for is_attached in [false, true] {
-        let (mut fixture, original) = with_volume();
-        if is_attached {
-            fixture.apply(attach("v", 1, false)).unwrap();
+    let bugs = [Planted::ReplacedKeepsIdentity, Planted::IdentityRenewedInUse];
+    passes_only_without(&bugs, |planted| {
+        for is_attached in [false, true] {
+            let (mut fixture, original) = with_volume();
+            fixture.0.plant(planted);
+            if is_attached {
+                fixture.apply(attach("v", 1, false)).unwrap();
+            }
+            fixture.replace_v(original, done(1));
+            if is_attached {
+                assert_eq!(fixture.identity("v"), original);
+                fixture.release(V, true);
+            }
+            assert_unrelated(fixture.identity("v"), original);
+            assert_eq!(fixture.identity("new"), original);
         }
-        fixture.replace_v(original, done(1));
-        if is_attached {
-            assert_eq!(fixture.identity("v"), original);
-            fixture.release(V, true);
-        }
-        assert_unrelated(fixture.identity("v"), original);
-        assert_eq!(fixture.identity("new"), original);
-    }
+    });
 }
 
 #[test]
@@ -155,13 +178,17 @@ fn failed_restore_leaves_the_identity_with_the_original() {
 
 #[test]
 fn restore_takes_no_uuid_from_a_volume_that_keeps_its_series() {
-    for spec in [restore_of(V, false), restore_of(VolumeId(9), true)] {
-        let (mut fixture, original) = with_volume();
-        fixture.restore_v(spec, original, done(1));
-        assert_eq!(fixture.identity("v"), original);
-        let new = fixture.identity("new");
-        assert!(new.serial == original.serial && new.uuid != original.uuid);
-    }
+    let bugs = [Planted::AnyRestoreTakesUuid];
+    passes_only_without(&bugs, |planted| {
+        for spec in [restore_of(V, false), restore_of(VolumeId(9), true)] {
+            let (mut fixture, original) = with_volume();
+            fixture.0.plant(planted);
+            fixture.restore_v(spec, original, done(1));
+            assert_eq!(fixture.identity("v"), original);
+            let new = fixture.identity("new");
+            assert!(new.serial == original.serial && new.uuid != original.uuid);
+        }
+    });
 }
 
 #[test]
@@ -271,22 +298,26 @@ fn serial_of_a_volume_in_use_changes_only_by_force() {
 
 #[test]
 fn nvme_host_gets_the_replacement_only_after_it_has_lost_the_original() {
-    let rig = &mut Rig::with_portals(true);
-    let original = rig.fixture.identity("v");
-    allow(rig, "v", "nqn.a").unwrap();
-    assert_eq!(rig.fixture.refused(set_serial(true)), Code::VolumeAttached);
-    // The UUID alone must be enough for the refusal.
-    let serial = "other".parse().unwrap();
-    rig.fixture.replace_v(DiskIdentity { serial, ..original }, done(1));
-    assert_eq!(rig.fixture.identity("v"), original);
-    assert_eq!(allow(rig, "new", "nqn.a"), Err(Code::VolumeAttached));
-    rig.apply(DenyInitiator {
-        volume: by_name("v"),
-        nqn: None,
-        strays: Vec::new(),
+    let bugs = [Planted::UuidOfferedTwice, Planted::SerialSetWithHosts];
+    passes_only_without(&bugs, |planted| {
+        let rig = &mut Rig::with_portals(true);
+        rig.fixture.0.plant(planted);
+        let original = rig.fixture.identity("v");
+        allow(rig, "v", "nqn.a").unwrap();
+        assert_eq!(rig.fixture.refused(set_serial(true)), Code::VolumeAttached);
+        // The UUID alone must be enough for the refusal.
+        let serial = "other".parse().unwrap();
+        rig.fixture.replace_v(DiskIdentity { serial, ..original }, done(1));
+        assert_eq!(rig.fixture.identity("v"), original);
+        assert_eq!(allow(rig, "new", "nqn.a"), Err(Code::VolumeAttached));
+        rig.apply(DenyInitiator {
+            volume: by_name("v"),
+            nqn: None,
+            strays: Vec::new(),
+        });
+        assert_unrelated(rig.fixture.identity("v"), original);
+        allow(rig, "new", "nqn.a").unwrap();
     });
-    assert_unrelated(rig.fixture.identity("v"), original);
-    allow(rig, "new", "nqn.a").unwrap();
 }
 
 #[test]
@@ -303,19 +334,23 @@ fn nvme_host_gets_one_volume_of_a_tenant_for_each_serial() {
 
 #[test]
 fn tenant_neither_takes_nor_blocks_the_identity_of_another() {
-    let rig = &mut Rig::with_portals(false);
-    let original = rig.fixture.identity("v");
-    rig.fixture.0.tenants.insert("t".into(), Default::default());
-    rig.apply(CreateVolume {
-        tenant: "t".into(),
-        identity: IdentitySource::Inherited(original),
-        ..create("t/v", GIB)
+    let bugs = [Planted::UuidCrossesTenants];
+    passes_only_without(&bugs, |planted| {
+        let rig = &mut Rig::with_portals(false);
+        rig.fixture.0.plant(planted);
+        let original = rig.fixture.identity("v");
+        rig.fixture.0.tenants.insert("t".into(), Default::default());
+        rig.apply(CreateVolume {
+            tenant: "t".into(),
+            identity: IdentitySource::Inherited(original),
+            ..create("t/v", GIB)
+        });
+        let other = rig.fixture.identity("t/v");
+        assert!(other.serial == original.serial && other.uuid != original.uuid);
+        allow(rig, "t/v", "nqn.a").unwrap();
+        allow(rig, "v", "nqn.a").unwrap();
+        assert_eq!(rig.fixture.identity("v"), original);
     });
-    let other = rig.fixture.identity("t/v");
-    assert!(other.serial == original.serial && other.uuid != original.uuid);
-    allow(rig, "t/v", "nqn.a").unwrap();
-    allow(rig, "v", "nqn.a").unwrap();
-    assert_eq!(rig.fixture.identity("v"), original);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Clones a follower's last point for a drill.
 
 use cairn_proto::ids::DeviceId;
+use cairn_proto::planted::Planted;
 
 use super::MirrorRef;
 use crate::state::codec::record;
@@ -34,7 +35,10 @@ impl State {
                 let source = &state.volumes[&id];
                 let volume = CreateVolume {
                     name: format!("{}{}", source.name, command.suffix),
-                    identity: IdentitySource::WithSerial(source.identity.serial),
+                    identity: match state.planted.is(Planted::DrillKeepsUuid) {
+                        true => IdentitySource::Inherited(source.identity),
+                        false => IdentitySource::WithSerial(source.identity.serial),
+                    },
                     tenant: source.tenant.clone(),
                     size_bytes: source.snapshot(layer)?.size_bytes,
                     layout: None,

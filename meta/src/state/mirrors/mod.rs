@@ -322,7 +322,7 @@ impl State {
         self.mirror(name).map(Mirror::to_ref)
     }
 
-    /// Enables a deliberate bug in the commands of mirrors, for checking that the model detects it. Not encoded.
+    /// Enables a deliberate bug in the state machine, for checking that a model or a test detects it. Not encoded.
     pub fn plant(&mut self, planted: Planted) {
         self.planted = planted;
     }

@@ -12,6 +12,7 @@ use crate::state::command::{Attach, Command, CreateSnapshots, DeleteVolume, Grow
 use crate::state::history::SnapshotKind;
 use crate::state::history::tests::{V, W, delete};
 use crate::state::identity::IdentitySource;
+use crate::state::identity::tests::passes_only_without;
 use crate::state::labels::tests::update;
 use crate::state::protection::tests::lock;
 use crate::state::recovery::tests::{finish, restart, told};
@@ -179,28 +180,32 @@ impl Fixture {
 
 #[test]
 fn follower_has_the_primarys_identity_and_a_drill_only_its_serial() {
-    let mut site = follower();
-    let original = DiskIdentity::derive(b"v");
-    assert_eq!(site.identity("v"), original);
-    assert_eq!(
-        site.refused(update("v", |it| it.serial = "x".parse().ok())),
-        Code::IsFollower
-    );
-    site.apply(TestMirror {
-        mirror: site.mirror().to_ref(),
-        request: RequestId([1; 16]),
-        suffix: "-drill".into(),
-        unresponsive: Vec::new(),
-    })
-    .unwrap();
-    let drill = site.identity("v-drill");
-    assert!(drill.serial == original.serial && drill.uuid != original.uuid);
+    let bugs = [Planted::FollowerKeepsIdentity, Planted::DrillKeepsUuid];
+    passes_only_without(&bugs, |planted| {
+        let mut site = follower();
+        site.0.plant(planted);
+        let original = DiskIdentity::derive(b"v");
+        assert_eq!(site.identity("v"), original);
+        assert_eq!(
+            site.refused(update("v", |it| it.serial = "x".parse().ok())),
+            Code::IsFollower
+        );
+        site.apply(TestMirror {
+            mirror: site.mirror().to_ref(),
+            request: RequestId([1; 16]),
+            suffix: "-drill".into(),
+            unresponsive: Vec::new(),
+        })
+        .unwrap();
+        let drill = site.identity("v-drill");
+        assert!(drill.serial == original.serial && drill.uuid != original.uuid);
 
-    let changed = DiskIdentity::derive(b"changed");
-    let mut begin = site.claim_round(2, &["v", "w"]);
-    begin.volumes.get_mut(&u64::from(b'v')).unwrap().identity = changed;
-    site.apply(begin).unwrap();
-    assert_eq!(site.identity("v"), changed);
+        let changed = DiskIdentity::derive(b"changed");
+        let mut begin = site.claim_round(2, &["v", "w"]);
+        begin.volumes.get_mut(&u64::from(b'v')).unwrap().identity = changed;
+        site.apply(begin).unwrap();
+        assert_eq!(site.identity("v"), changed);
+    });
 }
 
 #[test]

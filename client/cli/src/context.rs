@@ -117,6 +117,15 @@ pub(crate) fn credential(global: &Global, config: &Config) -> Result<LoadedCrede
     })
 }
 
+/// Formats `cluster` for the messages of a command that needs no credential. Includes the cluster's name if the usual
+/// search finds a credential of that cluster.
+pub(crate) fn describe_cluster(global: &Global, cluster: cairn_proto::ids::ClusterId) -> String {
+    match command_config(global).and_then(|config| credential(global, &config)) {
+        Ok(found) if found.credential.cluster == cluster => found.credential.describe_cluster(),
+        _ => cluster.to_string(),
+    }
+}
+
 fn first_readable<'a>(paths: impl Iterator<Item = &'a Path>) -> Result<(PathBuf, Credential), Failure> {
     for path in paths {
         match Credential::load(path) {

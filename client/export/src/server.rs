@@ -113,6 +113,7 @@ impl ExportServer {
     pub async fn start(meta: MetaClient, config: ExportConfig) -> Result<ExportServer, ExportError> {
         let export = Arc::new(ExportState::new(config));
         let cluster = meta.identity().cluster().to_string();
+        let cluster_description = meta.identity().describe_cluster();
         let mut old = match takeover::socket_of(&export.config.listen).filter(|_| export.config.takes_over) {
             Some(socket) => Predecessor::connect(&export, &socket, cluster.clone())
                 .await
@@ -138,7 +139,7 @@ impl ExportServer {
         }
         let config = &export.config;
         let dir = config.dir.as_ref().filter(|_| config.block_devices);
-        let devices = dir.map(|dir| block::Devices::start(export.clone(), dir, meta.identity().cluster()));
+        let devices = dir.map(|dir| block::Devices::start(export.clone(), dir, meta.identity()));
         let devices = devices.transpose().map_err(StartError::System)?;
         if let Some((socket, sockets)) = parts.control.zip(export.vhost_sockets.get()) {
             let serving = control::serve(
@@ -167,6 +168,7 @@ impl ExportServer {
                     export,
                     devices,
                     cluster,
+                    cluster_description,
                     listener,
                     listeners,
                 },

@@ -226,6 +226,7 @@ impl Credential {
     pub fn self_issued(&self, role: Role) -> Option<Credential> {
         let made = self.authority()?.issue(&Claims::self_issued(&self.name, role), &[]);
         Some(Credential {
+            cluster_name: self.cluster_name.clone(),
             meta: self.meta.clone(),
             roots: self.roots.clone(),
             ..made

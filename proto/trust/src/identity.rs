@@ -98,6 +98,11 @@ impl Identity {
         self.cluster
     }
 
+    /// Formats the process's cluster for messages: its name, if the credential has it, and its id.
+    pub fn describe_cluster(&self) -> String {
+        self.key.borrow().credential.describe_cluster()
+    }
+
     /// Returns the root keys that the process currently trusts.
     pub fn roots(&self) -> Roots {
         self.key.borrow().roots().clone()
@@ -194,7 +199,7 @@ impl Identity {
                 new.claims.name,
                 credential.describe_cluster(),
                 old.claims.name,
-                self.cluster
+                self.describe_cluster()
             ));
         }
         if differs {
@@ -337,6 +342,25 @@ mod tests {
 
     use super::*;
     use crate::{Authority, Role};
+
+    #[test]
+    fn refusal_of_a_foreign_credential_names_both_clusters() {
+        let [own, other] = [(1, "berlin"), (2, "paris")].map(|(number, name)| {
+            let key = ClusterKey([number; 32]);
+            let issued = Authority::new(ClusterId([number; 16]), &key).issue(&Claims::new("a", &[Role::Meta]), &[]);
+            Credential {
+                cluster_name: Some(name.into()),
+                cluster_key: Some(key),
+                ..issued
+            }
+        });
+        let identity = Identity::new(&own.self_issued(Role::Node).unwrap());
+        let refusal = identity.rotate(&other).unwrap_err();
+        assert!(
+            refusal.contains("berlin (0101") && refusal.contains("paris (0202"),
+            "{refusal}"
+        );
+    }
 
     #[test]
     fn a_process_takes_only_a_valid_key_of_its_own_principal() {

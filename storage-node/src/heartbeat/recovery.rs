@@ -169,7 +169,7 @@ impl Reporter {
                 node = self.name,
                 "wrong-cluster: {error}. This node's devices belong to cluster {} and continue to serve I/O. If the \
                  cluster's metadata was lost, run `cairn meta recover`",
-                self.meta.identity().cluster()
+                self.meta.identity().describe_cluster()
             );
         }
         if self.planted.is(Planted::NodesObeyEmptyServer) {

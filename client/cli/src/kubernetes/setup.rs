@@ -181,7 +181,7 @@ async fn accepted_credential(
     if stored.cluster != cluster_key.cluster {
         let what = format!(
             "the Secret {name} has a credential of another cluster, {}",
-            stored.cluster
+            stored.describe_cluster()
         );
         return Err(Failure::new(FailureKind::Exists, what).hint("Delete that Secret, or name another one."));
     }

@@ -186,7 +186,7 @@ impl Controller {
         if cluster == self.cluster {
             return Ok(());
         }
-        let own = self.cluster;
+        let own = self.meta.identity().describe_cluster();
         Err(Status::not_found(format!(
             "the id belongs to cluster {cluster}, but the CSI plugin's credential is for cluster {own}"
         )))

@@ -8,7 +8,7 @@ use std::{fmt, io};
 use cairn_client::core::api::VolumeDescription;
 use cairn_client::driver::OpenError;
 use cairn_client::frontend::{DiskId, Lookup, PlugPolicy};
-use cairn_proto::ids::{ClusterId, GuestName, Layer, VolumeId};
+use cairn_proto::ids::{GuestName, Layer, VolumeId};
 use cairn_proto::shell::quote_path;
 use metrics::{counter, gauge};
 use rustix::net::{RecvFlags, recv};
@@ -29,6 +29,8 @@ use crate::takeover::{self, Client, PassedConnection};
 pub(crate) struct Devices {
     export: Arc<ExportState>,
     cluster: String,
+    /// The cluster's name and id, for messages.
+    cluster_description: String,
     records: RecordDir,
     table: Mutex<Table>,
     is_shutting_down: Arc<RwLock<bool>>,
@@ -46,13 +48,18 @@ struct Table {
 impl Devices {
     /// Loads the saved state of the block devices in `dir`, and resumes serving them. Each device keeps its previous
     /// identity, so the cluster treats it as the same user of its volume and does not fence it (BD1).
-    pub(crate) fn start(export: Arc<ExportState>, dir: &Path, cluster: ClusterId) -> io::Result<Arc<Devices>> {
+    pub(crate) fn start(
+        export: Arc<ExportState>,
+        dir: &Path,
+        identity: &cairn_trust::Identity,
+    ) -> io::Result<Arc<Devices>> {
         let records = RecordDir::of(dir);
         let found = create_private_dir(&records.0, 0o700).and_then(|()| records.load());
         let found = found.map_err(|error| io::Error::other(format!("{}: {error}", records.0.display())))?;
         let devices = Arc::new(Devices {
             export,
-            cluster: cluster.to_string(),
+            cluster: identity.cluster().to_string(),
+            cluster_description: identity.describe_cluster(),
             records,
             table: Mutex::default(),
             is_shutting_down: Arc::default(),
@@ -278,7 +285,7 @@ impl Devices {
             }
             Disk::Id { cluster, .. } if *cluster != self.cluster => Err(AttachError::NotFound(format!(
                 "the volume belongs to cluster {cluster}, but this export serves cluster {}",
-                self.cluster
+                self.cluster_description
             ))),
             Disk::Id { volume, .. } => Ok((format!("with id {volume}"), Lookup::LiveId(VolumeId(*volume)))),
         }

@@ -30,6 +30,8 @@ pub(crate) struct TakeoverSender {
     pub(crate) export: Arc<ExportState>,
     pub(crate) devices: Option<Arc<Devices>>,
     pub(crate) cluster: String,
+    /// The cluster's name and id, for messages.
+    pub(crate) cluster_description: String,
     pub(crate) listener: UnixListener,
     /// All listening sockets to pass to the new export process, except the vhost-user ones.
     pub(crate) listeners: Vec<PassedListener>,
@@ -125,8 +127,8 @@ impl TakeoverSender {
         };
         if cluster != self.cluster {
             let why = format!(
-                "the running export serves a different cluster ({}): check the credential",
-                self.cluster
+                "the running export serves a different cluster, {}: check the credential",
+                self.cluster_description
             );
             return Err(io::Error::other(why));
         }

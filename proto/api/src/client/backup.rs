@@ -18,7 +18,7 @@ impl MetaClient {
                 let piece = tokio::time::timeout(self.deadline, pieces.message()).await;
                 match piece
                     .map_err(|_| no_response(&leader))?
-                    .map_err(|status| error_of(&status, &leader))?
+                    .map_err(|status| error_of(&status, &leader, self.identity()))?
                 {
                     Some(piece) => bytes.extend(piece.data),
                     None => return Ok(bytes),

@@ -268,7 +268,7 @@ impl MetaClient {
                 if let Some(card) = card_from_metadata(status.metadata()) {
                     self.observe_incarnation(card);
                 }
-                Err(error_of(&status, address))
+                Err(error_of(&status, address, self.identity()))
             }
             Err(_) => Err(no_response(address)),
         }
@@ -388,7 +388,7 @@ impl MetaClient {
                 if let Some(card) = card_from_metadata(status.metadata()) {
                     self.observe_incarnation(card);
                 }
-                classify(&status, address)
+                classify(&status, address, self.identity())
             }
             Err(_) => {
                 self.drop_channel(address, sent_at);
@@ -470,8 +470,8 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn classify<T>(status: &Status, address: &str) -> Attempt<T> {
-    let error = error_of(status, address);
+fn classify<T>(status: &Status, address: &str, identity: &Identity) -> Attempt<T> {
+    let error = error_of(status, address, identity);
     let metadata = |key| status.metadata().get(key).and_then(|value| value.to_str().ok());
     if metadata(CODE_KEY).is_none() {
         // The error did not come from a metadata server: the transport failed, before or after the request was sent.
@@ -512,17 +512,19 @@ pub fn code_of(status: &Status) -> Option<Code> {
 }
 
 /// Returns a descriptive error if the call failed because this client rejected the server's certificate.
-fn certificate_error(status: &Status, address: &str) -> Option<ClientError> {
+fn certificate_error(status: &Status, address: &str, identity: &Identity) -> Option<ClientError> {
     let mut sources = std::iter::successors(status.source(), |&error| error.source());
     let error = sources.find_map(|error| error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref())?;
     let (code, message) = match tls::trust_error_in(error)? {
-        TrustError::ForeignCluster { ours, theirs } => {
-            let as_the_server_says = TrustError::ForeignCluster {
-                ours: *theirs,
-                theirs: *ours,
-            };
-            (Code::ForeignCluster, format!("{as_the_server_says} (server {address})"))
-        }
+        // A certificate has only the id of its cluster.
+        TrustError::ForeignCluster { theirs, .. } => (
+            Code::ForeignCluster,
+            format!(
+                "cluster mismatch: a credential for cluster {} was presented to cluster {theirs}; check the address, \
+                 or use another credential (server {address})",
+                identity.describe_cluster()
+            ),
+        ),
         _ => (
             Code::Impostor,
             format!(
@@ -538,8 +540,8 @@ fn certificate_error(status: &Status, address: &str) -> Option<ClientError> {
     })
 }
 
-fn error_of(status: &Status, address: &str) -> ClientError {
-    if let Some(error) = certificate_error(status, address) {
+fn error_of(status: &Status, address: &str, identity: &Identity) -> ClientError {
+    if let Some(error) = certificate_error(status, address, identity) {
         return error;
     }
     let code = status.metadata().get(CODE_KEY).and_then(|value| value.to_str().ok());
@@ -701,7 +703,7 @@ mod tests {
         let reply = |code: &'static str| {
             let mut status = Status::internal("stopped");
             status.metadata_mut().insert(CODE_KEY, code.parse().unwrap());
-            classify::<()>(&status, "a:1")
+            classify::<()>(&status, "a:1", &Identity::new(&host()))
         };
         assert!(matches!(reply("internal"), Attempt::TryNextServer(_, None)));
         assert!(matches!(reply("of-a-later-version"), Attempt::Refused(_)));

@@ -97,7 +97,9 @@ impl MetaClient {
                 Ok(_) => {}
                 // An error of the server itself has crossed the path.
                 Err(status) if status.metadata().contains_key(CODE_KEY) => {}
-                Err(status) if certificate_error(&status, address).is_some() => return Err(PathFault::WrongPeer),
+                Err(status) if certificate_error(&status, address, self.identity()).is_some() => {
+                    return Err(PathFault::WrongPeer);
+                }
                 Err(status) if never_sent(&status) => return Err(PathFault::NoConnection),
                 Err(_) => return Err(PathFault::NoResponse),
             }

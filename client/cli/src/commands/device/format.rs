@@ -84,7 +84,8 @@ pub(crate) fn run(global: &Global, args: &FormatDevice) -> Result<(), Failure> {
         ))
         .hint("Omit --size, or remove the file first. The size of a block device can't be changed."));
     }
-    check_consent(args, plan.loss(), |prompt| {
+    let describe_cluster = |cluster| crate::context::describe_cluster(global, cluster);
+    check_consent(args, plan.loss(), describe_cluster, |prompt| {
         (!args.yes).then(|| prompt_user(prompt)).flatten()
     })?;
     if args.zero {
@@ -105,7 +106,8 @@ pub(crate) fn run(global: &Global, args: &FormatDevice) -> Result<(), Failure> {
     };
     let record = Record::new(args, bytes, unused, formatted.map_err(failure)?);
     output::show(global.json, &record, || {
-        record.summary() + &unused.map_or(String::new(), |unused| format!("warning: {unused}\n"))
+        record.summary(cluster.map(describe_cluster).as_deref())
+            + &unused.map_or(String::new(), |unused| format!("warning: {unused}\n"))
     })
 }
 
@@ -141,6 +143,7 @@ fn failure(error: NodeError) -> Failure {
 fn check_consent(
     args: &FormatDevice,
     loss: &ExistingContent,
+    describe_cluster: impl Fn(ClusterId) -> String,
     read_reply: impl Fn(&str) -> Option<String>,
 ) -> Result<(), Failure> {
     let path = args.path.display();
@@ -161,7 +164,7 @@ fn check_consent(
             let uuid = found.device.uuid.to_string();
             let what = format!(
                 "{path} is already formatted as device {uuid} of cluster {}",
-                found.cluster
+                describe_cluster(found.cluster)
             );
             confirm_by_typing(&what, "its UUID", &uuid, &format!("--wipe {uuid}"), read_reply)
         }
@@ -257,10 +260,10 @@ impl Record {
         }
     }
 
-    fn summary(&self) -> String {
+    fn summary(&self, cluster: Option<&str>) -> String {
         let path = &self.path;
         let size = ByteSize(self.bytes);
-        match (&self.uuid, &self.cluster_id) {
+        match (&self.uuid, cluster) {
             (Some(uuid), Some(cluster)) => {
                 format!("formatted {path} ({size}) as empty device {uuid} of cluster {cluster}\n")
             }
@@ -314,7 +317,8 @@ mod tests {
     fn only_what_was_named_is_destroyed() {
         let wipe = format!("--wipe {UUID}");
         let no_terminal = |_: &str| None;
-        let allowed = |line: &str, loss: &ExistingContent| check_consent(&args(line), loss, no_terminal);
+        let allowed =
+            |line: &str, loss: &ExistingContent| check_consent(&args(line), loss, |id| id.to_string(), no_terminal);
         assert!(allowed("", &ExistingContent::Nothing).is_ok());
         assert!(allowed("--wipe-foreign /dev/x", &ExistingContent::Nothing).is_ok());
         assert!(allowed(&wipe, &device()).is_ok());
@@ -338,7 +342,12 @@ mod tests {
     #[test]
     fn yes_is_accepted_and_names_nothing() {
         let no_prompt = |args: &FormatDevice, loss: &ExistingContent| {
-            check_consent(args, loss, |_: &str| (!args.yes).then(|| format!("{UUID}\n")))
+            check_consent(
+                args,
+                loss,
+                |id| id.to_string(),
+                |_: &str| (!args.yes).then(|| format!("{UUID}\n")),
+            )
         };
         assert!(no_prompt(&args("--yes"), &ExistingContent::Nothing).is_ok());
         assert!(no_prompt(&args(&format!("-y --wipe {UUID}")), &device()).is_ok());
@@ -370,10 +379,10 @@ mod tests {
     fn on_a_terminal_the_name_is_typed() {
         let reply = |reply: &'static str| move |_: &str| Some(reply.to_string());
         let typed = format!("{UUID}\n");
-        assert!(check_consent(&args(""), &device(), |_: &str| Some(typed.clone())).is_ok());
-        assert!(check_consent(&args(""), &other(), reply("/dev/x\n")).is_ok());
+        assert!(check_consent(&args(""), &device(), |id| id.to_string(), |_: &str| Some(typed.clone())).is_ok());
+        assert!(check_consent(&args(""), &other(), |id| id.to_string(), reply("/dev/x\n")).is_ok());
         for loss in [device(), other()] {
-            let failure = check_consent(&args(""), &loss, reply("yes\n")).unwrap_err();
+            let failure = check_consent(&args(""), &loss, |id| id.to_string(), reply("yes\n")).unwrap_err();
             assert!(failure.to_string().contains("nothing was changed"), "{failure}");
         }
     }

@@ -17,7 +17,10 @@ use crate::api::call::{Call, refusal_status};
 /// exist. The volumes of another cluster are unknown, so each of them may.
 pub(super) fn check_take_over(state: &State, order: &JobSpec, backup: &StoredBackup) -> Result<(), Refusal> {
     let owner = match order.owner.map(|id| state.find_live(&VolumeRef::Id(id))) {
-        None => format!("`{}` of another cluster ({})", backup.volume, backup.cluster_id),
+        None => format!(
+            "`{}` of another cluster ({}, {})",
+            backup.volume, backup.cluster_name, backup.cluster_id
+        ),
         Some(Ok((_, volume))) => format!("`{}`, which still exists", volume.name),
         Some(Err(_)) => return Ok(()),
     };

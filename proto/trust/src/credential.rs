@@ -139,9 +139,15 @@ impl Credential {
     /// unless they bring the credential to a later step in the replacement of the cluster's root key.
     ///
     /// For a credential with the cluster key, the only possible change is dropping the old key: a new cluster key is
-    /// installed by hand.
-    pub fn refreshed(&self, roots: &Roots, certificate: Option<&Certificate>) -> Option<Credential> {
+    /// installed by hand. Each copy gets `cluster_name`, if that is known.
+    pub fn refreshed(
+        &self,
+        roots: &Roots,
+        certificate: Option<&Certificate>,
+        cluster_name: Option<&str>,
+    ) -> Option<Credential> {
         let mut next = Credential {
+            cluster_name: cluster_name.or(self.cluster_name.as_deref()).map(str::to_string),
             roots: roots.clone(),
             ..self.clone()
         };

@@ -56,6 +56,17 @@ impl LocalKey {
         &self.credential.certificate
     }
 
+    /// Returns the credential `file` at this key's step of a root key replacement, or `None` if it has reached that.
+    pub fn refreshed_file(&self, file: &Credential) -> Option<Credential> {
+        // A file with the cluster key is issued anew for each replacement, so its name may be newer than this key's.
+        let name = self
+            .credential
+            .cluster_name
+            .as_deref()
+            .filter(|_| file.cluster_key.is_none());
+        file.refreshed(self.roots(), Some(self.certificate()), name)
+    }
+
     fn of(credential: &Credential) -> Arc<LocalKey> {
         let Peer {
             fingerprint,
@@ -108,11 +119,11 @@ impl Identity {
         self.key.borrow().roots().clone()
     }
 
-    /// Adopts the trusted `roots` and the `certificate` sent by the metadata service, if they bring this process to a
-    /// later step in the replacement of the cluster's root key. Otherwise does nothing.
-    pub fn refresh(&self, roots: &Roots, certificate: Option<&Certificate>) {
+    /// Adopts the trusted `roots`, the `certificate` and the `cluster_name` sent by the metadata service, if they bring
+    /// this process to a later step in the replacement of the cluster's root key. Otherwise does nothing.
+    pub fn refresh(&self, roots: &Roots, certificate: Option<&Certificate>, cluster_name: Option<&str>) {
         self.key.send_if_modified(|key| {
-            let Some(next) = key.credential.refreshed(roots, certificate) else {
+            let Some(next) = key.credential.refreshed(roots, certificate, cluster_name) else {
                 return false;
             };
             *key = LocalKey::of(&next);
@@ -342,6 +353,21 @@ mod tests {
 
     use super::*;
     use crate::{Authority, Role};
+
+    #[test]
+    fn root_replacement_updates_the_cluster_name_in_a_credential() {
+        let [old, new] = [1, 2].map(|number| Authority::new(ClusterId([1; 16]), &ClusterKey([number; 32])));
+        let mut file = old.issue(&Claims::new("a", &[Role::Node]), &[]);
+        file.cluster_name = Some("berlin".into());
+        let identity = Identity::new(&file);
+        identity.refresh(
+            &Roots(vec![old.root().public(), new.root().public()]),
+            None,
+            Some("paris"),
+        );
+        let refreshed = identity.key().refreshed_file(&file).unwrap();
+        assert_eq!(refreshed.cluster_name.as_deref(), Some("paris"));
+    }
 
     #[test]
     fn refusal_of_a_foreign_credential_names_both_clusters() {

@@ -101,7 +101,7 @@ mod tests {
         for (at, (step, ..)) in steps.iter().enumerate() {
             // Answers of earlier steps come late, and the file can't be written.
             for (_, roots, certificate) in steps[..=at].iter().rev() {
-                identity.refresh(roots, Some(certificate));
+                identity.refresh(roots, Some(certificate), None);
             }
             assert_eq!(identity.rotate(&file), Ok(false));
             assert_eq!(identity.key().step, *step);

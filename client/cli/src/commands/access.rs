@@ -359,7 +359,7 @@ impl AccessSession {
         let roots = Roots::from_bytes(&issued.roots);
         let own = self
             .credential
-            .refreshed(&roots, None)
+            .refreshed(&roots, None, None)
             .unwrap_or_else(|| self.credential.clone());
         let is_meta = has(principal, Role::Meta);
         let new = Credential {

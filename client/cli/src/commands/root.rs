@@ -94,7 +94,7 @@ impl AccessSession {
         self.meta.follow_root(&[]).await.map_err(failed())?;
         let own = self
             .credential
-            .refreshed(&self.meta.identity().roots(), None)
+            .refreshed(&self.meta.identity().roots(), None, None)
             .unwrap_or_else(|| self.credential.clone());
         let old = own.old_cluster_key.clone().or(own.cluster_key.clone()).ok_or_else(|| {
             Failure::new(
@@ -131,6 +131,7 @@ impl AccessSession {
             let issued = self.meta.rotate_principal(request).await.map_err(failed())?;
             let peer = Peer::of(&issued.certificate, file.cluster, &file.roots)
                 .map_err(|why| Failure::failed(why.to_string()))?;
+            file.cluster_name = issued.cluster_name;
             (file.meta, file.certificate) = (
                 issued.members,
                 authority.certify(file.key.public(), &peer.claims, &owner.hosts),
@@ -233,7 +234,7 @@ impl AccessSession {
             return Err(Failure::new(FailureKind::Refused, what)
                 .hint("Replace it with the new credential file written by `cairn access rotate-root --out`."));
         }
-        let next = file.refreshed(key.roots(), Some(key.certificate()));
+        let next = key.refreshed_file(&file);
         if let Some(next) = &next {
             next.save(&self.path)
                 .map_err(|error| Failure::unwritable(&self.path, &error))?;

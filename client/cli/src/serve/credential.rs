@@ -110,7 +110,7 @@ impl CredentialWatcher {
         if file.roots != self.files.borrow().roots {
             self.files.send_replace(file.clone());
         }
-        if let Some(next) = file.refreshed(key.roots(), Some(key.certificate())) {
+        if let Some(next) = key.refreshed_file(file) {
             let path = quote_path(&self.loaded.path);
             if let Err(error) = rewrite(&self.loaded.path, &next) {
                 self.progress.set(file.step());

@@ -77,7 +77,11 @@ pub(crate) async fn query_refresh(
     };
     let response = meta.refresh_credential(request).await?;
     let certificate = response.certificate.map(Certificate);
-    let refreshed = file.refreshed(&Roots::from_bytes(&response.roots), certificate.as_ref());
+    let refreshed = file.refreshed(
+        &Roots::from_bytes(&response.roots),
+        certificate.as_ref(),
+        response.cluster_name.as_deref(),
+    );
     Ok((refreshed, response.members))
 }
 

@@ -122,7 +122,9 @@ fn the_root_is_replaced_under_load_and_waits_for_a_host_that_is_away() {
     wait_for(&dev, "access list", |said| {
         said.to_string().contains("metadata server 3")
     });
+    ask(&dev, "setting set cluster-name paris");
     ask(&dev, "access rotate-root --out new");
+    assert_eq!(load(&dev, "new/operator.cairn").cluster_name.as_deref(), Some("paris"));
     fs::rename(dev.path().join("new/operator.cairn"), dev.path().join("operator.cairn")).unwrap();
     says(
         &dev,

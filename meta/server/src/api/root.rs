@@ -45,11 +45,12 @@ pub(super) async fn refresh_credential(
         Ok((
             principal,
             is_news,
+            state.cluster_name(),
             convert::addresses(&leader.view(cx)),
             calls.authority(),
         ))
     });
-    let (principal, is_news, members, authority) = read.await?;
+    let (principal, is_news, cluster_name, members, authority) = read.await?;
     if is_news {
         call.propose(move |_, _| Ok(NoteRootStep { key, step }.into()), |_, _| ())
             .await?;
@@ -59,6 +60,7 @@ pub(super) async fn refresh_credential(
         .zip(public)
         .map(|(it, key)| authority.certify(key, &it.claims(&name), &it.profile.hosts).0);
     Ok(RefreshCredentialResponse {
+        cluster_name: Some(cluster_name),
         root_certificates,
         members,
         roots: roots.to_bytes(),

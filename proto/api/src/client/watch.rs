@@ -56,6 +56,7 @@ impl MetaClient {
         identity.refresh(
             &Roots::from_bytes(&response.roots),
             response.certificate.map(Certificate).as_ref(),
+            response.cluster_name.as_deref(),
         );
         self.set_endpoints(response.members);
         Ok(())

@@ -13,7 +13,7 @@ pub(super) fn json(notification: &Notification) -> String {
 pub(super) fn slack(notifications: &[Notification]) -> String {
     let entries = notifications
         .iter()
-        .map(|it| format!("*{}* (cairn {})\n{}", headline(it), it.cluster_name, details(it)));
+        .map(|it| format!("*{}* ({})\n{}", headline(it), sender(it), details(it)));
     let text = Vec::from_iter(entries).join("\n\n");
     // Tenants choose some of the names in a message. Unescaped, `<!channel>` would alert everybody.
     let escaped = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
@@ -27,8 +27,8 @@ pub(super) fn mail_subject(notifications: &[Notification]) -> String {
         return String::new();
     };
     match notifications.len() - 1 {
-        0 => format!("[cairn {}] {}", first.cluster_name, headline(first)),
-        more => format!("[cairn {}] {}, and {more} more", first.cluster_name, headline(first)),
+        0 => format!("[{}] {}", sender(first), headline(first)),
+        more => format!("[{}] {}, and {more} more", sender(first), headline(first)),
     }
 }
 
@@ -38,6 +38,14 @@ pub(super) fn mail_body(notifications: &[Notification]) -> String {
         .iter()
         .map(|it| format!("{}\n{}\n", headline(it), details(it)));
     Vec::from_iter(entries).join("\n")
+}
+
+/// Returns the cluster's name after that of the product, unless it begins with that, as the default name does.
+fn sender(notification: &Notification) -> String {
+    match &notification.cluster_name {
+        name if name.starts_with("cairn") => name.clone(),
+        name => format!("cairn {name}"),
+    }
 }
 
 fn headline(notification: &Notification) -> String {
@@ -78,6 +86,14 @@ mod tests {
             message: "guest <!channel> & co".into(),
             ..Notification::default()
         }
+    }
+
+    #[test]
+    fn default_cluster_name_gets_no_second_prefix() {
+        let mut all = [notification(NotificationKind::Test, Severity::Warning, "a")];
+        all[0].cluster_name = "cairn-5e0c1a52".into();
+        assert_eq!(mail_subject(&all), "[cairn-5e0c1a52] test");
+        assert!(slack(&all).contains("*test* (cairn-5e0c1a52)"));
     }
 
     #[test]

@@ -201,6 +201,13 @@ const ALL: &[Action] = &[
         ..PLAIN
     },
     Action {
+        id: "serial", label: "Set serial number", call: "UpdateVolume", redirect_to: "volume",
+        about: "A guest that mounts by /dev/disk/by-id finds the disk only under its new serial number. The volume \
+             must have no guest and no NVMe host.",
+        command: "volume set {on} --serial {serial}", fields: &[("serial", "Serial number", "drive-scsi0")],
+        danger: Danger::Low, ..PLAIN
+    },
+    Action {
         id: "compact", label: "Compact", call: "CompactVolume", redirect_to: "volume",
         about: "Compresses all data of the volume in the background, without waiting until it is cold.",
         command: "volume compact {on} --no-wait",

@@ -81,7 +81,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
                 (events::recent(&recent, name))
             }
             div.stack {
-                (card("Details", compression_buttons(visit, &volume), details(&volume)))
+                (card("Details", detail_buttons(visit, &volume), details(&volume)))
                 @if let Some(it) = &volume.placement {
                     (card("Replicas", replica_buttons(visit, &volume), replicas(it)))
                 }
@@ -91,13 +91,16 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Volumes", name, body))
 }
 
-fn compression_buttons(visit: &PageContext<'_>, volume: &Volume) -> Markup {
+fn detail_buttons(visit: &PageContext<'_>, volume: &Volume) -> Markup {
     let setting = word(volume.compression());
     html! {
         @if volume.key.is_none() {
             (button_with(visit, "compression", "Set compression", &volume.name, &[("compression", &setting)]))
         }
         @if volume.effective_compression() == Compression::On { " " (button(visit, "compact", &volume.name)) }
+        @if !volume.follower {
+            " " (button_with(visit, "serial", "Set serial number", &volume.name, &[("serial", &volume.serial)]))
+        }
     }
 }
 

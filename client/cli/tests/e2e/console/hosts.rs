@@ -114,6 +114,13 @@ fn an_operator_changes_the_replicas_of_a_volume_and_of_a_profile() {
         &[("profile", "scratch"), ("confirm", "vm")],
         "volume set vm --profile scratch",
     );
+    act(
+        browser,
+        "Set serial number",
+        &[("serial", "root")],
+        "volume set vm --serial root",
+    );
+    assert_eq!(json(dev, &["volume", "show", "vm"])["serial"], "root");
     browser.click("Settings");
     let fields = [("replicas", "3"), ("confirm", "scratch")];
     act(browser, "Set replicas", &fields, "profile set scratch --replicas 3");

@@ -750,9 +750,9 @@ pub fn single_line(text: &str, bytes_max: usize) -> String {
 pub fn revoked_list(state: &State) -> RevokedList {
     let step = state.root_step().unwrap_or_default();
     RevokedList {
-        edition: element_hash([state.incarnation().0, state.root.former.len() as u64, step.0]),
-        keys: state.revoked.len() as u32,
-        revision: state.root.revoked_dropped + state.revoked.len() as u32,
+        edition: element_hash([state.incarnation().0, state.root().former.len() as u64, step.0]),
+        keys: state.revoked().len() as u32,
+        revision: state.root().revoked_dropped + state.revoked().len() as u32,
     }
 }
 

@@ -62,7 +62,7 @@ pub(crate) fn update(cluster: &ClusterView<'_>) {
     let receivers = cluster.state.receivers().values().filter(|_| cluster.is_leader);
     let pending: usize = receivers.map(|it| cluster.state.pending_notifications(it.id)).sum();
     set("cairn_meta_notifications_pending", pending as u64);
-    set("cairn_meta_nvme_volumes", cluster.state.targets.len() as u64);
+    set("cairn_meta_nvme_volumes", cluster.state.targets().len() as u64);
     set("cairn_meta_events", cluster.state.last_event());
 }
 

@@ -13,7 +13,7 @@ pub(super) fn check(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem> 
         return Vec::new();
     }
     let problems = state.root_exposures().map(|owner| {
-        let advice = match &state.root.change {
+        let advice = match &state.root().change {
             _ if state.is_exposure_ending(owner) => {
                 "Install the new credential files on the metadata hosts, and run `cairn access rotate-root --finish`"
             }

@@ -31,7 +31,7 @@ pub(super) fn check(cluster: &ClusterView<'_>, access: &Access) -> Vec<(VolumeId
              `{}` would cut off {}. Connect each host to all paths",
             it.waiting.nqn,
             cluster.state.volumes()[&it.volume].name,
-            cluster.state.targets[&it.volume].served_by,
+            cluster.state.targets()[&it.volume].served_by,
             it.export,
             describe_initiators(it.stranded),
         );

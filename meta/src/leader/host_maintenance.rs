@@ -96,7 +96,7 @@ impl ClusterView<'_> {
         let members = processes
             .members
             .iter()
-            .filter(|(id, _)| state.members.contains_key(id));
+            .filter(|(id, _)| state.members().contains_key(id));
         let members = members.map(|(id, run)| {
             self.member_run(*id) != *run && (*id == self.status.id || self.leader.is_member_alive(*id, self.now))
         });

@@ -136,7 +136,7 @@ impl ClusterView<'_> {
             .filter_map(|host| inventory.hosts.get(host))
             .map(|it| it.members.len())
             .sum();
-        let all = (self.state.members.len() - self.state.hosts.retired_members.len()).saturating_sub(leaving);
+        let all = (self.state.members().len() - self.state.hosts.retired_members.len()).saturating_sub(leaving);
         let left = all.saturating_sub(drain.parts.members.len());
         let Some(id) = drain
             .parts
@@ -246,7 +246,7 @@ impl ClusterView<'_> {
             response.waits_for = Some(self.removal_blocker(access, host, &self.inventory().hosts[host]));
         } else if let Some(removed) = state.hosts.removed.get(host) {
             let parts = &removed.parts;
-            let member = parts.members.iter().find(|id| state.members.contains_key(id));
+            let member = parts.members.iter().find(|id| state.members().contains_key(id));
             response.waits_for = member.map(|id| match check_quorum_without(self, &[*id].into()) {
                 Ok(()) => format!("metadata server {id} is being removed"),
                 Err(refusal) => refusal.message,

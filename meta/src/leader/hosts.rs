@@ -41,7 +41,7 @@ impl HostApprovals {
         let used = state
             .members()
             .keys()
-            .chain(&state.former_members)
+            .chain(state.former_members())
             .chain(offered.values());
         let next = used.max().map_or(1, |highest| highest.saturating_add(1));
         if offered.len() > META_MEMBERS_MAX {

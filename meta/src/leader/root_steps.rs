@@ -63,7 +63,7 @@ impl Leader {
     pub(crate) fn due_root_step(&mut self, cx: &Context<'_>) -> Option<EndRootStep> {
         let change = cx
             .state
-            .root
+            .root()
             .change
             .as_ref()
             .filter(|it| it.number() == 1 && !cx.state.is_recovering())?;
@@ -86,7 +86,7 @@ impl ClusterView<'_> {
     pub fn root_rotation(&self, without: &[String]) -> Option<RootRotation> {
         let state = self.state;
         let steps = &self.leader.term.root_steps;
-        let change = state.root.change.as_ref()?;
+        let change = state.root().change.as_ref()?;
         let wanted = change.step();
         let now_ms = self.clocks().expiry_ms();
         let lags = |step: Option<&RootStep>| step.is_none_or(|step| !step.reaches(wanted));

@@ -37,7 +37,7 @@ pub fn to_export(cluster: &ClusterView<'_>, access: &Access, (name, export): (&S
         name: name.clone(),
         host: export.host.clone(),
         listen: export.listen.clone(),
-        nvme_address: cluster.state.portals.get(name).map(|portal| portal.address.clone()),
+        nvme_address: cluster.state.portals().get(name).map(|portal| portal.address.clone()),
         state: cluster.export_state(name).into(),
         heard_ms_ago: last_seen.map(|at| cluster.now.saturating_since(at).as_millis() as u64),
         principal: export.principal.clone(),

@@ -15,7 +15,7 @@ pub fn to_target(cluster: &ClusterView<'_>, id: VolumeId) -> NvmeTarget {
     let is_served = state.volumes().get(&id).is_some_and(|it| it.guests.guest.is_some());
     let paths = target.paths.iter().map(|export| NvmePath {
         export: export.clone(),
-        address: state.portals[export].address.clone(),
+        address: state.portals()[export].address.clone(),
         state: cluster.portal_state(export).into(),
         serving: is_served && *export == target.served_by,
     });

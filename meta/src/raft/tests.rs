@@ -64,7 +64,7 @@ fn raise(value: u32) -> AdvanceLockClock {
 }
 
 fn register(state: &State) -> u32 {
-    state.lock_clock_ms as u32
+    state.lock_clock_ms() as u32
 }
 
 fn config(id: u64, run: u64) -> NodeConfig {

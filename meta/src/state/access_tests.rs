@@ -96,7 +96,7 @@ fn a_revoked_holder_loses_its_volume_and_its_late_commands_do_nothing() {
     apply(state, None, revoke("a", false)).unwrap();
     let volume = state.find(&by_name("v")).unwrap().1;
     assert!(volume.holder.is_none() && !volume.replicas_equal);
-    assert_eq!(state.revoked, [Fingerprint([4; 32])]);
+    assert_eq!(state.revoked(), [Fingerprint([4; 32])]);
     assert_eq!(apply(state, A, attach("v", 1, true)), Err(Code::Unauthenticated));
     assert_eq!(
         apply(state, None, principal("a", 4, &[Hypervisor])),
@@ -235,13 +235,13 @@ fn a_second_rotation_keeps_the_key_that_is_in_use() {
     apply(state, None, rotate("a", 8)).unwrap();
     apply(state, None, FinishRotation { name, key }).unwrap();
     assert_eq!(valid(state), [7, 8], "the end of an earlier rotation came late");
-    assert_eq!(state.revoked, [6, 4].map(|key| Fingerprint([key; 32])));
+    assert_eq!(state.revoked(), [6, 4].map(|key| Fingerprint([key; 32])));
 }
 
 #[test]
 fn rotations_leave_room_to_revoke() {
     let state = &mut cluster();
-    state.revoked = vec![Fingerprint([99; 32]); REVOKED_KEYS_MAX - 1];
+    state.trust.revoke(vec![Fingerprint([99; 32]); REVOKED_KEYS_MAX - 1]);
     assert_eq!(apply(state, None, rotate("a", 6)), Err(Code::TooMany));
     apply(state, None, revoke("a", false)).unwrap();
     assert_eq!(apply(state, None, revoke("b", false)), Err(Code::TooMany));

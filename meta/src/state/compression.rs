@@ -179,7 +179,7 @@ impl State {
             return Err(Refusal::new(Code::TooMany, message));
         }
         self.log_volume_event(id, time_ms, EventDetails::CompactionStarted);
-        self.compression.running.insert(id, self.last_event);
+        self.compression.running.insert(id, self.last_event());
         Ok(self.outcome_of(id))
     }
 

@@ -27,6 +27,7 @@ use crate::state::access::Caller;
 use crate::state::codec::record;
 use crate::state::map::Map;
 use crate::state::model::State;
+use crate::state::parts::tables;
 use crate::state::samples::{Sample, SchemaFacts};
 use crate::state::severity::Severity;
 use crate::state::{Outcome, Refusal};
@@ -138,6 +139,37 @@ impl Event {
     }
 }
 
+tables! {
+    /// The cluster's event log.
+    pub(crate) struct EventLog {
+        /// The id of the newest event.
+        last_id: u64,
+        /// The retained cluster events, by id.
+        by_id: Map<u64, Event>,
+    }
+}
+
+impl EventLog {
+    /// Records `caller` as the cause of all events that are newer than event `id`.
+    pub(super) fn attribute_after(&mut self, id: u64, caller: Option<&Caller>) {
+        self.by_id.change_range(id + 1.., |_, event| event.by = caller.cloned());
+    }
+
+    /// Drops all events. Their ids are not reused.
+    pub(super) fn clear(&mut self) {
+        self.by_id.clear();
+    }
+
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let EventLog {
+            // From the backup, or lost: they only record the past.
+            last_id: _,
+            by_id: _,
+        } = self;
+    }
+}
+
 impl State {
     pub(super) fn note_waits(&mut self, command: &NoteWaits) -> Result<Outcome, Refusal> {
         let event = |details| Event::new(command.time_ms, details);
@@ -162,16 +194,16 @@ impl State {
             event.tenant.clone_from(&volume.tenant);
         }
         event.truncate();
-        self.last_event += 1;
-        self.events.insert(self.last_event, event);
-        if self.events.len() > EVENTS_STORED_MAX {
+        self.events.last_id += 1;
+        self.events.by_id.insert(self.events.last_id, event);
+        if self.events.by_id.len() > EVENTS_STORED_MAX {
             self.trim_rings();
         }
     }
 
     /// Replaces the cause of the newest event, for a command that runs another command and knows why.
     pub(super) fn set_last_event_cause(&mut self, cause: impl Into<Option<EventCause>>) {
-        if let Some(event) = self.events.get_mut(&self.last_event) {
+        if let Some(event) = self.events.by_id.get_mut(&self.events.last_id) {
             event.cause = cause.into();
             event.truncate();
         }
@@ -181,7 +213,7 @@ impl State {
     fn trim_rings(&mut self) {
         let mut counts = BTreeMap::new();
         let mut rings = BTreeMap::<EventRing, Vec<_>>::new();
-        for (id, event) in self.events.range(..self.first_recent_event()).rev() {
+        for (id, event) in self.events.by_id.range(..self.first_recent_event()).rev() {
             // The leader's work for a tenant, such as a scheduled snapshot, counts towards that tenant's share.
             let owner = event.by.as_ref().map(|by| &by.name).ok_or(&event.tenant);
             let ring = event.ring();
@@ -195,14 +227,25 @@ impl State {
         for mut ring in rings.into_values() {
             ring.sort_unstable();
             for (_, Reverse(id)) in ring.into_iter().skip(RING_EVENTS_KEPT) {
-                self.events.remove(&id);
+                self.events.by_id.remove(&id);
             }
         }
     }
 
     /// Returns the id from which on the log has no gaps.
     pub fn first_recent_event(&self) -> u64 {
-        self.last_event.saturating_sub(EVENTS_KEPT as u64) + 1
+        self.events.last_id.saturating_sub(EVENTS_KEPT as u64) + 1
+    }
+
+    /// Checks that no recent event is missing.
+    pub(super) fn check_events(&self) -> Result<(), String> {
+        let EventLog { last_id, by_id } = &self.events;
+        let oldest = by_id.keys().next().copied();
+        let has_gap = oldest.is_some_and(|id| id == 0 || id + by_id.len() as u64 != last_id + 1);
+        if has_gap && by_id.range(self.first_recent_event()..).count() != EVENTS_KEPT {
+            return Err("the recent events have a gap in their ids".to_string());
+        }
+        Ok(())
     }
 
     /// Logs an event about a device and its node.
@@ -238,23 +281,23 @@ impl State {
 
     /// Iterates over the stored events and their ids, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = (u64, &Event)> {
-        self.events.iter().map(|(id, event)| (*id, event))
+        self.events.by_id.iter().map(|(id, event)| (*id, event))
     }
 
     /// Iterates over the stored events that are newer than event `id`.
     pub fn events_after(&self, id: u64) -> impl DoubleEndedIterator<Item = (u64, &Event)> {
-        let later = self.events.range((Bound::Excluded(id), Bound::Unbounded));
+        let later = self.events.by_id.range((Bound::Excluded(id), Bound::Unbounded));
         later.map(|(id, event)| (*id, event))
     }
 
     /// Returns the id of the newest event, or 0 if there is none.
     pub fn last_event(&self) -> u64 {
-        self.last_event
+        self.events.last_id
     }
 }
 
 /// Returns sample events for the golden files: one for each message, and one for each cause.
-pub(super) fn samples(seed: u8, facts: &mut SchemaFacts) -> Map<u64, Event> {
+pub(super) fn samples(seed: u8, facts: &mut SchemaFacts) -> EventLog {
     let (first_id, base) = <(u64, Event)>::sample(seed, facts);
     let messages = EventDetails::samples(facts).into_iter().map(|details| Event {
         details,
@@ -264,5 +307,8 @@ pub(super) fn samples(seed: u8, facts: &mut SchemaFacts) -> Map<u64, Event> {
     let causes = EventCause::samples(facts)
         .into_iter()
         .map(|cause| base.clone().with_cause(cause));
-    (first_id..).zip(messages.chain(causes)).collect()
+    EventLog {
+        by_id: (first_id..).zip(messages.chain(causes)).collect(),
+        ..EventLog::sample(seed, facts)
+    }
 }

@@ -133,7 +133,7 @@ impl State {
         if new.name != old.name {
             check_volume_name(&new.name, &new.tenant)?;
             self.check_name_is_free(&new.name)?;
-            new.named = (self.incarnation, self.last_event);
+            new.named = (self.incarnation, self.last_event());
             // Remote hosts reconnect by id.
             old.check_may_rename(command.force || self.target(id).is_some())?;
             events.push(EventDetails::VolumeRenamed {

@@ -385,7 +385,7 @@ impl State {
                 .exports_by_principal
                 .apply_change(change, |it| [it.principal.clone()]);
         });
-        apply_diff(&mut seen.targets, &self.targets, |change| {
+        apply_diff(&mut seen.targets, self.targets.by_volume(), |change| {
             tables.apply_target_change(change)
         });
         apply_diff(&mut seen.principals, &self.principals, |change| {

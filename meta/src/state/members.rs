@@ -1,5 +1,7 @@
 //! Membership of the metadata Raft group: adding and removing servers, and recording their addresses and directory ids.
 
+use std::collections::BTreeMap;
+
 use cairn_api::Code;
 
 use crate::limits::META_MEMBERS_MAX;
@@ -7,10 +9,46 @@ use crate::state::command::{AddMember, RemoveMember, UpdateMember};
 use crate::state::devices::is_address;
 use crate::state::events::{Event, EventDetails};
 use crate::state::model::{Member, State};
+use crate::state::parts::tables;
 use crate::state::restarts::Server;
 use crate::state::{Outcome, Refusal};
 
+tables! {
+    /// The metadata servers. A metadata recovery replaces all of this.
+    pub(crate) struct Members {
+        /// The members of the Raft group, by id.
+        current: BTreeMap<u64, Member>,
+        /// Ids of the metadata servers that were removed.
+        former: Vec<u64>,
+    }
+}
+
+impl Members {
+    /// Creates the membership of a new Raft group.
+    pub(super) fn new(current: BTreeMap<u64, Member>) -> Members {
+        Members {
+            current,
+            former: Vec::new(),
+        }
+    }
+}
+
 impl State {
+    /// Returns the metadata servers, by Raft member id.
+    pub fn members(&self) -> &BTreeMap<u64, Member> {
+        &self.members.current
+    }
+
+    /// Returns the ids of the metadata servers that were removed.
+    pub(crate) fn former_members(&self) -> &[u64] {
+        &self.members.former
+    }
+
+    /// Returns whether `id` belongs to a metadata server that has been removed.
+    pub fn was_member(&self, id: u64) -> bool {
+        self.members.former.contains(&id)
+    }
+
     /// Checks that the metadata server in `command` may be added. [`Self::apply`] repeats this check.
     ///
     /// # Errors
@@ -25,8 +63,14 @@ impl State {
             ));
         }
         let id = command.id;
-        let highest = self.members.keys().chain(&self.former_members).max().unwrap_or(&0);
-        if let Some(known) = self.members.get(&id) {
+        let highest = self
+            .members
+            .current
+            .keys()
+            .chain(&self.members.former)
+            .max()
+            .unwrap_or(&0);
+        if let Some(known) = self.members.current.get(&id) {
             // An identical request is a retry after a lost response.
             if known.address == command.address && known.directory == command.directory {
                 return Ok(());
@@ -42,7 +86,7 @@ impl State {
                 "metadata server id {id} was used before and cannot be reused: choose an id above {highest}"
             ));
         }
-        if self.members.len() >= META_MEMBERS_MAX {
+        if self.members.current.len() >= META_MEMBERS_MAX {
             return refuse(format!(
                 "the cluster has reached the limit of {META_MEMBERS_MAX} metadata servers"
             ));
@@ -57,7 +101,7 @@ impl State {
             directory: command.directory,
         };
         let id = command.id;
-        if self.members.insert(id, member).is_none() {
+        if self.members.current.insert(id, member).is_none() {
             let address = command.address.clone();
             self.log_event(Event::new(time_ms, EventDetails::MemberAdded { id, address }));
         }
@@ -70,13 +114,13 @@ impl State {
     /// `invalid-member`: the server never existed, or is the only member.
     pub fn check_remove_member(&self, command: &RemoveMember) -> Result<(), Refusal> {
         let id = command.id;
-        if !self.members.contains_key(&id) && !self.was_member(id) {
+        if !self.members.current.contains_key(&id) && !self.was_member(id) {
             return Err(Refusal::new(
                 Code::InvalidMember,
                 format!("metadata server {id} not found: it was never a member of this cluster"),
             ));
         }
-        if self.members.len() == 1 && self.members.contains_key(&id) {
+        if self.members.current.len() == 1 && self.members.current.contains_key(&id) {
             return Err(Refusal::new(
                 Code::InvalidMember,
                 format!("cannot remove metadata server {id}, because it is the only one: add another server first"),
@@ -87,8 +131,8 @@ impl State {
 
     pub(super) fn remove_member(&mut self, time_ms: u64, command: &RemoveMember) -> Result<Outcome, Refusal> {
         self.check_remove_member(command)?;
-        if let Some(member) = self.members.remove(&command.id) {
-            self.former_members.push(command.id);
+        if let Some(member) = self.members.current.remove(&command.id) {
+            self.members.former.push(command.id);
             self.upgrade.members.remove(&command.id);
             self.hosts.forget_member(command.id);
             self.upgrade.reserved.remove(&Server::Meta(command.id));
@@ -105,7 +149,7 @@ impl State {
     /// changed or [`Self::apply`] would refuse it. A refused update would stay outstanding, so the leader would propose
     /// it forever instead of other commands.
     pub fn member_update(&self, id: u64, address: &str, directory: u64) -> Option<UpdateMember> {
-        let member = self.members.get(&id)?;
+        let member = self.members.current.get(&id)?;
         let address = if is_address(address) { address } else { &member.address };
         let is_itself = member.directory == 0 || member.directory == directory;
         let is_news = member.directory != directory || member.address != address;
@@ -117,7 +161,7 @@ impl State {
     }
 
     pub(super) fn update_member(&mut self, command: &UpdateMember) -> Result<Outcome, Refusal> {
-        let Some(member) = self.members.get_mut(&command.id) else {
+        let Some(member) = self.members.current.get_mut(&command.id) else {
             return Err(Refusal::new(
                 Code::InvalidMember,
                 format!("metadata server {} not found", command.id),
@@ -160,7 +204,7 @@ mod tests {
             }
             assert_eq!(state.member_update(1, address, directory), None);
         }
-        let known = &state.members[&1];
+        let known = &state.members.current[&1];
         assert_eq!((known.address.as_str(), known.directory), ("b:1", 7));
         assert_eq!(state.member_update(1, "c:1", 8), None, "it has lost its directory");
         assert_eq!(state.member_update(2, "c:1", 7), None, "nobody knows it");

@@ -198,10 +198,10 @@ impl State {
         self.check_joining_level(command)?;
         self.check_mirror_guards(name, command)?;
         let before = BeforeChange {
-            last_event: self.last_event,
+            last_event: self.last_event(),
             volumes: self.volumes.clone(),
             principals: self.principals.clone(),
-            targets: self.targets.clone(),
+            targets: self.targets().clone(),
         };
         let mut outcome = self.dispatch(*time_ms, name, command);
         self.follow_up(logged, &before, outcome.as_mut().ok());
@@ -227,8 +227,7 @@ impl State {
                 self.note_creator(logged.time_ms, caller, *id);
             }
         }
-        self.events
-            .change_range(before.last_event + 1.., |_, event| event.by.clone_from(&logged.by));
+        self.events.attribute_after(before.last_event, logged.by.as_ref());
     }
 
     fn init_cluster(&mut self, command: &InitCluster) -> Result<Outcome, Refusal> {
@@ -285,11 +284,7 @@ impl State {
         if groups != self.groups.len() {
             return fail("a replica group belongs to no volume".to_string());
         }
-        let oldest = self.events.keys().next().copied();
-        let has_gap = oldest.is_some_and(|id| id == 0 || id + self.events.len() as u64 != self.last_event + 1);
-        if has_gap && self.events.range(self.first_recent_event()..).count() != crate::limits::EVENTS_KEPT {
-            return fail("the recent events have a gap in their ids".to_string());
-        }
+        self.check_events()?;
         for (id, group) in self.groups() {
             let quorum = usize::from(self.volumes[&id.volume].write_quorum);
             if group.in_sync.is_empty() || group.epoch.0 == 0 {

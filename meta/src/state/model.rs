@@ -7,7 +7,6 @@ use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::codec::DecodeError;
 use cairn_proto::identity::DiskIdentity;
 use cairn_proto::ids::*;
-use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
 use cairn_proto::level::Level;
 use cairn_proto::quorum::Quorums;
@@ -15,13 +14,13 @@ use cairn_proto::replication::{self, GroupConfig, OnFull, Provenance};
 
 use crate::state::codec::{Codec, Decoder, Encoder, TEST_LEVEL, numbered, record};
 use crate::state::compression::Compression;
-use crate::state::events::Event;
 use crate::state::guests::Guests;
 use crate::state::history::History;
 use crate::state::index::Groups;
 use crate::state::labels::VolumeAttributes;
 use crate::state::lookup::Lookup;
 use crate::state::map::Map;
+use crate::state::members::Members;
 use crate::state::nodes::DeviceAttributes;
 use crate::state::parts::tables;
 use crate::state::principals::Principal;
@@ -424,27 +423,12 @@ tables! {
         /// group regained all its replicas. When it changes, devices are asked to list their replicas again, so that
         /// unnecessary ones can be dropped.
         pub(crate) releases: u64,
-        /// Ids of the metadata servers that were removed.
-        pub(crate) former_members: Vec<u64>,
         pub(crate) principals: Map<String, Principal>,
         pub(crate) logins: super::logins::Logins,
-        /// Fingerprints of the revoked credential keys, oldest first. Entries are removed only when the cluster's root
-        /// key is replaced.
-        pub(crate) revoked: Vec<Fingerprint>,
-        pub(crate) root: super::root::RootHistory,
-        /// Progress of a root key rotation: the step that each credential file has reached, keyed by the fingerprint of
-        /// the credential's key. Contains only files that have reached the current step.
-        pub(crate) refreshed: Map<Fingerprint, cairn_trust::RootStep>,
+        pub(crate) trust: super::root::Trust,
         pub(crate) volumes: Map<VolumeId, Volume>,
-        /// The remote hosts of each volume that has any.
-        pub(crate) targets: Map<VolumeId, super::targets::Target>,
-        /// The exports that accept remote hosts, by name.
-        pub(crate) portals: Map<String, super::targets::Portal>,
-        /// The mirrors, by name.
-        pub(crate) mirrors: Map<String, super::mirrors::Mirror>,
-        /// The clients and principals of the last rounds of mirrors that were fenced while writing, numbered in that
-        /// order.
-        pub(crate) fenced_rounds: Map<(ClientId, String), u64>,
+        pub(crate) targets: super::targets::TargetState,
+        pub(crate) mirrors: super::mirrors::MirrorState,
         pub(crate) groups: Groups,
         pub(crate) devices: Map<DeviceId, Device>,
         pub(crate) nodes: Map<NodeId, Node>,
@@ -462,16 +446,10 @@ tables! {
         /// The bytes that each backup store holds.
         pub(crate) store_usage: super::backups::usage::Usage,
         pub(crate) tenants: Map<String, super::tenants::Tenant>,
-        /// Monotonic clock by which snapshot deletion locks expire: total time in milliseconds during which the cluster
-        /// had both a leader and a locked snapshot.
-        pub(crate) lock_clock_ms: u64,
         pub(crate) protection: super::protection::Protection,
-        pub(crate) members: BTreeMap<u64, Member>,
+        pub(crate) members: Members,
         pub(crate) notifications: super::notifications::NotificationState,
-        /// The id of the newest event.
-        pub(crate) last_event: u64,
-        /// The retained cluster events, by id.
-        pub(crate) events: Map<u64, Event>,
+        pub(crate) events: super::events::EventLog,
         /// Unix time in milliseconds of the command `NoteTestLevel`. It exists so that tests upgrade a real format.
         #[since(TEST_LEVEL)]
         pub(crate) test_level_noted_ms: Option<u64>,
@@ -501,7 +479,7 @@ impl State {
     /// Creates the empty state of a new cluster whose initial metadata servers are `members`.
     pub fn new(members: BTreeMap<u64, Member>) -> State {
         State {
-            members,
+            members: Members::new(members),
             ..State::default()
         }
     }
@@ -551,21 +529,6 @@ impl State {
         &self.principals
     }
 
-    /// Returns the revoked keys, oldest first.
-    pub fn revoked(&self) -> &[Fingerprint] {
-        &self.revoked
-    }
-
-    /// Returns the cluster's former root keys, and the rotation of the root key that is in progress, if any.
-    pub fn root(&self) -> &super::root::RootHistory {
-        &self.root
-    }
-
-    /// Returns the step of the current root key rotation that each key's credential file has reached.
-    pub fn refreshed(&self) -> &Map<Fingerprint, cairn_trust::RootStep> {
-        &self.refreshed
-    }
-
     /// Returns the registered exports (the processes that serve volumes to VMs), by name.
     pub fn exports(&self) -> &Map<String, super::exports::Export> {
         &self.exports
@@ -579,16 +542,6 @@ impl State {
     /// Returns the sizes of backup stores and their series, as movers have last measured them.
     pub fn store_usage(&self) -> &super::backups::usage::Usage {
         &self.store_usage
-    }
-
-    /// Returns the metadata servers, by Raft member id.
-    pub fn members(&self) -> &BTreeMap<u64, Member> {
-        &self.members
-    }
-
-    /// Returns whether `id` belongs to a metadata server that has been removed.
-    pub fn was_member(&self, id: u64) -> bool {
-        self.former_members.contains(&id)
     }
 
     /// Returns the ids of the volumes outside the trash, by name.

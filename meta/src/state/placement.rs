@@ -156,7 +156,7 @@ impl<'a> Placer<'a> {
         let spread = self.rule.spread;
         let mut up = 0;
         let mut domains = BTreeSet::new();
-        let all = devices_from_random(self.state, self.state.last_volume, self.state.last_event);
+        let all = devices_from_random(self.state, self.state.last_volume, self.state.last_event());
         for (id, device) in all.filter(|(_, device)| device.is_in_use()) {
             let verdict = self.evaluate(id, device);
             let Some(candidate) = self.obstacles.count(verdict) else {

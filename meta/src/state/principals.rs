@@ -243,7 +243,7 @@ impl State {
             Some(old) if !known.is_key_used => (old, Some(known.key)),
             old => (known.key, old),
         };
-        self.revoked.extend(dropped);
+        self.trust.revoke(dropped);
         self.recovery.returned.remove(name);
         let lifetime_ms = lifetime_ms.or(known.expires_ms.map(|end| end.saturating_sub(known.created_ms)));
         let principal = Principal {
@@ -276,7 +276,7 @@ impl State {
         let mut principal = self.principal(name)?.clone();
         if let Some(old) = principal.old_key.take_if(|_| principal.key == command.key) {
             self.check_room_to_revoke(1)?;
-            self.revoked.push(old);
+            self.trust.revoke([old]);
             // A thief of the old key may have set a password with it (rule SI4).
             self.forget_logins(name);
             self.principals.insert(name.clone(), principal.clone());
@@ -349,7 +349,7 @@ impl State {
         if !force {
             self.check_dispensable(name, unresponsive)?;
         }
-        self.revoked.extend(principal.keys());
+        self.trust.revoke(principal.keys());
         self.remove_principal(time_ms, name, principal.key);
         Ok(principal)
     }
@@ -429,7 +429,7 @@ impl State {
     }
 
     fn check_new_key(&self, key: Fingerprint) -> Result<(), Refusal> {
-        if self.revoked.contains(&key) || self.lookup().principals_by_key.of(key).next().is_some() {
+        if self.revoked().contains(&key) || self.lookup().principals_by_key.of(key).next().is_some() {
             return Err(Refusal::new(
                 Code::InvalidArgument,
                 format!("key {key} was used before: generate a new one"),
@@ -439,14 +439,14 @@ impl State {
     }
 
     pub(super) fn check_room_to_revoke(&self, keys: usize) -> Result<(), Refusal> {
-        if self.revoked.len() + keys <= REVOKED_KEYS_MAX {
+        if self.revoked().len() + keys <= REVOKED_KEYS_MAX {
             return Ok(());
         }
         let text = format!(
             "the key revocation list is nearly full ({} of {REVOKED_KEYS_MAX} entries, the last \
              {REVOCATIONS_RESERVED} are reserved for `cairn access revoke`): run `cairn access rotate-root` to empty \
              it",
-            self.revoked.len()
+            self.revoked().len()
         );
         Err(Refusal::new(Code::TooMany, text))
     }

@@ -391,7 +391,7 @@ mod tests {
             [share(5, 9), share(0, 9)]
         );
         assert_eq!(
-            fixture.0.events[&fixture.0.last_event].kind(),
+            fixture.0.events().next_back().unwrap().1.kind(),
             crate::state::events::EventKind::FloorRefused
         );
     }

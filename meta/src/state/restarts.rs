@@ -125,7 +125,7 @@ impl State {
         let mut rivals = request.servers.clone();
         for server in &request.servers {
             match *server {
-                Server::Meta(_) => rivals.extend(self.members.keys().copied().map(Server::Meta)),
+                Server::Meta(_) => rivals.extend(self.members().keys().copied().map(Server::Meta)),
                 Server::Node(id) => own.extend(self.devices_of(id).map(|(id, _)| *id)),
             }
         }

@@ -8,6 +8,8 @@ use cairn_trust::{Role, RootStep};
 
 use crate::state::codec::record;
 use crate::state::events::{Event, EventDetails};
+use crate::state::map::Map;
+use crate::state::parts::tables;
 use crate::state::principals::Principal;
 use crate::state::{Outcome, Refusal, State};
 
@@ -92,11 +94,76 @@ impl RootChange {
     }
 }
 
+tables! {
+    /// The records that decide which certificates are valid: root keys and revocations.
+    pub(crate) struct Trust {
+        /// Fingerprints of the revoked credential keys, oldest first. Entries are removed only when the cluster's root
+        /// key is replaced.
+        revoked: Vec<Fingerprint>,
+        root: RootHistory,
+        /// Progress of a root key rotation: the step that each credential file has reached, keyed by the fingerprint of
+        /// the credential's key. Contains only files that have reached the current step.
+        refreshed: Map<Fingerprint, RootStep>,
+    }
+}
+
+impl Trust {
+    /// Appends `keys` to the list of revoked keys. The caller has checked that it has room.
+    pub(super) fn revoke(&mut self, keys: impl IntoIterator<Item = Fingerprint>) {
+        self.revoked.extend(keys);
+    }
+
+    /// Drops the revocations and the rotation, for a recovery with a new cluster key, which voids all certificates.
+    pub(super) fn reset_for_new_root(&mut self) {
+        self.revoked.clear();
+        self.root.change = None;
+    }
+
+    /// Adds the `former` roots of a credential file, and adopts its `rotation`. Returns the roots that were unknown.
+    pub(super) fn merge_roots(&mut self, former: &[PublicKey], rotation: Option<RotateRoot>) -> Vec<PublicKey> {
+        let unknown = Vec::from_iter(former.iter().filter(|it| !self.root.former.contains(it)).copied());
+        self.root.former.extend(&unknown);
+        // Resume the root rotation at step 2, because hosts may already have dropped the old root.
+        self.root.change = rotation.map(|roots| RootChange {
+            roots,
+            revoked_before: Some(0),
+        });
+        self.refreshed.clear();
+        unknown
+    }
+
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let Trust {
+            // Recovered from the devices (M9).
+            revoked: _,
+            // Derived from credentials (M9).
+            root: _,
+            refreshed: _,
+        } = self;
+    }
+}
+
 impl State {
+    /// Returns the revoked keys, oldest first.
+    pub fn revoked(&self) -> &[Fingerprint] {
+        &self.trust.revoked
+    }
+
+    /// Returns the cluster's former root keys, and the rotation of the root key that is in progress, if any.
+    pub fn root(&self) -> &RootHistory {
+        &self.trust.root
+    }
+
+    /// Returns the step of the current root key rotation that each key's credential file has reached.
+    pub fn refreshed(&self) -> &Map<Fingerprint, RootStep> {
+        &self.trust.refreshed
+    }
+
     /// Returns the current step of the root key rotation, which all servers, clients and credential files must reach
     /// before it can advance. `None` if no rotation is in progress.
     pub fn root_step(&self) -> Option<RootStep> {
-        self.root.change.as_ref().map(RootChange::step)
+        self.trust.root.change.as_ref().map(RootChange::step)
     }
 
     /// Returns whether the principal's credential file has been updated for the current step of the root key rotation.
@@ -104,14 +171,14 @@ impl State {
     pub(crate) fn is_refreshed(&self, principal: &Principal) -> bool {
         let mut in_use = principal.keys().take(if principal.is_key_used { 1 } else { 2 });
         principal.profile.roles.has(Role::Meta)
-            || in_use.all(|key| key.is_placeholder() || self.refreshed.contains_key(&key))
+            || in_use.all(|key| key.is_placeholder() || self.trust.refreshed.contains_key(&key))
     }
 
     /// Records that the credential file of `key` is up to date for the current step of the root key rotation, because
     /// it was updated or is just being created. Does nothing if no rotation is in progress.
     pub(super) fn note_refreshed(&mut self, key: Fingerprint) {
         if let Some(step) = self.root_step() {
-            self.refreshed.insert(key, step);
+            self.trust.refreshed.insert(key, step);
         }
     }
 
@@ -126,8 +193,8 @@ impl State {
         self.check_not_recovering()?;
         let refuse = |message: &str| Err(Refusal::new(Code::InvalidArgument, message));
         let RotateRoot { old, new, .. } = command;
-        let former = &self.root.former;
-        match &self.root.change {
+        let former = &self.trust.root.former;
+        match &self.trust.root.change {
             Some(change) if change.roots.new == *new => return Ok(Outcome::Done),
             Some(change) if change.number() == 2 => {
                 return refuse(
@@ -145,7 +212,7 @@ impl State {
             }
             _ => {}
         }
-        self.root.change = Some(RootChange {
+        self.trust.root.change = Some(RootChange {
             roots: command.clone(),
             revoked_before: None,
         });
@@ -161,16 +228,22 @@ impl State {
     pub(super) fn end_root_step(&mut self, time_ms: u64, command: &EndRootStep) -> Result<Outcome, Refusal> {
         // During a recovery, not all participants are known yet.
         self.check_not_recovering()?;
-        let Some(change) = self.root.change.as_mut().filter(|change| change.step() == command.step) else {
+        let Some(change) = self
+            .trust
+            .root
+            .change
+            .as_mut()
+            .filter(|change| change.step() == command.step)
+        else {
             return Ok(Outcome::Done);
         };
         let Some(void) = change.revoked_before else {
-            change.revoked_before = Some(self.revoked.len() as u32);
+            change.revoked_before = Some(self.trust.revoked.len() as u32);
             return self.begin_step(time_ms, EventDetails::RootSwitched);
         };
         let old = change.roots.old;
-        self.root.change = None;
-        self.root.former.push(old);
+        self.trust.root.change = None;
+        self.trust.root.former.push(old);
         // These keys were stored alongside the old cluster key, and have no certificate from the new root.
         for name in Vec::from_iter(self.watchlist().rotating.iter().cloned()) {
             if let Some(principal) = self
@@ -181,8 +254,8 @@ impl State {
                 principal.old_key = None;
             }
         }
-        self.revoked.drain(..void as usize);
-        self.root.revoked_dropped += void;
+        self.trust.revoked.drain(..void as usize);
+        self.trust.root.revoked_dropped += void;
         self.begin_step(
             time_ms,
             EventDetails::RootRetired {
@@ -192,7 +265,7 @@ impl State {
     }
 
     fn begin_step(&mut self, time_ms: u64, details: EventDetails) -> Result<Outcome, Refusal> {
-        self.refreshed.clear();
+        self.trust.refreshed.clear();
         self.log_event(Event::new(time_ms, details));
         Ok(Outcome::Done)
     }
@@ -200,9 +273,9 @@ impl State {
     /// Returns the part of the revocation list that a peer lacks if it already has the first `known` keys ever revoked.
     /// The result is (number of keys revoked before the returned ones, the missing keys).
     pub fn revoked_after(&self, known: usize) -> (usize, &[Fingerprint]) {
-        let dropped = self.root.revoked_dropped as usize;
-        let start = known.saturating_sub(dropped).min(self.revoked.len());
-        (dropped + start, &self.revoked[start..])
+        let dropped = self.trust.root.revoked_dropped as usize;
+        let start = known.saturating_sub(dropped).min(self.trust.revoked.len());
+        (dropped + start, &self.trust.revoked[start..])
     }
 }
 
@@ -220,7 +293,7 @@ mod tests {
             certificates: Vec::new(),
         };
         state.rotate_root(0, &rotate(1, 2)).unwrap();
-        state.revoked.push(early);
+        state.trust.revoked.push(early);
         // The leader and an operator both end step 1.
         let end = EndRootStep {
             step: state.root_step().unwrap(),
@@ -228,7 +301,7 @@ mod tests {
         for _ in 0..2 {
             state.end_root_step(0, &end).unwrap();
         }
-        state.revoked.push(late);
+        state.trust.revoked.push(late);
         assert!(state.rotate_root(0, &rotate(2, 3)).is_err());
         state
             .end_root_step(

@@ -178,12 +178,10 @@ pub fn create_volume(name: &str, size_bytes: u64) -> CreateVolume {
 }
 
 /// Returns `state` without its events, for comparing the states of metadata servers that run different program
-/// versions. They must agree on everything except the message texts of events.
-pub fn without_events(state: State) -> State {
-    State {
-        events: Map::default(),
-        ..state
-    }
+/// versions. Some events quote a message, such as that of a refusal, which a version may reword.
+pub fn without_events(mut state: State) -> State {
+    state.events.clear();
+    state
 }
 
 /// A type that can build a deterministic sample value from a seed, for the golden files that detect format changes.

@@ -223,7 +223,7 @@ mod tests {
             assert_eq!(profile.roles, Roles::of(&[role]));
             assert_eq!(profile.hosts, ["h.example"]);
         }
-        assert_eq!(state.revoked, [Fingerprint([10; 32])]);
+        assert_eq!(state.revoked(), [Fingerprint([10; 32])]);
         assert_eq!(apply(state, HOST, split(&[])), Err(Code::Unauthenticated));
         assert_eq!(state.lookup().devices_by_principal.of("h-node").count(), 1);
         let again = register_node();
@@ -257,7 +257,7 @@ mod tests {
         state.principals.get_mut("h-node").unwrap().created_ms -= 1;
         state.update_lookup();
         apply(state, HOST, split(&[(Node, 12)])).unwrap();
-        assert_eq!(state.revoked, [Fingerprint([11; 32])]);
+        assert_eq!(state.revoked(), [Fingerprint([11; 32])]);
         assert_eq!(state.lookup().devices_by_principal.of("h-node").count(), 1);
     }
 

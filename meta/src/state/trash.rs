@@ -254,7 +254,7 @@ impl State {
         }
         check_volume_name(&name, &volume.tenant)?;
         self.check_name_is_free(&name)?;
-        let named = (self.incarnation, self.last_event);
+        let named = (self.incarnation, self.last_event());
         let (_, volume) = self.find_mut(&command.volume)?;
         (volume.trash, volume.name, volume.named) = (None, name.clone(), named);
         volume.history.flatten |= volume.is_filling();

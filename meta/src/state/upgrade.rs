@@ -153,7 +153,7 @@ impl State {
     /// Iterates over the software versions of all metadata servers, storage nodes and exports (processes that serve
     /// volumes to VMs), running or not. Nodes whose credential was revoked cannot return, and are omitted.
     pub(crate) fn servers(&self) -> impl Iterator<Item = ProcessVersion<'_>> {
-        let members = self.members.keys().map(|id| {
+        let members = self.members().keys().map(|id| {
             let reported = self.upgrade.members.get(id);
             ProcessVersion {
                 process: ProcessRef::Meta(*id),
@@ -241,7 +241,7 @@ impl State {
 
     /// Returns the command that records the `program` reported by `member`, or `None` if it is already recorded.
     pub fn program_update(&self, member: u64, program: &Program) -> Option<NoteProgram> {
-        let is_news = self.members.contains_key(&member) && self.upgrade.members.get(&member) != Some(program);
+        let is_news = self.members().contains_key(&member) && self.upgrade.members.get(&member) != Some(program);
         is_news.then(|| NoteProgram {
             member,
             program: program.clone(),

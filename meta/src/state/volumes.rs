@@ -186,7 +186,7 @@ impl State {
             profile,
             layer: Layer(0),
             history: Default::default(),
-            named: (self.incarnation, self.last_event),
+            named: (self.incarnation, self.last_event()),
             revision: Revision(1),
             revision_needed: Revision(0),
             generation_floor: 0,
@@ -272,7 +272,7 @@ impl State {
         self.remove_groups(id);
         let volume = self.volumes.remove(&id).expect("it was just found");
         self.remove_from_sets(id);
-        self.targets.remove(&id);
+        self.targets.forget_volume(id);
         self.compression.forget_volume(id);
         self.protection.forget_volume(id);
         if volume.trash.is_none() {

@@ -143,7 +143,7 @@ impl Retention {
         let locked = self.locked.next_of(&watchlist.locked);
         self.track_exposed(moment.state, &locked);
         commands.extend(moment.ended_locks(locked));
-        let former_keys = &moment.state.protection.former_keys;
+        let former_keys = moment.state.protection.former_keys();
         let rekeyed = self.rekeyed.next(|from| former_keys.range(from..).map(|(id, _)| *id));
         commands.extend(moment.outdated_keys(rekeyed));
         if moment.now >= self.next_purge_at && moment.state.settings().purge_when_full {
@@ -181,7 +181,7 @@ impl Retention {
             return None;
         }
         self.counted += Duration::from_millis(passed_ms);
-        let clock_ms = moment.state.lock_clock_ms + passed_ms;
+        let clock_ms = moment.state.lock_clock_ms() + passed_ms;
         has_locks.then(|| AdvanceLockClock { clock_ms }.into())
     }
 }

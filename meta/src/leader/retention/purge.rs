@@ -40,7 +40,7 @@ impl PlanInputs<'_> {
             let snapshots = self.state.volumes().get(&volume)?.history.snapshots.values();
             let is_due = snapshots
                 .filter_map(|it| it.lock)
-                .any(|it| it.is_over(agreed_ms, self.state.lock_clock_ms));
+                .any(|it| it.is_over(agreed_ms, self.state.lock_clock_ms()));
             is_due.then(|| EndLocks { volume, agreed_ms }.into())
         });
         ended.take(RETENTION_COMMANDS_MAX)

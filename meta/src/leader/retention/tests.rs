@@ -350,9 +350,9 @@ fn an_import_is_finished_by_its_client_or_undone_before_a_guest_comes() {
             .map_err(|it| it.code);
         assert_eq!(came, if finishes { Ok(()) } else { Err(Code::Recovering) });
         assert!(!leader.pass(0).contains("undo"));
-        let events = &leader.fixture.0.events;
+        let state = &leader.fixture.0;
         assert_eq!(
-            events.values().any(|it| it.cause().contains("did not complete")),
+            state.events().any(|(_, it)| it.cause().contains("did not complete")),
             !finishes
         );
         assert_eq!(

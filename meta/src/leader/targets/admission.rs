@@ -54,7 +54,7 @@ impl ClusterView<'_> {
                     identity: Some(self.state.volumes()[&id].identity.into()),
                     guest_id: initiator.name.to_string(),
                     secret: initiator.secret.as_ref().map_or("", |it| it.expose()).to_string(),
-                    export_number: self.state.portals[export].number.into(),
+                    export_number: self.state.portals()[export].number.into(),
                 }),
                 refusal: String::new(),
             }),
@@ -95,8 +95,8 @@ impl ClusterView<'_> {
                 .flat_map(|(target, _)| &target.paths)
                 .map(|export| DiscoveredPath {
                     uuid: volume.identity.uuid.to_string(),
-                    address: self.state.portals[export].address.clone(),
-                    export_number: self.state.portals[export].number.into(),
+                    address: self.state.portals()[export].address.clone(),
+                    export_number: self.state.portals()[export].number.into(),
                 })
         });
         Ok(DiscoverTargetsResponse {

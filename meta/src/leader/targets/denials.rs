@@ -24,7 +24,7 @@ impl Leader {
         let mut timers = std::mem::take(&mut self.term.targets.denials);
         let mut command = AdvanceDenials::default();
         for &id in &cx.state.lookup().targets_with_denials {
-            let target = &cx.state.targets[&id];
+            let target = &cx.state.targets()[&id];
             let Some((volume, first)) = cx.state.volumes().get(&id).zip(target.denied().next()) else {
                 continue;
             };

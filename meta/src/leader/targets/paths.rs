@@ -55,7 +55,7 @@ impl ClusterView<'_> {
         if is_new
             && self
                 .state
-                .portals
+                .portals()
                 .keys()
                 .any(|name| self.portal_state(name) != admin::State::Up)
         {
@@ -73,14 +73,14 @@ impl ClusterView<'_> {
             self.portal_reports(name)
                 .any(|it| self.may_access(&it.access, Rpc::ClaimVolume, id))
         };
-        let candidates = Vec::from_iter(state.portals.keys().filter(may_serve));
+        let candidates = Vec::from_iter(state.portals().keys().filter(may_serve));
         let kept = live.len();
         while live.len() < PATHS_MAX {
-            let numbers = Vec::from_iter(live.iter().chain(dead).map(|name| state.portals[name].number));
+            let numbers = Vec::from_iter(live.iter().chain(dead).map(|name| state.portals()[name].number));
             let free = candidates
                 .iter()
                 .copied()
-                .filter(|name| !numbers.contains(&state.portals[*name].number));
+                .filter(|name| !numbers.contains(&state.portals()[*name].number));
             let best = free.min_by_key(|name| {
                 let neighbours = live
                     .iter()

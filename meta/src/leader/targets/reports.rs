@@ -142,7 +142,7 @@ impl ClusterView<'_> {
             .all(|id| self.state.exports[&export].ids.contains(id));
         let is_due = self
             .state
-            .portals
+            .portals()
             .get(&export)
             .is_none_or(|old| old.address != address && is_registered);
         Ok(is_due.then_some(RegisterPortal { export, address }))

@@ -94,7 +94,7 @@ impl Rig {
 
     pub(crate) fn allow(&mut self, nqn: &str) -> GuestName {
         self.apply(AllowInitiator::new(by_name("v"), nqn));
-        self.state().targets[&V]
+        self.state().targets()[&V]
             .allowed()
             .find(|it| it.nqn == nqn)
             .unwrap()

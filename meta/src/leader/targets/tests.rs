@@ -286,15 +286,15 @@ fn paths_are_spread_over_hosts_and_only_dead_ones_are_replaced() {
     bind_to_other_tenant(&mut rig, 4);
     rig.report_initiators(4, &[]);
     let a = rig.allow("nqn.a");
-    assert_eq!(rig.state().targets[&V].paths, ["e1", "e2", "e5", "e6"]);
+    assert_eq!(rig.state().targets()[&V].paths, ["e1", "e2", "e5", "e6"]);
     assert!(matches!(rig.claim_as(3, a, Path), Lost(_)));
     assert_eq!(admit(&mut rig, 3, "nqn.a", "10.1.0.1"), Err(Code::ExportNotFound));
     rig.pass_connected(6, &[], &[]);
     rig.report_initiators(3, &[]);
     rig.allow("nqn.a");
-    assert_eq!(rig.state().targets[&V].paths, ["e1", "e2", "e1:2", "e6"]);
+    assert_eq!(rig.state().targets()[&V].paths, ["e1", "e2", "e1:2", "e6"]);
     rig.apply(RemoveExport { name: "e6".into() });
-    assert_eq!(rig.state().targets[&V].paths, ["e1", "e2", "e1:2"]);
+    assert_eq!(rig.state().targets()[&V].paths, ["e1", "e2", "e1:2"]);
 }
 
 #[test]

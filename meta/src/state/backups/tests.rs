@@ -62,7 +62,7 @@ pub(crate) fn failed(id: u64, code: Code) -> FinishJob {
 
 /// Backups of volumes that are at rest.
 pub(crate) fn backup(state: &State, ids: &[VolumeId]) -> CreateSnapshots {
-    let QueueJob { request, spec: order } = queue(1000 + state.last_event, order(JobKind::Backup, ""));
+    let QueueJob { request, spec: order } = queue(1000 + state.last_event(), order(JobKind::Backup, ""));
     let new = |id: &VolumeId| {
         let (generation, head) = state
             .volumes
@@ -376,7 +376,7 @@ fn a_recovery_runs_no_old_job_and_uses_no_old_id() {
     let restart = RecoveryParams {
         cluster: state.cluster.unwrap(),
         incarnation: ClusterIncarnation(1 << 40),
-        members: state.members.clone(),
+        members: state.members().clone(),
         time_ms: 9,
         source_ms: 5,
         program_level: cairn_proto::level::FEATURE_LEVEL,

@@ -38,7 +38,7 @@ fn a_stored_event_contains_no_prose() {
 #[test]
 fn every_variant_is_rendered_and_survives_encoding() {
     let mut rendered = std::collections::BTreeSet::new();
-    for (_, event) in samples(1, &mut SchemaFacts::at(FEATURE_LEVEL)).iter() {
+    for (_, event) in samples(1, &mut SchemaFacts::at(FEATURE_LEVEL)).by_id.iter() {
         assert!(!event.message().is_empty(), "{event:?}");
         assert_eq!(event.cause().is_empty(), event.cause.is_none(), "{event:?}");
         assert!(rendered.insert((event.message(), event.cause())), "{event:?}");

@@ -241,7 +241,8 @@ impl State {
                 && old.details == event.details
                 && time_ms < old.time_ms.saturating_add(REFUSAL_EVENT_PAUSE_MS)
         };
-        if !self.events.values().rev().take(REFUSAL_EVENTS_SEARCHED).any(is_repeat) {
+        let recent = self.events().rev().take(REFUSAL_EVENTS_SEARCHED);
+        if !recent.map(|(_, event)| event).any(is_repeat) {
             self.log_event(event);
         }
     }

@@ -182,7 +182,7 @@ impl State {
     pub(super) fn new_lock(&self, time_ms: u64, length_ms: u64) -> Lock {
         Lock {
             until_ms: time_ms.saturating_add(length_ms),
-            until_clock_ms: self.lock_clock_ms.saturating_add(length_ms),
+            until_clock_ms: self.lock_clock_ms().saturating_add(length_ms),
         }
     }
 
@@ -210,12 +210,12 @@ impl State {
     }
 
     pub(in crate::state) fn advance_lock_clock(&mut self, command: &AdvanceLockClock) -> Result<Outcome, Refusal> {
-        self.lock_clock_ms = self.lock_clock_ms.max(command.clock_ms);
+        self.protection.advance_lock_clock(command.clock_ms);
         Ok(Outcome::Done)
     }
 
     pub(in crate::state) fn end_locks(&mut self, command: &EndLocks) -> Result<Outcome, Refusal> {
-        let clock_ms = self.lock_clock_ms;
+        let clock_ms = self.lock_clock_ms();
         let (_, volume) = self.find_mut(&VolumeRef::Id(command.volume))?;
         let mut has_ended = false;
         for snapshot in volume.history.snapshots.values_mut() {
@@ -262,18 +262,13 @@ impl State {
     fn note_lock_end(&mut self, id: VolumeId) {
         let volume = self.volumes.get_mut(&id).expect("the volume had a lock");
         volume.revise_urgently();
-        self.protection.lock_ends.insert(id, volume.revision);
+        self.protection.note_lock_end(id, volume.revision);
     }
 
     /// Restores the locks in `reported`, the record of volume `id` from a holder that reports after a recovery has
     /// finished. Ignores a record that is older than the end of a lock.
     pub(in crate::state) fn restore_late_locks(&mut self, time_ms: u64, id: VolumeId, reported: &Volume) {
-        if self
-            .protection
-            .lock_ends
-            .get(&id)
-            .is_none_or(|end| reported.revision >= *end)
-        {
+        if self.protection.lock_end(id).is_none_or(|end| reported.revision >= *end) {
             self.restore_locks(time_ms, id, &reported.history.described_locks);
         }
     }

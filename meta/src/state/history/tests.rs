@@ -46,7 +46,7 @@ impl Fixture {
     }
 
     fn new_request(&self) -> RequestId {
-        RequestId(u128::from(self.0.last_event).to_le_bytes())
+        RequestId(u128::from(self.0.last_event()).to_le_bytes())
     }
 
     /// An attempt that only has to be committed.

@@ -4,13 +4,13 @@ use crate::state::State;
 
 impl State {
     fn former_roots(&self) -> u32 {
-        self.root.former.len() as u32
+        self.root().former.len() as u32
     }
 
     /// Records that `owner`, a host or a credential, has left the cluster with the cluster key.
     pub(in crate::state) fn expose_root(&mut self, owner: &str) {
         // During a rotation the owner may have the new key too, so finishing that rotation is not enough.
-        let rotations = 1 + u32::from(self.root.change.is_some());
+        let rotations = 1 + u32::from(self.root().change.is_some());
         self.hosts
             .exposures
             .insert(owner.to_string(), self.former_roots() + rotations);
@@ -32,6 +32,6 @@ impl State {
 
     /// Returns whether finishing the rotation in progress makes the cluster key of `owner` invalid.
     pub(crate) fn is_exposure_ending(&self, owner: &str) -> bool {
-        self.root.change.is_some() && self.hosts.exposures.get(owner) == Some(&(self.former_roots() + 1))
+        self.root().change.is_some() && self.hosts.exposures.get(owner) == Some(&(self.former_roots() + 1))
     }
 }

@@ -79,7 +79,7 @@ fn only(hosts: Option<&BTreeSet<String>>) -> Option<&String> {
 }
 
 fn reports<'a>(state: &'a State, movers: &[(&'a str, &'a str)]) -> Vec<Report<'a>> {
-    let members = state.members.iter();
+    let members = state.members().iter();
     let members = members.filter(|(id, _)| !state.hosts.retired_members.contains(id));
     let members = members.map(|(id, member)| {
         let address = host_of(&member.address);

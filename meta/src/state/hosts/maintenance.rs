@@ -106,9 +106,9 @@ impl State {
         let is_away = |id: u64| {
             members.contains_key(&id) || command.down_members.contains(&id) || self.is_member_in_maintenance(id)
         };
-        let staying = self.members.keys().filter(|id| !is_away(**id)).count();
-        if !members.is_empty() && staying * 2 <= self.members.len() {
-            let all = self.members.len();
+        let staying = self.members().keys().filter(|id| !is_away(**id)).count();
+        if !members.is_empty() && staying * 2 <= self.members().len() {
+            let all = self.members().len();
             return refuse(format!(
                 "the metadata servers would lose quorum ({staying} of {all} left)"
             ));

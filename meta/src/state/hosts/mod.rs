@@ -182,7 +182,7 @@ impl State {
     /// Returns the command that records the `credential` of metadata server `member`, unless that is recorded already.
     pub(crate) fn member_credential_update(&self, member: u64, credential: &str) -> Option<NoteMemberCredential> {
         let is_new = self.hosts.members.get(&member).is_none_or(|known| known != credential);
-        let is_valid = self.members.contains_key(&member) && self.principals.contains_key(credential);
+        let is_valid = self.members().contains_key(&member) && self.principals.contains_key(credential);
         (is_new && is_valid).then(|| NoteMemberCredential {
             member,
             credential: credential.to_string(),

@@ -149,7 +149,7 @@ impl State {
     fn check_removable(&self, host: &str, parts: &HostParts) -> Result<(), Refusal> {
         self.check_not_recovering()?;
         let stays = |id: &u64| !parts.members.contains(id) && !self.hosts.retired_members.contains(id);
-        if !parts.members.is_empty() && !self.members.keys().any(stays) {
+        if !parts.members.is_empty() && !self.members().keys().any(stays) {
             let message = format!("host `{host}` runs the only metadata server: add another metadata host first");
             return Err(Refusal::new(Code::MemberNeeded, message));
         }
@@ -269,7 +269,7 @@ impl State {
         for name in &parts.exports {
             self.forget_export(name);
         }
-        let members = parts.members.iter().filter(|id| self.members.contains_key(id));
+        let members = Vec::from_iter(parts.members.iter().filter(|id| self.members().contains_key(id)));
         self.hosts.retired_members.extend(members);
         if has_cluster_key {
             self.expose_root(host);

@@ -181,7 +181,7 @@ fn the_leader_revokes_all_credentials_once_the_drain_is_complete_and_not_after_a
     rig.pass(2);
     let state = rig.state();
     assert_eq!(Vec::from_iter(state.principals.keys()), ["n2", "n3", "n4"]);
-    assert_eq!((state.revoked.len(), state.nodes.len()), (3, 3));
+    assert_eq!((state.revoked().len(), state.nodes.len()), (3, 3));
     assert_eq!(state.root_exposures().count(), 0);
     assert_eq!(request_removal(&mut rig, remove("n1")), Ok(()), "a repeated request");
 }
@@ -245,7 +245,7 @@ fn a_dead_host_is_revoked_at_once_and_its_names_are_free() {
     });
     rig.pass(2);
     assert!(!rig.state().nodes.contains_key(&NodeId(1)) && rig.state().hosts.retired_nodes.is_empty());
-    assert_eq!(Vec::from_iter(rig.state().members.keys().copied()), [1, 2]);
+    assert_eq!(Vec::from_iter(rig.state().members().keys().copied()), [1, 2]);
 }
 
 #[test]

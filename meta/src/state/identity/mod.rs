@@ -49,7 +49,7 @@ impl State {
         source: IdentitySource,
     ) -> DiskIdentity {
         // The cluster's id is random. The time matters if an old copy of the metadata repeats the counters.
-        let counters = [self.incarnation.0, id.0, self.last_event, time_ms].map(u64::to_le_bytes);
+        let counters = [self.incarnation.0, id.0, self.last_event(), time_ms].map(u64::to_le_bytes);
         let cluster = self.cluster.filter(|_| !self.planted.is(Planted::IdentityFromCounters));
         let fresh = DiskIdentity::derive(&[&cluster.unwrap_or_default().0[..], counters.as_flattened()].concat());
         match source {
@@ -155,7 +155,7 @@ impl State {
                 arrivals.extend(shown(new).map(|_| (*id, is_restored || is_promoted)));
             }
         }
-        let retargeted = self.targets.changes_since(targets);
+        let retargeted = self.targets().changes_since(targets);
         uuids.extend(retargeted.filter_map(|(id, ..)| replaced(self.volumes.get(id))));
         if uuids.is_empty() {
             return;

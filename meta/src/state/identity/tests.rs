@@ -105,7 +105,7 @@ fn with_backup() -> (Fixture, DiskIdentity) {
 
 fn allow(rig: &mut Rig, volume: &str, nqn: &str) -> Result<(), Code> {
     let command = AllowInitiator {
-        new_paths: rig.state().portals.keys().cloned().collect(),
+        new_paths: rig.state().portals().keys().cloned().collect(),
         ..AllowInitiator::new(by_name(volume), nqn)
     };
     rig.fixture.apply(command).map(drop).map_err(|it| it.code)

@@ -168,6 +168,7 @@ impl State {
     fn check_tenant_has_no_mirror(&self, tenant: &str) -> Result<(), Refusal> {
         let Some(mirror) = self
             .mirrors
+            .by_name
             .values()
             .find(|it| !tenant.is_empty() && it.tenant == tenant)
         else {
@@ -202,7 +203,7 @@ impl State {
             return Ok(());
         };
         let client = (client, by.to_string());
-        match self.fenced_rounds.contains_key(&client) {
+        match self.mirrors.fenced_rounds.contains_key(&client) {
             true if self.planted.is(Planted::MirrorUnfenced) => Ok(()),
             true => Err(Refusal::new(
                 Code::IsFollower,

@@ -120,13 +120,13 @@ impl State {
         check_name(&command.name, "mirror", MIRROR_NAME_BYTES_MAX)?;
         check_name(&command.peer, "peer", MIRROR_NAME_BYTES_MAX)?;
         self.check_quotas(&command.tenant, Default::default())?;
-        match self.mirrors.get(&command.name) {
+        match self.mirrors.by_name.get(&command.name) {
             Some(known) if known.last_request == Some(command.request) => Ok(true),
             Some(known) => {
                 let message = format!("mirror `{0}` already exists: see `cairn mirror show {0}`", known.name);
                 Err(Refusal::new(Code::NameTaken, message))
             }
-            None => check_count(self.mirrors.len() + 1, MIRRORS_MAX, "mirrors").map(|()| false),
+            None => check_count(self.mirrors.by_name.len() + 1, MIRRORS_MAX, "mirrors").map(|()| false),
         }
     }
 
@@ -328,7 +328,7 @@ impl State {
             state.log_mirror_event(time_ms, mirror, |mirror| EventDetails::MirrorDeleted { mirror });
             Ok(())
         })?;
-        self.mirrors.remove(&command.mirror.name);
+        self.mirrors.by_name.remove(&command.mirror.name);
         Ok(Outcome::Done)
     }
 

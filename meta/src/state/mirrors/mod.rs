@@ -46,6 +46,7 @@ use super::events::{Event, EventDetails};
 use super::history::RequestId;
 use super::map::Map;
 use super::model::{State, Volume};
+use super::parts::tables;
 use super::{Outcome, Refusal};
 use crate::state::codec::Encoder;
 
@@ -302,10 +303,33 @@ pub(crate) fn mirror_not_found(name: &str) -> Refusal {
     )
 }
 
+tables! {
+    /// This cluster's side of all mirrors.
+    pub(crate) struct MirrorState {
+        /// The mirrors, by name.
+        by_name: Map<String, Mirror>,
+        /// The clients and principals of the last rounds of mirrors that were fenced while writing, numbered in that
+        /// order.
+        fenced_rounds: Map<(ClientId, String), u64>,
+    }
+}
+
+impl MirrorState {
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let MirrorState {
+            // Recovered from descriptors (MR11).
+            by_name: _,
+            // From the backup, or lost: a recovered mirror accepts no round until it gets a role (MR11).
+            fenced_rounds: _,
+        } = self;
+    }
+}
+
 impl State {
     /// Returns all mirrors, by name.
     pub fn mirrors(&self) -> &Map<String, Mirror> {
-        &self.mirrors
+        &self.mirrors.by_name
     }
 
     /// Returns the mirror called `name`.
@@ -314,7 +338,7 @@ impl State {
     /// `mirror-not-found`, or `recovering`.
     pub fn mirror(&self, name: &str) -> Result<&Mirror, Refusal> {
         self.check_not_recovering()?;
-        self.mirrors.get(name).ok_or_else(|| mirror_not_found(name))
+        self.mirrors.by_name.get(name).ok_or_else(|| mirror_not_found(name))
     }
 
     /// Returns the selector of the mirror called `name`, with the errors of [`mirror`](Self::mirror).
@@ -328,7 +352,7 @@ impl State {
     }
 
     pub(crate) fn mirror_of(&self, volume: &Volume) -> Option<&Mirror> {
-        self.mirrors.get(&volume.mirror.as_ref()?.mirror.name)
+        self.mirrors.by_name.get(&volume.mirror.as_ref()?.mirror.name)
     }
 
     /// Iterates over the keys and records of a mirror's members.
@@ -362,7 +386,7 @@ impl State {
         for id in mirror.members.values() {
             self.release_unused_snapshots(time_ms, &mirror, *id);
         }
-        self.mirrors.insert(mirror.name.clone(), mirror);
+        self.mirrors.by_name.insert(mirror.name.clone(), mirror);
     }
 
     /// Derives a non-zero id that neither cluster has used. `salt` distinguishes the ids of one command.
@@ -370,7 +394,7 @@ impl State {
         let mut bytes = Encoder::new(self.feature_level);
         (self.cluster, self.incarnation).encode(&mut bytes);
         (mirror.peer.clone(), mirror.last_request).encode(&mut bytes);
-        vec![mirror.id, mirror.generation, self.last_event, time_ms, salt].encode(&mut bytes);
+        vec![mirror.id, mirror.generation, self.last_event(), time_ms, salt].encode(&mut bytes);
         sha256(&bytes)[..8]
             .iter()
             .fold(0, |id, byte| id << 8 | u64::from(*byte))
@@ -384,7 +408,7 @@ impl State {
     }
 
     pub(super) fn check_mirrors(&self) -> Result<(), String> {
-        for (name, mirror) in &self.mirrors {
+        for (name, mirror) in &self.mirrors.by_name {
             let is_member = |(key, id): (&u64, &VolumeId)| {
                 let volume = self.volumes.get(id).filter(|it| it.trash.is_none());
                 volume.and_then(|it| it.mirror.as_ref()).is_some_and(|it| {
@@ -405,7 +429,7 @@ impl State {
                 return Err(format!("mirror `{name}` is inconsistent with its members"));
             }
         }
-        let listed: usize = self.mirrors.values().map(|it| it.members.len()).sum();
+        let listed: usize = self.mirrors.by_name.values().map(|it| it.members.len()).sum();
         match listed == self.volumes.values().filter(|it| it.mirror.is_some()).count() {
             true => Ok(()),
             false => Err("a volume belongs to a mirror that does not list it".to_string()),

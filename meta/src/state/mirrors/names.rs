@@ -80,7 +80,7 @@ impl State {
 
     fn rename_member(&mut self, time_ms: u64, id: VolumeId, name: String) -> Result<(), Refusal> {
         self.check_member_name(id, &name)?;
-        let named = (self.incarnation, self.last_event);
+        let named = (self.incarnation, self.last_event());
         let volume = self.member_mut(id);
         let old_name = std::mem::replace(&mut volume.name, name.clone());
         volume.named = named;

@@ -50,7 +50,7 @@ impl Volume {
 impl State {
     /// Reduces each mirror to its settings, at the start of a recovery.
     pub(in crate::state) fn reset_mirrors(&mut self, time_ms: u64) {
-        for mut mirror in Vec::from_iter(std::mem::take(&mut self.mirrors).values().cloned()) {
+        for mut mirror in Vec::from_iter(std::mem::take(&mut self.mirrors.by_name).values().cloned()) {
             mirror.members.clear();
             self.mark_recovered(&mut mirror);
             self.store_mirror(time_ms, mirror);
@@ -103,9 +103,10 @@ impl State {
         };
         let fits = |it: &Mirror| it.role == MirrorRole::Recovered && (is_same(it) || it.members.is_empty());
         let name = names
-            .find(|name| self.mirrors.get(name).is_none_or(fits))
+            .find(|name| self.mirrors.by_name.get(name).is_none_or(fits))
             .expect("there are more names than mirrors");
         self.mirrors
+            .by_name
             .get(&name)
             .filter(|it| is_same(it))
             .cloned()

@@ -50,7 +50,7 @@ record! {
 impl State {
     /// Returns the command that ends the round of mirror `name`, if one may be writing.
     pub fn due_fence(&self, name: &str) -> Option<FenceMirror> {
-        let mirror = self.mirrors.get(name)?;
+        let mirror = self.mirrors.by_name.get(name)?;
         mirror.claim.as_ref()?.is_writing.then(|| FenceMirror {
             mirror: mirror.to_ref(),
         })

@@ -131,12 +131,12 @@ impl State {
         for id in mirror.members.values() {
             self.member_mut(*id).revoke_round();
         }
-        let number = self.fenced_rounds.values().max().map_or(0, |last| last + 1);
-        self.fenced_rounds.insert(claim.client, number);
-        if self.fenced_rounds.len() > FENCED_ROUNDS_MAX {
-            let oldest = self.fenced_rounds.iter().min_by_key(|(_, number)| **number);
+        let number = self.mirrors.fenced_rounds.values().max().map_or(0, |last| last + 1);
+        self.mirrors.fenced_rounds.insert(claim.client, number);
+        if self.mirrors.fenced_rounds.len() > FENCED_ROUNDS_MAX {
+            let oldest = self.mirrors.fenced_rounds.iter().min_by_key(|(_, number)| **number);
             let client = oldest.expect("the list is full").0.clone();
-            self.fenced_rounds.remove(&client);
+            self.mirrors.fenced_rounds.remove(&client);
         }
     }
 
@@ -185,9 +185,9 @@ impl State {
                 return Err(peer_invalid("point"));
             }
             mirror.check_churn(time_ms)?;
-            let last_event = state.last_event;
+            let last_event = state.last_event();
             state.provide_volumes(time_ms, mirror, &command.volumes, &command.unresponsive)?;
-            mirror.churn.add(time_ms, state.last_event - last_event);
+            mirror.churn.add(time_ms, state.last_event() - last_event);
             state.keep_unreplicated(mirror);
             mirror.epoch += u64::from(mirror.offer.take().is_some());
             mirror.ticket.iter_mut().for_each(|ticket| ticket.has_offer = true);
@@ -363,7 +363,7 @@ impl State {
             }
             let incoming = mirror.incoming_mut(command.point)?.clone();
             mirror.set_writing(false)?;
-            let last_event = state.last_event;
+            let last_event = state.last_event();
             let copied = BTreeMap::from_iter(incoming.sizes.keys().map(|key| (*key, mirror.members[key])));
             for (key, id) in &mirror.members {
                 state.finish_copy(time_ms, mirror, *id, incoming.sizes.get(key).copied());
@@ -378,7 +378,7 @@ impl State {
             if !state.planted.is(Planted::MirrorNamesKept) {
                 state.reassign_names(time_ms, mirror, &incoming.names)?;
             }
-            mirror.churn.add(time_ms, state.last_event - last_event);
+            mirror.churn.add(time_ms, state.last_event() - last_event);
             mirror.sync.take_if(|(generation, since_ms)| {
                 let was_clock_set_back = time_ms < *since_ms;
                 incoming.generation > *generation && (incoming.taken_ms >= *since_ms || was_clock_set_back)

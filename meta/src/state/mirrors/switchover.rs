@@ -153,7 +153,7 @@ impl State {
 
     /// Returns the command that closes the ticket of mirror `name`, if no offer has arrived by the Unix time `now_ms`.
     pub fn due_ticket_expiry(&self, name: &str, now_ms: u64) -> Option<CloseTicket> {
-        let mirror = self.mirrors.get(name)?;
+        let mirror = self.mirrors.by_name.get(name)?;
         let ticket = mirror
             .ticket
             .filter(|it| !it.has_offer && it.opened_ms.abs_diff(now_ms) >= MIRROR_TICKET_MS)?;

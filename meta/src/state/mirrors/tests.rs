@@ -57,7 +57,7 @@ fn follower() -> Fixture {
 
 impl Fixture {
     pub(crate) fn mirror(&self) -> &Mirror {
-        &self.0.mirrors[NAME]
+        &self.0.mirrors.by_name[NAME]
     }
 
     pub(crate) fn round(&self) -> RoundRef {
@@ -78,7 +78,7 @@ impl Fixture {
     }
 
     pub(crate) fn demotion(&self) -> DemoteMirror {
-        let request = RequestId(u128::from(self.0.last_event).to_le_bytes());
+        let request = RequestId(u128::from(self.0.last_event()).to_le_bytes());
         DemoteMirror {
             mirror: self.mirror().to_ref(),
             request,
@@ -280,10 +280,10 @@ fn a_round_replaces_the_point_without_events_and_a_drill_keeps_its_own_hidden() 
         unresponsive: Vec::new(),
     })
     .unwrap();
-    let last_event = site.0.last_event;
+    let last_event = site.0.last_event();
     site.copy_point(2, &["v", "w"]);
     site.copy_point(3, &["v", "w"]);
-    assert_eq!(site.0.last_event, last_event);
+    assert_eq!(site.0.last_event(), last_event);
     assert_eq!(
         site.snapshot_names(),
         [
@@ -412,7 +412,7 @@ fn a_lost_copy_can_be_deleted_by_force_and_then_stops_neither_a_round_nor_a_prom
 #[test]
 fn a_clock_that_was_set_back_neither_stops_rounds_nor_repeats_them() {
     let mut site = follower();
-    let mirror = site.0.mirrors.get_mut(NAME).unwrap();
+    let mirror = site.0.mirrors.by_name.get_mut(NAME).unwrap();
     mirror.replicated = Some((1, UNDONE_KEPT_MS));
     mirror.sync = Some((mirror.generation, UNDONE_KEPT_MS));
     assert!(mirror.lag_ms(0) > mirror.settings.every_ms);
@@ -681,7 +681,7 @@ fn a_peer_that_keeps_replacing_members_is_delayed_until_an_operator_agrees() {
         site.apply(begin).err()
     };
     assert_eq!((2..u8::MAX).find_map(&mut replace).unwrap().code, Code::TooMany);
-    assert!(site.0.last_event.abs_diff(MIRROR_CHURN_EVENTS_MAX) < 32);
+    assert!(site.0.last_event().abs_diff(MIRROR_CHURN_EVENTS_MAX) < 32);
     assert_eq!(site.mirror().check_churn(4 * MIRROR_CHURN_PACE_MS), Ok(()));
     site.apply(SyncMirror {
         mirror: site.mirror().to_ref(),

@@ -339,7 +339,7 @@ impl<'a> SpareSelector<'a> {
         self.searches += 1;
         let state = self.state;
         let fitting = |(id, device)| (may(id) && self.check_device_fit(vacancy, id, device, 0).is_ok()).then_some(*id);
-        let all = devices_from_random(state, state.last_event, self.searches);
+        let all = devices_from_random(state, state.last_event(), self.searches);
         let mut found: Vec<DeviceId> = all.filter_map(fitting).take(PLACEMENT_SAMPLE).collect();
         if let Some(member) = vacancy.members.first().filter(|_| found.len() == PLACEMENT_SAMPLE) {
             // The random sample would rarely include the few devices that complete an existing replica set, so add

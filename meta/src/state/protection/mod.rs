@@ -26,12 +26,15 @@ use crate::state::parts::tables;
 tables! {
     /// The replicated records that protect locked snapshots and volume keys.
     pub(crate) struct Protection {
+        /// Monotonic clock by which snapshot deletion locks expire: total time in milliseconds during which the cluster
+        /// had both a leader and a locked snapshot.
+        lock_clock_ms: u64,
         /// The valid keys of node credentials that are not admitted, each with the name of its principal.
-        pub(crate) unadmitted: Map<Fingerprint, String>,
+        unadmitted: Map<Fingerprint, String>,
         /// The wrapped keys that rekeys have replaced. An undo returns to the last entry of a list. No list is empty.
-        pub(crate) former_keys: Map<VolumeId, Vec<FormerKey>>,
+        former_keys: Map<VolumeId, Vec<FormerKey>>,
         /// For each volume that has had a lock, the first revision of its descriptor after the latest end of a lock.
-        pub(crate) lock_ends: Map<VolumeId, Revision>,
+        lock_ends: Map<VolumeId, Revision>,
     }
 }
 
@@ -39,6 +42,8 @@ impl Protection {
     /// Decides for each table what a metadata recovery keeps of it (rule M11).
     pub(in crate::state) fn reset_for_recovery(&mut self) {
         let Protection {
+            // From the backup, or zero: only differences count.
+            lock_clock_ms: _,
             // Derived: a node that returns by its certificate alone is not admitted.
             unadmitted: _,
             // From the backup, or lost: a rekey can then not be undone. The current key is in the descriptor.
@@ -46,6 +51,31 @@ impl Protection {
             // From the backup, or lost: a lock that has ended may then return, but none ends early.
             lock_ends: _,
         } = self;
+    }
+
+    /// Returns the wrapped keys that rekeys have replaced, by volume.
+    pub(crate) fn former_keys(&self) -> &Map<VolumeId, Vec<FormerKey>> {
+        &self.former_keys
+    }
+
+    /// Advances the lock clock to `clock_ms`. It never goes back.
+    pub(super) fn advance_lock_clock(&mut self, clock_ms: u64) {
+        self.lock_clock_ms = self.lock_clock_ms.max(clock_ms);
+    }
+
+    /// Returns the first revision of the descriptor of volume `id` after the latest end of a lock.
+    pub(super) fn lock_end(&self, id: VolumeId) -> Option<&Revision> {
+        self.lock_ends.get(&id)
+    }
+
+    /// Records that a lock of volume `id` has ended with this `revision` of its descriptor.
+    pub(super) fn note_lock_end(&mut self, id: VolumeId, revision: Revision) {
+        self.lock_ends.insert(id, revision);
+    }
+
+    /// Removes the records of all principals.
+    pub(super) fn forget_principals(&mut self) {
+        self.unadmitted.clear();
     }
 
     /// Removes the records of a volume that no longer exists.
@@ -56,6 +86,11 @@ impl Protection {
 }
 
 impl State {
+    /// Returns the reading of the monotonic clock by which locks expire, in milliseconds.
+    pub(crate) fn lock_clock_ms(&self) -> u64 {
+        self.protection.lock_clock_ms
+    }
+
     /// Returns whether a locked snapshot needs volume `id`: one of its own, or one of a direct or indirect clone.
     /// Volumes that a metadata recovery has found but does not serve count too.
     pub fn is_protected(&self, id: VolumeId) -> bool {

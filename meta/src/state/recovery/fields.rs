@@ -110,12 +110,10 @@ impl State {
     /// Drops from each table what a recovery must not rely on. [`State::recover`] takes the steps that span subjects.
     pub(super) fn reset_tables(&mut self) {
         let State {
-            // Recovered from descriptors and configurations (M5, M6, MR11).
+            // Recovered from descriptors and configurations (M5, M6).
             volumes: _,
             groups: _,
-            mirrors: _,
-            // Recovered from the devices (M9, U4).
-            revoked: _,
+            // Recovered from the devices (U4).
             feature_level: _,
             // Derived from the parameters of the recovery and from credentials (M1, M3, M9).
             cluster: _,
@@ -123,15 +121,11 @@ impl State {
             last_volume: _,
             last_node: _,
             members: _,
-            former_members: _,
             principals: _,
-            root: _,
-            refreshed: _,
             // Derived: the processes register again. Labels, weights and drains need a backup.
             nodes,
             devices: _,
             exports: _,
-            portals: _,
             twins: _,
             upgrade,
             // Derived from `volumes`.
@@ -140,25 +134,22 @@ impl State {
             // From the backup, or zero: only differences count.
             deletions: _,
             releases: _,
-            lock_clock_ms: _,
-            // From the backup, or lost. Either way no host connects until it is allowed again.
-            targets: _,
-            // From the backup, or lost: a recovered mirror accepts no round until it gets a role (MR11).
-            fenced_rounds: _,
             // From the backup, or lost: see `CLUSTER_LOSSES`.
             settings: _,
             tenants: _,
             // From the backup, or lost: these only record the past.
             versions: _,
             usage_days: _,
-            last_event: _,
-            events: _,
             // Only for tests.
             test_level_noted_ms: _,
             planted: _,
             // The subject decides.
             recovery,
             logins,
+            trust,
+            targets,
+            mirrors,
+            events,
             guest_errors,
             compression,
             hosts,
@@ -174,6 +165,10 @@ impl State {
         nodes.change_range(.., |_, node| node.run = NO_RUN);
         recovery.reset_for_recovery();
         logins.reset_for_recovery();
+        trust.reset_for_recovery();
+        targets.reset_for_recovery();
+        mirrors.reset_for_recovery();
+        events.reset_for_recovery();
         guest_errors.reset_for_recovery();
         compression.reset_for_recovery();
         hosts.reset_for_recovery();

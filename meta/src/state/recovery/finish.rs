@@ -205,7 +205,7 @@ impl State {
         };
         if !self.volumes.contains_key(&id) {
             self.protection.forget_volume(id);
-            self.targets.remove(&id);
+            self.targets.forget_volume(id);
         }
         self.deletions += 1;
         let event = Event::new(time_ms, details);
@@ -417,7 +417,7 @@ impl State {
         }
         // The devices know of a later use of the volume, so its initiators have been denied since the backup.
         if volume.guests.is_taken() || volume.trash.is_some() || volume.history.import.is_some() {
-            self.targets.remove(&id);
+            self.targets.forget_volume(id);
         }
         self.volumes.insert(id, volume);
         self.restore_locks(time_ms, id, &locks);

@@ -48,6 +48,7 @@ use crate::state::Refusal;
 use crate::state::command::VolumeRef;
 use crate::state::events::{Event, EventDetails};
 use crate::state::map::Map;
+use crate::state::members::Members;
 use crate::state::model::{Member, State};
 use crate::state::parts::tables;
 use crate::state::volumes::not_found;
@@ -144,7 +145,7 @@ impl State {
         self.unconfirm_initiators();
         self.unserve_all();
         self.reset_tables();
-        (self.incarnation, self.members, self.former_members) = (restart.incarnation, restart.members, Vec::new());
+        (self.incarnation, self.members) = (restart.incarnation, Members::new(restart.members));
         self.reset_mirrors(restart.time_ms);
         let first = restart.incarnation.0;
         if !restart.planted.is(Planted::IdsNotRaised) {

@@ -11,7 +11,7 @@ use crate::state::access::Caller;
 use crate::state::codec::record;
 use crate::state::command::{AccessCommand, Command, NodeCommand, RecoveryCommand};
 use crate::state::events::{Event, EventDetails};
-use crate::state::root::{RootChange, RotateRoot};
+use crate::state::root::RotateRoot;
 use crate::state::{Outcome, Refusal, State};
 
 record! {
@@ -43,28 +43,19 @@ impl State {
     /// longer valid. Only for a state that no Raft log has yet.
     pub fn forget_principals(&mut self) {
         self.principals.clear();
-        self.protection.unadmitted.clear();
+        self.protection.forget_principals();
         self.hosts.credentials.clear();
         self.hosts.exposures.clear();
-        self.revoked.clear();
-        self.root.change = None;
+        self.trust.reset_for_new_root();
         self.recovery.has_new_root = true;
     }
 
     /// Merges a credential file's root key history, which may be newer, into a recovered state: its `former` roots, and
     /// the `rotation` that it shows to be in progress. Only for a state that no Raft log has yet.
     pub fn merge_roots(&mut self, former: &[PublicKey], rotation: Option<RotateRoot>) {
-        let unknown = Vec::from_iter(former.iter().filter(|it| !self.root.former.contains(it)).copied());
-        self.root.former.extend(&unknown);
-        self.recovery
-            .former_roots
-            .extend(unknown.into_iter().chain(rotation.as_ref().map(|it| it.old)));
-        // Resume the root rotation at step 2, because hosts may already have dropped the old root.
-        self.root.change = rotation.map(|roots| RootChange {
-            roots,
-            revoked_before: Some(0),
-        });
-        self.refreshed.clear();
+        let rotating = rotation.as_ref().map(|it| it.old);
+        let unknown = self.trust.merge_roots(former, rotation);
+        self.recovery.former_roots.extend(unknown.into_iter().chain(rotating));
     }
 
     pub(in crate::state) fn restore_revoked(
@@ -72,10 +63,10 @@ impl State {
         time_ms: u64,
         command: &RestoreRevoked,
     ) -> Result<Outcome, Refusal> {
-        let known = BTreeSet::from_iter(self.revoked.iter().copied());
+        let known = BTreeSet::from_iter(self.revoked().iter().copied());
         for &key in command.keys.difference(&known) {
-            if self.revoked.len() < REVOKED_KEYS_MAX {
-                self.revoked.push(key);
+            if self.revoked().len() < REVOKED_KEYS_MAX {
+                self.trust.revoke([key]);
             }
             self.recovery.unconfirmed.remove(&key);
             let Some(name) = self.lookup().principals_by_key.of(key).next().cloned() else {

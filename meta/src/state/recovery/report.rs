@@ -261,7 +261,7 @@ impl State {
             Some(known) => known.keys().all(|known| known != key),
             None => self.principals.len() < PRINCIPALS_MAX,
         };
-        self.is_recovering() && has_place && !self.revoked.contains(&key)
+        self.is_recovering() && has_place && !self.revoked().contains(&key)
     }
 
     pub(in crate::state) fn readmit_principal(

@@ -660,13 +660,9 @@ fn the_largest_record_comes_back_from_its_descriptor() {
 
 #[test]
 fn only_keys_that_are_not_revoked_return_and_only_until_the_end() {
-    let mut new = recovered(
-        &State {
-            revoked: vec![Fingerprint([1; 32])],
-            ..State::default()
-        },
-        10,
-    );
+    let mut old = State::default();
+    old.trust.revoke([Fingerprint([1; 32])]);
+    let mut new = recovered(&old, 10);
     let calls = |key| ReadmitPrincipal::of(Fingerprint([key; 32]), Claims::new(&format!("p{key}"), &[Role::Node]));
     new.apply(calls(1)).unwrap();
     new.apply(calls(2)).unwrap();

@@ -113,7 +113,7 @@ impl State {
         let old = target.allowed().find(|it| it.nqn == command.nqn).cloned();
         let mut initiator = old.clone().unwrap_or_else(|| Initiator {
             was_granted: volume.unclaimed,
-            ..Initiator::new(&command.nqn, initiator_name(self.incarnation, self.last_event + 1))
+            ..Initiator::new(&command.nqn, initiator_name(self.incarnation, self.last_event() + 1))
         });
         initiator.secret.clone_from(&command.secret);
         initiator.networks.clone_from(&command.networks);
@@ -135,7 +135,7 @@ impl State {
             Some(listed) => listed.clone_from(&initiator),
             None => target.initiators.push(initiator.clone()),
         }
-        self.targets.insert(id, target);
+        self.targets.by_volume.insert(id, target);
         self.change_target(time_ms, id, |target, volume| {
             if is_first {
                 // A guest that has only read the volume must not continue later with what it has cached.
@@ -149,8 +149,8 @@ impl State {
     /// Adds the paths that `command` proposes. They are checked again, because another command may have come between.
     fn add_paths(&self, paths: &mut Vec<String>, command: &AllowInitiator) -> Result<(), Refusal> {
         for name in &command.new_paths {
-            let is_taken = |number| paths.iter().any(|path| self.portals[path].number == number);
-            if self.portals.get(name).is_none_or(|portal| is_taken(portal.number)) {
+            let is_taken = |number| paths.iter().any(|path| self.portals()[path].number == number);
+            if self.portals().get(name).is_none_or(|portal| is_taken(portal.number)) {
                 continue;
             }
             if paths.len() < PATHS_MAX {

@@ -108,7 +108,7 @@ impl Target {
 impl State {
     /// Returns whether the list of initiators decides `claim` on volume `id`, instead of rules D1 to D12.
     pub(crate) fn is_target_claim(&self, id: VolumeId, claim: &Claim) -> bool {
-        matches!(claim.kind, ClaimKind::Path | ClaimKind::Drained) || self.targets.contains_key(&id)
+        matches!(claim.kind, ClaimKind::Path | ClaimKind::Drained) || self.targets.by_volume.contains_key(&id)
     }
 
     /// Returns the name of the export of `principal` that has sent `claim`.
@@ -149,7 +149,7 @@ impl State {
         match (&mut ruling.verdict, export) {
             (Verdict::Granted, Some(export)) => self.note_serving(time_ms, id, export, is_new_run),
             (Verdict::Busy(text), _) if claim.kind != ClaimKind::Path => {
-                let owner = std::mem::replace(text, self.targets[&id].describe_use(&self.volumes[&id].name));
+                let owner = std::mem::replace(text, self.targets.by_volume[&id].describe_use(&self.volumes[&id].name));
                 self.log_refusal(time_ms, id, claim, owner);
             }
             _ => {}
@@ -160,7 +160,7 @@ impl State {
     /// Records a grant to `export`. Its stay also begins again after a restart, because the leader would take a process
     /// that has not reported yet for dead.
     fn note_serving(&mut self, time_ms: u64, id: VolumeId, export: String, is_new_run: bool) {
-        let target = self.targets.get_mut(&id).expect("a grant needs an initiator");
+        let target = self.targets.by_volume.get_mut(&id).expect("a grant needs an initiator");
         let previous = std::mem::replace(&mut target.served_by, export.clone());
         if is_new_run || previous != export {
             target.served_since_ms = time_ms;

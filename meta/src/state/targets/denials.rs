@@ -136,7 +136,7 @@ impl State {
         let (id, volume) = self.find(&command.volume)?;
         if !command.strays.is_empty() && (self.target(id).is_some() || !volume.guests.is_taken()) {
             let host = Initiator::new(nqn.unwrap_or(UNKNOWN_NQN), GuestName::NONE);
-            self.targets.get_or_insert_with(id, Target::default);
+            self.targets.by_volume.get_or_insert_with(id, Target::default);
             self.change_target(time_ms, id, |target, volume| {
                 target.deny_strays(&mut volume.guests, &command.strays, &host, time_ms);
             });
@@ -194,7 +194,7 @@ impl State {
         id: VolumeId,
         change: impl FnOnce(&mut Target, &mut Volume) -> T,
     ) -> Option<T> {
-        let target = self.targets.get_mut(&id)?;
+        let target = self.targets.by_volume.get_mut(&id)?;
         let volume = self.volumes.get_mut(&id)?;
         let mut completed = Vec::from_iter(target.denied().cloned());
         let was_evicted = volume.is_evicted();
@@ -212,7 +212,7 @@ impl State {
         }
         completed.retain(|it| target.initiator(it.name).is_none());
         if target.initiators.is_empty() {
-            self.targets.remove(&id);
+            self.targets.by_volume.remove(&id);
         }
         for initiator in completed {
             self.log_volume_event(id, time_ms, EventDetails::InitiatorFenced { host: initiator.nqn });

@@ -23,7 +23,9 @@ pub use self::denials::{AdvanceDenials, Denial, DenyInitiator};
 pub use self::networks::parse_network;
 pub use self::portals::{Portal, RegisterPortal};
 use super::codec::record;
+use super::map::Map;
 use super::notifications::Secret;
+use super::parts::tables;
 use super::{Refusal, State};
 
 record! {
@@ -124,10 +126,52 @@ fn initiator_name(incarnation: ClusterIncarnation, event: u64) -> GuestName {
     GuestName((u128::from(incarnation.0) << 64 | u128::from(event)).to_be_bytes())
 }
 
+tables! {
+    /// The volumes that remote hosts use, and the exports through which they connect.
+    pub(crate) struct TargetState {
+        /// The remote hosts of each volume that has any.
+        by_volume: Map<VolumeId, Target>,
+        /// The exports that accept remote hosts, by name.
+        portals: Map<String, Portal>,
+    }
+}
+
+impl TargetState {
+    /// Returns the remote hosts of each volume that has any.
+    pub(super) fn by_volume(&self) -> &Map<VolumeId, Target> {
+        &self.by_volume
+    }
+
+    /// Removes the initiators and paths of a volume that no longer exists.
+    pub(super) fn forget_volume(&mut self, id: VolumeId) {
+        self.by_volume.remove(&id);
+    }
+
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let TargetState {
+            // From the backup, or lost. Either way no host connects until it is allowed again.
+            by_volume: _,
+            // Derived: the exports register again.
+            portals: _,
+        } = self;
+    }
+}
+
 impl State {
+    /// Returns the remote hosts of each volume that has any.
+    pub(crate) fn targets(&self) -> &Map<VolumeId, Target> {
+        self.targets.by_volume()
+    }
+
+    /// Returns the exports that accept remote hosts, by name.
+    pub(crate) fn portals(&self) -> &Map<String, Portal> {
+        &self.targets.portals
+    }
+
     /// Returns the initiators and paths of volume `id`, or `None` if it has no initiators.
     pub fn target(&self, id: VolumeId) -> Option<&Target> {
-        self.targets.get(&id)
+        self.targets.by_volume.get(&id)
     }
 
     /// Returns whether `name` is a *stray* of volume `id`: an initiator whose entry a metadata recovery has lost.
@@ -158,7 +202,7 @@ impl State {
 
     /// Empties the secrets of all initiators, for a backup or a recovery of the metadata.
     pub(super) fn erase_initiator_secrets(&mut self) {
-        self.targets.change_range(.., |_, target| {
+        self.targets.by_volume.change_range(.., |_, target| {
             for secret in target.initiators.iter_mut().filter_map(|it| it.secret.as_mut()) {
                 *secret = Secret::default();
             }
@@ -168,7 +212,7 @@ impl State {
     /// Marks all initiators as outdated at the start of a metadata recovery.
     pub(super) fn unconfirm_initiators(&mut self) {
         self.erase_initiator_secrets();
-        self.targets.change_range(.., |_, target| {
+        self.targets.by_volume.change_range(.., |_, target| {
             for initiator in &mut target.initiators {
                 initiator.is_unconfirmed = true;
                 initiator.was_granted = true;
@@ -177,10 +221,15 @@ impl State {
     }
 
     pub(super) fn check_targets(&self) -> Result<(), String> {
-        if let Some(name) = self.portals.keys().find(|name| !self.exports.contains_key(*name)) {
+        if let Some(name) = self
+            .targets
+            .portals
+            .keys()
+            .find(|name| !self.exports.contains_key(*name))
+        {
             return Err(format!("portal `{name}` belongs to no export"));
         }
-        for (id, target) in &self.targets {
+        for (id, target) in &self.targets.by_volume {
             let has_volume = match self.volumes.get(id) {
                 Some(volume) => volume.guests.named().is_none(),
                 None => self.discovered().contains_key(id),
@@ -188,7 +237,7 @@ impl State {
             if !has_volume || target.initiators.is_empty() {
                 return Err(format!("target {id} has no volume, no initiator, or another guest"));
             }
-            let portals = target.paths.iter().filter_map(|name| self.portals.get(name));
+            let portals = target.paths.iter().filter_map(|name| self.targets.portals.get(name));
             if BTreeSet::from_iter(portals.map(|it| it.number)).len() != target.paths.len() {
                 return Err(format!(
                     "the paths of target {id} are not portals with different numbers"

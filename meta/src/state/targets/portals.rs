@@ -44,11 +44,12 @@ impl State {
             ));
         }
         let number = self
+            .targets
             .portals
             .get(name)
             .map_or_else(|| self.rarest_number(by), |it| it.number);
         let address = command.address.clone();
-        self.portals.insert(name.clone(), Portal { number, address });
+        self.targets.portals.insert(name.clone(), Portal { number, address });
         Ok(Outcome::Done)
     }
 
@@ -58,7 +59,7 @@ impl State {
         let tenants_of = |name: &str| self.principals.get(name).map_or(&[][..], |it| &it.profile.tenants[..]);
         let own = tenants_of(principal);
         let mut uses = [(0usize, 0usize); 1 << u8::BITS];
-        for (name, portal) in &self.portals {
+        for (name, portal) in &self.targets.portals {
             let tenants = tenants_of(&self.exports[name].principal);
             let (by_peers, by_all) = &mut uses[usize::from(portal.number)];
             *by_peers += usize::from(tenants.is_empty() || tenants.iter().any(|it| own.contains(it)));
@@ -71,9 +72,9 @@ impl State {
 
     /// Removes the portal of the export `name` from all paths, because another principal may get that name next.
     pub(in crate::state) fn remove_portal(&mut self, name: &str) {
-        self.portals.remove(name);
+        self.targets.portals.remove(name);
         for id in Vec::from_iter(self.lookup().targets_by_path.of(name).copied()) {
-            let target = self.targets.get_mut(&id).expect("the index has the target");
+            let target = self.targets.by_volume.get_mut(&id).expect("the index has the target");
             target.paths.retain(|path| path != name);
         }
     }

@@ -1,7 +1,7 @@
 //! Conversions between the records of the replicated state and the gRPC messages.
 
 mod mirrors;
-mod schedules;
+pub(crate) mod schedules;
 
 use std::collections::BTreeSet;
 use std::str::FromStr;

@@ -6,7 +6,7 @@
 
 mod check;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod timing;
 pub mod upkeep;
 

@@ -3,11 +3,11 @@
 use cairn_api::admin;
 
 use super::*;
+use crate::convert::schedules::tests::{nightly, set};
 use crate::leader::backups::jobs::to_job;
 use crate::leader::backups::upkeep::UpkeepPlanner;
 use crate::state::State;
 use crate::state::command::{CancelExpiry, DeleteVolume, VolumeRef};
-use crate::state::schedules::tests::{nightly, set};
 use crate::state::trash::tests::trash;
 
 const DAY: u64 = 24 * HOUR;

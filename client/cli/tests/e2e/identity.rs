@@ -88,6 +88,43 @@ fn replacements_keep_the_identity_and_copies_get_a_new_one() {
 }
 
 #[test]
+fn each_kind_of_restore_keeps_the_serial() {
+    let dev = &start();
+    let original = ["db", "log"].map(|name| guest_serial(dev, name));
+    ends(dev, 0, "backup create db log");
+    for (lines, name) in [
+        ("backup restore db@latest kept --keep-serial", "kept"),
+        ("backup restore db@latest --set --in-place --yes", "db"),
+        (
+            "volume delete db --yes; volume delete log --yes; backup restore db@latest --set",
+            "db",
+        ),
+        ("volume delete db --yes; backup restore --all --yes", "db"),
+        ("backup restore db@latest heir --now --take-over --yes", "heir"),
+    ] {
+        for line in lines.split("; ") {
+            ends(dev, 0, line);
+        }
+        assert_eq!([name, "log"].map(|it| guest_serial(dev, it)), original, "{lines}");
+    }
+}
+
+#[test]
+fn incremental_import_keeps_the_serial() {
+    let dev = &start();
+    for round in 1..=2 {
+        disk(dev, "db").write(0, &[round; 4096]);
+        ask(dev, &format!("snapshot create db@{round}"));
+    }
+    ask(dev, "volume export db@1 -o 1.qcow2");
+    ask(dev, "volume export db@2 --since 1 --base 1.qcow2 -o 2.qcow2");
+    ask(dev, "volume import 1.qcow2 onto");
+    let original = guest_serial(dev, "onto");
+    ask(dev, "volume import 2.qcow2 --onto onto --force");
+    assert_eq!(guest_serial(dev, "onto"), original);
+}
+
+#[test]
 fn serial_can_be_set_at_creation_at_import_and_later() {
     let dev = &start();
     fs::write(dev.path().join("image.raw"), [1; 4096]).unwrap();

@@ -37,9 +37,9 @@ fn demote_keeps_the_losers_state_and_transfers_only_the_changes_of_both_sides() 
     start_mirror(&a, &b, "db log");
     link.cut();
     ask(&b, "mirror promote shop --force --yes");
-    for name in ["db", "log"] {
-        assert_eq!(guest_serial(&b, name), guest_serial(&a, name));
-    }
+    let serials = |dev| ["db", "log"].map(|name| guest_serial(dev, name));
+    let original = serials(&a);
+    assert_eq!(serials(&b), original);
     let mut winners = losers.each_ref().map(|disk| at(&b, disk));
     losers.iter_mut().for_each(|disk| scatter(disk, 13));
     winners.iter_mut().for_each(|disk| scatter(disk, 17));
@@ -78,6 +78,7 @@ fn demote_keeps_the_losers_state_and_transfers_only_the_changes_of_both_sides() 
     winners[0].write(0, MIB);
     sync_and_compare(&a, &winners[0]);
     ask(&a, "mirror promote shop");
+    assert_eq!(serials(&a), original);
     for ((loser, winner), snapshot) in losers.iter().zip(&winners).zip(kept) {
         loser.assert_is(&format!("{}@{}", loser.name, snapshot.as_str().unwrap()));
         at(&a, winner).assert_is(&winner.name);

@@ -9,6 +9,7 @@ use cairn_testkit::wait::wait_until;
 use serde_json::Value;
 
 use super::{MIB, Model};
+use crate::identity::guest_serial;
 use crate::support::cluster::{WHOLE_BOUND, ends, json, says};
 use crate::support::runbook::Runbook;
 use crate::support::{cairn, start_with};
@@ -217,6 +218,7 @@ fn one_command_restores_all_volumes_of_a_lost_cluster() {
         await_backups(&lost, "local", volume, count);
     }
     let original = settings(&lost, "db");
+    let serial = guest_serial(&lost, "db");
     let dev = &start_beside(&lost);
     let _kept = lost.kill_all();
 
@@ -242,6 +244,7 @@ fn one_command_restores_all_volumes_of_a_lost_cluster() {
     assert!(schedules.iter().all(|it| it["store"] == "shared"), "{listed}");
     await_backups(dev, "shared", "db", 3);
     await_backups(dev, "shared", "shop/web", 2);
+    assert_eq!(guest_serial(dev, "db"), serial);
 }
 
 fn restore_all(dev: &Dev, line: &str) -> Command {
@@ -260,4 +263,14 @@ fn one_command_deletes_all_backups_of_a_volume() {
     assert_eq!(["v", "demo"].map(|it| backups(dev, "local", it).len()), [0, 1]);
     run_all(dev, &["backup create v", "backup restore v@latest again"]);
     assert_restored(dev, "again", &model);
+}
+
+#[test]
+fn restore_under_the_old_name_in_another_cluster_keeps_the_serial() {
+    let first = &start();
+    create(first, "db");
+    ends(first, 0, "backup create db");
+    let second = &start_beside(first);
+    ends(second, 0, "backup restore db@latest db --store shared");
+    assert_eq!(guest_serial(second, "db"), guest_serial(first, "db"));
 }

@@ -40,6 +40,7 @@ mod homes;
 mod hostile;
 mod identity;
 mod impostor;
+mod interrupted;
 mod io_engines;
 mod jobs;
 mod limited_jobs;

@@ -17,7 +17,7 @@ use crate::support::cluster::{WHOLE_BOUND, events, leader, metric, says, wait_he
 use crate::support::runbook::Runbook;
 
 /// Changes the `compression_rate` of the running `node-1`, and waits until its device reports whether that is 0.
-fn set_rate(dev: &Dev, rate: &str) {
+pub(crate) fn set_rate(dev: &Dev, rate: &str) {
     let path = dev.path().join("conf/node-1.toml");
     let old = std::fs::read_to_string(&path).unwrap();
     let others = Vec::from_iter(old.lines().filter(|line| !line.starts_with("compression_rate"))).join("\n");

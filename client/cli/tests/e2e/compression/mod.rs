@@ -1,6 +1,6 @@
 //! Compression of cold data: its settings, `volume compact`, the accounts of space, and full devices.
 
-mod commands;
+pub(crate) mod commands;
 mod full;
 mod root_image;
 

@@ -1,4 +1,4 @@
-//! One side loses its metadata, and has no backup of it (MR11, MR14).
+//! One side loses its metadata (MR11, MR14).
 
 use cairn_testkit::dev::Dev;
 use cairn_testkit::nbd::Connection;
@@ -10,7 +10,11 @@ use crate::support::model::MIB;
 use crate::support::runbook::Runbook;
 
 pub(super) fn lose_metadata(dev: &mut Dev) {
-    recover(dev, "");
+    recover_mirror(dev, "");
+}
+
+fn recover_mirror(dev: &mut Dev, recover_args: &str) {
+    recover(dev, recover_args);
     wait_heard(dev, 3);
     wait_for(dev, "access list", |list| list.to_string().contains("\"mover\""));
     ask(dev, "meta recover finish");
@@ -44,18 +48,28 @@ fn a_mirror_continues_after_a_recovery_on_each_side_without_a_full_copy() {
     assert!(link.bytes() - before < MIB as u64, "{} bytes", link.bytes() - before);
 }
 
-#[test]
-fn a_follower_that_is_recovered_during_a_round_fails_over_to_its_last_point() {
+fn interrupt_round_and_fail_over(recover_args: &str) {
     let (a, mut b, link) = sites(1);
     let mut disks = ["db", "log"].map(|name| filled(&a, name, MIB));
     start_mirror(&a, &b, "db log");
+    ask(&b, "meta backup before");
     disks[0].write(0, BLOCK);
     sync_and_compare(&b, &disks[0]);
     let point = disks.each_ref().map(|disk| at(&b, disk));
     disks.iter_mut().for_each(|disk| disk.write(0, MIB));
     stall_round(&b, &link, "sync");
     drop(a);
-    lose_metadata(&mut b);
+    recover_mirror(&mut b, recover_args);
     ask(&b, "mirror promote shop --force --yes");
     point.iter().for_each(|disk| disk.assert_is(&disk.name));
+}
+
+#[test]
+fn a_follower_that_is_recovered_during_a_round_fails_over_to_its_last_point() {
+    interrupt_round_and_fail_over("");
+}
+
+#[test]
+fn a_follower_that_is_recovered_from_an_older_backup_fails_over_to_its_last_point() {
+    interrupt_round_and_fail_over("--backup before");
 }

@@ -63,3 +63,48 @@ fn interrupted_restores_are_undone_or_reported_after_a_recovery_from_the_devices
 fn interrupted_restores_are_undone_or_reported_after_a_recovery_from_an_older_backup() {
     interrupt_and_recover("--backup before");
 }
+
+/// Interrupts a backup and an instant restore, and runs `cairn meta recover` with `args`.
+fn interrupt_backup_and_instant_restore(args: &str) {
+    let dev = &mut start_with_slow_store("1G", "256KiB");
+    let old = backed_up(dev, "vm", 32 * MIB);
+    ask(dev, "meta backup before");
+    let (mut new, mut copy) = (old.clone(), old.named("copy"));
+    new.write(0, 32 * MIB);
+    ask(dev, "backup restore vm@latest copy --now --store slow");
+    copy.write(0, MIB);
+    await_bytes(dev, queue(dev, "backup create vm --to slow"), MIB);
+    let line = dev.kill("mover");
+
+    recover(dev, args);
+    dev.restart("mover", &line);
+    wait_heard(dev, 3);
+    ask(dev, "meta recover finish");
+    ask(dev, "setting set dead-after 5s");
+    wait_for(dev, "status", |said| {
+        said["problems"].to_string().contains("origin-missing")
+    });
+    wait_for(dev, "access list", |list| list.to_string().contains("\"mover\""));
+    ask(dev, "access confirm mover");
+    wait_for(dev, "store list", |list| list["stores"][0]["movers"][0] == "mover");
+    new.assert_is("vm");
+    ask(dev, "backup restore vm@latest copy --now --resume --store local");
+    copy.assert_is("copy");
+
+    // The interrupted backup does not count, and the next one has its changes.
+    ask(dev, "backup restore vm@latest old --store local");
+    old.assert_is("old");
+    ask(dev, "backup create vm --to local");
+    ask(dev, "backup restore vm@latest new --store local");
+    new.assert_is("new");
+}
+
+#[test]
+fn backup_and_instant_restore_can_be_repeated_after_a_recovery_from_the_devices() {
+    interrupt_backup_and_instant_restore("");
+}
+
+#[test]
+fn backup_and_instant_restore_can_be_repeated_after_a_recovery_from_an_older_backup() {
+    interrupt_backup_and_instant_restore("--backup before");
+}

@@ -428,7 +428,7 @@ tables! {
         pub(crate) trust: super::root::Trust,
         pub(crate) volumes: Map<VolumeId, Volume>,
         pub(crate) targets: super::targets::TargetState,
-        pub(crate) mirrors: super::mirrors::MirrorState,
+        pub(crate) mirrors: super::mirrors::MirrorTables,
         pub(crate) groups: Groups,
         pub(crate) devices: Map<DeviceId, Device>,
         pub(crate) nodes: Map<NodeId, Node>,

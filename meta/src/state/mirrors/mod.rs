@@ -305,7 +305,7 @@ pub(crate) fn mirror_not_found(name: &str) -> Refusal {
 
 tables! {
     /// This cluster's side of all mirrors.
-    pub(crate) struct MirrorState {
+    pub(crate) struct MirrorTables {
         /// The mirrors, by name.
         by_name: Map<String, Mirror>,
         /// The clients and principals of the last rounds of mirrors that were fenced while writing, numbered in that
@@ -314,10 +314,10 @@ tables! {
     }
 }
 
-impl MirrorState {
+impl MirrorTables {
     /// Decides for each table what a metadata recovery keeps of it (rule M11).
     pub(in crate::state) fn reset_for_recovery(&mut self) {
-        let MirrorState {
+        let MirrorTables {
             // Recovered from descriptors (MR11).
             by_name: _,
             // From the backup, or lost: a recovered mirror accepts no round until it gets a role (MR11).

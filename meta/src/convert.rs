@@ -21,11 +21,11 @@ use crate::leader::ClusterView;
 use crate::leader::heal::condition::{GroupCondition, Repair, RepairState, VolumeCondition};
 use crate::leader::heal::{AttachmentReport, GroupReport, Progress};
 use crate::limits::{PAGE_MAX, REPORTED_MEMBERS_MAX, TEXT_BYTES_MAX};
+use crate::state::access::principals::Principal;
 use crate::state::command::{DeviceReport, VolumeRef};
-use crate::state::compression::Compression;
 pub use crate::state::invalid;
 use crate::state::model::{DeviceState, Group, Holder, Node, Spread, Volume};
-use crate::state::principals::Principal;
+use crate::state::volumes::compression::Compression;
 use crate::state::{Refusal, State, events, model};
 
 /// Returns the page size for a requested `limit`: at most `PAGE_MAX`, which is also the default if `limit` is 0.

@@ -8,8 +8,8 @@ use std::path::Path;
 
 use crate::log::LogError;
 use crate::state::State;
-use crate::state::parts::{PartReader, PartWriter};
-use crate::state::snapshot::{StateError, check_level};
+use crate::state::codec::parts::{PartReader, PartWriter};
+use crate::state::codec::snapshot::{StateError, check_level};
 
 const HEAD: &[u8; 8] = b"CAIRNBAK";
 

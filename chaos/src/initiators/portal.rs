@@ -7,7 +7,7 @@ use cairn_api::internal::{
 };
 use cairn_client::fencing::api::{Arrival, ClaimMode, GuestEvent, PathEvent, PathNotice, SessionId};
 use cairn_meta::state::State;
-use cairn_meta::state::exports::{Export, RegisterExport};
+use cairn_meta::state::cluster::exports::{Export, RegisterExport};
 use cairn_proto::guests::{ClaimTerms, Guest};
 use cairn_proto::ids::{ClientId, ExportId, GuestName, GuestTurn, VolumeId};
 use cairn_proto::level::FEATURE_LEVEL;

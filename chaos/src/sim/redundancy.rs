@@ -10,7 +10,7 @@ use std::time::Duration;
 use cairn_meta::state::State;
 use cairn_meta::state::command::{SettingsPatch, UpdateVolume, VolumeRef};
 use cairn_meta::state::model::{DeviceState, Group};
-use cairn_meta::state::redundancy::Redundancy;
+use cairn_meta::state::replicas::redundancy::Redundancy;
 use cairn_proto::ids::{GroupId, VolumeId};
 use cairn_testkit::rng::Rng;
 

@@ -21,10 +21,10 @@ use cairn_meta::state::command::{
 };
 use cairn_meta::state::history::{RequestId, SnapshotKind, SnapshotOptions};
 use cairn_meta::state::model::{State, Volume};
-use cairn_meta::state::reclaim::{Demand, ReclaimPlanner};
+use cairn_meta::state::policy::tenants::Quotas;
 use cairn_meta::state::samples::create_volume;
 use cairn_meta::state::schedules::Schedule;
-use cairn_meta::state::tenants::Quotas;
+use cairn_meta::state::volumes::reclaim::{Demand, ReclaimPlanner};
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_proto::time::Time;

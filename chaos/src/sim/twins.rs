@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use cairn_api::ProblemCode;
 use cairn_meta::limits::NODE_SILENCE_MS;
+use cairn_meta::state::cluster::twins::IdentityKind;
 use cairn_meta::state::command::{DeviceRegistration, Logged, RegisterNode};
-use cairn_meta::state::twins::IdentityKind;
 use cairn_meta::state::{Outcome, Refusal, State};
 use cairn_proto::ids::CommitSeq;
 use cairn_testkit::rng::Rng;

@@ -219,7 +219,7 @@ pub(crate) fn host_port(text: &str) -> Result<String, String> {
 
 /// Parses the name of a cluster.
 pub(crate) fn cluster_name(text: &str) -> Result<String, String> {
-    cairn_meta::state::settings::check_cluster_name(text).map_err(|refusal| refusal.message)?;
+    cairn_meta::state::cluster::settings::check_cluster_name(text).map_err(|refusal| refusal.message)?;
     Ok(text.to_string())
 }
 

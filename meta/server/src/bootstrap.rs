@@ -24,12 +24,12 @@ use cairn_meta::metadata_backup::Backup;
 use cairn_meta::raft::{MetaNode, NodeConfig, first_snapshot};
 use cairn_meta::state::State;
 use cairn_meta::state::access::Caller;
+use cairn_meta::state::access::principals::PrincipalProfile;
+use cairn_meta::state::access::root::RotateRoot;
 use cairn_meta::state::codec::{Codec, Decoder, Encoder};
 use cairn_meta::state::command::{ChangeSettings, Command, CreatePrincipal, InitCluster, Logged};
 use cairn_meta::state::model::Member;
-use cairn_meta::state::principals::PrincipalProfile;
 use cairn_meta::state::recovery::{ReadmitPrincipal, RecoveryParams};
-use cairn_meta::state::root::RotateRoot;
 
 /// Name of the file with the server's member and directory ids, stored next to the initial snapshot. The first start
 /// creates the Raft log and removes this file.
@@ -128,7 +128,7 @@ impl Bootstrap {
             self.merge_roots(credential)?;
             if self.state.settings().cluster_name.is_none() {
                 let name = credential.cluster_name.as_deref();
-                self.set_name(name.filter(|it| cairn_meta::state::settings::check_cluster_name(it).is_ok()))?;
+                self.set_name(name.filter(|it| cairn_meta::state::cluster::settings::check_cluster_name(it).is_ok()))?;
             }
             command.profile.roles = command.profile.roles.with(Role::Meta);
         }

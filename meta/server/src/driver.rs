@@ -32,8 +32,8 @@ use cairn_meta::leader::{Action, Context, Leader, LeaderConfig, MemberInfo, Prop
 use cairn_meta::limits::{EVENTS_MAX, LOOKS_MAX, PROPOSALS_MAX, READS_MAX, REQUEST_TIMEOUT_MS};
 use cairn_meta::raft::{MetaAction, MetaNode, NodeError, RequestOutcome, StepError, Ticket};
 use cairn_meta::state::access::Caller;
+use cairn_meta::state::cluster::upgrade::Program;
 use cairn_meta::state::command::{Command, Logged};
-use cairn_meta::state::upgrade::Program;
 use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::planted::Planted;

@@ -31,8 +31,8 @@ use cairn_meta::limits::{RPC_WINDOW_BYTES, RPCS_PER_CONNECTION_MAX};
 use cairn_meta::log::{LogContents, LogError};
 use cairn_meta::raft::{MetaNode, NodeConfig, NodeError};
 use cairn_meta::state::Refusal;
-use cairn_meta::state::devices::is_address;
-use cairn_meta::state::upgrade::Program;
+use cairn_meta::state::cluster::upgrade::Program;
+use cairn_meta::state::nodes::devices::is_address;
 
 /// Time that in-flight requests get to finish during shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);

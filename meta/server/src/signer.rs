@@ -8,7 +8,7 @@ use cairn_trust::{Authority, Credential, Identity, Role, RootStep};
 use tokio::sync::watch;
 
 use crate::process::lock;
-use cairn_meta::state::root::RootHistory;
+use cairn_meta::state::access::root::RootHistory;
 
 /// Holds the server's current signing root and its TLS identities. Shared by the driver thread and the gRPC services.
 pub(crate) struct Signer {

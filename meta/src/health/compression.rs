@@ -10,8 +10,8 @@ use cairn_proto::units::ByteSize;
 use crate::leader::ClusterView;
 use crate::limits::{COMPRESSION_LAG_MS_MAX, FULL_PERCENT, NEARLY_FULL_COMPRESSION_LAG_MS_MAX};
 use crate::state::model::{Device, DeviceState};
-use crate::state::profiles::Medium;
-use crate::state::space::Fullness;
+use crate::state::nodes::space::Fullness;
+use crate::state::policy::profiles::Medium;
 
 /// The sums of what the devices of a pool report. The fields are those of [`Pool`].
 #[derive(Clone, Copy, Default)]

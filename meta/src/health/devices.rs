@@ -9,7 +9,7 @@ use crate::leader::ClusterView;
 use crate::limits::{EAGER_DEVICES_MAX, FULL_PERCENT, SLOW_EXAMINED_MAX};
 use crate::queries::slow::{check_disk, slow_device};
 use crate::state::model::{Device, DeviceState};
-use crate::state::space::percent;
+use crate::state::nodes::space::percent;
 
 pub(super) fn check(cluster: &ClusterView<'_>, report: &mut impl FnMut(Problem)) {
     for (id, device) in cluster.state.devices() {

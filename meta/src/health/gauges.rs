@@ -6,7 +6,7 @@ use crate::health::volumes::conditions;
 use crate::leader::ClusterView;
 use crate::leader::backups::monitor::BackupMonitor;
 use crate::leader::heal::condition::Totals;
-use crate::state::profiles::Medium;
+use crate::state::policy::profiles::Medium;
 
 /// Publishes the name and id of the cluster. The series exists while the returned handle is kept, so that of a former
 /// name disappears.

@@ -13,7 +13,7 @@ use crate::leader::{ClusterView, guest_errors, waits};
 use crate::limits::{PROBLEMS_PER_CODE_MAX, UNHEALTHY_MAX};
 use crate::queries::exports::to_export;
 use crate::state::access::{Access, Rpc};
-use crate::state::exports;
+use crate::state::cluster::exports;
 
 /// Maximum number of volumes that each get their own problem with one code. One more problem counts the rest.
 const PROBLEMS_MAX: usize = PROBLEMS_PER_CODE_MAX - 1;

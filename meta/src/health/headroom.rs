@@ -16,7 +16,7 @@ use crate::leader::heal::decide::AvailabilityMap;
 use crate::limits::{CLOSED_PERCENT, HEADROOM_GROUPS_MAX, HEADROOM_HOSTS_MAX, HEADROOM_HOSTS_MIN};
 use crate::state::model::{Device, DeviceState, Spread};
 use crate::state::placement::{PlacementRule, Site};
-use crate::state::profiles::Medium;
+use crate::state::policy::profiles::Medium;
 
 /// The devices of one medium on one host.
 #[derive(Default)]

@@ -12,9 +12,10 @@ use crate::leader::heal::HealSettings;
 use crate::leader::heal::balance::{BalanceResult, Phase};
 use crate::leader::heal::decide::AvailabilityMap;
 use crate::limits::{FORECAST_DAYS, NEARLY_FULL_PERCENT};
+use crate::state::State;
 use crate::state::access::{Access, Rpc};
-use crate::state::space::Fullness;
-use crate::state::{State, space};
+use crate::state::nodes::space;
+use crate::state::nodes::space::Fullness;
 
 /// Returns the capacity and balancing status of each storage pool, and the pools' problems. Valid only on the leader.
 pub(crate) fn survey(cluster: &ClusterView<'_>) -> (Vec<Pool>, Vec<Problem>) {

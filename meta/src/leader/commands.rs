@@ -9,14 +9,14 @@ use cairn_proto::ids::{DeviceUuid, GroupId};
 use crate::leader::{ClusterView, Context, Leader};
 use crate::state::State;
 use crate::state::access::Access;
+use crate::state::cluster::exports::{RegisterExport, RemoveExport};
 use crate::state::command::{
     ClusterCommand, Command, GuestCommand, MirrorCommand, NodeCommand, PolicyCommand, ReplicaCommand, VolumeCommand,
 };
-use crate::state::exports::{RegisterExport, RemoveExport};
 use crate::state::model::Volume;
-use crate::state::profiles::Profile;
+use crate::state::policy::profiles::Profile;
 use crate::state::recovery::holder_unknown;
-use crate::state::redundancy::Redundancy;
+use crate::state::replicas::redundancy::Redundancy;
 use crate::state::{Refusal, command};
 
 impl Leader {
@@ -206,8 +206,8 @@ mod tests {
 
     use super::*;
     use crate::leader::testing::Rig;
-    use crate::state::labels::tests::update;
-    use crate::state::redundancy::tests::{create_with, profile, set};
+    use crate::state::replicas::redundancy::tests::{create_with, profile, set};
+    use crate::state::volumes::labels::tests::update;
 
     #[test]
     fn known_corruption_refuses_fewer_replicas_by_each_way() {

@@ -15,10 +15,10 @@ use crate::leader::{Context, Leader};
 use crate::limits::{
     DELIVERY_FAILURES_MIN, DELIVERY_RETRY_MS, DELIVERY_TIMEOUT_MS, NOTIFICATION_BATCH_MAX, TEXT_BYTES_MAX,
 };
+use crate::state::monitoring::severity::Severity;
 use crate::state::notifications::{
     Destination, NoteDelivery, Notification, Receiver, ReceiverId, ReceiverKind, Transition,
 };
-use crate::state::severity::Severity;
 use crate::state::{Refusal, State};
 
 /// One request or mail to a receiver.

@@ -19,9 +19,9 @@ use crate::limits::{
     REPORT_INTERVAL_MS, REPORTS_MAX, TEXT_BYTES_MAX,
 };
 use crate::state::Refusal;
+use crate::state::collections::watchlist::SweepCursor;
 use crate::state::command::DeviceReport;
 use crate::state::model::{DeviceState, State};
-use crate::state::watchlist::SweepCursor;
 
 /// A device's latest heartbeat data, and the leader's progress in reading its inventory (its list of replicas).
 #[derive(Clone, Debug)]

@@ -10,8 +10,9 @@ use cairn_proto::time::Time;
 
 use crate::leader::{ClusterView, Context, Leader};
 use crate::limits::EXPORT_SILENCE_MS;
-use crate::state::exports::{Export, RegisterExport};
-use crate::state::{Refusal, exports};
+use crate::state::Refusal;
+use crate::state::cluster::exports;
+use crate::state::cluster::exports::{Export, RegisterExport};
 
 /// For each export, by name: the ids of its open volumes, and whether each has a client that would miss a resize.
 pub(super) type FixedSizes = BTreeMap<String, Vec<(u64, bool)>>;

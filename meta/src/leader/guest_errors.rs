@@ -18,8 +18,8 @@ use crate::leader::{ClusterView, Context, Leader};
 use crate::limits::{ERROR_REPORT_SILENCE_MS, ERRORS_PER_COMMAND_MAX, NEARLY_FULL_PERCENT, REPORTERS_PER_VOLUME_MAX};
 use crate::state::access::{Access, Rpc};
 use crate::state::command::{NoteGuestErrors, VolumeRef};
-use crate::state::guest_errors::{ErrorCause, GuestError};
-use crate::state::space::percent;
+use crate::state::monitoring::guest_errors::{ErrorCause, GuestError};
+use crate::state::nodes::space::percent;
 
 /// The sender of a report about a guest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]

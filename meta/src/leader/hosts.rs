@@ -17,9 +17,9 @@ use crate::leader::{ClusterView, Context, Leader};
 use crate::limits::{LEAVING_MS, META_MEMBERS_MAX};
 use crate::queries::stop::with_clones;
 use crate::state::access::{Access, Rpc};
+use crate::state::cluster::restarts::Server;
 use crate::state::model::DeviceState;
-use crate::state::outage::Outage;
-use crate::state::restarts::Server;
+use crate::state::replicas::outage::Outage;
 use crate::state::{Refusal, State};
 
 /// The leader's in-memory record of the shutdowns it has approved and the member ids it has offered to hosts. Advisory

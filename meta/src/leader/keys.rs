@@ -147,7 +147,7 @@ mod tests {
     use cairn_trust::Role;
 
     use super::*;
-    use crate::state::access_tests::{apply, caller, cluster, principal, rotate};
+    use crate::state::access::tests::{apply, caller, cluster, principal, rotate};
 
     #[test]
     fn an_old_key_is_revoked_an_hour_after_the_host_has_changed_to_the_new_one() {

@@ -13,10 +13,10 @@ use cairn_trust::RootStep;
 use crate::leader::{ClusterView, Context, Leader};
 use crate::limits::{MEMBER_SILENCE_MS, READY_ENTRIES};
 use crate::state::Refusal;
+use crate::state::cluster::upgrade::Program;
 use crate::state::command::Command;
-use crate::state::devices::is_address;
 use crate::state::model::State;
-use crate::state::upgrade::Program;
+use crate::state::nodes::devices::is_address;
 
 /// The sender's address, clock and version, which accompany each Raft message.
 #[derive(Clone, Debug, Default)]

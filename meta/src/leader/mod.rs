@@ -58,7 +58,7 @@ use crate::leader::retention::Retention;
 use crate::leader::slow_changes::SlowChanges;
 use crate::leader::snapshot_jobs::SnapshotJobs;
 
-use crate::state::upgrade::Program;
+use crate::state::cluster::upgrade::Program;
 
 pub use self::context::{ClusterView, Context};
 pub use self::duties::{Action, ProposalId, Tick};

@@ -24,8 +24,8 @@ use crate::limits::{
     USAGE_PAGE_MAX,
 };
 use crate::state::access::Access;
+use crate::state::nodes::space::percent;
 use crate::state::recovery::NO_RUN;
-use crate::state::space::percent;
 use crate::state::{Outcome, Refusal};
 
 impl Leader {

@@ -10,7 +10,7 @@ use crate::health;
 use crate::health::problem_gauges::ProblemGauges;
 use crate::leader::{Context, Leader};
 use crate::state::access::{Access, Rpc};
-use crate::state::mutes::{EndMute, Mute};
+use crate::state::monitoring::mutes::{EndMute, Mute};
 use crate::state::notifications::ProblemKey;
 
 /// Identifies a health problem by its code and its subject (the affected node, device, volume or the like).

@@ -16,14 +16,14 @@ use crate::convert::device_id;
 use crate::health;
 use crate::leader::{Action, Context, Leader, LeaderConfig, MemberInfo, ProposalId};
 use crate::raft::{MetaStatus, PeerProgress};
+use crate::state::access::tests::{caller, principal};
 use crate::state::access::{Access, Caller};
-use crate::state::access_tests::{caller, principal};
+use crate::state::cluster::upgrade::Program;
 use crate::state::command::{Command, DeviceRegistration, Logged, RegisterNode};
 use crate::state::model::Member;
 use crate::state::recovery::RecoveryParams;
 use crate::state::recovery::tests::restart;
 use crate::state::tests::{Fixture, device, node, registration};
-use crate::state::upgrade::Program;
 use crate::state::{Outcome, State, samples};
 
 /// Raft member id of the server under test.

@@ -12,9 +12,9 @@ use crate::convert::members;
 use crate::leader::ClusterView;
 use crate::limits::{CAUGHT_UP_ENTRIES, FIRST_REPORTS_MS, RESTART_SETTLE_MS};
 use crate::state::Refusal;
+use crate::state::cluster::restarts::{ReserveRestart, Server, must_wait};
+use crate::state::cluster::upgrade::{NoteProgram, ProcessRef, ProcessVersion, RaiseFeatureLevel};
 use crate::state::command::Command;
-use crate::state::restarts::{ReserveRestart, Server, must_wait};
-use crate::state::upgrade::{NoteProgram, ProcessRef, ProcessVersion, RaiseFeatureLevel};
 
 impl ClusterView<'_> {
     pub(crate) fn servers(&self) -> impl Iterator<Item = ProcessVersion<'_>> {

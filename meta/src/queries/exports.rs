@@ -8,7 +8,7 @@ use cairn_proto::ids::VolumeId;
 use crate::leader::ClusterView;
 use crate::limits::UNHEALTHY_MAX;
 use crate::state::access::{Access, Rpc};
-use crate::state::exports;
+use crate::state::cluster::exports;
 
 /// Returns the volume name and a description of the VM that uses it, for up to `UNHEALTHY_MAX` of `volumes`. Skips
 /// volumes that the caller may not see.

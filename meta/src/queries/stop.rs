@@ -10,9 +10,9 @@ use crate::convert::{device_named, members};
 use crate::leader::ClusterView;
 use crate::limits::UNHEALTHY_MAX;
 use crate::state::access::{Access, Rpc};
-use crate::state::exports::Export;
+use crate::state::cluster::exports::Export;
 use crate::state::hosts::{host_of, hosts_of_node};
-use crate::state::outage::Outage;
+use crate::state::replicas::outage::Outage;
 use crate::state::{Refusal, State};
 
 /// Loopback host names. All processes of a single-machine test cluster use them, so they do not identify a host.

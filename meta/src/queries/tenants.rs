@@ -7,7 +7,7 @@ use cairn_api::admin::*;
 use crate::leader::ClusterView;
 use crate::limits::USAGE_WAIT_MS;
 use crate::state::model::DeviceState;
-use crate::state::tenants;
+use crate::state::policy::tenants;
 
 /// Whether all working devices have reported their space usage to this leader. Also true after `USAGE_WAIT_MS`, in case
 /// a device never reports.

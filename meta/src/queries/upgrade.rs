@@ -11,9 +11,9 @@ use crate::leader::ClusterView;
 use crate::limits::{PAGE_MAX, STOP_VISITS_MAX};
 use crate::queries::stop::{LOCAL_HOSTS, hosts_of_export};
 use crate::state::Refusal;
+use crate::state::cluster::restarts::{ReserveRestart, Server};
+use crate::state::cluster::upgrade::{ProcessRef, ProcessVersion};
 use crate::state::hosts::{host_of, hosts_of_node};
-use crate::state::restarts::{ReserveRestart, Server};
-use crate::state::upgrade::{ProcessRef, ProcessVersion};
 
 impl ClusterView<'_> {
     /// Returns the metadata server and storage nodes that restart with the host `name`. `name` may also identify a

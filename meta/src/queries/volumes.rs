@@ -9,7 +9,7 @@ use cairn_proto::ids::VolumeId;
 use crate::convert::{effective_compression, to_failure_domain, to_on_full, to_volume};
 use crate::leader::ClusterView;
 use crate::state::access::{Access, Rpc};
-use crate::state::lookup::{Audience, Listing};
+use crate::state::collections::lookup::{Audience, Listing};
 
 /// Builds the API message for volume `id`, including the space usage that nodes have reported. The volume must exist.
 pub fn with_usage(cluster: &ClusterView<'_>, id: VolumeId) -> Volume {

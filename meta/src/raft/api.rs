@@ -9,8 +9,8 @@ use cairn_proto::planted::Planted;
 
 use crate::limits::*;
 use crate::log::LogError;
+use crate::state::codec::snapshot::StateError;
 use crate::state::command::{CommandError, Logged};
-use crate::state::snapshot::StateError;
 use crate::state::{Outcome, Refusal};
 
 /// Id that matches the outcome of a proposal or read to its request. Chosen by the caller; must be unique during the

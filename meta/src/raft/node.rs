@@ -19,9 +19,9 @@ use super::message::{decode_message, encode_message};
 use super::storage::LogMirror;
 use crate::limits::*;
 use crate::log::LogStore;
+use crate::state::codec::snapshot::check_level;
 use crate::state::command::{ClusterCommand, Command, CommandError, Logged};
 use crate::state::model::State;
-use crate::state::snapshot::check_level;
 use crate::state::{Outcome, Refusal};
 
 /// One member of the metadata Raft group, without its own clock, sockets or threads.

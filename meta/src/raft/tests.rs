@@ -11,12 +11,12 @@ use cairn_proto::time::Time;
 use super::*;
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::log::memory::MemoryLogStore;
+use crate::state::cluster::upgrade::Program;
 use crate::state::command::{
     AddMember, AdvanceLockClock, Attach, Command, InitCluster, NoteProgram, RaiseFeatureLevel, RemoveMember,
     UpdateMember,
 };
 use crate::state::tests::{GIB, attach, create, node};
-use crate::state::upgrade::Program;
 use crate::state::{Outcome, Refusal};
 
 /// Numbers that look random and are the same in every run (xorshift64*).

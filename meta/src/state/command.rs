@@ -14,16 +14,24 @@ pub use super::history::{
 };
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::access::Caller;
-pub use crate::state::audit_events::{NoteBackup, NoteRead};
+pub use crate::state::access::logins::{CloseSession, CreateSignInCode, NoteFailedSignIn, OpenSession, SetPassword};
+pub use crate::state::access::principals::{
+    AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
+};
+pub use crate::state::access::root::{EndRootStep, NoteRootStep, RotateRoot};
+pub use crate::state::access::split::SplitPrincipal;
 pub use crate::state::backups::instant::{FinishInstantRestore, NoteOriginDamage, QueueInstantRestore};
 pub use crate::state::backups::usage::{NoteUsage, QueueSweep};
 pub use crate::state::backups::{CancelJob, DropSeries, ExpectBackups, FinishJob, ForgetStore, QueueJob};
 pub use crate::state::backups::{ClaimTarget, QueueRestoreInPlace, SaveCheckpoint};
+pub use crate::state::cluster::exports::{RegisterExport, RemoveExport};
+pub use crate::state::cluster::restarts::{CancelRestart, ReserveRestart};
+pub use crate::state::cluster::settings::ChangeSettings;
+pub use crate::state::cluster::twins::NoteTwin;
+pub use crate::state::cluster::upgrade::{NoteProgram, NoteReady, NoteTestLevel, RaiseFeatureLevel};
+pub use crate::state::cluster::versions::NoteVersion;
 use crate::state::codec::{Codec, Decoder, Encoder, TEST_LEVEL, record, variants};
-pub use crate::state::compression::{EndCompaction, StartCompaction};
 pub use crate::state::events::NoteWaits;
-pub use crate::state::exports::{RegisterExport, RemoveExport};
-pub use crate::state::guest_errors::{AcknowledgeGuestErrors, NoteGuestErrors};
 pub use crate::state::guests::{ArbitrateClaim, EvictVolume};
 pub use crate::state::history::{
     CloneHead, CloneVolume, CloseSpans, CreateSnapshots, DeleteSnapshots, EndAttempt, EndOrigin, EvictGuests,
@@ -32,43 +40,35 @@ pub use crate::state::history::{
 pub use crate::state::hosts::{DrainHost, FinishHostDrain, RemoveHost};
 pub use crate::state::hosts::{EndHostMaintenance, NoteMemberCredential, RegisterHost, StartHostMaintenance};
 use crate::state::identity::IdentitySource;
-pub use crate::state::labels::UpdateVolume;
-pub use crate::state::load_archive::NoteLoad;
-pub use crate::state::logins::{CloseSession, CreateSignInCode, NoteFailedSignIn, OpenSession, SetPassword};
 pub use crate::state::mirrors::{
     AdoptInterval, BeginPoint, BookmarkPoints, ClaimMirror, CloseTicket, CommitPoint, CreateMirror, DeleteMirror,
     DemoteMirror, FenceMirror, FinishSwitchover, MakeOffer, PreparePoint, PromoteMirror, ReleasePoints,
     RemoveMirrorVolumes, SaveCursor, SyncMirror, TakeOffer, TestMirror, UpdateMirror,
 };
 use crate::state::model::{FailureDomain, MovePurpose, VolumeKey};
-pub use crate::state::mutes::{EndMute, MuteProblem};
+pub use crate::state::monitoring::audit_events::{NoteBackup, NoteRead};
+pub use crate::state::monitoring::guest_errors::{AcknowledgeGuestErrors, NoteGuestErrors};
+pub use crate::state::monitoring::load_archive::NoteLoad;
+pub use crate::state::monitoring::mutes::{EndMute, MuteProblem};
 pub use crate::state::nodes::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
 pub use crate::state::notifications::{AddReceiver, NoteDelivery, NoteProblems, RemoveReceiver};
-pub use crate::state::principals::{
-    AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
-};
-pub use crate::state::profiles::{SetProfile, UpdateDevice, UpdateNode};
+pub use crate::state::policy::profiles::{SetProfile, UpdateDevice, UpdateNode};
+pub use crate::state::policy::qos::{InheritLimits, SetVolumeLimits};
+pub use crate::state::policy::tenants::{DeleteTenant, NoteTenantUsage, SetTenant};
 pub use crate::state::protection::{AdmitPrincipal, DropFormerKeys};
-pub use crate::state::qos::{InheritLimits, SetVolumeLimits};
 pub use crate::state::recovery::{
     AdoptVolume, ConfirmPrincipal, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal,
     RestoreRevoked,
 };
-pub use crate::state::redundancy::{AddReplica, ConfirmQuorum};
-pub use crate::state::restarts::{CancelRestart, ReserveRestart};
-pub use crate::state::root::{EndRootStep, NoteRootStep, RotateRoot};
+pub use crate::state::replicas::redundancy::{AddReplica, ConfirmQuorum};
 pub use crate::state::schedules::ChangeSchedules;
 pub use crate::state::schedules::upkeep::CancelExpiry;
 pub use crate::state::sets::NoteDomain;
-pub use crate::state::settings::ChangeSettings;
-pub use crate::state::split::SplitPrincipal;
 pub use crate::state::targets::{AdvanceDenials, AllowInitiator, DenyInitiator, RegisterPortal};
-pub use crate::state::tenants::{DeleteTenant, NoteTenantUsage, SetTenant};
-pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
-pub use crate::state::twins::NoteTwin;
-pub use crate::state::upgrade::{NoteProgram, NoteReady, NoteTestLevel, RaiseFeatureLevel};
-pub use crate::state::versions::NoteVersion;
-pub use crate::state::volume_settings::{SettingsPatch, VolumeSettings};
+pub use crate::state::volumes::compression::{EndCompaction, StartCompaction};
+pub use crate::state::volumes::labels::UpdateVolume;
+pub use crate::state::volumes::settings::{SettingsPatch, VolumeSettings};
+pub use crate::state::volumes::trash::{PurgeVolume, RestoreVolume, TrashVolume};
 
 /// Version of the command encoding; the first byte of every command.
 pub const COMMAND_FORMAT: u8 = 2;

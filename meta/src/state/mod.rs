@@ -6,82 +6,36 @@
 //! command.
 
 pub mod access;
-#[cfg(test)]
-pub(crate) mod access_tests;
-mod audit_events;
 pub mod backups;
+pub mod cluster;
 pub mod codec;
+pub mod collections;
 pub mod command;
-pub mod compression;
-pub mod devices;
 mod dispatch;
-mod drain;
 pub mod events;
-pub mod exports;
-mod groups;
-mod growth;
-pub mod guest_errors;
 pub mod guests;
-mod healing;
-#[cfg(test)]
-mod healing_tests;
 pub mod history;
 pub mod hosts;
 pub mod identity;
-mod index;
-pub mod labels;
-pub mod load_archive;
-pub mod logins;
-#[cfg(test)]
-mod logins_tests;
-pub(crate) mod lookup;
-pub mod map;
-mod members;
 pub mod mirrors;
 pub mod model;
-pub mod mutes;
+pub mod monitoring;
 pub mod nodes;
-#[cfg(test)]
-mod nodes_tests;
 pub mod notifications;
-pub mod on_full;
-pub mod outage;
-mod own_devices;
-pub mod parts;
 pub(crate) mod placement;
-pub mod principals;
-pub mod profiles;
+pub mod policy;
 #[cfg(test)]
 mod properties;
 pub mod protection;
-pub mod qos;
-pub mod reclaim;
 pub mod recovery;
-pub mod redundancy;
-pub mod restarts;
-pub mod root;
+pub mod replicas;
 pub mod samples;
 pub mod schedules;
 pub mod sets;
-pub mod settings;
-pub mod severity;
-pub mod snapshot;
-pub mod space;
-pub mod split;
 pub mod targets;
-pub mod tenants;
 #[cfg(test)]
 pub(crate) mod tests;
-pub mod trash;
-pub mod twins;
-pub mod upgrade;
-#[cfg(test)]
-mod upgrade_tests;
-mod versions;
-mod volume_keys;
-pub mod volume_settings;
-mod volumes;
-pub(crate) mod watchlist;
+pub mod volumes;
 
 use crate::state::command::{ClusterCommand, VolumeCommand};
 use std::collections::BTreeMap;
@@ -131,7 +85,7 @@ pub enum Outcome {
     /// The decision on a request by a VM or tool for the right to use a volume.
     ClaimDecided(cairn_proto::guests::Ruling),
     /// The affected principal after the command or, for a revocation, just before it.
-    Principal(principals::Principal),
+    Principal(access::principals::Principal),
     /// The client was granted exclusive write access to the volume. Includes the configurations of the volume's replica
     /// groups as of the commit.
     Attached {
@@ -168,9 +122,9 @@ pub struct DeviceOutcome {
 /// The parts of the state before a command with which [`State::follow_up`] compares. The maps share their memory.
 struct BeforeChange {
     last_event: u64,
-    volumes: map::Map<VolumeId, Volume>,
-    principals: map::Map<String, principals::Principal>,
-    targets: map::Map<VolumeId, targets::Target>,
+    volumes: collections::map::Map<VolumeId, Volume>,
+    principals: collections::map::Map<String, access::principals::Principal>,
+    targets: collections::map::Map<VolumeId, targets::Target>,
 }
 
 impl State {

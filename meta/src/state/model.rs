@@ -12,23 +12,23 @@ use cairn_proto::level::Level;
 use cairn_proto::quorum::Quorums;
 use cairn_proto::replication::{self, GroupConfig, OnFull, Provenance};
 
+use crate::state::access::principals::Principal;
+use crate::state::cluster::members::Members;
+use crate::state::cluster::settings::Settings;
+use crate::state::codec::parts::tables;
 use crate::state::codec::{Codec, Decoder, Encoder, TEST_LEVEL, numbered, record};
-use crate::state::compression::Compression;
+use crate::state::collections::index::Groups;
+use crate::state::collections::lookup::Lookup;
+use crate::state::collections::map::Map;
 use crate::state::guests::Guests;
 use crate::state::history::History;
-use crate::state::index::Groups;
-use crate::state::labels::VolumeAttributes;
-use crate::state::lookup::Lookup;
-use crate::state::map::Map;
-use crate::state::members::Members;
 use crate::state::nodes::DeviceAttributes;
-use crate::state::parts::tables;
-use crate::state::principals::Principal;
-use crate::state::qos::VolumeQos;
+use crate::state::nodes::space::UsageDays;
+use crate::state::policy::qos::VolumeQos;
 use crate::state::recovery::Recovery;
-use crate::state::settings::Settings;
-use crate::state::space::UsageDays;
-use crate::state::trash::TrashRecord;
+use crate::state::volumes::compression::Compression;
+use crate::state::volumes::labels::VolumeAttributes;
+use crate::state::volumes::trash::TrashRecord;
 
 record! {
     /// Physical location of a device, from the outermost level inwards; the device itself is the innermost level. Empty
@@ -232,7 +232,7 @@ record! {
         /// token.
         pub holder_revoked: bool,
         /// The change of `replicas` and `write_quorum` that is in progress.
-        pub replica_change: Option<super::redundancy::ReplicaChange>,
+        pub replica_change: Option<super::replicas::redundancy::ReplicaChange>,
         /// The protection that a metadata recovery has lost, until an operator has acknowledged that.
         pub losses: super::recovery::Losses,
         /// Unix time in milliseconds of the command `NoteTestLevel`, so that tests have descriptors of a later level.
@@ -407,12 +407,12 @@ tables! {
         pub(crate) cluster: Option<ClusterId>,
         pub(crate) incarnation: ClusterIncarnation,
         pub(crate) recovery: Recovery,
-        pub(crate) upgrade: super::upgrade::Upgrade,
+        pub(crate) upgrade: super::cluster::upgrade::Upgrade,
         /// Software versions that the cluster has run, each with the Unix time in milliseconds at which it was
         /// recorded.
-        pub(crate) versions: Vec<(u64, super::versions::NoteVersion)>,
+        pub(crate) versions: Vec<(u64, super::cluster::versions::NoteVersion)>,
         /// The running and the last ended compactions.
-        pub(crate) compression: super::compression::CompressionState,
+        pub(crate) compression: super::volumes::compression::CompressionState,
         /// Id of the most recently created volume. See [`State::is_deleted`].
         pub(crate) last_volume: u64,
         pub(crate) last_node: u64,
@@ -424,28 +424,28 @@ tables! {
         /// unnecessary ones can be dropped.
         pub(crate) releases: u64,
         pub(crate) principals: Map<String, Principal>,
-        pub(crate) logins: super::logins::Logins,
-        pub(crate) trust: super::root::Trust,
+        pub(crate) logins: super::access::logins::Logins,
+        pub(crate) trust: super::access::root::Trust,
         pub(crate) volumes: Map<VolumeId, Volume>,
         pub(crate) targets: super::targets::TargetState,
         pub(crate) mirrors: super::mirrors::MirrorTables,
         pub(crate) groups: Groups,
         pub(crate) devices: Map<DeviceId, Device>,
         pub(crate) nodes: Map<NodeId, Node>,
-        pub(crate) exports: Map<String, super::exports::Export>,
-        pub(crate) guest_errors: super::guest_errors::GuestErrorState,
-        pub(crate) twins: super::twins::Twins,
+        pub(crate) exports: Map<String, super::cluster::exports::Export>,
+        pub(crate) guest_errors: super::monitoring::guest_errors::GuestErrorState,
+        pub(crate) twins: super::cluster::twins::Twins,
         pub(crate) hosts: super::hosts::Hosts,
         pub(crate) sets: super::sets::SetState,
         pub(crate) settings: Settings,
         pub(crate) upkeep: super::schedules::upkeep::UpkeepState,
         pub(crate) usage_days: UsageDays,
         /// The I/O load of the last week.
-        pub(crate) load_archive: super::load_archive::LoadArchive,
+        pub(crate) load_archive: super::monitoring::load_archive::LoadArchive,
         pub(crate) backups: super::backups::BackupState,
         /// The bytes that each backup store holds.
         pub(crate) store_usage: super::backups::usage::Usage,
-        pub(crate) tenants: Map<String, super::tenants::Tenant>,
+        pub(crate) tenants: Map<String, super::policy::tenants::Tenant>,
         pub(crate) protection: super::protection::Protection,
         pub(crate) members: Members,
         pub(crate) notifications: super::notifications::NotificationState,
@@ -530,7 +530,7 @@ impl State {
     }
 
     /// Returns the registered exports (the processes that serve volumes to VMs), by name.
-    pub fn exports(&self) -> &Map<String, super::exports::Export> {
+    pub fn exports(&self) -> &Map<String, super::cluster::exports::Export> {
         &self.exports
     }
 

@@ -21,9 +21,9 @@ use cairn_proto::replication::{GroupConfig, Provenance};
 use cairn_proto::views::{StampedTable, ViewTable};
 use cairn_proto::volume_report::VolumeReport;
 
+use super::collections::map::Map;
 use super::command::{Command, CreateVolume, DeviceRegistration, InitCluster, Logged, RegisterNode};
 use super::identity::IdentitySource;
-use super::map::Map;
 use super::model::{FailureDomain, Member, State, Volume};
 use crate::state::command::VolumeSettings;
 

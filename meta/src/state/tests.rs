@@ -8,9 +8,9 @@ use cairn_proto::ids::*;
 use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::limits::VOLUME_BYTES_MAX;
 
+use super::codec::snapshot::StateError;
 use super::command::*;
 use super::model::*;
-use super::snapshot::StateError;
 use super::*;
 use crate::limits::*;
 

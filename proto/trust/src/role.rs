@@ -1,4 +1,4 @@
-//! The roles of principals. `meta/src/state/access.rs` defines which calls each role may make.
+//! The roles of principals. `meta/src/state/access/mod.rs` defines which calls each role may make.
 
 use std::fmt;
 use std::str::FromStr;

@@ -18,9 +18,9 @@ use cairn_meta::leader::{Action, Context, Leader, LeaderConfig, MemberInfo, Prop
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{MetaAction, MetaNode, NodeConfig, NodeError, RequestOutcome, Ticket};
 use cairn_meta::state::Refusal;
+use cairn_meta::state::cluster::upgrade::Program;
 use cairn_meta::state::command::{ChangeSettings, Command, InitCluster, Logged, ReplicaCommand, SnapshotCommand};
 use cairn_meta::state::model::{MovePurpose, State};
-use cairn_meta::state::upgrade::Program;
 use cairn_proto::ids::ClusterId;
 use cairn_proto::ids::NodeId;
 use cairn_proto::level::Level;

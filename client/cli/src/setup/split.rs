@@ -7,7 +7,7 @@ use std::net::TcpListener;
 
 use cairn_api::admin::{ServiceKey, SplitCredentialRequest, SplitCredentialResponse};
 use cairn_api::{ClientError, Code, MetaClient};
-use cairn_meta::state::split::is_shared;
+use cairn_meta::state::access::split::is_shared;
 use cairn_ops::Failure;
 use cairn_proto::keys::Roots;
 use cairn_trust::{Certificate, Credential};

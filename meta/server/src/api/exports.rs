@@ -6,7 +6,8 @@ use cairn_api::Code;
 use cairn_api::admin::*;
 use cairn_meta::limits::EXPORT_PAGE_MAX;
 use cairn_meta::queries::exports::to_export;
-use cairn_meta::state::{Refusal, exports};
+use cairn_meta::state::Refusal;
+use cairn_meta::state::cluster::exports;
 use tonic::Status;
 
 use crate::api::call::Call;

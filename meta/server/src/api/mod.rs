@@ -2,7 +2,7 @@
 //!
 //! Each RPC consists of a line in its file's `service!` invocation and a handler function of the same name. A handler
 //! can access the replicated state only through its [`Call`](call::Call), which authorizes the caller against the role
-//! table in `state/access.rs`.
+//! table in `state/access/mod.rs`.
 
 /// Declares the methods of a gRPC service. Each line gives the method's name (which also selects its row in the role
 /// table), its kind (a constructor of [`router::Method`]), and its handler.

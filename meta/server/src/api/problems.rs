@@ -7,10 +7,11 @@ use cairn_meta::health;
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::problems::{matches_key, to_mute};
 use cairn_meta::queries::affected_volumes;
+use cairn_meta::state::Refusal;
 use cairn_meta::state::access::Access;
 use cairn_meta::state::command::AcknowledgeGuestErrors;
-use cairn_meta::state::mutes::{EndMute, MuteProblem};
-use cairn_meta::state::{Refusal, mutes};
+use cairn_meta::state::monitoring::mutes;
+use cairn_meta::state::monitoring::mutes::{EndMute, MuteProblem};
 use tonic::Status;
 
 use crate::api::call::Call;

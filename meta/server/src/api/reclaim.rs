@@ -6,7 +6,7 @@ use cairn_meta::leader::ClusterView;
 use cairn_meta::limits::RECLAIM_ROUNDS_MAX;
 use cairn_meta::state::access::Access;
 use cairn_meta::state::command::Command;
-use cairn_meta::state::reclaim::{Demand, ReclaimPlanner, is_shortage};
+use cairn_meta::state::volumes::reclaim::{Demand, ReclaimPlanner, is_shortage};
 use cairn_proto::planted::Planted;
 use tonic::Status;
 

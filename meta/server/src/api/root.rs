@@ -1,4 +1,4 @@
-//! Handlers for the RPCs that rotate the cluster's root key. `state/root.rs` defines the steps, and
+//! Handlers for the RPCs that rotate the cluster's root key. `state/access/root.rs` defines the steps, and
 //! `server/root_steps.rs` tracks which processes each step waits for.
 
 use std::collections::BTreeSet;

@@ -18,7 +18,7 @@ use cairn_meta::state::access::{Access, Rpc};
 use cairn_meta::state::codec::Codec as _;
 use cairn_meta::state::command::VolumeRef;
 use cairn_meta::state::history::{RequestId, RollbackTarget, SnapshotOptions};
-use cairn_meta::state::reclaim::Demand;
+use cairn_meta::state::volumes::reclaim::Demand;
 use cairn_meta::state::{Refusal, command};
 use cairn_proto::ids::{Layer, VolumeId};
 use tokio::time::Instant;

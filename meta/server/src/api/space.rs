@@ -6,10 +6,11 @@ use cairn_api::admin::*;
 use cairn_meta::convert::{compression, invalid, on_full, spread, to_failure_domain, to_on_full};
 use cairn_meta::limits::DEFAULT_REPLICAS;
 use cairn_meta::queries;
-use cairn_meta::state::labels::edited;
 use cairn_meta::state::model::Spread;
-use cairn_meta::state::profiles::Medium;
-use cairn_meta::state::{Refusal, State, command, profiles};
+use cairn_meta::state::policy::profiles;
+use cairn_meta::state::policy::profiles::Medium;
+use cairn_meta::state::volumes::labels::edited;
+use cairn_meta::state::{Refusal, State, command};
 use tonic::Status;
 
 use crate::api::call::Call;
@@ -109,7 +110,7 @@ fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command:
         qos: request.limits.unwrap_or_default().applied_to(old.qos),
         on_full: on_full(request.on_full)?.unwrap_or(old.on_full),
         compresses: compression(request.compression)?.map_or(old.compresses, |it| {
-            it != cairn_meta::state::compression::Compression::Off
+            it != cairn_meta::state::volumes::compression::Compression::Off
         }),
     };
     if request.create && state.profile(&name).is_ok_and(|known| *known != new) {

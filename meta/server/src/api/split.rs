@@ -5,7 +5,7 @@ use cairn_api::admin::{SplitCredentialRequest, SplitCredentialResponse, State};
 use cairn_meta::convert::invalid;
 use cairn_meta::leader::ClusterView;
 use cairn_meta::state::Refusal;
-use cairn_meta::state::split::{SplitPrincipal, service_name};
+use cairn_meta::state::access::split::{SplitPrincipal, service_name};
 use cairn_trust::{Role, Roles};
 use tonic::Status;
 

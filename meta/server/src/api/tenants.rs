@@ -5,9 +5,10 @@ use cairn_meta::convert::invalid;
 use cairn_meta::leader::ClusterView;
 use cairn_meta::queries::tenants::{is_usage_known, to_tenant};
 use cairn_meta::state::access::{Access, Rpc};
+use cairn_meta::state::command;
 use cairn_meta::state::command::Command;
-use cairn_meta::state::tenants::{NO_QUOTA, no_tenant};
-use cairn_meta::state::{command, tenants};
+use cairn_meta::state::policy::tenants;
+use cairn_meta::state::policy::tenants::{NO_QUOTA, no_tenant};
 use tonic::Status;
 
 use crate::api::call::{Call, refusal_status};

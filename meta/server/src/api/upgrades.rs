@@ -6,8 +6,8 @@ use cairn_api::admin::*;
 use cairn_meta::convert::invalid;
 use cairn_meta::limits::RESTART_RESERVED_MS;
 use cairn_meta::queries::upgrade::upgrade;
+use cairn_meta::state::cluster::restarts::{CancelRestart, ReserveRestart};
 use cairn_meta::state::command::Command;
-use cairn_meta::state::restarts::{CancelRestart, ReserveRestart};
 use tonic::Status;
 
 use crate::api::call::Call;

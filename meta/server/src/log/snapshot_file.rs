@@ -24,8 +24,8 @@ use crate::log::reserve;
 use cairn_meta::limits::{SNAPSHOT_SPACE_PAUSES_MS, UNSYNCED_BYTES_MAX, WRITE_BYTES};
 use cairn_meta::log::LogError;
 use cairn_meta::state::State;
-use cairn_meta::state::parts::{PartReader, PartWriter};
-use cairn_meta::state::snapshot::{StateError, read_level};
+use cairn_meta::state::codec::parts::{PartReader, PartWriter};
+use cairn_meta::state::codec::snapshot::{StateError, read_level};
 
 const MAGIC: &[u8; 8] = b"CAIRNSNP";
 pub(crate) const CURRENT: &str = "snapshot";

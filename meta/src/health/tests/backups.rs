@@ -17,8 +17,8 @@ use crate::state::backups::tests::{backup, done, failed, order, queue};
 
 use crate::state::backups::{Damage, FinishJob, JobKind};
 use crate::state::history::tests::V;
-use crate::state::labels::UpdateVolume;
-use crate::state::labels::tests::update;
+use crate::state::volumes::labels::UpdateVolume;
+use crate::state::volumes::labels::tests::update;
 
 /// Lets `seconds` pass in which `mover` reports that it serves the store.
 fn pass_with_mover(rig: &mut Rig, mover: &Caller, seconds: u64) {

@@ -7,7 +7,7 @@ use cairn_proto::ids::{DeviceId, Incarnation};
 use super::{Case, Cured, DEVICE_1, eject_device_1, start_nodes, with_volume};
 use crate::health::operator;
 use crate::leader::testing::{Rig, disk};
-use crate::state::access_tests::revoke;
+use crate::state::access::tests::revoke;
 use crate::state::command::ChangeSettings;
 use crate::state::tests::device;
 

@@ -15,14 +15,14 @@ use crate::leader::testing::{OWN_ID, Rig, VERSION};
 use crate::queries::affected_volumes;
 use crate::state::State;
 use crate::state::access::Caller;
-use crate::state::access_tests::{caller, principal};
+use crate::state::access::tests::{caller, principal};
+use crate::state::cluster::exports::Export;
 use crate::state::command::{
     AcknowledgeGuestErrors, ConfigureGroups, CreateVolume, EvictVolume, GroupChange, SetTenant, VolumeSettings,
 };
-use crate::state::exports::Export;
 use crate::state::guests::{ArbitrateClaim, Liveness};
 use crate::state::history::tests::V;
-use crate::state::tenants::Quotas;
+use crate::state::policy::tenants::Quotas;
 use crate::state::tests::{GIB, attach, by_name, create, forced_claim};
 
 /// Returns a cluster in which guest 1 has volume `v`, and the credential of its export.

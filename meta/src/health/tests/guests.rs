@@ -10,7 +10,7 @@ use crate::leader::exports::registration;
 use crate::leader::testing::{Rig, VERSION};
 use crate::limits::SNAPSHOT_FREE_PERCENT_MIN;
 use crate::state::access::Caller;
-use crate::state::exports::Export;
+use crate::state::cluster::exports::Export;
 use crate::state::history::tests::V;
 use crate::state::tests::attach;
 

@@ -75,7 +75,7 @@ pub(super) fn the_key_of_a_removed_metadata_host_is_exposed_until_a_rotation_fin
 fn a_rotation_that_began_before_the_removal_does_not_end_the_exposure() {
     let mut rig = with_metadata_host();
     begin_rotation(&mut rig, 1, 2);
-    rig.apply(crate::state::access_tests::revoke("m3", false));
+    rig.apply(crate::state::access::tests::revoke("m3", false));
     finish_rotation(&mut rig);
     assert_eq!(codes(&mut rig), ["root-exposed"]);
     begin_rotation(&mut rig, 2, 3);

@@ -29,9 +29,9 @@ use crate::health::operator;
 use crate::leader::testing::Rig;
 use crate::limits::NODE_SILENCE_MS;
 use crate::state::command::UpdateVolume;
-use crate::state::labels::tests::update;
 use crate::state::schedules::Schedule;
 use crate::state::tests::{GIB, attach, create};
+use crate::state::volumes::labels::tests::update;
 
 /// Generates a test for each row, and an exhaustive `match`, so that a problem code without a row does not compile.
 macro_rules! scenarios {

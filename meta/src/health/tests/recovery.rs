@@ -10,11 +10,11 @@ use cairn_proto::volume_report::VolumeReport;
 use super::{Case, Cured, DEVICE_1, problems, start_nodes};
 use crate::leader::testing::Rig;
 use crate::state::State;
+use crate::state::cluster::upgrade::{NoteProgram, Program};
 use crate::state::command::{AdoptVolume, CreateVolume, DiscardFound, NoteFound, RegisterNode};
 use crate::state::history::tests::{V, W, clone};
 use crate::state::recovery::tests::{finish, holding, told};
 use crate::state::tests::{GIB, attach, create, device, node, registration};
-use crate::state::upgrade::{NoteProgram, Program};
 
 /// Returns a cluster in which client 1 has attached volume `v`, and a backup of its metadata from before `v` existed.
 fn with_backup() -> (Rig, State) {

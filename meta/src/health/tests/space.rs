@@ -9,8 +9,8 @@ use crate::limits::{FULL_PERCENT, NEARLY_FULL_PERCENT};
 use crate::state::command::{CreateVolume, SetProfile, SetTenant, UpdateDevice, VolumeSettings};
 use crate::state::history::tests::V;
 use crate::state::model::Spread;
-use crate::state::profiles::{Medium, Profile};
-use crate::state::tenants::Quotas;
+use crate::state::policy::profiles::{Medium, Profile};
+use crate::state::policy::tenants::Quotas;
 use crate::state::tests::{GIB, create, device};
 
 /// Makes all three devices report that volume `V` uses `blocks` blocks.

@@ -9,7 +9,7 @@ use crate::leader::testing::Rig;
 use crate::limits::{COMMAND_SILENCE_MS, SCHEDULE_PAUSE_MS, SNAPSHOT_FREE_PERCENT_MIN};
 use crate::state::command::{Attach, ChangeSettings, DeleteVolume};
 use crate::state::history::tests::{V, clone};
-use crate::state::redundancy::tests::{create_with, set};
+use crate::state::replicas::redundancy::tests::{create_with, set};
 use crate::state::tests::{GIB, attach, by_name, create};
 
 fn report_damage(rig: &mut Rig, is_damaged: bool) {

@@ -15,7 +15,7 @@ use cairn_proto::time::Time;
 use super::shares::{JobClass, Share, Slots};
 use crate::limits::{FIRST_REPORTS_MS, MOVER_ATTENTIVE_MS, MOVER_LEASE_MS, MOVERS_MAX};
 use crate::state::backups::{Job, JobKind, JobSpec};
-use crate::state::upgrade::{ProcessRef, ProcessVersion};
+use crate::state::cluster::upgrade::{ProcessRef, ProcessVersion};
 use crate::state::{Refusal, State};
 
 /// Identifies a mover (a process that executes backup jobs) by its principal's name and an id that the process chooses

@@ -12,9 +12,9 @@ use super::movers::{Mover, MoverId};
 use crate::convert::single_line;
 use crate::leader::ClusterView;
 use crate::limits::TEXT_BYTES_MAX;
+use crate::state::access::principals::Principal;
 use crate::state::command::{Command, FinishInstantRestore, FinishJob};
 use crate::state::model::VolumeKey;
-use crate::state::principals::Principal;
 use crate::state::{Refusal, State};
 
 /// Returns the backups that `mover` must serve.

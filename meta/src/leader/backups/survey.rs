@@ -11,7 +11,7 @@ use super::movers::Movers;
 use crate::limits::FAILURE_SHOWN_MS;
 use crate::state::State;
 use crate::state::backups::{DropSeries, METADATA_ID, SeriesKey};
-use crate::state::watchlist::SweepCursor;
+use crate::state::collections::watchlist::SweepCursor;
 
 /// Status of one volume's backups in one store.
 #[derive(Debug)]

@@ -21,14 +21,14 @@ use crate::leader::heal::Observations;
 use crate::leader::retention::{PlanInputs, Retention, Usage};
 use crate::leader::snapshot_jobs::{Action, SnapshotJobs};
 use crate::limits::*;
-use crate::state::access_tests::caller;
+use crate::state::access::tests::caller;
 use crate::state::backups::tests::{done, failed, order, queue, restore};
 use crate::state::backups::{Damage, FinishJob, JobKind, JobSpec};
 use crate::state::command::{ChangeSchedules, Command, CreateVolume, ForgetStore, Logged};
 use crate::state::history::tests::V;
-use crate::state::labels::tests::update;
 use crate::state::schedules::{ClusterSchedule, Schedule, Selector};
 use crate::state::tests::{Fixture, attach, create};
+use crate::state::volumes::labels::tests::update;
 use crate::state::{Outcome, Refusal};
 
 const HOUR: u64 = 3_600_000;

@@ -11,10 +11,10 @@ use super::movers::Movers;
 use crate::limits::{EXPIRY_EVERY_MS, EXPIRY_JOBS_MAX, UPKEEP_RETRY_MS};
 use crate::state::State;
 use crate::state::backups::{Job, JobKind, JobSpec, METADATA_ID, QueueJob, SeriesKey};
+use crate::state::collections::watchlist::SweepCursor;
 use crate::state::history::RequestId;
 use crate::state::schedules::Timing;
 use crate::state::schedules::upkeep::UpkeepTask;
-use crate::state::watchlist::SweepCursor;
 
 /// First number in the request ids of upkeep jobs. The leader's other jobs of the same millisecond have lower ones.
 const FIRST_REQUEST: u128 = 1 << 32;

@@ -12,8 +12,8 @@ use crate::leader::{Context, Leader};
 use crate::limits::{COMPACTION_STALL_MS, COMPACTIONS_MAX};
 use crate::state::State;
 use crate::state::command::{Command, EndCompaction};
-use crate::state::compression::{CompactionFailure, EndedCompaction};
-use crate::state::space::percent;
+use crate::state::nodes::space::percent;
+use crate::state::volumes::compression::{CompactionFailure, EndedCompaction};
 
 /// The progress of the running compactions, by their ids.
 #[derive(Debug, Default)]

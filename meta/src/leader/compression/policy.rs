@@ -11,9 +11,9 @@ use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 
 use crate::limits::{COMPRESSION_VISITS_MAX, POLICY_EXCLUDED_MAX};
 use crate::state::State;
-use crate::state::compression::CompressionState;
-use crate::state::map::Map;
+use crate::state::collections::map::Map;
 use crate::state::model::{Group, Volume};
+use crate::state::volumes::compression::CompressionState;
 
 /// The volumes that each device must treat specially. Indexed by device, because a device can move to another node.
 #[derive(Debug, Default)]

@@ -8,9 +8,9 @@ use crate::limits::{COMPACTION_STALL_MS, COMPRESSION_VISITS_MAX};
 use crate::queries::volumes::with_usage;
 use crate::state::State;
 use crate::state::command::*;
-use crate::state::compression::{CompactionFailure, Compression};
-use crate::state::redundancy::tests::profile;
+use crate::state::replicas::redundancy::tests::profile;
 use crate::state::tests::{Fixture, GIB, by_name, create, device};
+use crate::state::volumes::compression::{CompactionFailure, Compression};
 
 const V: VolumeId = VolumeId(1);
 

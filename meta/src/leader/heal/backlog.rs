@@ -20,7 +20,7 @@ use crate::limits::{
     TROUBLED_MAX,
 };
 use crate::state::State;
-use crate::state::watchlist::SweepCursor;
+use crate::state::collections::watchlist::SweepCursor;
 
 #[derive(Debug, Default)]
 pub(super) struct Backlog {

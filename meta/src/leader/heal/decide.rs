@@ -25,8 +25,8 @@ use crate::limits::{
 use crate::state::command::AddReplica;
 use crate::state::command::{Command, MoveMember, NoteDevices, ReplaceMember};
 use crate::state::model::{DeviceState, Group, MovePurpose, State, Volume};
+use crate::state::nodes::space::Fullness;
 use crate::state::placement::SpareSelector;
-use crate::state::space::Fullness;
 
 /// Operator-configurable settings for healing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -13,7 +13,7 @@ use cairn_proto::time::Time;
 use super::observations::{AttachmentReport, Observations};
 use crate::limits::{COMMAND_SILENCE_MS, SWEEP_MAX};
 use crate::state::State;
-use crate::state::watchlist::Client;
+use crate::state::collections::watchlist::Client;
 
 /// Compact summary that the leader stores for a healthy volume, instead of the per-group details in the attached
 /// client's status report.

@@ -15,8 +15,8 @@ use super::moves::{healthy_groups, usable};
 use super::observations::Observations;
 use crate::limits::{DRAINS_MAX, EXPLAIN_LOOKS_MAX, REBUILDS_MAX, REPAIRS_PER_NODE_MAX, UNHEALTHY_MAX};
 use crate::state::model::State;
+use crate::state::nodes::space::Fullness;
 use crate::state::placement::{Obstacle, Obstacles, SpareSelector, Vacancy};
-use crate::state::space::Fullness;
 
 /// One entry in the output of `cairn explain heal`: why a replica is still unhealthy, or is still on a device that it
 /// should leave.

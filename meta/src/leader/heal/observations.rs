@@ -22,8 +22,8 @@ use crate::limits::{
     COMMAND_SILENCE_MS, DAMAGED_VOLUMES_MAX, HOLDER_SILENCE_MS, NODE_SILENCE_MS, RATE_SAMPLE_MS,
     REPAIR_WORKER_SILENCE_MS, UNEQUAL_REPLICAS_PAUSE_MS,
 };
+use crate::state::collections::watchlist::Client;
 use crate::state::model::{Device, Group, State, Volume};
-use crate::state::watchlist::Client;
 
 /// Sync status of one replica, as reported by the client that has attached the volume. Blocks are 4096 bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -14,8 +14,8 @@ use crate::limits::{
     LOAD_RESOLUTIONS, LOAD_STEP_MS, LOAD_STEPS, LOAD_VOLUMES_MAX,
 };
 use crate::state::State;
-use crate::state::load_archive::{IoTotals, LoadSeries, LoadTotals, NoteLoad};
-use crate::state::map::Map;
+use crate::state::collections::map::Map;
+use crate::state::monitoring::load_archive::{IoTotals, LoadSeries, LoadTotals, NoteLoad};
 
 /// The I/O that was reported since the leader's last `NoteLoad`.
 #[derive(Debug, Default)]

@@ -29,7 +29,7 @@ use crate::limits::{
     LOAD_DEVICE_HISTORIES_MAX, LOAD_SAMPLES_PER_SECOND, LOAD_SWEEP_INTERVAL, LOAD_VOLUME_HISTORIES_MAX,
     LOAD_VOLUMES_MAX, SLOW_KEPT,
 };
-use crate::state::profiles::Medium;
+use crate::state::policy::profiles::Medium;
 
 /// The leader's in-memory I/O statistics: the latest samples and the histories of volumes and devices.
 #[derive(Debug, Default)]

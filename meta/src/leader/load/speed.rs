@@ -14,7 +14,7 @@ use crate::limits::{
     SLOW_FACTOR, SLOW_FACTOR_OF_FASTEST, SLOW_KEPT, SLOW_OPERATIONS_MIN, SLOW_PAST, SLOW_PEERS_MIN, SLOW_SEEN_MIN,
     STARVED_PERCENT,
 };
-use crate::state::profiles::Medium;
+use crate::state::policy::profiles::Medium;
 
 /// Number of load levels for which a device's usual service time is tracked separately, one for each doubling of its
 /// concurrent load (`pressure`).

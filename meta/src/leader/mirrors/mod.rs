@@ -22,9 +22,9 @@ pub use self::requests::MirrorPlan;
 use crate::leader::backups::movers::MoverId;
 use crate::leader::{Context, Leader};
 use crate::limits::{JOB_REQUEST_TTL_MS, MIRROR_LEASE_MS, MIRROR_SPACE_CHECKS_MAX, RETENTION_COMMANDS_MAX};
+use crate::state::collections::map::Map;
 use crate::state::command::{AdoptInterval, Command};
 use crate::state::history::RequestId;
-use crate::state::map::Map;
 use crate::state::mirrors::{Mirror, MirrorRole};
 use crate::state::{Refusal, State};
 

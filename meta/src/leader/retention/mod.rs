@@ -34,9 +34,9 @@ use crate::limits::{
     FIRST_REPORTS_MS, LOCK_CLOCK_STEP_MS, RECLAIM_INTERVAL_MS, RETENTION_COMMANDS_MAX, ROOM_INTERVAL_MS, UNHEALTHY_MAX,
 };
 use crate::state::State;
+use crate::state::collections::watchlist::SweepCursor;
 use crate::state::command::{AdvanceLockClock, Command};
-use crate::state::reclaim::is_shortage;
-use crate::state::watchlist::SweepCursor;
+use crate::state::volumes::reclaim::is_shortage;
 
 /// The inputs to one round of retention planning: what the leader knows at that time.
 pub struct PlanInputs<'a> {

@@ -8,8 +8,8 @@ use cairn_proto::ids::{GroupId, GroupIndex, Layer, NodeId, VolumeId};
 
 use crate::limits::{POLICY_FULL_MAX, POLICY_GROUPS_MAX, RETENTION_COMMANDS_MAX};
 use crate::state::State;
+use crate::state::collections::map::Map;
 use crate::state::command::{Command, NoteTenantUsage};
-use crate::state::map::Map;
 use crate::state::model::Volume;
 
 /// Tracks the used bytes of each tenant. Updated incrementally on reports and deletions, so the cost does not depend on
@@ -171,7 +171,7 @@ impl Policies {
 mod tests {
     use super::*;
     use crate::state::command::{CreateVolume, SetTenant};
-    use crate::state::tenants::Quotas;
+    use crate::state::policy::tenants::Quotas;
     use crate::state::tests::{Fixture, GIB, create};
 
     #[test]

@@ -13,8 +13,8 @@ use crate::limits::{RETENTION_COMMANDS_MAX, ROOM_FREE_PERCENT, ROOM_REPLICAS_MAX
 use crate::state::command::{Command, DeleteSnapshots, DropFormerKeys, EndLocks, PurgeVolume, UndoImport, VolumeRef};
 use crate::state::history::{Snapshot, SnapshotKind, SnapshotOptions};
 use crate::state::model::{Device, DeviceState};
-use crate::state::reclaim::{Demand, ReclaimPlanner};
 use crate::state::schedules::Schedule;
+use crate::state::volumes::reclaim::{Demand, ReclaimPlanner};
 
 /// A candidate for automatic deletion: a volume id and the number of one of its snapshots. Without a snapshot number,
 /// the candidate is the whole volume, which is in the trash.

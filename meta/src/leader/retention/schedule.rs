@@ -13,10 +13,10 @@ use crate::leader::snapshot_jobs::{JobRequest, Progress, SnapshotJobs};
 use crate::limits::{SCHEDULE_PAUSE_MS, SCHEDULE_TIMEOUT_MS, SCHEDULED_AT_ONCE_MAX, SWEEP_MAX, VOLUMES_AT_ONCE_MAX};
 use crate::state::Refusal;
 use crate::state::backups::snapshot_name;
+use crate::state::collections::watchlist::SweepCursor;
 use crate::state::history::{RequestId, SnapshotKind, SnapshotOptions, utc_stamp};
 use crate::state::model::Volume;
 use crate::state::schedules::Timing;
-use crate::state::watchlist::SweepCursor;
 
 #[derive(Debug, Default)]
 pub(super) struct Scheduler {

@@ -9,10 +9,10 @@ use crate::leader::snapshot_jobs::Action;
 use crate::state::command::{ChangeSettings, Detach, GrowVolume, Logged, VolumeRef};
 use crate::state::history::tests::{V, clone};
 use crate::state::history::{Import, ImportStep};
-use crate::state::labels::tests::update;
 use crate::state::schedules::{Schedule, Timing};
 use crate::state::tests::{Fixture, GIB, attach, create, device};
-use crate::state::trash::tests::{retain, trash};
+use crate::state::volumes::labels::tests::update;
+use crate::state::volumes::trash::tests::{retain, trash};
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;

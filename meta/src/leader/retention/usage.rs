@@ -8,8 +8,8 @@ use cairn_proto::time::Time;
 use super::savings::ReplicaSavings;
 use crate::limits::{GROWTH_HALF_LIFE_MS, LEAVING_REPLICAS_MAX};
 use crate::state::State;
-use crate::state::space::Fullness;
-use crate::state::watchlist::SweepCursor;
+use crate::state::collections::watchlist::SweepCursor;
+use crate::state::nodes::space::Fullness;
 
 /// Space that one snapshot, or the volume's current contents, uses in one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -28,10 +28,10 @@ use job::Job;
 use crate::leader::heal::Observations;
 use crate::limits::{JOB_REQUEST_TTL_MS, JOB_REQUESTS_MAX, REFRESHES, TASK_REPEAT_MS};
 use crate::state::access::Caller;
+use crate::state::collections::map::Map;
 use crate::state::command::{Command, RollBack};
 use crate::state::events::EventKind;
 use crate::state::history::{RequestId, SnapshotOptions};
-use crate::state::map::Map;
 use crate::state::mirrors::Mirror;
 use crate::state::{Outcome, Refusal, State};
 

@@ -12,7 +12,7 @@ use crate::leader::{ClusterView, Context, Leader};
 use crate::limits::{PATH_MISSING_MS, TARGET_STAY_MS};
 use crate::state::Refusal;
 use crate::state::access::Access;
-use crate::state::exports::Export;
+use crate::state::cluster::exports::Export;
 use crate::state::guests::{ArbitrateClaim, Liveness};
 use crate::state::targets::Initiator;
 

@@ -11,9 +11,9 @@ use cairn_trust::Role;
 
 use crate::leader::testing::{Rig, VERSION};
 use crate::state::access::Caller;
-use crate::state::access_tests::caller;
+use crate::state::access::tests::caller;
+use crate::state::cluster::exports::Export;
 use crate::state::command::*;
-use crate::state::exports::Export;
 use crate::state::history::tests::V;
 use crate::state::recovery::tests::{finish, holding, told};
 use crate::state::tests::{GIB, attach, by_name, create, device};

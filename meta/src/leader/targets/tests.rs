@@ -17,7 +17,7 @@ use crate::state::history::tests::V;
 use crate::state::notifications::Secret;
 use crate::state::targets::parse_network;
 use crate::state::tests::by_name;
-use crate::state::trash::tests::{retain, trash};
+use crate::state::volumes::trash::tests::{retain, trash};
 
 /// Returns a cluster in which export 1 has just begun to serve the first of two hosts of a shared volume.
 fn served() -> (Rig, GuestName, GuestName) {
@@ -33,7 +33,7 @@ fn attempt(rig: &mut Rig, command: impl Into<Command>) -> Result<(), Code> {
     let mut command = command.into();
     rig.call(|leader, cx| leader.prepare_command(cx, &operator(), &mut command))
         .map_err(|it| it.code)?;
-    crate::state::access_tests::apply(&mut rig.fixture.0, None, command).map(drop)
+    crate::state::access::tests::apply(&mut rig.fixture.0, None, command).map(drop)
 }
 
 fn allowance(nqn: &str, family: &str) -> AllowInitiator {

@@ -25,7 +25,7 @@ use crate::limits::{
     NODE_SILENCE_MS, RIVAL_KEPT_MS, TEXT_BYTES_MAX, TWIN_OVERLAP_WAIT_MS, TWIN_PROOF_MS, TWIN_PROOF_REPORTS, TWINS_MAX,
     TWINS_PER_PRINCIPAL_MAX,
 };
-use crate::state::twins::{Claimant, IdentityKind, NoteTwin};
+use crate::state::cluster::twins::{Claimant, IdentityKind, NoteTwin};
 use crate::state::{Refusal, State};
 
 /// The origin of a request that claims an identity.

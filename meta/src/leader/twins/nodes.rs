@@ -8,9 +8,9 @@ use crate::convert::single_line;
 use crate::leader::{Context, Leader};
 use crate::limits::{NAME_BYTES_MAX, TEXT_BYTES_MAX};
 use crate::state::access::Access;
+use crate::state::cluster::twins::{Claimant, IdentityKind};
 use crate::state::command::{DeviceRegistration, RegisterNode};
 use crate::state::model::{Device, Node};
-use crate::state::twins::{Claimant, IdentityKind};
 use crate::state::{Refusal, State};
 
 /// The leader's decision on a node's registration.

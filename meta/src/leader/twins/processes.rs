@@ -8,8 +8,8 @@ use crate::leader::{Context, Leader, MemberInfo};
 use crate::limits::{TEXT_BYTES_MAX, TWINS_MAX};
 use crate::state::Refusal;
 use crate::state::access::Access;
-use crate::state::exports::Export;
-use crate::state::twins::{Claimant, IdentityKind};
+use crate::state::cluster::exports::Export;
+use crate::state::cluster::twins::{Claimant, IdentityKind};
 
 /// Returns the claim of an export or a mover. These advertise no address, so only their instance ids differ.
 fn claim_by_name(kind: IdentityKind, noun: &str, name: &str, principal: &str, sender: &Sender) -> Claim {

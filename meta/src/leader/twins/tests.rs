@@ -9,9 +9,9 @@ use crate::leader::MemberInfo;
 use crate::leader::testing::{OWN_ID, Rig, member};
 use crate::state::Refusal;
 use crate::state::access::Caller;
+use crate::state::cluster::upgrade::Program;
 use crate::state::command::{AssignDevice, DeviceRegistration, RegisterNode};
 use crate::state::tests::{GIB, create, device, node, registration};
-use crate::state::upgrade::Program;
 
 const COMMIT: u64 = 100;
 const ORIGINAL: &str = "10.0.0.1:7000";

@@ -15,7 +15,7 @@ use crate::log::LogStore;
 use crate::raft::message::decode_message;
 use crate::raft::{AppliedChange, NodeError, StepError};
 use crate::state::State;
-use crate::state::snapshot::check_level;
+use crate::state::codec::snapshot::check_level;
 
 #[derive(Default)]
 pub(super) struct SnapshotTracker {

@@ -7,7 +7,7 @@ use super::instant::*;
 use super::tests::{done, failed, order, queue, restore};
 use super::*;
 use crate::limits::TENANT_BACKUP_ORIGINS_MAX;
-use crate::state::access_tests::{apply, principal};
+use crate::state::access::tests::{apply, principal};
 use crate::state::command::{CreateVolume, EndOrigin, RestoreVolume, TrashVolume, VolumeRef, VolumeSettings};
 use crate::state::model::VolumeKey;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create};

@@ -44,10 +44,10 @@ pub use settings::ExpectBackups;
 use super::Refusal;
 use super::access::{Access, Caller, Rpc};
 use super::codec::{numbered, record};
+use super::collections::map::Map;
 use super::history::RequestId;
-use super::map::Map;
 use super::model::{State, Volume};
-use crate::state::parts::tables;
+use crate::state::codec::parts::tables;
 
 /// Pseudo volume id that denotes the cluster's metadata in backup jobs and backup records. No real volume has this id.
 pub const METADATA_ID: VolumeId = VolumeId(0);

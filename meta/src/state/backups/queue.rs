@@ -7,12 +7,12 @@ use cairn_proto::ids::{Layer, VolumeId};
 
 use super::{Job, JobKind, JobSpec, METADATA_ID, RestoreOptions, Series, Store, tenant_of};
 use crate::limits::{JOBS_PER_SHARE_MAX, MANUAL_JOBS_MAX, TEXT_BYTES_MAX};
+use crate::state::access::principals::check_name;
 use crate::state::codec::record;
 use crate::state::events::{Event, EventDetails, JobName};
 use crate::state::history::{RequestId, Snapshot, utc_stamp};
-use crate::state::labels::check_text;
-use crate::state::principals::check_name;
-use crate::state::tenants::check_volume_name;
+use crate::state::policy::tenants::check_volume_name;
+use crate::state::volumes::labels::check_text;
 use crate::state::{Outcome, Refusal, State};
 
 record! {

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
     use crate::state::backups::tests::order;
     use crate::state::command::DeleteTenant;
-    use crate::state::tenants::{NO_QUOTA, Quotas, SetTenant};
+    use crate::state::policy::tenants::{NO_QUOTA, Quotas, SetTenant};
     use crate::state::tests::Fixture;
 
     fn quota(create: bool, bytes: u64) -> SetTenant {

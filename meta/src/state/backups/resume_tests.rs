@@ -6,12 +6,12 @@ use cairn_trust::Role;
 use super::tests::{done, queue, restore};
 use super::*;
 use crate::limits::{JOB_CHECKPOINT_BYTES_MAX, UNDONE_KEPT_MS};
-use crate::state::access_tests::{apply, principal};
+use crate::state::access::tests::{apply, principal};
 use crate::state::command::{Command, DeleteVolume, UndoImport};
 use crate::state::history::tests::V;
 use crate::state::history::{Import, ImportStep};
-use crate::state::labels::tests::update;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create};
+use crate::state::volumes::labels::tests::update;
 
 const MOVER: Option<(&str, u8)> = Some(("mover", 9));
 

@@ -6,13 +6,13 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::limits::{ENDED_JOBS_KEPT, JOBS_PER_SHARE_MAX};
-use crate::state::access_tests::{apply, principal};
+use crate::state::access::tests::{apply, principal};
 use crate::state::command::{Command, CreateSnapshots, DeleteVolume, LockSnapshot};
 use crate::state::history::tests::V;
 use crate::state::history::{Import, ImportStep, NewSnapshot, SnapshotKind, SnapshotOptions};
-use crate::state::labels::tests::update;
 use crate::state::recovery::RecoveryParams;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create};
+use crate::state::volumes::labels::tests::update;
 
 const MOVER: Option<(&str, u8)> = Some(("mover", 9));
 

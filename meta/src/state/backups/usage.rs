@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use super::{JobKind, JobSpec, QueueJob, no_job, tenant_of};
 use crate::limits::{MEASURED_SERIES_MAX, STORE_FREE_BYTES_MIN, STORE_FREE_PERCENT_MIN};
+use crate::state::codec::parts::tables;
 use crate::state::codec::record;
+use crate::state::collections::map::Map;
 use crate::state::history::RequestId;
-use crate::state::map::Map;
-use crate::state::parts::tables;
 use crate::state::{Outcome, Refusal, State};
 
 tables! {

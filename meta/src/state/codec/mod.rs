@@ -8,6 +8,8 @@
 
 mod levels;
 mod macros;
+pub mod parts;
+pub mod snapshot;
 #[cfg(test)]
 mod tests;
 

@@ -1,8 +1,8 @@
 #![allow(unreachable_pub, reason = "the macros declare public types")]
 
 use super::*;
-use crate::state::map::Map;
-use crate::state::parts::{PartReader, PartWriter, Section as _, tables};
+use crate::state::codec::parts::{PartReader, PartWriter, Section as _, tables};
+use crate::state::collections::map::Map;
 
 record! {
     pub struct OldDisk {

@@ -14,13 +14,13 @@ use super::EventRing;
 use super::variants::{Truncate, events, truncate_fields, variants};
 use crate::state::backups::JobKind;
 use crate::state::codec::record;
-use crate::state::compression::{CompactionFailure, Compression};
-use crate::state::guest_errors::ErrorCause;
 use crate::state::model::Holder;
+use crate::state::monitoring::guest_errors::ErrorCause;
+use crate::state::monitoring::severity::Severity;
 use crate::state::notifications::{ProblemKey, ReceiverKind};
-use crate::state::profiles::Medium;
-use crate::state::severity::Severity;
-use crate::state::tenants::Quotas;
+use crate::state::policy::profiles::Medium;
+use crate::state::policy::tenants::Quotas;
+use crate::state::volumes::compression::{CompactionFailure, Compression};
 
 record! {
     /// A device as an operator identifies it.

@@ -8,7 +8,7 @@ use cairn_proto::units::{ByteSize, utc};
 
 use super::details::{ClientName, DeviceName, EventCause, EventDetails, JobName};
 use super::{EVENT_TEXT_BYTES_MAX, Event};
-use crate::state::profiles::Medium;
+use crate::state::policy::profiles::Medium;
 
 impl Event {
     /// Returns the text that says what happened.

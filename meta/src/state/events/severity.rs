@@ -4,7 +4,7 @@
 //! `apply` does.
 
 use super::{Event, EventCause, EventDetails, EventKind};
-use crate::state::severity::Severity;
+use crate::state::monitoring::severity::Severity;
 
 impl Event {
     /// Returns the urgency of the event. The end of a health problem has the same severity as its start, so that a

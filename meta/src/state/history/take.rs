@@ -10,15 +10,15 @@ use cairn_proto::limits::{SNAPSHOTS_PER_VOLUME_MAX, VOLUME_NAME_BYTES_MAX};
 
 use super::{RequestId, Snapshot, SnapshotKind, check_distinct};
 use crate::limits::{SNAPSHOT_FREE_PERCENT_MIN, SNAPSHOT_LABEL_BYTES_MAX, SNAPSHOTS_MAX};
+use crate::state::access::principals::check_name;
 use crate::state::backups::JobSpec;
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
 use crate::state::events::EventDetails;
-use crate::state::labels::check_labels;
 use crate::state::model::{State, Volume};
-use crate::state::principals::check_name;
-use crate::state::tenants::QuotaUsage;
+use crate::state::policy::tenants::QuotaUsage;
 use crate::state::volumes::check_size;
+use crate::state::volumes::labels::check_labels;
 use crate::state::{Outcome, Refusal};
 
 record! {

@@ -7,7 +7,7 @@ use crate::limits::ORIGINS_MAX;
 use crate::state::command::{CreateVolume, DeleteVolume, Detach, GrowVolume, VolumeSettings};
 use crate::state::guests::Guests;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device};
-use crate::state::trash::tests::trash;
+use crate::state::volumes::trash::tests::trash;
 
 pub(crate) const V: VolumeId = VolumeId(1);
 pub(crate) const W: VolumeId = VolumeId(2);

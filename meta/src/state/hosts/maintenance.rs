@@ -8,7 +8,7 @@ use cairn_proto::ids::{DeviceId, GroupId, NodeId};
 use crate::limits::MAINTENANCE_MS_MAX;
 use crate::state::codec::record;
 use crate::state::events::{Event, EventCause, EventDetails};
-use crate::state::outage::Outage;
+use crate::state::replicas::outage::Outage;
 use crate::state::{Outcome, Refusal, State};
 
 record! {

@@ -22,12 +22,12 @@ pub(crate) use self::inventory::{Inventory, host_of, hosts_of_node};
 pub use self::maintenance::{EndHostMaintenance, HostProcesses, MaintenanceWindow, StartHostMaintenance};
 pub use self::removal::{DrainHost, FinishHostDrain, HostDrain, RemoveHost, RemovedHost};
 use crate::limits::{PRINCIPAL_LIST_MAX, PRINCIPAL_NAME_BYTES_MAX};
+use crate::state::access::principals::check_name;
 use crate::state::access::{Access, Rpc};
+use crate::state::codec::parts::tables;
 use crate::state::codec::record;
+use crate::state::collections::map::Map;
 use crate::state::events::{Event, EventDetails};
-use crate::state::map::Map;
-use crate::state::parts::tables;
-use crate::state::principals::check_name;
 use crate::state::{Outcome, Refusal, State};
 
 tables! {

@@ -9,12 +9,12 @@ use cairn_trust::Role;
 
 use super::HostParts;
 use crate::limits::{PRINCIPAL_NAME_BYTES_MAX, REMOVED_HOSTS_KEPT};
+use crate::state::cluster::twins::IdentityKind;
 use crate::state::codec::record;
 use crate::state::command::{DrainNode, RemoveNode};
 use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::model::DeviceState;
-use crate::state::outage::Outage;
-use crate::state::twins::IdentityKind;
+use crate::state::replicas::outage::Outage;
 use crate::state::{Outcome, Refusal, State};
 
 /// Maximum number of volumes that a refusal names.

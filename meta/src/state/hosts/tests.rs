@@ -11,9 +11,9 @@ use cairn_trust::Role;
 use super::*;
 use crate::leader::testing::{Rig, VERSION};
 use crate::state::access::Caller;
-use crate::state::access_tests::{self, caller, principal};
+use crate::state::access::tests::{self as access_tests, caller, principal};
+use crate::state::cluster::exports::Export;
 use crate::state::command::{Command, CreateVolume, NodeCommand, RegisterExport, VolumeSettings};
-use crate::state::exports::Export;
 use crate::state::protection::tests::key_owner;
 use crate::state::tests::{GIB, attach, create, device, node, registration};
 

@@ -11,8 +11,8 @@ use cairn_proto::ids::{DiskUuid, VolumeId};
 use cairn_proto::planted::Planted;
 
 use crate::state::codec::{fields, variants};
+use crate::state::collections::map::Map;
 use crate::state::events::EventDetails;
-use crate::state::map::Map;
 use crate::state::model::{State, Volume};
 use crate::state::targets::Target;
 use crate::state::{Outcome, Refusal};

@@ -7,16 +7,16 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::leader::testing::Rig;
-use crate::state::access_tests::{apply, principal};
+use crate::state::access::tests::{apply, principal};
 use crate::state::backups::tests::{backup, done, failed, queue, restore};
 use crate::state::backups::{CancelJob, JobSpec};
 use crate::state::command::{CreateVolume, FinishJob, RestoreVolume, UpdateVolume, VolumeRef};
 use crate::state::history::tests::{V, W, clone};
-use crate::state::labels::tests::update;
 use crate::state::recovery::tests::{finish, recovered, told};
 use crate::state::targets::{AllowInitiator, DenyInitiator};
 use crate::state::tests::{Fixture, GIB, attach, by_name, create};
-use crate::state::trash::tests::trash;
+use crate::state::volumes::labels::tests::update;
+use crate::state::volumes::trash::tests::trash;
 
 impl Fixture {
     pub(crate) fn identity(&self, name: &str) -> DiskIdentity {

@@ -10,13 +10,13 @@ use cairn_proto::ids::{DeviceId, Family, VolumeId};
 use super::settings::default_size_limit;
 use super::{Membership, Mirror, MirrorEdits, MirrorRef, MirrorRole};
 use crate::limits::{MIRROR_EVERY_DEFAULT_MS, MIRRORS_MAX};
+use crate::state::access::principals::check_name;
 use crate::state::codec::record;
 use crate::state::command::{TrashVolume, VolumeRef};
 use crate::state::events::EventDetails;
 use crate::state::history::RequestId;
-use crate::state::labels::check_count;
 use crate::state::model::{State, Volume};
-use crate::state::principals::check_name;
+use crate::state::volumes::labels::check_count;
 use crate::state::{Outcome, Refusal, invalid};
 
 record! {

@@ -41,12 +41,12 @@ pub(crate) use self::rounds::peer_invalid;
 pub use self::rounds::{BeginPoint, ClaimMirror, CommitPoint, RoundRef, SaveCursor, SyncMirror};
 pub use self::settings::{AdoptInterval, MirrorEdits, MirrorSettings, UpdateMirror};
 pub use self::switchover::{CloseTicket, FinishSwitchover, MakeOffer, TakeOffer};
+use super::codec::parts::tables;
 use super::codec::{Codec, numbered, record};
+use super::collections::map::Map;
 use super::events::{Event, EventDetails};
 use super::history::RequestId;
-use super::map::Map;
 use super::model::{State, Volume};
-use super::parts::tables;
 use super::{Outcome, Refusal};
 use crate::state::codec::Encoder;
 

@@ -11,7 +11,7 @@ use super::{Mirror, SourceVolume};
 use crate::state::Refusal;
 use crate::state::events::EventDetails;
 use crate::state::model::State;
-use crate::state::tenants::check_volume_name;
+use crate::state::policy::tenants::check_volume_name;
 
 impl Mirror {
     /// Returns the local name that corresponds to the name of the peer's volume.

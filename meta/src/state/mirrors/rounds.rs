@@ -15,9 +15,9 @@ use crate::state::codec::record;
 use crate::state::command::{CreateVolume, DeleteVolume, VolumeRef, VolumeSettings};
 use crate::state::events::EventDetails;
 use crate::state::identity::IdentitySource;
-use crate::state::labels::check_count;
 use crate::state::model::{State, Volume};
 use crate::state::volumes::check_size;
+use crate::state::volumes::labels::check_count;
 use crate::state::{Outcome, Refusal, invalid, is_name};
 
 record! {

@@ -6,11 +6,11 @@ use cairn_proto::ids::{Family, VolumeId};
 
 use super::{Mirror, MirrorRef, MirrorRole};
 use crate::limits::{MIRROR_EVERY_MS, MIRROR_SIZE_FACTOR, MIRROR_SIZE_LIMIT_MIN, TEXT_BYTES_MAX};
+use crate::state::access::principals::check_name;
 use crate::state::codec::record;
 use crate::state::events::EventDetails;
-use crate::state::labels::{check_label, check_text};
 use crate::state::model::{State, VolumeKey};
-use crate::state::principals::check_name;
+use crate::state::volumes::labels::{check_label, check_text};
 use crate::state::{Outcome, Refusal, invalid};
 
 record! {

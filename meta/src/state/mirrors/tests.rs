@@ -7,17 +7,17 @@ use cairn_trust::Role;
 
 use super::*;
 use crate::limits::{MIRROR_CHURN_EVENTS_MAX, MIRROR_CHURN_PACE_MS, MIRROR_TICKET_MS, UNDONE_KEPT_MS};
-use crate::state::access_tests::{caller, principal};
+use crate::state::access::tests::{caller, principal};
 use crate::state::command::{Attach, Command, CreateSnapshots, DeleteVolume, GrowVolume, NoteFound, VolumeRef};
 use crate::state::history::SnapshotKind;
 use crate::state::history::tests::{V, W, delete};
 use crate::state::identity::IdentitySource;
 use crate::state::identity::tests::passes_only_without;
-use crate::state::labels::tests::update;
 use crate::state::protection::tests::lock;
 use crate::state::recovery::tests::{finish, restart, told};
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
-use crate::state::trash::tests::trash;
+use crate::state::volumes::labels::tests::update;
+use crate::state::volumes::trash::tests::trash;
 
 pub(crate) const NAME: &str = "m";
 pub(crate) const PEER: &str = "b";

@@ -15,8 +15,8 @@ pub use self::receivers::{
     AddReceiver, Destination, MailSettings, MailTls, Receiver, ReceiverId, ReceiverKind, RemoveReceiver, Secret,
 };
 use crate::state::State;
-use crate::state::map::Map;
-use crate::state::parts::tables;
+use crate::state::codec::parts::tables;
+use crate::state::collections::map::Map;
 
 tables! {
     /// The part of the replicated state that reports health problems.

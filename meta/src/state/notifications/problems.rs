@@ -6,7 +6,7 @@ use cairn_api::admin::Problem;
 use crate::limits::TEXT_BYTES_MAX;
 use crate::state::codec::record;
 use crate::state::events::{Event, EventDetails};
-use crate::state::severity::Severity;
+use crate::state::monitoring::severity::Severity;
 use crate::state::{Outcome, Refusal, State};
 
 record! {

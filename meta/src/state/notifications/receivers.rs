@@ -13,9 +13,9 @@ use crate::limits::{
 };
 use crate::state::codec::{Codec, Decoder, Encoder, numbered, record};
 use crate::state::events::{Event, EventDetails};
-use crate::state::labels::check_text;
+use crate::state::monitoring::severity::Severity;
 use crate::state::samples::{Sample, SchemaFacts};
-use crate::state::severity::Severity;
+use crate::state::volumes::labels::check_text;
 use crate::state::{Outcome, Refusal, State, is_name};
 
 /// A URL or a password. The type has no `Display`, and its `Debug` output hides the value.

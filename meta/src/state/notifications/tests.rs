@@ -6,7 +6,7 @@ use super::*;
 use crate::limits::{NOTIFICATIONS_PENDING_MAX, RECEIVERS_MAX};
 use crate::metadata_backup::Backup;
 use crate::state::command::{EndMute, MuteProblem};
-use crate::state::severity::Severity;
+use crate::state::monitoring::severity::Severity;
 use crate::state::tests::Fixture;
 
 const TOKEN: &str = "token-of-the-hook";

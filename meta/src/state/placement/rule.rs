@@ -10,7 +10,7 @@ use cairn_proto::ids::{DeviceId, VolumeId};
 
 use super::Site;
 use crate::state::model::{Device, Node, Spread, State, Volume};
-use crate::state::profiles::{Medium, Profile};
+use crate::state::policy::profiles::{Medium, Profile};
 
 static NO_LABELS: BTreeMap<String, String> = BTreeMap::new();
 

@@ -7,7 +7,7 @@ use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
 use super::{Obstacle, Obstacles, PlacementRule, Site, devices_from_random, load};
 use crate::limits::{CLOSED_PERCENT, COPYSETS_PER_DEVICE, FULL_PERCENT, PLACEMENT_SAMPLE};
 use crate::state::model::{Device, DeviceState, Group, State};
-use crate::state::space::{Fullness, percent};
+use crate::state::nodes::space::{Fullness, percent};
 
 /// A condition on a replica of a group on a device.
 type ReplicaFilter<'a> = dyn Fn(GroupId, &DeviceId) -> bool + 'a;

@@ -11,12 +11,12 @@ use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_trust::Role;
 
+use crate::state::access::principals::Principal;
 use crate::state::codec::record;
+use crate::state::collections::map::Map;
 use crate::state::command::{AccessCommand, Command, Logged, RecoveryCommand};
 use crate::state::events::{Event, EventCause, EventDetails};
-use crate::state::map::Map;
 use crate::state::model::{Group, State};
-use crate::state::principals::Principal;
 use crate::state::{Outcome, Refusal};
 
 record! {

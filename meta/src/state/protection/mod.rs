@@ -19,9 +19,9 @@ pub use self::admission::AdmitPrincipal;
 pub use self::former_keys::{DropFormerKeys, FormerKey};
 use crate::limits::ORIGINS_MAX;
 use crate::state::Refusal;
-use crate::state::map::Map;
+use crate::state::codec::parts::tables;
+use crate::state::collections::map::Map;
 use crate::state::model::State;
-use crate::state::parts::tables;
 
 tables! {
     /// The replicated records that protect locked snapshots and volume keys.

@@ -12,16 +12,16 @@ use cairn_trust::{Role, Roles};
 use crate::leader::testing::Rig;
 use crate::limits::*;
 use crate::state::access::Caller;
-use crate::state::access_tests::{caller, principal, revoke, rotate};
+use crate::state::access::tests::{caller, principal, revoke, rotate};
 use crate::state::backups::tests::backup;
 use crate::state::command::*;
 use crate::state::events::EventKind;
 use crate::state::history::tests::{V, W, clone, delete};
-use crate::state::labels::tests::update;
 use crate::state::model::{Group, MovePurpose, State, VolumeKey};
+use crate::state::policy::tenants::Quotas;
 use crate::state::schedules::Schedule;
-use crate::state::tenants::Quotas;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
+use crate::state::volumes::labels::tests::update;
 
 const DAY_MS: u64 = 86_400_000;
 const GROUP: GroupId = GroupId {

@@ -14,7 +14,7 @@ use crate::state::guests::Guests;
 use crate::state::history::LockSpan;
 use crate::state::is_name;
 use crate::state::model::{State, Volume};
-use crate::state::tenants::check_volume_name;
+use crate::state::policy::tenants::check_volume_name;
 use crate::state::volumes::{check_copies, check_size};
 
 record! {

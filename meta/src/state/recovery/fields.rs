@@ -9,11 +9,11 @@ use cairn_api::Code;
 
 use super::{NO_RUN, Recovery};
 use crate::state::Refusal;
+use crate::state::cluster::settings::Settings;
 use crate::state::codec::record;
 use crate::state::history::Snapshot;
 use crate::state::model::{Device, Node, State};
 use crate::state::nodes::DeviceAttributes;
-use crate::state::settings::Settings;
 
 /// What a recovery loses without a trace on the devices, so that it cannot tell whether there was anything to lose. A
 /// backup shortens the period, but not the list.

@@ -14,7 +14,7 @@ use crate::state::codec::record;
 use crate::state::events::{Event, EventDetails};
 use crate::state::guests::Guests;
 use crate::state::model::{Device, DeviceState, Group, Move, State, Volume};
-use crate::state::trash::TrashRecord;
+use crate::state::volumes::trash::TrashRecord;
 use crate::state::{Outcome, Refusal};
 
 record! {

@@ -6,8 +6,8 @@ use cairn_proto::level::Level;
 
 use super::NO_RUN;
 use crate::state::Refusal;
+use crate::state::cluster::upgrade::RaiseFeatureLevel;
 use crate::state::model::State;
-use crate::state::upgrade::RaiseFeatureLevel;
 
 impl State {
     /// Returns whether the found volume `id` waits for a level that the cluster is known to have had.

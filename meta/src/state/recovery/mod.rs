@@ -45,12 +45,12 @@ use unknown::UnknownIds;
 
 use crate::limits::GENERATION_STEP;
 use crate::state::Refusal;
+use crate::state::cluster::members::Members;
+use crate::state::codec::parts::tables;
+use crate::state::collections::map::Map;
 use crate::state::command::VolumeRef;
 use crate::state::events::{Event, EventDetails};
-use crate::state::map::Map;
-use crate::state::members::Members;
 use crate::state::model::{Member, State};
-use crate::state::parts::tables;
 use crate::state::volumes::not_found;
 
 /// Placeholder for `Node::run`, the id of a storage node's current process, while the node has not registered since the

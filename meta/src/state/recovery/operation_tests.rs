@@ -14,8 +14,8 @@ use crate::state::backups::{ClaimTarget, FinishJob, QueueJob, QueueRestoreInPlac
 use crate::state::command::{Attach, EvictVolume, GrowVolume};
 use crate::state::history::tests::{V, W, clone};
 use crate::state::history::{FlattenVolume, Import, ImportStep, UndoImport};
-use crate::state::labels::tests::update;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
+use crate::state::volumes::labels::tests::update;
 
 const IMPORTER: ClientId = ClientId([2; 16]);
 /// The layer with the contents of `v` before the operation.

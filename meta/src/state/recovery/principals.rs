@@ -8,10 +8,10 @@ use cairn_proto::keys::{Fingerprint, PublicKey, REVOKED_KEYS_MAX};
 use cairn_trust::{Role, Roles};
 
 use crate::state::access::Caller;
+use crate::state::access::root::RotateRoot;
 use crate::state::codec::record;
 use crate::state::command::{AccessCommand, Command, NodeCommand, RecoveryCommand};
 use crate::state::events::{Event, EventDetails};
-use crate::state::root::RotateRoot;
 use crate::state::{Outcome, Refusal, State};
 
 record! {

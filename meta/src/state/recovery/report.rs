@@ -13,11 +13,11 @@ use cairn_trust::{Claims, Role};
 use super::DiscoveredVolume;
 use super::descriptor::level_of;
 use crate::limits::{EPOCH_MAX, PRINCIPALS_MAX, TEXT_BYTES_MAX, VOLUMES_MAX};
+use crate::state::access::principals::{Principal, PrincipalProfile};
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
 use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::model::{Holder, State};
-use crate::state::principals::{Principal, PrincipalProfile};
 use crate::state::{Outcome, Refusal};
 
 record! {

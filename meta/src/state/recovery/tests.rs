@@ -9,7 +9,7 @@ use cairn_trust::{Claims, Role};
 
 use super::*;
 use crate::state::access::Caller;
-use crate::state::access_tests::{caller, principal};
+use crate::state::access::tests::{caller, principal};
 use crate::state::command::{
     AdvanceLockClock, Attach, DeleteSnapshots, DeleteVolume, Detach, EndLocks, GrowVolume, RaiseFeatureLevel,
     RegisterNode, RekeyVolume, RemoveDevice, RestoreVolume, UnlockSnapshots,
@@ -19,7 +19,7 @@ use crate::state::model::VolumeKey;
 use crate::state::protection::tests::lock;
 use crate::state::samples::{Sample, SchemaFacts};
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
-use crate::state::trash::tests::{retain, trash};
+use crate::state::volumes::trash::tests::{retain, trash};
 
 const V: VolumeId = VolumeId(1);
 const GROUP: GroupId = GroupId {
@@ -617,7 +617,7 @@ fn the_largest_record_comes_back_from_its_descriptor() {
     volume.tenant = "t".repeat(crate::limits::TENANT_BYTES_MAX);
     volume.name = format!("{:n<VOLUME_NAME_BYTES_MAX$}", volume.tenant.clone() + "/");
     volume.profile = "p".repeat(crate::limits::PROFILE_NAME_BYTES_MAX);
-    volume.trash = Some(crate::state::trash::TrashRecord {
+    volume.trash = Some(crate::state::volumes::trash::TrashRecord {
         since_ms: 0,
         until_ms: Some(1),
         when_unused: true,

@@ -7,11 +7,11 @@ use crate::limits::{
     SCHEDULE_AGE_MS, SCHEDULE_BACKUPS_MAX, SCHEDULE_EVERY_MS, SCHEDULE_KEEP_MAX, SCHEDULE_NAME_BYTES_MAX,
     TIME_ZONE_BYTES_MAX,
 };
+use crate::state::access::principals::check_name;
 use crate::state::backups::check_store_name;
 use crate::state::history::check_lock_length;
-use crate::state::labels::{check_label, check_text};
-use crate::state::principals::check_name;
 use crate::state::sets::GroupBy;
+use crate::state::volumes::labels::{check_label, check_text};
 use crate::state::{Refusal, invalid};
 
 fn require(condition: bool, message: &str) -> Result<(), Refusal> {

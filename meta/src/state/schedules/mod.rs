@@ -1,8 +1,8 @@
 //! Schedules of snapshots and backups: their records, and the volumes that each applies to. Rules SC1 to SC6 are in
 //! `meta/DESIGN.md`.
 //!
-//! A schedule belongs either to one volume ([`VolumeAttributes`](super::labels::VolumeAttributes)), or to the cluster,
-//! and then has a [`Selector`].
+//! A schedule belongs either to one volume ([`VolumeAttributes`](super::volumes::labels::VolumeAttributes)), or to the
+//! cluster, and then has a [`Selector`].
 
 mod check;
 #[cfg(test)]
@@ -17,10 +17,10 @@ pub use timing::Timing;
 
 use super::backups::METADATA_ID;
 use super::codec::{record, variants};
+use super::collections::map::Set;
 use super::events::{Event, EventDetails};
-use super::labels::{Edits, check_count, edited};
-use super::map::Set;
 use super::model::{State, Volume};
+use super::volumes::labels::{Edits, check_count, edited};
 use super::{Outcome, Refusal};
 use crate::limits::CLUSTER_SCHEDULES_MAX;
 

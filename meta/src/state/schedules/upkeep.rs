@@ -11,10 +11,10 @@ use cairn_proto::ids::VolumeId;
 use super::Schedule;
 use crate::limits::SERIES_FAILURE_BYTES_MAX;
 use crate::state::backups::{Job, JobFailureReason, JobKind, JobResult, JobSpec};
+use crate::state::codec::parts::tables;
 use crate::state::codec::record;
+use crate::state::collections::map::Map;
 use crate::state::events::{Event, EventDetails};
-use crate::state::map::Map;
-use crate::state::parts::tables;
 use crate::state::{Outcome, Refusal, State};
 
 record! {

@@ -20,11 +20,11 @@ pub use progress::{OpenSet, SetHistory};
 
 use super::Refusal;
 use super::codec::variants;
+use super::collections::map::Map;
 use super::history::RequestId;
-use super::map::Map;
 use super::model::{State, Volume};
 use crate::limits::VOLUMES_AT_ONCE_MAX;
-use crate::state::parts::tables;
+use crate::state::codec::parts::tables;
 
 variants! {
     /// The property by which a schedule recognises the volumes of one VM.

@@ -22,10 +22,10 @@ pub use self::claims::Route;
 pub use self::denials::{AdvanceDenials, Denial, DenyInitiator};
 pub use self::networks::parse_network;
 pub use self::portals::{Portal, RegisterPortal};
+use super::codec::parts::tables;
 use super::codec::record;
-use super::map::Map;
+use super::collections::map::Map;
 use super::notifications::Secret;
-use super::parts::tables;
 use super::{Refusal, State};
 
 record! {

@@ -2,8 +2,8 @@
 //! nodes. The leader and the state machine authorize their requests as in production.
 
 use cairn_meta::state::access::Caller;
+use cairn_meta::state::access::principals::{CreatePrincipal, PrincipalProfile};
 use cairn_meta::state::model::State;
-use cairn_meta::state::principals::{CreatePrincipal, PrincipalProfile};
 use cairn_proto::keys::Fingerprint;
 use cairn_trust::{Role, Roles};
 

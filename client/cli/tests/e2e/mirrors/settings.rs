@@ -2,9 +2,9 @@
 
 use cairn_meta::metadata_backup::Backup;
 use cairn_meta::state::command::VolumeSettings;
-use cairn_meta::state::compression::Compression;
 use cairn_meta::state::model::Spread;
 use cairn_meta::state::schedules::Schedule;
+use cairn_meta::state::volumes::compression::Compression;
 use cairn_proto::qos::Qos;
 use cairn_proto::replication::OnFull;
 use cairn_testkit::dev::Dev;

@@ -18,7 +18,7 @@ use cairn_meta::queries::backups::to_jobs;
 use cairn_meta::state::backups::{JobKind, JobSpec, RestoreOptions, snapshot_name, tenant_of};
 use cairn_meta::state::command::VolumeRef;
 use cairn_meta::state::history::{RequestId, SnapshotOptions};
-use cairn_meta::state::tenants::QuotaUsage;
+use cairn_meta::state::policy::tenants::QuotaUsage;
 use cairn_meta::state::{Refusal, command};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::units::ByteSize;

@@ -9,7 +9,7 @@ use cairn_api::{Code, MetaClient};
 use cairn_meta::convert::single_line;
 use cairn_meta::leader::MemberInfo;
 use cairn_meta::limits::{MEMBER_RESPONSE_MS, PIECE_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, TEXT_BYTES_MAX};
-use cairn_meta::state::upgrade::Program;
+use cairn_meta::state::cluster::upgrade::Program;
 use cairn_meta::state::{Refusal, command};
 use cairn_proto::ids::ClusterIncarnation;
 use cairn_proto::level::Level;

@@ -11,7 +11,7 @@ use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::exports::registration;
 use cairn_meta::limits::{COLLECTIONS_MAX, EXPORT_IDS_MAX, TEXT_BYTES_MAX};
 use cairn_meta::state::Refusal;
-use cairn_meta::state::exports::Export;
+use cairn_meta::state::cluster::exports::Export;
 use tokio::sync::oneshot;
 use tonic::Status;
 

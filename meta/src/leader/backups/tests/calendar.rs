@@ -8,7 +8,7 @@ use crate::leader::backups::jobs::to_job;
 use crate::leader::backups::upkeep::UpkeepPlanner;
 use crate::state::State;
 use crate::state::command::{CancelExpiry, DeleteVolume, VolumeRef};
-use crate::state::trash::tests::trash;
+use crate::state::volumes::trash::tests::trash;
 
 const DAY: u64 = 24 * HOUR;
 /// The time at which the window of `nightly` opens on 2 January 1970.

@@ -17,9 +17,9 @@ use crate::limits::{
     BALANCE_DEVICES, BALANCE_FILL_PERCENT, BALANCE_POINTS, BALANCE_REPLICAS_MAX, BALANCE_SOURCES_MAX, CLOSED_PERCENT,
 };
 use crate::state::model::{Device, DeviceState, MovePurpose, State};
+use crate::state::nodes::space::{Fullness, percent};
 use crate::state::placement::{Obstacle, Obstacles, Site, Vacancy};
-use crate::state::profiles::Medium;
-use crate::state::space::{Fullness, percent};
+use crate::state::policy::profiles::Medium;
 
 /// One percentage point of a device's fill level. A fill level is the device's used bytes divided by its capacity
 /// (scaled by the operator's weight for the device), expressed in millionths.

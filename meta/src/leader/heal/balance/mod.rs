@@ -33,9 +33,9 @@ use crate::limits::{
 };
 use crate::state::command::{Command, MoveMember, ReplaceMember, ReplicaCommand};
 use crate::state::model::{MovePurpose, State};
+use crate::state::nodes::space::Fullness;
 use crate::state::placement::{PlacementRule, SpareSelector, Vacancy};
-use crate::state::profiles::Medium;
-use crate::state::space::Fullness;
+use crate::state::policy::profiles::Medium;
 
 /// The leader's in-memory balancing state. A new leader starts with an empty one.
 #[derive(Debug, Default)]

@@ -12,8 +12,8 @@ use crate::leader::ClusterView;
 use crate::leader::heal::Observations;
 use crate::limits::{BALANCE_FILL_PERCENT, CLOSED_PERCENT, RELIEF_ROUNDS};
 use crate::state::model::{Group, State, Volume};
+use crate::state::nodes::space::Fullness;
 use crate::state::placement::Obstacle;
-use crate::state::space::Fullness;
 
 /// Whether moves can make room on a device that is too full for new replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

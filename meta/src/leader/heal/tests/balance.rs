@@ -8,7 +8,7 @@ use crate::leader::heal::explain::{Diagnosis, explain};
 use crate::leader::retention::ViewBytes;
 use crate::state::command::VolumeSettings;
 use crate::state::placement::Obstacle;
-use crate::state::profiles::{Medium, Profile};
+use crate::state::policy::profiles::{Medium, Profile};
 
 const TIB: u64 = 1 << 40;
 const V: VolumeId = VolumeId(1);
@@ -334,7 +334,7 @@ fn a_volume_stays_on_its_medium_until_its_profile_names_another() {
     story.fixture.apply(profile(Medium::Hdd, Spread::Host)).unwrap();
     story
         .fixture
-        .apply(crate::state::labels::tests::update("v", |it| {
+        .apply(crate::state::volumes::labels::tests::update("v", |it| {
             it.settings.profile = Some("p".into())
         }))
         .unwrap();

@@ -223,7 +223,7 @@ fn a_digest_hides_neither_news_nor_a_late_report() {
 
 #[test]
 fn a_digest_does_not_hide_the_new_key_of_a_node() {
-    use crate::state::access_tests::{cluster, rotate};
+    use crate::state::access::tests::{cluster, rotate};
     let mut story = Story::new();
     story.fixture.0 = cluster();
     story.attach(1, false);

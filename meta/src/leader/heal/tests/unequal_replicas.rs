@@ -99,7 +99,7 @@ fn a_new_leader_knows_of_it_too() {
 
 #[test]
 fn a_revoked_holder_is_fenced_although_a_member_is_away() {
-    use crate::state::access_tests::{apply, principal, revoke};
+    use crate::state::access::tests::{apply, principal, revoke};
     let mut story = Story::new();
     story.dies(2);
     story.pass(10);

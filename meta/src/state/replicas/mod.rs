@@ -1,0 +1,8 @@
+//! Replica groups: changes of their members and of a volume's redundancy, and the effects of an outage.
+
+mod groups;
+mod healing;
+#[cfg(test)]
+mod healing_tests;
+pub mod outage;
+pub mod redundancy;

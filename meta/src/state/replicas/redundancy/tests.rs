@@ -1,0 +1,233 @@
+//! Changes of the number of replicas, in the state machine and with the leader.
+
+use cairn_proto::keys::ClusterKey;
+
+use super::*;
+use crate::leader::testing::Rig;
+use crate::state::command::{CreateVolume, SetProfile, SettingsPatch, UpdateVolume, VolumeSettings};
+use crate::state::history::tests::V;
+use crate::state::model::Spread;
+use crate::state::protection::tests::lock;
+use crate::state::recovery::tests::restart;
+use crate::state::tests::{Fixture, GIB, attach, by_name, create, device};
+use crate::state::volumes::labels::tests::update;
+
+/// Returns the command that gives volume `v` this number of replicas.
+pub(crate) fn set(replicas: u8) -> UpdateVolume {
+    UpdateVolume::new(
+        by_name("v"),
+        SettingsPatch {
+            replicas: Some(replicas),
+            ..Default::default()
+        },
+    )
+}
+
+/// Returns the command that creates volume `v` with this number of replicas.
+pub(crate) fn create_with(replicas: u8) -> CreateVolume {
+    CreateVolume {
+        settings: VolumeSettings {
+            replicas,
+            write_quorum: replicas / 2 + 1,
+            ..Default::default()
+        },
+        ..create("v", GIB)
+    }
+}
+
+pub(crate) fn profile(replicas: u8) -> SetProfile {
+    let profile = Profile {
+        medium: None,
+        labels: Default::default(),
+        replicas,
+        write_quorum: replicas / 2 + 1,
+        spread: Spread::Host,
+        qos: Default::default(),
+        on_full: Default::default(),
+        compresses: true,
+    };
+    SetProfile {
+        name: "p".into(),
+        profile: Some(profile),
+    }
+}
+
+/// Returns a cluster of three nodes with the attached volume `v`.
+fn attached(replicas: u8) -> Fixture {
+    let mut fixture = Fixture::new(3);
+    fixture.apply(create_with(replicas)).unwrap();
+    fixture.apply(attach("v", 1, false)).unwrap();
+    fixture
+}
+
+fn volume(fixture: &Fixture) -> &Volume {
+    &fixture.0.volumes[&V]
+}
+
+fn group(fixture: &Fixture) -> Group {
+    fixture.0.groups_of(V).next().unwrap().1.clone()
+}
+
+fn confirmation(fixture: &Fixture) -> ConfirmQuorum {
+    ConfirmQuorum {
+        volume: by_name("v"),
+        generation: volume(fixture).generation,
+        revision: volume(fixture).revision,
+    }
+}
+
+fn confirm(fixture: &mut Fixture) {
+    fixture.apply(confirmation(fixture)).unwrap();
+}
+
+/// Lets the holder change the members of the only group.
+fn configure(fixture: &mut Fixture, in_sync: &[DeviceId], joining: &[DeviceId]) {
+    let numbers = |devices: &[DeviceId]| Vec::from_iter(devices.iter().map(|it| it.uuid.0[0]));
+    let generation = volume(fixture).generation.get();
+    let refusal = fixture.configure(generation, group(fixture).epoch.0, &numbers(in_sync), &numbers(joining));
+    assert_eq!(refusal, Ok(None));
+}
+
+/// Lets the holder fill and admit `spare`.
+fn admit(fixture: &mut Fixture, spare: DeviceId) {
+    let members = group(fixture).in_sync;
+    configure(fixture, &members, &[spare]);
+    configure(fixture, &[&members[..], &[spare]].concat(), &[]);
+}
+
+/// Returns a healthy cluster whose leader has assigned the spares for raising volume `v` from 1 to 3 replicas.
+fn being_raised() -> Rig {
+    let mut rig = Rig::new(3);
+    rig.apply(create_with(1));
+    rig.apply(attach("v", 1, false));
+    rig.apply(set(3));
+    rig.pass(3);
+    assert_eq!(group(&rig.fixture).stale, [], "no spare comes before the confirmation");
+    confirm(&mut rig.fixture);
+    rig.pass(3);
+    rig
+}
+
+#[test]
+fn a_raise_finishes_when_the_spares_of_the_leader_are_in_sync() {
+    let mut fixture = being_raised().fixture;
+    let spares = group(&fixture).rebuilding;
+    assert_eq!(spares.len(), 2);
+    admit(&mut fixture, spares[0]);
+    let quorums = volume(&fixture).quorums();
+    assert_eq!((quorums.write(2), quorums.seal(2), quorums.in_sync_min()), (2, 1, 1));
+    assert_eq!(volume(&fixture).redundancy(), Redundancy::majority(1));
+    assert_eq!(State::decode(&fixture.0.encode()).unwrap(), fixture.0);
+    admit(&mut fixture, spares[1]);
+    assert_eq!(volume(&fixture).redundancy(), Redundancy::majority(3));
+    assert_eq!(volume(&fixture).replica_change, None);
+    assert_eq!(volume(&fixture).revision_needed, volume(&fixture).revision);
+}
+
+#[test]
+fn a_raise_is_taken_back_without_its_holder() {
+    let mut fixture = being_raised().fixture;
+    fixture.apply(set(1)).unwrap();
+    assert_eq!(volume(&fixture).replica_change, None);
+    assert_eq!(group(&fixture).listed_devices().count(), 1);
+}
+
+#[test]
+fn only_the_last_holder_confirms_and_only_the_announcement_that_it_has_seen() {
+    let mut fixture = attached(1);
+    fixture.apply(set(2)).unwrap();
+    let early = confirmation(&fixture);
+    fixture.apply(set(3)).unwrap();
+    fixture.apply(early).unwrap();
+    let former = confirmation(&fixture);
+    fixture.apply(attach("v", 2, true)).unwrap();
+    assert_eq!(fixture.refused(former), Code::StaleGeneration);
+    assert_eq!(volume(&fixture).quorums().write_quorum, 1);
+    let epoch = group(&fixture).epoch;
+    confirm(&mut fixture);
+    assert_eq!(volume(&fixture).quorums().write_quorum, 2);
+    assert!(group(&fixture).epoch > epoch, "probes must start over");
+}
+
+#[test]
+fn a_release_confirms_only_with_equal_replicas() {
+    for are_equal in [false, true] {
+        let mut fixture = attached(3);
+        fixture.apply(set(1)).unwrap();
+        fixture.release(V, are_equal);
+        assert_eq!(volume(&fixture).replica_policy().needs_confirmation, !are_equal);
+    }
+}
+
+#[test]
+fn a_lower_quorum_is_described_first_and_used_last() {
+    let mut fixture = attached(3);
+    fixture.apply(set(1)).unwrap();
+    let before = fixture.0.clone();
+    fixture.apply(set(1)).unwrap();
+    assert_eq!(fixture.0, before, "the command can be repeated");
+    assert_eq!(volume(&fixture).quorums().in_sync_min(), 2);
+    let descriptor = fixture.0.descriptor(V, &ClusterKey([1; 32]).root()).unwrap();
+    let described = Volume::from_descriptor(&descriptor, fixture.0.feature_level).unwrap();
+    assert_eq!(described.redundancy(), Redundancy::majority(1));
+    let recovered = fixture.0.clone().recover(restart(1000)).unwrap();
+    let found = recovered.discovered()[&V].record.clone().unwrap();
+    assert_eq!(
+        (found.redundancy(), found.replica_change),
+        (Redundancy::majority(1), None)
+    );
+
+    confirm(&mut fixture);
+    configure(&mut fixture, &[device(1), device(2)], &[]);
+    assert_eq!(volume(&fixture).quorums().write(2), 2);
+    configure(&mut fixture, &[device(1)], &[]);
+    assert_eq!(volume(&fixture).quorums().write_quorum, 1);
+    assert_eq!(volume(&fixture).replica_change, None);
+}
+
+#[test]
+fn a_change_that_the_cluster_cannot_bear_is_refused_with_what_is_missing() {
+    let mut fixture = attached(3);
+    assert_eq!(fixture.refused(set(0)), Code::InvalidArgument);
+    let too_many = fixture.apply(set(4)).unwrap_err();
+    assert!(too_many.message.contains("but the cluster has 3"), "{too_many}");
+    let with_down = |replicas, down: &[u8]| UpdateVolume {
+        unresponsive: Vec::from_iter(down.iter().copied().map(device)),
+        ..set(replicas)
+    };
+    let too_few = fixture.apply(with_down(1, &[2, 3])).unwrap_err();
+    assert_eq!(too_few.code, Code::NotEnoughDevices);
+    assert!(too_few.message.contains("`n2`"), "{too_few}");
+    fixture.apply(with_down(2, &[3])).unwrap();
+}
+
+#[test]
+fn a_lock_refuses_fewer_replicas_by_each_way() {
+    let mut fixture = attached(3);
+    fixture.apply(profile(3)).unwrap();
+    fixture
+        .apply(update("v", |it| it.settings.profile = Some("p".into())))
+        .unwrap();
+    let smaller = SetProfile {
+        name: "small".into(),
+        ..profile(2)
+    };
+    fixture.apply(smaller).unwrap();
+    let layer = fixture.take(V, "kept");
+    fixture.apply(lock(V, layer, 1)).unwrap();
+    assert_eq!(fixture.refused(set(2)), Code::SnapshotLocked);
+    assert_eq!(fixture.refused(profile(2)), Code::SnapshotLocked);
+    let assignment = update("v", |it| it.settings.profile = Some("small".into()));
+    assert_eq!(fixture.refused(assignment), Code::SnapshotLocked);
+}
+
+#[test]
+fn a_volume_follows_its_profile() {
+    let assignment = || update("v", |it| it.settings.profile = Some("p".into()));
+    let mut fixture = attached(1);
+    fixture.apply(profile(2)).unwrap();
+    fixture.apply(assignment()).unwrap();
+    assert_eq!(volume(&fixture).target_redundancy(), Redundancy::majority(2));
+    fixture.apply(profile(3)).unwrap();
+    assert_eq!(volume(&fixture).target_redundancy(), Redundancy::majority(3));
+}

@@ -165,13 +165,17 @@ impl Browser {
         self.on("//main//button", "click", json!({}));
     }
 
-    /// Types into a field of the form, or chooses from its menu.
+    /// Replaces the text in a field of the form, or chooses from its menu.
     #[track_caller]
     fn fill(&self, name: &str, text: &str) {
         let tag = || self.eval(&format!("document.querySelector('form [name={name}]').tagName"));
         match wait_for(BOUND, || tag().as_str().map(str::to_string)).as_deref() {
             Some("SELECT") => self.click_at(&format!("//select[@name='{name}']/option[@value='{text}']")),
-            _ => self.on(&format!("//input[@name='{name}']"), "value", json!({ "text": text })),
+            _ => {
+                let input = format!("//input[@name='{name}']");
+                self.on(&input, "clear", json!({}));
+                self.on(&input, "value", json!({ "text": text }));
+            }
         }
     }
 

@@ -2,13 +2,16 @@
 
 use super::MIB;
 use super::in_place::await_unused;
-use super::resume::{await_bytes, backed_up, queue, start_with_slow_store};
+use super::resume::{add_slow_store, await_bytes, backed_up, queue, start_with_slow_store};
 use crate::recover::{ask, recover, wait_for, wait_heard};
 use crate::support::cluster::{ends, json};
 
 /// Interrupts a restore in place and one into a new volume, and runs `cairn meta recover` with `args`.
 fn interrupt_and_recover(args: &str) {
     let dev = &mut start_with_slow_store("1G", "2MiB");
+    // A store serves requests in order, and one restore has all of its requests in flight. With a shared limit the first
+    // restore could end before the second has written anything.
+    add_slow_store(dev, "other", "2MiB");
     let mut later = backed_up(dev, "vm", 64 * MIB);
     later.write(0, 64 * MIB);
     let mut source = backed_up(dev, "source", 64 * MIB);
@@ -18,8 +21,11 @@ fn interrupt_and_recover(args: &str) {
     ends(dev, 0, "schedule set own --volume source --every 366d --keep 1");
     source.write(0, 4096);
 
-    let jobs = ["vm@latest vm --in-place --yes", "source@latest new"]
-        .map(|what| queue(dev, &format!("backup restore {what} --store slow")));
+    let jobs = [
+        "vm@latest vm --in-place --yes --store slow",
+        "source@latest new --store other",
+    ]
+    .map(|what| queue(dev, &format!("backup restore {what}")));
     for job in jobs {
         await_bytes(dev, job, MIB);
     }

@@ -20,12 +20,17 @@ const JOB_BOUND: Duration = Duration::from_secs(300);
 pub(super) fn start_with_slow_store(device_size: &str, rate: &str) -> Dev {
     let options = DevOptions::new(cairn()).volumes(&["demo:1M"]).device_size(device_size);
     let mut dev = start_with(options.args(&["--metas", "1"]));
+    add_slow_store(&mut dev, "slow", rate);
+    dev
+}
+
+/// Adds the store `local` once more, under `name` and with a limited `rate` of its own.
+pub(super) fn add_slow_store(dev: &mut Dev, name: &str, rate: &str) {
     let section = format!(
-        "\n[stores.slow]\nurl = 'file://{}/backups'\nrate = '{rate}'\n",
+        "\n[stores.{name}]\nurl = 'file://{}/backups'\nrate = '{rate}'\n",
         dev.path().display()
     );
-    dev.add_store("slow", &section);
-    dev
+    dev.add_store(name, &section);
 }
 
 /// Creates a volume of random bytes, and backs it up.

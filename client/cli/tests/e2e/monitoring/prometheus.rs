@@ -95,6 +95,12 @@ fn prometheus_scrapes_a_cluster_fires_an_alert_and_answers_the_dashboard() {
     guest.write(0, &[1; 4096]);
     a_volume_has_its_own_series_while_it_is_open(&dev);
     ends(&dev, 0, "volume limit vm1 --iops 10");
+    // The polls below may be too rare to exceed the limit.
+    let is_limited = wait_until(WHOLE_BOUND, || {
+        (0..20).for_each(|_| guest.write(0, &[1; 4096]));
+        metric(&dev, "export", "cairn_volume_limited_seconds_total") > 0.0
+    });
+    assert!(is_limited);
     let scrapes_all = || prometheus.ask("cairn_build_info and on (instance) up == 1").len() == PARTS.len();
     assert!(wait_until(WHOLE_BOUND, scrapes_all), "{}", log_of(&dev, "prometheus"));
     PARTS.iter().for_each(|part| promtool_is_silent(&dev, part));

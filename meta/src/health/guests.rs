@@ -103,8 +103,8 @@ fn errors<'a>(cluster: &ClusterView<'a>, access: &Access, notices: &mut TenantNo
 fn waiting<'a>(cluster: &ClusterView<'a>, waits: &[GuestWait], notices: &mut TenantNotices<'a>) -> Vec<Problem> {
     let (critical, others): (Vec<&GuestWait>, Vec<&GuestWait>) = waits.iter().partition(|wait| wait.critical);
     for wait in others {
-        if let Some(volume) = waits::known_volume(cluster.state, VolumeId(wait.volume_id)) {
-            notices.add(&volume.tenant, || wait.message.clone());
+        if let Some(volume) = waits::Subject::of(cluster.state, VolumeId(wait.volume_id)) {
+            notices.add(volume.tenant, || wait.message.clone());
         }
     }
     let named = critical.iter().take(PROBLEMS_MAX).map(|wait| {

@@ -13,13 +13,15 @@ use crate::convert::live_devices;
 use crate::health::devices::is_full;
 use crate::leader::guest_errors::{Reporter, is_limited_by_quota};
 use crate::leader::{ClusterView, Context, Leader};
-use crate::limits::{REPORTERS_PER_VOLUME_MAX, WAIT_EVENTS_MAX, WAIT_EVENTS_PAUSE_MS, WAIT_SILENCE_MS};
+use crate::limits::{
+    REPORTERS_PER_VOLUME_MAX, UNFOUND_WAITS_MAX, WAIT_EVENTS_MAX, WAIT_EVENTS_PAUSE_MS, WAIT_SILENCE_MS,
+};
 use crate::state::access::{Access, Rpc};
 use crate::state::command::{Command, NoteWaits};
 use crate::state::model::{State, Volume};
 
-/// The latest reports of guests with blocked I/O, by volume and sender. Contains only volumes that existed when they
-/// were reported.
+/// The latest reports of guests with blocked I/O, by volume and sender. Contains only volumes that had a [`Subject`]
+/// when they were reported.
 #[derive(Debug, Default)]
 pub(crate) struct Waits {
     reports: BTreeMap<(VolumeId, Reporter), (WaitReport, Time)>,
@@ -80,6 +82,10 @@ impl Leader {
         if others.count() >= REPORTERS_PER_VOLUME_MAX || report.reason() == WaitReason::Unspecified {
             return;
         }
+        // Nothing else limits the number of ids that a client can make up.
+        if known_record(cx.state, id).is_none() && self.term.waits.reports.len() >= UNFOUND_WAITS_MAX {
+            return;
+        }
         self.term.waits.reports.insert((id, reporter), (report, cx.now));
         if is_new {
             let message = of_volume(&self.view(cx), id)
@@ -94,15 +100,38 @@ impl Leader {
     }
 }
 
-/// Returns the record of volume `id`, even if a metadata recovery has not put it back into service. Guests wait for
-/// such a volume too.
-pub(crate) fn known_volume(state: &State, id: VolumeId) -> Option<&Volume> {
+/// The volume that a report of a wait is about.
+pub(crate) struct Subject<'a> {
+    /// The volume's name, or its id if a metadata recovery has not found its record.
+    pub(crate) name: String,
+    /// Empty if the volume has no tenant, or if its tenant is unknown.
+    pub(crate) tenant: &'a str,
+}
+
+impl<'a> Subject<'a> {
+    /// Describes volume `id`, even if a metadata recovery has not found it or not put it back into service. Guests
+    /// wait for such a volume too. Returns `None` if it was deleted, or never existed.
+    pub(crate) fn of(state: &'a State, id: VolumeId) -> Option<Self> {
+        match known_record(state, id) {
+            Some(record) => Some(Subject {
+                name: record.display_name(),
+                tenant: &record.tenant,
+            }),
+            None => state.may_have_been_lost(id).then(|| Subject {
+                name: id.to_string(),
+                tenant: "",
+            }),
+        }
+    }
+}
+
+fn known_record(state: &State, id: VolumeId) -> Option<&Volume> {
     let served = state.volumes().get(&id);
     served.or_else(|| state.discovered().get(&id)?.record.as_ref())
 }
 
 fn may_access(cluster: &ClusterView<'_>, access: &Access, rpc: Rpc, id: VolumeId) -> bool {
-    known_volume(cluster.state, id).is_some_and(|it| access.permits(rpc, &it.tenant, cluster.repairs(access, id)))
+    Subject::of(cluster.state, id).is_some_and(|it| access.permits(rpc, it.tenant, cluster.repairs(access, id)))
 }
 
 /// Returns why and for how long the I/O of a guest of volume `id` has been blocked, or `None` if none is blocked. Of
@@ -127,9 +156,8 @@ fn is_self_inflicted(cluster: &ClusterView<'_>, id: VolumeId, tenant: &str, reas
 
 fn describe(cluster: &ClusterView<'_>, reporter: Reporter, report: &WaitReport) -> Option<GuestWait> {
     let id = VolumeId(report.volume_id);
-    let record = known_volume(cluster.state, id)?;
-    let volume = record.display_name();
-    let is_tenant_full = cluster.state.tenants().get(&record.tenant).is_some_and(|it| it.is_full);
+    let Subject { name: volume, tenant } = Subject::of(cluster.state, id)?;
+    let is_tenant_full = cluster.state.tenants().get(tenant).is_some_and(|it| it.is_full);
     let reason = match report.reason() {
         // A write that only some replicas have refused is resent to them until it has its quorum.
         WaitReason::Comparison | WaitReason::Devices
@@ -162,7 +190,7 @@ fn describe(cluster: &ClusterView<'_>, reporter: Reporter, report: &WaitReport) 
         waited_ms: report.waited_ms,
         reason: reason.into(),
         progress_percent,
-        critical: !reporter.is_tenant && !is_self_inflicted(cluster, id, &record.tenant, reason),
+        critical: !reporter.is_tenant && !is_self_inflicted(cluster, id, tenant, reason),
     })
 }
 

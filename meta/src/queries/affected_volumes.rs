@@ -25,7 +25,7 @@ pub fn list(
     let describe = |id: VolumeId| {
         Some(AffectedVolume {
             volume_id: id.0,
-            volume: waits::known_volume(cluster.state, id)?.display_name(),
+            volume: waits::Subject::of(cluster.state, id)?.name,
             wait: waits::of_volume(cluster, id),
             errors: guest_errors::of_volume(cluster, id),
         })

@@ -2,6 +2,7 @@
 
 use cairn_api::admin::WaitReason;
 use cairn_api::internal::{ReportAttachmentsRequest, WaitReport};
+use cairn_proto::ids::VolumeId;
 use cairn_proto::level::Level;
 use cairn_trust::Role;
 
@@ -48,9 +49,14 @@ pub(super) fn a_silent_export_with_guests_is_down_until_it_reports_again(case: C
 
 /// Reports that the guest of volume `v` has waited for 6 s. Without a reason, reports that its I/O has resumed.
 fn report_wait(rig: &mut Rig, hypervisor: &Caller, reason: WaitReason) {
+    report_wait_for(rig, hypervisor, V, reason);
+}
+
+/// Like [`report_wait`], for any volume.
+pub(super) fn report_wait_for(rig: &mut Rig, hypervisor: &Caller, volume: VolumeId, reason: WaitReason) {
     let request = ReportAttachmentsRequest {
         waits: vec![WaitReport {
-            volume_id: V.0,
+            volume_id: volume.0,
             waited_ms: 6000,
             reason: reason.into(),
             progress_percent: None,

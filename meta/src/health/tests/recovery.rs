@@ -1,14 +1,19 @@
 //! Problems of a metadata recovery, and of metadata that is an old copy.
 
 use cairn_api::ProblemCode;
+use cairn_api::admin::WaitReason;
 use cairn_api::held::digest;
 use cairn_api::internal::{HeldChanges, HeldVolume};
+use cairn_proto::ids::VolumeId;
 use cairn_proto::level::Level;
 use cairn_proto::message::Holder;
 use cairn_proto::volume_report::VolumeReport;
+use cairn_trust::Role;
 
+use super::guests::report_wait_for;
 use super::{Case, Cured, DEVICE_1, problems, start_nodes};
 use crate::leader::testing::Rig;
+use crate::limits::UNFOUND_WAITS_MAX;
 use crate::state::State;
 use crate::state::cluster::upgrade::{NoteProgram, Program};
 use crate::state::command::{AdoptVolume, CreateVolume, DiscardFound, NoteFound, RegisterNode};
@@ -237,4 +242,37 @@ fn old_node_keeps_a_recovered_cluster_below_its_level_and_is_reported() {
     rig.apply(rig.state().due_upgrade(true, now_ms).unwrap());
     assert_eq!(rig.state().feature_level(), new);
     assert!(!is_reported(rig));
+}
+
+/// Starts a recovery in which no device has reported yet, and reports a wait for each of the volumes `ids`.
+fn with_waits_for_unfound_volumes(ids: impl IntoIterator<Item = u64>) -> (Rig, VolumeReport) {
+    let mut rig = Rig::new(3);
+    let hypervisor = rig.add_principal("hypervisor", 100, Role::Hypervisor);
+    let backup = rig.state().clone();
+    rig.apply(create("v", GIB));
+    rig.apply_as(&hypervisor, attach("v", 1, false));
+    let replica = told(&rig.fixture, V);
+    rig.recover(backup);
+    for id in ids {
+        report_wait_for(&mut rig, &hypervisor, VolumeId(id), WaitReason::Replicas);
+    }
+    (rig, replica)
+}
+
+#[test]
+fn blocked_guest_is_reported_before_and_after_a_recovery_finds_its_volume() {
+    let subjects =
+        |rig: &mut Rig| Vec::from_iter(problems(rig, ProblemCode::GuestWaits).into_iter().map(|it| it.subject));
+    let (mut rig, replica) = with_waits_for_unfound_volumes([V.0]);
+    assert_eq!(subjects(&mut rig), [V.to_string()]);
+
+    report_replicas(&mut rig, &[1], &[&replica]);
+    assert_eq!(subjects(&mut rig), ["v"]);
+}
+
+#[test]
+fn waits_for_volumes_that_a_recovery_has_not_found_are_bounded() {
+    let (mut rig, _) = with_waits_for_unfound_volumes(1..=UNFOUND_WAITS_MAX as u64 + 1);
+    let (volumes, _) = rig.call(|leader, _| leader.waits().totals());
+    assert_eq!(volumes, UNFOUND_WAITS_MAX);
 }

@@ -273,10 +273,12 @@ impl State {
     /// Returns whether volume `id` may exist even though it is not in service, because it may have been created under
     /// metadata that was lost. Such a volume must not be treated as deleted (M3).
     pub(super) fn is_undecided(&self, id: VolumeId) -> bool {
-        self.is_recovering()
-            || self.discovered().contains_key(&id)
-            || self.recovery.unknown.contains(id)
-            || id.0 > self.last_volume
+        self.may_have_been_lost(id) || id.0 > self.last_volume
+    }
+
+    /// Returns whether a metadata recovery has yet to decide about volume `id`, which is not in service.
+    pub(crate) fn may_have_been_lost(&self, id: VolumeId) -> bool {
+        self.is_recovering() || self.discovered().contains_key(&id) || self.recovery.unknown.contains(id)
     }
 
     /// Returns whether the replica on `device` of the recovered group `id` may be newer than the served data. Such a

@@ -93,9 +93,14 @@ impl State {
     pub fn read(input: &mut dyn Read) -> Result<State, StateError> {
         let (reader, feature_level) = read_level(input)?;
         let mut reader = reader.at_level(feature_level);
-        let mut state = State::read_from(&mut reader)?;
+        let decoded = State::read_from(&mut reader).and_then(|state| reader.finish().map(|()| state));
+        // The next release has the number of the test-only level, but other fields. Its state must not be called
+        // corrupt: an operator would discard a good backup, instead of installing that release.
+        if matches!(decoded, Err(StateError::Damaged(_))) {
+            check_level(FEATURE_LEVEL, feature_level)?;
+        }
+        let mut state = decoded?;
         state.feature_level = feature_level;
-        reader.finish()?;
         if let Some(id) = state.groups.keys().find(|id| !state.volumes.contains_key(&id.volume)) {
             return Err(StateError::Inconsistent(format!("group {id} belongs to no volume")));
         }
@@ -123,4 +128,29 @@ pub(crate) fn check_level(program: Level, found: Level) -> Result<(), LevelError
         return Ok(());
     }
     program.check(found, "the metadata")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::codec::parts::Section;
+
+    /// Decodes a state of `level` that ends with a table which this program does not know.
+    fn decode_with_unknown_table(level: Level) -> StateError {
+        let mut bytes = Vec::new();
+        let mut out = PartWriter::new(&mut bytes, MAGIC).unwrap().at_level(level);
+        out.record(&level).unwrap();
+        Section::write_to(&State::default(), &mut out).unwrap();
+        out.record(&7_u64).unwrap();
+        out.finish().unwrap();
+        State::decode(&bytes).unwrap_err()
+    }
+
+    #[test]
+    fn state_of_the_next_release_is_reported_as_too_new_instead_of_corrupt() {
+        let next = decode_with_unknown_table(FEATURE_LEVEL.next());
+        assert!(matches!(next, StateError::Level(_)), "{next}");
+        let own = decode_with_unknown_table(FEATURE_LEVEL);
+        assert!(matches!(own, StateError::Damaged(_)), "{own}");
+    }
 }

@@ -1,5 +1,5 @@
 //! Handlers for the RPCs that rotate the cluster's root key. `state/access/root.rs` defines the steps, and
-//! `server/root_steps.rs` tracks which processes each step waits for.
+//! `leader/root_steps.rs` tracks which processes each step waits for.
 
 use std::collections::BTreeSet;
 

@@ -100,7 +100,7 @@ impl State {
         }
         if end.failure.is_none() {
             self.note_full_backup(&job.spec);
-            self.warn_of_lost_identity(&job.spec, &mut end);
+            self.warn_of_lost_identity(&job.spec, command, &mut end);
         }
         let is_read = end.failure.as_ref().is_none_or(|it| it.is(Code::BackupDamaged));
         self.note_damage(&job.spec, is_read, &command.damage);

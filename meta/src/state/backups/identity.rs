@@ -4,15 +4,16 @@ use cairn_proto::identity::DiskIdentity;
 use cairn_proto::ids::{DiskUuid, VolumeId};
 use cairn_proto::planted::Planted;
 
-use super::{JobResult, JobSpec};
+use super::{FinishJob, JobResult, JobSpec};
 use crate::state::State;
 use crate::state::identity::IdentitySource;
+use crate::state::model::Volume;
 
 impl State {
     /// Gives volume `id` its identity from `source`, as far as the job `spec` may take that from other volumes.
     pub(super) fn restore_identity(&mut self, time_ms: u64, spec: &JobSpec, id: VolumeId, source: IdentitySource) {
         let source = match source {
-            IdentitySource::Inherited(original) if !self.may_take_uuid(spec, original.uuid) => {
+            IdentitySource::Inherited(original) if self.uuid_keeper(spec, id, original.uuid).is_some() => {
                 IdentitySource::WithSerial(original.serial)
             }
             other => other,
@@ -31,29 +32,73 @@ impl State {
         if !volume.shows_identity() {
             return;
         }
-        if volume.identity.uuid == lost.uuid && self.may_take_uuid(spec, lost.uuid) {
+        let uuid = volume.identity.uuid;
+        let may_take = self.uuid_keeper(spec, id, lost.uuid).is_none();
+        if uuid == lost.uuid && (may_take || !volume.is_replaced) {
             self.set_replaced(id, false);
-            self.note_lost_identities(spec, id);
         } else if self.is_identity_unused(id) {
-            self.restore_identity(time_ms, spec, id, IdentitySource::Inherited(lost));
+            let identity = if may_take { lost } else { DiskIdentity { uuid, ..lost } };
+            self.change_identity(time_ms, id, IdentitySource::Inherited(identity));
             self.outdate_backups(id);
+            if !may_take {
+                // The record stays, for the job's warning and for a later attempt.
+                return;
+            }
         } else {
             return;
         }
+        self.note_lost_identities(spec, id);
         let series = self.backups.series_mut(&spec.store, id).expect("it was just found");
         series.lost_identity = None;
     }
 
-    /// Adds a warning to the result of job `spec` if it has taken a series back without the identity.
-    pub(super) fn warn_of_lost_identity(&self, spec: &JobSpec, end: &mut JobResult) {
-        if let Some((_, lost)) = self.identity_to_take_back(spec) {
+    /// Adds a warning to the result of job `spec` if it has taken a series over or back without the identity.
+    pub(super) fn warn_of_lost_identity(&self, spec: &JobSpec, finish: &FinishJob, end: &mut JobResult) {
+        if let Some(warning) = self
+            .take_back_warning(spec)
+            .or_else(|| self.take_over_warning(spec, finish))
+        {
             let separator = if end.note.is_empty() { "" } else { "; " };
-            end.note = format!(
-                "warning: the volume is in use, so it did not get its UUID and its serial number {} back: stop its \
-                 guest, deny its NVMe hosts, and repeat the command{separator}{}",
-                lost.serial, end.note
-            );
+            end.note = format!("warning: {warning}{separator}{}", end.note);
         }
+    }
+
+    fn take_back_warning(&self, spec: &JobSpec) -> Option<String> {
+        let (id, lost) = self.identity_to_take_back(spec)?;
+        // A follower has the identity of its primary.
+        if !self.volumes[&id].shows_identity() {
+            return None;
+        }
+        Some(match self.describe_uuid_keeper(spec, id, lost.uuid) {
+            Some(keeper) => format!(
+                "the volume did not get its UUID back, because {keeper} has it: if NVMe hosts need that UUID, repeat \
+                 the command once that volume is deleted or demoted"
+            ),
+            None => format!(
+                "the volume is in use, so it did not get its UUID and its serial number {} back: stop its guest, deny \
+                 its NVMe hosts, and repeat the command",
+                lost.serial
+            ),
+        })
+    }
+
+    fn take_over_warning(&self, spec: &JobSpec, finish: &FinishJob) -> Option<String> {
+        let takes_over = spec.restore.as_ref()?.take_over;
+        let Some(IdentitySource::Inherited(original)) = finish.identity.filter(|_| takes_over) else {
+            return None;
+        };
+        let keeper = self.describe_uuid_keeper(spec, finish.restored, original.uuid)?;
+        Some(format!(
+            "the volume has a new UUID, because {keeper} has that of the backup: NVMe hosts see another disk"
+        ))
+    }
+
+    fn describe_uuid_keeper(&self, spec: &JobSpec, id: VolumeId, uuid: DiskUuid) -> Option<String> {
+        let keeper = self.uuid_keeper(spec, id, uuid)?;
+        Some(match keeper.tenant == self.volumes[&id].tenant {
+            true => format!("volume `{}`", keeper.name),
+            false => "a volume of another tenant".to_string(),
+        })
     }
 
     fn identity_to_take_back(&self, spec: &JobSpec) -> Option<(VolumeId, DiskIdentity)> {
@@ -63,13 +108,20 @@ impl State {
         Some((id, self.backups.series_in(&spec.store, id)?.lost_identity?))
     }
 
-    /// Returns whether the job `spec` may take `uuid` from the volumes that have it. Only a job that takes a series
-    /// may, and only from the present and former owners of that series, because they can take both back.
-    fn may_take_uuid(&self, spec: &JobSpec, uuid: DiskUuid) -> bool {
+    /// Returns a volume from which the job `spec` may not take `uuid` for volume `id`. Only a job that takes a series
+    /// may take it from a live volume, and only from the present and former owners of that series, because they can
+    /// take both back. No job takes it from another tenant (rule SN6).
+    fn uuid_keeper(&self, spec: &JobSpec, id: VolumeId, uuid: DiskUuid) -> Option<&Volume> {
+        if self.planted.is(Planted::AnyRestoreTakesUuid) {
+            return None;
+        }
+        let tenant = &self.volumes.get(&id)?.tenant;
         let takes_series = spec.takes_back() || spec.restore.as_ref().is_some_and(|it| it.take_over);
-        let mut live = self.volumes_with(uuid).filter(|(_, it)| it.trash.is_none());
-        live.all(|(id, it)| takes_series && (it.is_follower() || self.has_owned_series(spec, id)))
-            || self.planted.is(Planted::AnyRestoreTakesUuid)
+        self.volumes_with(uuid).find_map(|(other, it)| {
+            let yields =
+                it.trash.is_some() || (takes_series && (it.is_follower() || self.has_owned_series(spec, other)));
+            (other != id && (!yields || it.tenant != *tenant)).then_some(it)
+        })
     }
 
     fn has_owned_series(&self, spec: &JobSpec, id: VolumeId) -> bool {

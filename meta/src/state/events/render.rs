@@ -60,6 +60,12 @@ impl fmt::Display for Message<'_> {
             VolumeProfileSet { profile } => write!(f, "volume `{volume}` now uses profile `{profile}`"),
             VolumeProfileCleared => write!(f, "volume `{volume}` no longer has a profile"),
             VolumeOnFullSet { value } => write!(f, "volume `{volume}` now has `on_full = {value}`"),
+            VolumeSerialSet { old, new } if old == new => {
+                write!(
+                    f,
+                    "volume `{volume}` now has another UUID, and still serial number `{new}`"
+                )
+            }
             VolumeSerialSet { old, new } => {
                 write!(f, "volume `{volume}` now has serial number `{new}` instead of `{old}`")
             }

@@ -56,6 +56,10 @@ impl Fixture {
         .unwrap();
     }
 
+    fn job_note(&self, id: u64) -> &str {
+        &self.0.backups.ended[&id].end.as_ref().unwrap().note
+    }
+
     fn untrash(&mut self, id: VolumeId) -> DiskIdentity {
         let volume = VolumeRef::Id(id);
         match self.apply(RestoreVolume { volume, name: None }) {
@@ -216,6 +220,34 @@ fn take_back_undoes_a_restore_that_replaced_a_volume_in_the_trash() {
     fixture.apply(trash("new", false)).unwrap();
     fixture.queue_take_back(V);
     assert_eq!(fixture.identity("v"), original);
+}
+
+#[test]
+fn take_back_warns_while_a_volume_outside_the_series_has_the_uuid() {
+    let (mut fixture, original) = with_backup();
+    fixture.apply(trash("v", false)).unwrap();
+    fixture.restore_v(restore_of(V, false), original, done(2));
+    let DiskIdentity { uuid, .. } = fixture.untrash(V);
+    let id = fixture.queue_take_back(V);
+    fixture.apply(done(id)).unwrap();
+    assert!(fixture.job_note(id).contains("volume `new` has it"));
+    assert_eq!(fixture.identity("v"), DiskIdentity { uuid, ..original });
+    assert_eq!(fixture.identity("new"), original);
+
+    fixture.apply(trash("new", false)).unwrap();
+    let id = fixture.queue_take_back(V);
+    fixture.apply(done(id)).unwrap();
+    assert_eq!((fixture.identity("v"), fixture.job_note(id)), (original, ""));
+    assert!(fixture.0.events().any(|(_, it)| it.message().contains("another UUID")));
+}
+
+#[test]
+fn take_over_warns_only_if_it_does_not_get_the_uuid() {
+    for owner in [V, VolumeId(9)] {
+        let (mut fixture, original) = with_volume();
+        fixture.restore_v(restore_of(owner, true), original, done(1));
+        assert_eq!(fixture.job_note(1).contains("new UUID, because volume `v`"), owner != V);
+    }
 }
 
 #[test]

@@ -129,6 +129,15 @@ impl State {
         spec.owner == Some(id) || series.is_some_and(|it| it.id == spec.series)
     }
 
+    /// Remembers the identity that volume `id` loses to a promoted volume, so that a take-back can return it.
+    pub(in crate::state) fn note_identity_lost_to_promotion(&mut self, id: VolumeId) {
+        let identity = self.volumes[&id].identity;
+        for store in Vec::from_iter(self.backups.series_of(id).map(|(store, _)| store.to_string())) {
+            let series = self.backups.series_mut(&store, id).expect("it was just found");
+            series.lost_identity = Some(identity);
+        }
+    }
+
     /// Remembers the identities that other volumes lose to the volume `winner` of job `spec`.
     fn note_lost_identities(&mut self, spec: &JobSpec, winner: VolumeId) {
         let all = self.volumes_with(self.volumes[&winner].identity.uuid);

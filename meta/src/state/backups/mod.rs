@@ -136,7 +136,7 @@ record! {
         pub lost_bytes: u64,
         /// Time (Unix milliseconds) and cause of the failure, if the last backup failed.
         pub failure: Option<(u64, JobFailureReason)>,
-        /// The identity that the volume has lost to another volume of this series, until it takes it back (rule SN2).
+        /// The identity that the volume has lost to a restore or a promotion, until it takes it back (rule SN2).
         pub lost_identity: Option<DiskIdentity>,
     }
 }

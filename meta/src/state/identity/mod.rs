@@ -152,7 +152,7 @@ impl State {
                 uuids.extend(shown(old).into_iter().chain(shown(new)));
                 let is_restored = shown(old).is_some();
                 let is_promoted = old.is_some_and(Volume::is_follower) && new.is_some_and(|it| it.mirror.is_some());
-                arrivals.extend(shown(new).map(|_| (*id, is_restored || is_promoted)));
+                arrivals.extend(shown(new).map(|_| (*id, is_restored, is_promoted)));
             }
         }
         let retargeted = self.targets().changes_since(targets);
@@ -161,9 +161,14 @@ impl State {
             return;
         }
         self.update_lookup();
-        for (id, is_replacement) in arrivals {
+        for (id, is_restored, is_promoted) in arrivals {
             let owners = self.other_owners(id);
-            if is_replacement {
+            if is_promoted {
+                owners
+                    .iter()
+                    .for_each(|owner| self.note_identity_lost_to_promotion(*owner));
+            }
+            if is_restored || is_promoted {
                 owners.into_iter().for_each(|owner| self.set_replaced(owner, true));
                 self.set_replaced(id, false);
             } else if !owners.is_empty() {

@@ -29,7 +29,7 @@ impl Fixture {
     }
 
     /// Queues a backup with which volume `id` takes the series back, and returns the job's id.
-    fn queue_take_back(&mut self, id: VolumeId) -> u64 {
+    pub(crate) fn queue_take_back(&mut self, id: VolumeId) -> u64 {
         let mut command = backup(&self.0, &[id]);
         command.snapshots[0].closed = self.ready(id, "").snapshots[0].closed;
         command.details.job.as_mut().unwrap().series = "series".into();

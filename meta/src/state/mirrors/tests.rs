@@ -8,6 +8,7 @@ use cairn_trust::Role;
 use super::*;
 use crate::limits::{MIRROR_CHURN_EVENTS_MAX, MIRROR_CHURN_PACE_MS, MIRROR_TICKET_MS, UNDONE_KEPT_MS};
 use crate::state::access::tests::{caller, principal};
+use crate::state::backups::tests::done;
 use crate::state::command::{Attach, Command, CreateSnapshots, DeleteVolume, GrowVolume, NoteFound, VolumeRef};
 use crate::state::history::SnapshotKind;
 use crate::state::history::tests::{V, W, delete};
@@ -225,6 +226,24 @@ fn follower_takes_its_identity_from_another_volume_only_by_a_promotion() {
         assert_eq!(site.identity(owner), original);
         assert_ne!(site.identity(other).uuid, original.uuid);
     }
+}
+
+#[test]
+fn take_back_after_a_demotion_returns_the_identity_that_the_promotion_took() {
+    let mut site = follower();
+    let original = site.identity("v");
+    let mut restored = create("restored", GIB);
+    restored.identity = IdentitySource::Inherited(original);
+    site.apply(restored).unwrap();
+    let id = site.0.names["restored"];
+    let job = site.back_up(&[id]);
+    site.apply(done(job)).unwrap();
+    site.apply(site.promotion(true)).unwrap();
+    site.settle_all();
+    site.apply(site.demotion()).unwrap();
+    assert_ne!(site.identity("restored").uuid, original.uuid);
+    site.queue_take_back(id);
+    assert_eq!([site.identity("v"), site.identity("restored")], [original; 2]);
 }
 
 #[test]

@@ -270,10 +270,22 @@ impl State {
                     self.join_mirror(time_ms, mirror, *key, self.names[&create.name]);
                 }
             }
-            self.follow_primary_identity(time_ms, mirror.members[key], source.identity);
+            if !self.awaits_replacement(mirror, *key, volumes) {
+                self.follow_primary_identity(time_ms, mirror.members[key], source.identity);
+            }
             self.check_space(mirror.members[key], SNAPSHOT_FREE_PERCENT_MIN)?;
         }
         Ok(())
+    }
+
+    /// Returns whether the UUID of member `key` has passed to another of the peer's `volumes`, of which this side has
+    /// no complete copy yet. A promotion would still give the guest this member, so it keeps its identity (rule SN2).
+    fn awaits_replacement(&self, mirror: &Mirror, key: u64, volumes: &BTreeMap<u64, SourceVolume>) -> bool {
+        let uuid = self.volumes[&mirror.members[&key]].identity.uuid;
+        let last_point = |key: &u64| self.volumes[mirror.members.get(key)?].last_point();
+        volumes
+            .iter()
+            .any(|(other, it)| *other != key && it.identity.uuid == uuid && last_point(other).is_none())
     }
 
     fn check_size_limit(&self, mirror: &Mirror, volumes: &BTreeMap<u64, SourceVolume>) -> Result<(), Refusal> {

@@ -247,6 +247,35 @@ fn take_back_after_a_demotion_returns_the_identity_that_the_promotion_took() {
 }
 
 #[test]
+fn follower_keeps_its_identity_until_the_copy_of_its_replacement_is_complete() {
+    for (is_complete, owner) in [(false, "v"), (true, "x")] {
+        let mut site = follower();
+        let original = site.identity("v");
+        let names = ["v", "w", "x"];
+        let mut begin = site.claim_round(2, &names);
+        begin.volumes.get_mut(&u64::from(b'v')).unwrap().identity = DiskIdentity::derive(b"renewed");
+        begin.volumes.get_mut(&u64::from(b'x')).unwrap().identity = original;
+        site.apply(begin).unwrap();
+        for name in names {
+            site.apply(attach(name, 2, false)).unwrap();
+        }
+        if is_complete {
+            names.iter().for_each(|name| site.release(site.0.names[*name], true));
+            site.apply(CommitPoint {
+                round: site.round(),
+                point: 2,
+            })
+            .unwrap();
+        } else {
+            site.apply(site.0.due_fence(NAME).unwrap()).unwrap();
+            site.settle_all();
+        }
+        site.apply(site.promotion(true)).unwrap();
+        assert_eq!(site.identity(owner), original);
+    }
+}
+
+#[test]
 fn a_follower_admits_only_its_current_round() {
     let mut site = follower();
     let point = Layer(0);

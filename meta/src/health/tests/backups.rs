@@ -165,6 +165,26 @@ fn a_verification_that_cannot_open_the_store_is_a_problem_until_one_succeeds() {
 }
 
 #[test]
+fn clean_verification_drops_only_requests_for_full_backups_that_no_volume_can_fulfil() {
+    let mut rig = with_volume();
+    back_up(&mut rig, done);
+    let damage = Damage {
+        volume: "v".into(),
+        message: "differs".into(),
+    };
+    rig.apply(queue(1, order(JobKind::Verify, "")));
+    finish_job(&mut rig, |id| FinishJob {
+        damage: [("series".into(), damage.clone()), ("orphan".into(), damage)].into(),
+        needs_full_backup: ["series".into(), "orphan".into()].into(),
+        ..failed(id, Code::BackupDamaged)
+    });
+    rig.apply(queue(2, order(JobKind::Verify, "")));
+    finish_job(&mut rig, done);
+    let requests = &rig.state().backups.stores["s3"].needs_full_backup;
+    assert_eq!(Vec::from_iter(requests.keys()), ["series"]);
+}
+
+#[test]
 fn damage_that_the_catalog_does_not_name_forces_one_full_backup() {
     let mut rig = with_volume();
     back_up(&mut rig, done);

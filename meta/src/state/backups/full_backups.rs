@@ -18,17 +18,17 @@ impl State {
             .is_some_and(|(series, store)| store.needs_full_backup.contains_key(&series))
     }
 
-    /// Records the requests for full backups with which the job `spec` has ended. Those of a verification that has
-    /// read the whole store replace the earlier ones.
+    /// Records the requests for full backups with which the job `spec` has ended.
+    ///
+    /// A verification of the whole store drops only the requests that no volume can fulfil. It does not compare backups
+    /// with their volumes, so it passes a wrong backup, on which the next increment would then build.
     pub(super) fn request_full_backups(&mut self, spec: &JobSpec, is_read: bool, finish: &FinishJob) {
-        let requests = &mut self
-            .backups
-            .stores
-            .get_mut(&spec.store)
-            .expect("invariant 4")
-            .needs_full_backup;
+        let store = self.backups.stores.get_mut(&spec.store).expect("invariant 4");
+        let number = store.number;
+        let requests = &mut store.needs_full_backup;
         if is_read && spec.kind == JobKind::Verify && spec.backup.is_empty() && spec.series.is_empty() {
-            requests.clear();
+            let all = &self.backups.series;
+            requests.retain(|id, _| all.iter().any(|(key, it)| key.1 == number && it.id == *id));
         }
         for (series, damage) in &finish.damage {
             if finish.needs_full_backup.contains(series) && requests.len() < DAMAGED_SERIES_MAX {

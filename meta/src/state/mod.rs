@@ -77,6 +77,9 @@ pub fn invalid(message: impl Into<String>) -> Refusal {
 pub enum Outcome {
     /// The command succeeded and has no return value.
     Done,
+    /// A late holder's report was not accepted, for this reason, and the holder must repeat it. Unlike a refused
+    /// command, it may have changed the state: it proves the cluster's former feature level (rule U4).
+    HolderDeferred(Refusal),
     /// The affected volume after the command or, for a deletion, just before it.
     Volume(VolumeId, Volume),
     /// The snapshot number allocated to each volume for an attempt to take a snapshot. The volume's writes after the

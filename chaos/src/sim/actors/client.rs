@@ -674,7 +674,10 @@ fn recovery_reply(question: &MetaCall, answer: &Answer) -> Option<Result<MetaRep
         (MetaCall::Refresh, Answer::Volume(Some(placed))) if placed.volume.unclaimed => {
             Err(MetaError::Recovering("the holder has not reported".to_string()))
         }
-        (MetaCall::ReportHolder(_), Answer::Done { .. }) => Ok(MetaReply::HolderRecorded),
+        (MetaCall::ReportHolder(_), Answer::Done { outcome, .. }) => match outcome {
+            Outcome::HolderDeferred(reason) => Err(MetaError::Recovering(reason.message.clone())),
+            _ => Ok(MetaReply::HolderRecorded),
+        },
         (MetaCall::ReportHolder(holding), Answer::Refused(refusal)) if refusal.code == Code::StaleGeneration => {
             Err(MetaError::Superseded(holding.capability.generation.next()?))
         }

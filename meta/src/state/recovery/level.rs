@@ -36,7 +36,8 @@ impl State {
     /// Raises the cluster to `level`, that of the descriptor of a late holder whose program has the level `program`.
     ///
     /// # Errors
-    /// `recovering`, on which the holder retries, while a process lacks the level.
+    /// `recovering`, on which the holder retries, while a process lacks the level. The proof of the level stays
+    /// recorded, so the caller must not refuse its command.
     pub(super) fn regain_level_for_holder(
         &mut self,
         time_ms: u64,
@@ -51,12 +52,9 @@ impl State {
         if program < level {
             return Err(wait("upgrade its client"));
         }
-        let before = std::mem::replace(&mut self.recovery.device_level, level);
-        if let Err(refusal) = self.raise_feature_level(time_ms, &RaiseFeatureLevel { level }) {
-            self.recovery.device_level = before;
-            return Err(wait(&refusal.message));
-        }
-        Ok(())
+        self.recovery.device_level = self.recovery.device_level.max(level);
+        let raised = self.raise_feature_level(time_ms, &RaiseFeatureLevel { level });
+        raised.map(drop).map_err(|refusal| wait(&refusal.message))
     }
 
     /// Returns whether the level of node `id` is known only from a backup that predates a finished upgrade, because the

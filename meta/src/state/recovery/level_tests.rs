@@ -5,10 +5,10 @@ use cairn_proto::level::Level;
 
 use super::tests::{finish, holding, recovered, restart, told};
 use super::{AdoptVolume, DiscardFound, NoteFound, NoteHolding, RecoveryParams};
-use crate::state::State;
 use crate::state::command::{NoteTestLevel, RaiseFeatureLevel, RegisterNode};
 use crate::state::history::tests::V;
 use crate::state::tests::{Fixture, attach, device, node, registration};
+use crate::state::{Outcome, State};
 
 const OLD: Level = Level::FIRST;
 const NEW: Level = Level::TEST_ONLY;
@@ -118,6 +118,33 @@ fn lost_node_of_an_older_backup_does_not_hold_the_level_back() {
     assert_eq!(new.refused(RaiseFeatureLevel { level: NEW }), Code::FeatureLevel);
 }
 
+/// Applies a late holder's `report`, which the holder must be told to repeat.
+#[track_caller]
+fn assert_deferred(fixture: &mut Fixture, report: NoteHolding) {
+    let outcome = fixture.apply(report);
+    assert!(
+        matches!(&outcome, Ok(Outcome::HolderDeferred(reason)) if reason.code == Code::Recovering),
+        "{outcome:?}"
+    );
+    assert!(fixture.0.feature_level == OLD && fixture.0.volumes[&V].unclaimed);
+}
+
+#[test]
+fn waiting_late_holder_proves_the_former_level() {
+    let (before, after) = upgrade();
+    let mut new = reported(&before.0, &before, &[NEW, NEW, OLD]);
+    new.apply(finish(&[], &[])).unwrap();
+    // An old program can't have received this descriptor, so its report proves nothing.
+    for (level, proven) in [(OLD, None), (NEW, Some(NEW))] {
+        let report = NoteHolding {
+            level,
+            ..holding(1, &told(&after, V))
+        };
+        assert_deferred(&mut new, report);
+        assert_eq!(new.0.level_to_regain(), proven);
+    }
+}
+
 #[test]
 fn late_holder_of_the_next_level_raises_the_level_once_all_support_it() {
     let (before, after) = upgrade();
@@ -127,9 +154,9 @@ fn late_holder_of_the_next_level_raises_the_level_once_all_support_it() {
         level,
         ..holding(1, &told(&after, V))
     };
-    assert_eq!(new.refused(late(NEW)), Code::Recovering);
+    assert_deferred(&mut new, late(NEW));
     register(&mut new, 3, NEW);
-    assert_eq!(new.refused(late(OLD)), Code::Recovering);
+    assert_deferred(&mut new, late(OLD));
     new.apply(late(NEW)).unwrap();
     assert!(new.0.feature_level == NEW && new.0.volumes[&V].holder.is_some());
 }

@@ -104,7 +104,7 @@ tables! {
         /// Names of the principals (hosts, people and tools) that a recovery has registered again from their
         /// certificates (M9).
         pub returned: BTreeSet<String>,
-        /// The highest feature level that a device has reported to a recovery (rule U4).
+        /// The highest feature level that a device or a holder has reported to a recovery (rule U4).
         pub device_level: Level,
     }
 }

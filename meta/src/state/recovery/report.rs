@@ -226,9 +226,11 @@ impl State {
         let described_at = report.descriptor.as_ref().map(level_of).unwrap_or_default();
         let holds = if let Some(volume) = self.volumes.get(&id) {
             if volume.unclaimed && generation >= volume.generation {
-                if described_at > level {
-                    // The descriptor may have a size or a key that no device knows.
-                    self.regain_level_for_holder(time_ms, id, described_at, command.level)?;
+                // The descriptor may have a size or a key that no device knows.
+                if described_at > level
+                    && let Err(reason) = self.regain_level_for_holder(time_ms, id, described_at, command.level)
+                {
+                    return Ok(Outcome::HolderDeferred(reason));
                 }
                 self.note_late_holder(time_ms, holder, &report);
             }

@@ -406,7 +406,10 @@ async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<Rep
             }
             .into())
         },
-        |_, _| ReportHoldingResponse {},
+        |outcome, _| match outcome {
+            Outcome::HolderDeferred(reason) => Err(reason),
+            _ => Ok(ReportHoldingResponse {}),
+        },
     );
-    noted.await
+    noted.await?.map_err(refusal_status)
 }

@@ -34,6 +34,6 @@
     # The reservation ends only when both the node and the metadata server have restarted.
     - name: Restart the servers
       ansible.builtin.command:
-        argv: "{{ ['systemctl', 'try-restart', 'cairn-mover', 'cairn-console*']
+        argv: "{{ ['systemctl', 'try-restart', 'cairn-mover', 'cairn-console']
           + (['cairn-meta', 'cairn-node'] if cairn_is_needed else []) }}"
       when: cairn_others | length > 0

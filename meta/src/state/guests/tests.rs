@@ -375,6 +375,15 @@ impl Story {
 }
 
 #[test]
+fn eviction_of_a_guest_without_a_name_outlasts_only_a_renewal() {
+    for (client, is_pending) in [(1, true), (2, false)] {
+        let mut story = Story::after_eviction_of(0);
+        story.fixture.apply(attach("v", client, true)).unwrap();
+        assert_eq!(story.fixture.0.find(&by_name("v")).unwrap().1.is_evicted(), is_pending);
+    }
+}
+
+#[test]
 fn no_claim_is_granted_the_attachment_of_an_evicted_guest() {
     use ClaimKind::{Plug, Read, ReadAlongside, Take, TakeIfUnused};
     // Guest 0 has no name.

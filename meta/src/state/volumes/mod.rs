@@ -363,11 +363,8 @@ impl State {
         volume.guests.is_displaced |= command.repair_worker && volume.is_guest_held();
         volume.guests.is_displaced &= command.turn.is_none();
         // A holder that renews its attachment still serves the evicted guest, so the eviction must stay pending.
-        let serves_loser = volume.guests.lost.iter().any(|loser| loser.last.run == command.client);
-        let evicted = volume
-            .history
-            .evicted
-            .filter(|_| volume.is_evicted() && serves_loser && command.turn.is_none());
+        let is_renewal = command.turn.is_none() && volume.generation_held_by(command.client, by).is_some();
+        let evicted = volume.history.evicted.filter(|_| volume.is_evicted() && is_renewal);
         (volume.generation, volume.unclaimed) = (generation, false);
         (volume.replicas_equal, volume.holder_revoked) = (false, false);
         volume.history.record_grant(generation, command.repair_worker);

@@ -384,6 +384,14 @@ fn eviction_of_a_guest_without_a_name_outlasts_only_a_renewal() {
 }
 
 #[test]
+fn renewal_of_an_evicted_holder_revises_the_descriptor() {
+    let mut story = Story::after_eviction_of(1);
+    let before = story.fixture.0.find(&by_name("v")).unwrap().1.revision;
+    story.fixture.apply(attach("v", 1, true)).unwrap();
+    assert!(story.fixture.0.find(&by_name("v")).unwrap().1.revision > before);
+}
+
+#[test]
 fn no_claim_is_granted_the_attachment_of_an_evicted_guest() {
     use ClaimKind::{Plug, Read, ReadAlongside, Take, TakeIfUnused};
     // Guest 0 has no name.

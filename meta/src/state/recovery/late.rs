@@ -61,6 +61,11 @@ impl State {
         if let Some(reported) = &current {
             self.restore_late_locks(time_ms, id, reported);
             self.note_late_import(id, client, reported);
+            if reported.holder_revoked && reported.generation == report.sealed {
+                // No device knew that this attachment awaits a fence (rule M11).
+                let volume = self.volumes.get_mut(&id).expect("the volume is served");
+                volume.history.evicted = Some(volume.guests.turn);
+            }
         }
         // No other client gets the volume during an import, and a rollback would undo its writes (rule M12). That is so
         // however old its descriptor is.

@@ -343,6 +343,32 @@ fn evicted_holder_is_fenced_whenever_it_reports() {
 }
 
 #[test]
+fn evicted_holder_is_fenced_after_it_has_renewed_its_attachment() {
+    let (mut old, sources) = after(evict_holder);
+    let outdated = told(&old, V);
+    old.apply(attach("v", 2, false)).unwrap();
+    let renewed = told(&old, V);
+    for from in &sources {
+        let mut new = recover(from, &[&outdated, &renewed]);
+        assert_eq!(new.refused(holding(2, &renewed)), Code::StaleGeneration);
+    }
+}
+
+#[test]
+fn late_holder_brings_back_an_eviction_that_no_device_knows() {
+    let (old, [nothing, before, _]) = after(evict_holder);
+    let unmarked = VolumeReport {
+        descriptor: told(&Fixture(before), V).descriptor,
+        ..told(&old, V)
+    };
+    for (report, is_evicted) in [(&told(&old, V), true), (&unmarked, false)] {
+        let mut new = recover(&nothing, &[&unmarked]);
+        new.apply(holding(2, report)).unwrap();
+        assert_eq!(new.0.volumes[&V].is_evicted(), is_evicted);
+    }
+}
+
+#[test]
 fn recovered_eviction_spares_a_later_holder() {
     let (mut old, sources) = after(evict_holder);
     let descriptor = told(&old, V).descriptor;

@@ -369,6 +369,10 @@ impl State {
         (volume.replicas_equal, volume.holder_revoked) = (false, false);
         volume.history.record_grant(generation, command.repair_worker);
         volume.history.evicted = evicted;
+        if evicted.is_some() {
+            // The descriptor names the generation that awaits the fence (rule M11).
+            volume.revise_urgently();
+        }
         let former = volume.holder.replace(Holder {
             client: command.client,
             principal: by.to_string(),

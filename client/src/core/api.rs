@@ -680,7 +680,7 @@ pub enum WaitReason {
         /// Progress of the replica comparison, in percent.
         percent: u8,
     },
-    /// Waiting for the metadata servers to commit a change of a group's membership.
+    /// Waiting for the metadata servers to commit a change of a group's membership, or to confirm the volume's size.
     Metadata,
     /// Full devices have refused a write, and the volume is configured to wait for free space.
     Space,

@@ -60,6 +60,11 @@ impl Capabilities {
         range.chunk().0 >= self.newest().chunks || (self.size > self.descriptor_size && end() > self.descriptor_size.0)
     }
 
+    /// Returns whether operations wait for a capability or a descriptor from the metadata servers.
+    pub(super) fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     pub(super) fn newest(&self) -> &Capability {
         &self.by_key[0]
     }

@@ -180,7 +180,10 @@ impl Volume {
             .iter()
             .filter(|group| group.writes + group.reads + group.queued > 0 || awaited.is_some());
         let space = self.layer.lacks_space().then_some(WaitReason::Space);
-        busy.map(reason).chain(space).min().unwrap_or(match self.resolver {
+        let is_held_back = matches!(&self.phase, Phase::Attached(it) if it.capabilities.has_waiting());
+        let metadata = is_held_back.then_some(WaitReason::Metadata);
+        let worst = busy.map(reason).chain(space).chain(metadata).min();
+        worst.unwrap_or(match self.resolver {
             Some(_) => WaitReason::Origin,
             None => WaitReason::Devices,
         })

@@ -109,6 +109,11 @@ fn waiting<'a>(cluster: &ClusterView<'a>, waits: &[GuestWait], notices: &mut Ten
     }
     let named = critical.iter().take(PROBLEMS_MAX).map(|wait| {
         let advice = match wait.reason() {
+            WaitReason::Metadata if cluster.state.recovery().has_begun && !cluster.state.is_recovering() => {
+                "If the guest sees a larger disk than `cairn volume show`, a metadata recovery has lost a resize: \
+                 repeat it with `cairn volume resize`. Otherwise check the metadata servers and the log of the \
+                 volume's export"
+            }
             WaitReason::Attachment | WaitReason::Metadata => {
                 "Check the metadata servers and the log of the volume's export"
             }

@@ -5,6 +5,7 @@ use cairn_proto::guests::{Guest, Ruling, Verdict};
 use cairn_proto::planted::{BUILT_IN, Planted};
 
 use super::*;
+use crate::core::api::WaitReason;
 use crate::fencing::api::{Arrival, ClaimMode, GuestEvent, SessionId};
 
 const NEW: ClusterIncarnation = ClusterIncarnation(5);
@@ -183,6 +184,19 @@ fn a_write_to_what_has_grown_waits_until_a_quorum_has_the_new_size() {
         bench.pass(A_WHILE);
         assert!(bench.has_done(2));
     }
+}
+
+#[test]
+fn write_beyond_a_lost_resize_waits_for_the_metadata_until_the_resize_is_repeated() {
+    let mut bench = Bench::with_bug(Planted::Nothing);
+    let size = ByteSize((1 << 30) + 4096);
+    bench.tell(Event::Grown { volume: V, size });
+    bench.write(2, 1 << 30);
+    bench.pass(2 * A_WHILE);
+    assert_eq!(bench.waits.last().unwrap().reason, Some(WaitReason::Metadata));
+    (bench.metadata.size, bench.metadata.revision) = (size, 2);
+    bench.pass(A_WHILE);
+    assert!(bench.has_done(2));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::level::Level;
 use cairn_trust::Role;
 
+use super::recovery::report_replicas;
 use super::{Case, Cured, all_problems, with_volume};
 use crate::leader::exports::registration;
 use crate::leader::testing::{Rig, VERSION};
@@ -13,6 +14,7 @@ use crate::limits::SNAPSHOT_FREE_PERCENT_MIN;
 use crate::state::access::Caller;
 use crate::state::cluster::exports::Export;
 use crate::state::history::tests::V;
+use crate::state::recovery::tests::{finish, holding, told};
 use crate::state::tests::attach;
 
 /// Returns a cluster in which client 1 of the returned hypervisor has attached volume `v`.
@@ -74,6 +76,24 @@ pub(super) fn a_guest_waits_until_its_client_reports_that_io_has_resumed(case: C
     case.given(rig)
         .caused_by("v", |rig| report_wait(rig, &hypervisor, WaitReason::Replicas))
         .cured_by(|rig| report_wait(rig, &hypervisor, WaitReason::Unspecified))
+}
+
+#[test]
+fn wait_for_the_metadata_suggests_a_lost_resize_only_after_a_recovery() {
+    for was_recovered in [false, true] {
+        let (mut rig, hypervisor) = with_guest();
+        if was_recovered {
+            let replica = told(&rig.fixture, V);
+            rig.recover(rig.state().clone());
+            report_replicas(&mut rig, &[1, 2, 3], &[&replica]);
+            rig.apply_as(&hypervisor, holding(1, &replica));
+            rig.apply(finish(&[], &[]));
+        }
+        report_wait(&mut rig, &hypervisor, WaitReason::Metadata);
+        let problems = all_problems(&mut rig);
+        let wait = problems.iter().find(|it| it.code == "guest-waits").unwrap();
+        assert_eq!(wait.message.contains("cairn volume resize"), was_recovered);
+    }
 }
 
 /// A device rejects the write that would take it past 95 %, so its usage stays just below that.

@@ -39,7 +39,7 @@ fn in_recovery() -> (Rig, VolumeReport) {
 }
 
 /// Starts the nodes `numbers`, and makes their devices report `replicas` to the recovery.
-fn report_replicas(rig: &mut Rig, numbers: &[u8], replicas: &[&VolumeReport]) {
+pub(super) fn report_replicas(rig: &mut Rig, numbers: &[u8], replicas: &[&VolumeReport]) {
     start_nodes(rig, numbers);
     for &number in numbers {
         let caller = rig.node(number).caller.clone();

@@ -2,9 +2,10 @@
 
 use cairn_testkit::dev::Dev;
 use cairn_testkit::nbd::Connection;
+use cairn_testkit::wait::wait_until;
 
-use super::{BLOCK, assert_point, at, filled, show, sites, stall_round, start_mirror, sync_and_compare};
-use crate::recover::{ask, recover, wait_for, wait_heard};
+use super::{BLOCK, BOUND, assert_point, at, filled, show, sites, stall_round, start_mirror, sync_and_compare};
+use crate::recover::{ask, attempt, recover, wait_for, wait_heard};
 use crate::support::cluster::says;
 use crate::support::model::MIB;
 use crate::support::runbook::Runbook;
@@ -72,4 +73,41 @@ fn a_follower_that_is_recovered_during_a_round_fails_over_to_its_last_point() {
 #[test]
 fn a_follower_that_is_recovered_from_an_older_backup_fails_over_to_its_last_point() {
     interrupt_round_and_fail_over("--backup before");
+}
+
+fn interrupt_round_at_the_primary(recover_args: &str) {
+    let (mut a, b, link) = sites(1);
+    let mut disks = ["db", "log"].map(|name| filled(&a, name, MIB));
+    start_mirror(&a, &b, "db log");
+    ask(&a, "meta backup before");
+    disks[0].write(0, BLOCK);
+    sync_and_compare(&b, &disks[0]);
+    let point = disks.clone();
+    disks.iter_mut().for_each(|disk| disk.write(0, MIB));
+    stall_round(&b, &link, "sync");
+    disks.iter_mut().for_each(|disk| disk.write(0, BLOCK));
+    recover_mirror(&mut a, recover_args);
+    point.iter().for_each(|disk| assert_point(&b, disk));
+
+    // The next point waits until any client from before the recovery counts as dead.
+    ask(&a, "setting set dead-after 5s");
+    ask(&a, "mirror promote shop --force --yes");
+    link.heal();
+    // The slow link may still deliver a refusal from before the promotion.
+    let has_synced = wait_until(BOUND, || attempt(&b, "mirror sync shop").status.success());
+    assert!(has_synced, "{:#}", show(&b));
+    for disk in &disks {
+        disk.assert_is(&disk.name);
+        assert_point(&b, disk);
+    }
+}
+
+#[test]
+fn a_primary_that_is_recovered_during_a_round_replicates_all_writes() {
+    interrupt_round_at_the_primary("");
+}
+
+#[test]
+fn a_primary_that_is_recovered_from_an_older_backup_replicates_all_writes() {
+    interrupt_round_at_the_primary("--backup before");
 }

@@ -9,8 +9,8 @@ use crate::support::cluster::{ends, json};
 /// Interrupts a restore in place and one into a new volume, and runs `cairn meta recover` with `args`.
 fn interrupt_and_recover(args: &str) {
     let dev = &mut start_with_slow_store("1G", "2MiB");
-    // A store serves requests in order, and one restore has all of its requests in flight. With a shared limit the first
-    // restore could end before the second has written anything.
+    // A store serves requests in order, and one restore has all of its requests in flight. With a shared limit the
+    // first restore could end before the second has written anything.
     add_slow_store(dev, "other", "2MiB");
     let mut later = backed_up(dev, "vm", 64 * MIB);
     later.write(0, 64 * MIB);

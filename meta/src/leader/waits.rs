@@ -176,7 +176,7 @@ fn describe(cluster: &ClusterView<'_>, reporter: Reporter, report: &WaitReport) 
         WaitReason::Comparison => "the volume's replicas to be compared",
         WaitReason::Space if is_limited_by_quota(cluster, id) => "free space within its tenant's quota",
         WaitReason::Space => "free space on a full device",
-        WaitReason::Metadata => "the metadata servers to commit a change of the replica set",
+        WaitReason::Metadata => "the metadata servers to commit a change of the volume's replicas or size",
         WaitReason::Key => "the volume's encryption key",
         WaitReason::Origin => "the snapshot that the volume reads from",
         WaitReason::Devices | WaitReason::Unspecified => "the volume's devices to respond",

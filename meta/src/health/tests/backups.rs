@@ -3,6 +3,7 @@
 use cairn_api::Code;
 use cairn_api::ProblemCode;
 use cairn_api::internal::PollJobsRequest;
+use cairn_api::limits::DAMAGED_SERIES_MAX;
 use cairn_proto::level::Level;
 use cairn_trust::Role;
 
@@ -182,6 +183,29 @@ fn clean_verification_drops_only_requests_for_full_backups_that_no_volume_can_fu
     finish_job(&mut rig, done);
     let requests = &rig.state().backups.stores["s3"].needs_full_backup;
     assert_eq!(Vec::from_iter(requests.keys()), ["series"]);
+}
+
+#[test]
+fn full_backup_is_forced_although_many_other_series_need_one() {
+    let mut rig = with_volume();
+    back_up(&mut rig, done);
+    let damage = Damage {
+        volume: "v".into(),
+        message: "differs".into(),
+    };
+    let others = (0..=DAMAGED_SERIES_MAX).map(|number| format!("other-{number}"));
+    let series = Vec::from_iter(others.chain(["series".into()]));
+    rig.apply(queue(1, order(JobKind::Verify, "")));
+    finish_job(&mut rig, |id| FinishJob {
+        damage: series.iter().map(|it| (it.clone(), damage.clone())).collect(),
+        needs_full_backup: series.iter().cloned().collect(),
+        ..failed(id, Code::BackupDamaged)
+    });
+    let requests = &rig.state().backups.stores["s3"].needs_full_backup;
+    assert_eq!(requests.len(), DAMAGED_SERIES_MAX + 1);
+
+    back_up(&mut rig, done);
+    assert!(rig.state().backups.ended.values().last().unwrap().spec.full);
 }
 
 #[test]

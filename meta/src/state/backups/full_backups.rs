@@ -4,6 +4,8 @@
 //! The request is an entry in [`Store::needs_full_backup`](super::Store::needs_full_backup). A backup that is queued
 //! while the entry exists is a full one, and its success removes the entry.
 
+use std::collections::BTreeSet;
+
 use cairn_api::limits::DAMAGED_SERIES_MAX;
 
 use super::{FinishJob, JobKind, JobSpec};
@@ -23,15 +25,22 @@ impl State {
     /// A verification of the whole store drops only the requests that no volume can fulfil. It does not compare backups
     /// with their volumes, so it passes a wrong backup, on which the next increment would then build.
     pub(super) fn request_full_backups(&mut self, spec: &JobSpec, is_read: bool, finish: &FinishJob) {
+        let has_verified_store =
+            is_read && spec.kind == JobKind::Verify && spec.backup.is_empty() && spec.series.is_empty();
+        if !has_verified_store && finish.needs_full_backup.is_empty() {
+            return;
+        }
         let store = self.backups.stores.get_mut(&spec.store).expect("invariant 4");
-        let number = store.number;
+        let in_store = self.backups.series.iter().filter(|(key, _)| key.1 == store.number);
+        let owned = BTreeSet::from_iter(in_store.map(|(_, series)| &series.id));
         let requests = &mut store.needs_full_backup;
-        if is_read && spec.kind == JobKind::Verify && spec.backup.is_empty() && spec.series.is_empty() {
-            let all = &self.backups.series;
-            requests.retain(|id, _| all.iter().any(|(key, it)| key.1 == number && it.id == *id));
+        if has_verified_store {
+            requests.retain(|series, _| owned.contains(series));
         }
         for (series, damage) in &finish.damage {
-            if finish.needs_full_backup.contains(series) && requests.len() < DAMAGED_SERIES_MAX {
+            // The number of volumes bounds their own series. A mover could make up any number of others.
+            let has_room = owned.contains(series) || requests.len() < DAMAGED_SERIES_MAX;
+            if finish.needs_full_backup.contains(series) && has_room {
                 requests.insert(series.clone(), damage.clone());
             }
         }

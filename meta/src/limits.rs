@@ -664,7 +664,7 @@ pub const ATTACHMENT_REPORTS_MAX: usize = 64;
 pub const REPORTED_MEMBERS_MAX: usize = 16;
 /// Time for which a guest still counts as blocked on I/O after its client last reported that it was blocked.
 pub const WAIT_SILENCE_MS: u64 = 5000;
-/// Number of reports of waits from which the leader drops those about volumes that a metadata recovery has not found.
+/// Maximum number of volumes that a metadata recovery has not found, and whose blocked guests the leader tracks.
 pub const UNFOUND_WAITS_MAX: usize = 1024;
 /// Time after its last repetition at which the leader forgets a report of a guest's errors. What was committed stays.
 pub const ERROR_REPORT_SILENCE_MS: u64 = 10_000;

@@ -108,7 +108,11 @@ fn waiting<'a>(cluster: &ClusterView<'a>, waits: &[GuestWait], notices: &mut Ten
         }
     }
     let named = critical.iter().take(PROBLEMS_MAX).map(|wait| {
+        let is_in_service = cluster.state.volumes().contains_key(&VolumeId(wait.volume_id));
         let advice = match wait.reason() {
+            _ if !is_in_service => {
+                "A metadata recovery has not put the volume back into service: see `cairn meta recover status`"
+            }
             WaitReason::Metadata if cluster.state.recovery().has_begun && !cluster.state.is_recovering() => {
                 "If the guest sees a larger disk than `cairn volume show`, a metadata recovery has lost a resize: \
                  repeat it with `cairn volume resize`. Otherwise check the metadata servers and the log of the \

@@ -25,6 +25,8 @@ use crate::state::model::{State, Volume};
 #[derive(Debug, Default)]
 pub(crate) struct Waits {
     reports: BTreeMap<(VolumeId, Reporter), (WaitReport, Time)>,
+    /// The volumes in `reports` that a metadata recovery had not found when they were reported.
+    unfound: BTreeSet<VolumeId>,
     /// Events about newly blocked guests, which have yet to be proposed.
     pending_events: NoteWaits,
     events_at: Time,
@@ -35,6 +37,8 @@ impl Waits {
     /// Rate-limited, so that an outage of thousands of volumes does not push out all other events.
     pub(crate) fn due(&mut self, now: Time, unix_ms: u64) -> Option<Command> {
         self.reports.retain(|_, (_, at)| is_fresh(*at, now));
+        let still_blocked = self.unfound.iter().filter(|id| self.about(**id, now).next().is_some());
+        self.unfound = still_blocked.copied().collect();
         if self.pending_events.volumes.is_empty() || now < self.events_at {
             return None;
         }
@@ -82,9 +86,13 @@ impl Leader {
         if others.count() >= REPORTERS_PER_VOLUME_MAX || report.reason() == WaitReason::Unspecified {
             return;
         }
-        // Nothing else limits the number of ids that a client can make up.
-        if known_record(cx.state, id).is_none() && self.term.waits.reports.len() >= UNFOUND_WAITS_MAX {
-            return;
+        if known_record(cx.state, id).is_none() {
+            // Nothing else limits the number of ids that a client can make up.
+            let unfound = &mut self.term.waits.unfound;
+            if unfound.len() >= UNFOUND_WAITS_MAX && !unfound.contains(&id) {
+                return;
+            }
+            unfound.insert(id);
         }
         self.term.waits.reports.insert((id, reporter), (report, cx.now));
         if is_new {

@@ -15,6 +15,7 @@ use super::{Case, Cured, DEVICE_1, problems, start_nodes};
 use crate::leader::testing::Rig;
 use crate::limits::UNFOUND_WAITS_MAX;
 use crate::state::State;
+use crate::state::access::Caller;
 use crate::state::cluster::upgrade::{NoteProgram, Program};
 use crate::state::command::{AdoptVolume, CreateVolume, DiscardFound, NoteFound, RegisterNode};
 use crate::state::history::tests::{V, W, clone};
@@ -244,8 +245,8 @@ fn old_node_keeps_a_recovered_cluster_below_its_level_and_is_reported() {
     assert!(!is_reported(rig));
 }
 
-/// Starts a recovery in which no device has reported yet, and reports a wait for each of the volumes `ids`.
-fn with_waits_for_unfound_volumes(ids: impl IntoIterator<Item = u64>) -> (Rig, VolumeReport) {
+/// Starts a recovery in which no device has reported yet. Also returns the holder of volume `v`, and a replica of it.
+fn recovering_with_guest() -> (Rig, Caller, VolumeReport) {
     let mut rig = Rig::new(3);
     let hypervisor = rig.add_principal("hypervisor", 100, Role::Hypervisor);
     let backup = rig.state().clone();
@@ -253,26 +254,30 @@ fn with_waits_for_unfound_volumes(ids: impl IntoIterator<Item = u64>) -> (Rig, V
     rig.apply_as(&hypervisor, attach("v", 1, false));
     let replica = told(&rig.fixture, V);
     rig.recover(backup);
-    for id in ids {
-        report_wait_for(&mut rig, &hypervisor, VolumeId(id), WaitReason::Replicas);
-    }
-    (rig, replica)
+    (rig, hypervisor, replica)
 }
 
 #[test]
 fn blocked_guest_is_reported_before_and_after_a_recovery_finds_its_volume() {
     let subjects =
         |rig: &mut Rig| Vec::from_iter(problems(rig, ProblemCode::GuestWaits).into_iter().map(|it| it.subject));
-    let (mut rig, replica) = with_waits_for_unfound_volumes([V.0]);
+    let (mut rig, hypervisor, replica) = recovering_with_guest();
+    report_wait_for(&mut rig, &hypervisor, V, WaitReason::Replicas);
     assert_eq!(subjects(&mut rig), [V.to_string()]);
+    let message = problems(&mut rig, ProblemCode::GuestWaits).remove(0).message;
+    assert!(message.contains("`cairn meta recover status`"), "{message}");
 
     report_replicas(&mut rig, &[1], &[&replica]);
     assert_eq!(subjects(&mut rig), ["v"]);
 }
 
 #[test]
-fn waits_for_volumes_that_a_recovery_has_not_found_are_bounded() {
-    let (mut rig, _) = with_waits_for_unfound_volumes(1..=UNFOUND_WAITS_MAX as u64 + 1);
+fn waits_for_volumes_that_a_recovery_has_not_found_have_a_bound_of_their_own() {
+    let (mut rig, hypervisor, replica) = recovering_with_guest();
+    report_replicas(&mut rig, &[1], &[&replica]);
+    for id in (V.0..).take(UNFOUND_WAITS_MAX + 2) {
+        report_wait_for(&mut rig, &hypervisor, VolumeId(id), WaitReason::Replicas);
+    }
     let (volumes, _) = rig.call(|leader, _| leader.waits().totals());
-    assert_eq!(volumes, UNFOUND_WAITS_MAX);
+    assert_eq!(volumes, 1 + UNFOUND_WAITS_MAX);
 }

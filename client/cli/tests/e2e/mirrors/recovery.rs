@@ -94,7 +94,12 @@ fn interrupt_round_at_the_primary(recover_args: &str) {
     ask(&a, "mirror promote shop --force --yes");
     link.heal();
     // The slow link may still deliver a refusal from before the promotion.
-    let has_synced = wait_until(BOUND, || attempt(&b, "mirror sync shop").status.success());
+    let has_synced = wait_until(BOUND, || {
+        let output = attempt(&b, "mirror sync shop");
+        let error = &output.err;
+        assert!(output.status.success() || error.contains("not the primary"), "{error}");
+        output.status.success()
+    });
     assert!(has_synced, "{:#}", show(&b));
     for disk in &disks {
         disk.assert_is(&disk.name);

@@ -669,6 +669,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             self.queues.set_copies_stall_guests(stalls);
             self.background.homing.set_serial(stalls);
         }
+        self.queues
+            .update_flush_stall(self.now, || self.store.profile().flush_stall());
         if self.background.compression.begin_step(self.now) {
             self.submit(
                 None,

@@ -25,6 +25,8 @@ pub(super) struct DepthLimiter {
     max: usize,
     depth: usize,
     interval_end: Time,
+    /// Time for which a flush holds up all other I/O of the device. A request can lose that much at any depth.
+    pub(super) flush_stall: Duration,
     /// Load of each volume that had a guest request in the store within the last [`GUEST_KEPT`].
     guests: BTreeMap<VolumeId, GuestLoad>,
     /// Whether a repair request (such as a copy between replicas) was submitted to the store in the current measurement
@@ -79,6 +81,7 @@ impl DepthLimiter {
             max,
             depth: max,
             interval_end: now + DEPTH_INTERVAL,
+            flush_stall: Duration::ZERO,
             guests: BTreeMap::new(),
             has_copies: false,
             light: Default::default(),
@@ -129,9 +132,14 @@ impl DepthLimiter {
         times[usize::from(permit.is_write)].add(now.saturating_since(permit.since));
     }
 
+    /// Whether the current measurement interval has ended.
+    pub(super) fn is_due(&self, now: Time) -> bool {
+        now >= self.interval_end
+    }
+
     /// Recomputes the queue depth limit if the current interval has ended.
     pub(super) fn advance(&mut self, now: Time, shares: &Shares) {
-        if now < self.interval_end {
+        if !self.is_due(now) {
             return;
         }
         self.interval_end = now + DEPTH_INTERVAL;
@@ -147,12 +155,16 @@ impl DepthLimiter {
         let helps_loud = loud.clone().min().map(|least| least * 2) < loud.max();
 
         let min = self.medium.depth_min().min(self.max);
+        let good = SERVICE_TIME_GOOD + self.flush_stall;
         let mut latency = Latency::Unknown;
         for (all, is_best_case, counts) in [
             (&mut self.light, self.depth <= min || !is_crowded, helps_quiet),
             (&mut self.heavy, self.depth <= min, helps_loud),
         ] {
-            let worst = all.iter_mut().map(|times| times.end_interval(now, is_best_case)).max();
+            let worst = all
+                .iter_mut()
+                .map(|times| times.end_interval(now, good, is_best_case))
+                .max();
             latency = worst.filter(|_| counts).map_or(latency, |worst| worst.max(latency));
         }
         self.depth = if self.misses_floor(shares, has_copies) {
@@ -223,7 +235,7 @@ impl ServiceTimes {
     }
 
     /// Ends the measurement interval, and compares its 90th-percentile latency with the baseline, the lowest such
-    /// latency seen recently.
+    /// latency seen recently. A latency up to `good` is acceptable whatever the baseline is.
     ///
     /// `is_best_case` means that a lower queue depth could not have reduced latency in this interval. Only such an
     /// interval sets the baseline, and without a baseline the depth shrinks until there is one. Otherwise:
@@ -231,7 +243,7 @@ impl ServiceTimes {
     /// 1. A heavy writer runs for a minute.
     /// 2. Even the lowest latency of that minute is high.
     /// 3. That latency becomes the baseline and counts as normal.
-    fn end_interval(&mut self, now: Time, is_best_case: bool) -> Latency {
+    fn end_interval(&mut self, now: Time, good: Duration, is_best_case: bool) -> Latency {
         if std::mem::take(&mut self.count) == 0 {
             return Latency::Unknown;
         }
@@ -245,7 +257,7 @@ impl ServiceTimes {
         match self.baseline {
             Some((lowest, _)) if p90 <= lowest + lowest / 8 => Latency::AtBaseline,
             Some((lowest, _)) if p90 <= lowest * 2 => Latency::Acceptable,
-            _ if p90 <= SERVICE_TIME_GOOD => Latency::Acceptable,
+            _ if p90 <= good => Latency::Acceptable,
             _ => Latency::High,
         }
     }

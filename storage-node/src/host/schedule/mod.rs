@@ -12,6 +12,8 @@ mod shares;
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 use cairn_proto::frame::Class;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::FRAME_BLOCKS_MAX;
@@ -175,6 +177,14 @@ impl<T: Job> Scheduler<T> {
     /// the time while a quiet guest is active (rule DS6).
     pub(super) fn set_copies_stall_guests(&mut self, stalls: bool) {
         self.copies_stall_guests = stalls;
+    }
+
+    /// Updates the time for which a flush holds up all other I/O of the device. Calls `measure` only when the queue
+    /// depth limit is about to be recomputed, to keep it off the path of each request.
+    pub(super) fn update_flush_stall(&mut self, now: Time, measure: impl FnOnce() -> Duration) {
+        if self.waiting > 0 && self.depth.is_due(now) {
+            self.depth.flush_stall = measure();
+        }
     }
 
     /// Returns the number of queued requests.

@@ -54,6 +54,8 @@ struct Rig {
     has_held: bool,
     /// Whether a write takes the time of its blocks plus 1, as measured in the real store.
     shares_base: bool,
+    /// If set, each commit takes this time whatever its size, as on a drive with a slow flush.
+    flush: Option<Duration>,
 }
 
 impl Rig {
@@ -72,6 +74,7 @@ impl Rig {
             noise: None,
             has_held: false,
             shares_base: false,
+            flush: None,
         }
     }
 
@@ -128,7 +131,7 @@ impl Rig {
             };
             let cost: u64 = self.accepted.iter().map(cost_of).sum();
             let factor = self.noise.as_mut().map_or(1, |noise| 1 + noise.next_u64() % 20);
-            let end = self.now + Duration::from_micros((200 + 2 * cost) * factor);
+            let end = self.now + self.flush.unwrap_or(Duration::from_micros((200 + 2 * cost) * factor));
             self.commit = Some((end, std::mem::take(&mut self.accepted)));
         }
         let times = [
@@ -286,6 +289,20 @@ fn a_quiet_guest_waits_little_beside_a_heavy_writer_who_then_gets_its_depth_back
     assert!(rig.senders[0].served / 70 * 100 >= alone * 80);
     rig.senders[1].stopped = true;
     assert!(!rig.run(1300).run(500).has_held);
+}
+
+#[test]
+fn depth_does_not_fall_for_a_latency_that_the_flush_causes() {
+    let flush = Duration::from_millis(2);
+    let is_throttled = |known_stall: Duration| {
+        let mut rig = Rig::new();
+        rig.flush = Some(flush);
+        rig.add(Class::Guest, 1, 128).add(Class::Guest, 1, 1);
+        rig.scheduler.depth.flush_stall = known_stall;
+        rig.run(2000).has_held
+    };
+    assert!(is_throttled(Duration::ZERO));
+    assert!(!is_throttled(flush));
 }
 
 #[test]

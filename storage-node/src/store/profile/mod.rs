@@ -68,6 +68,11 @@ impl DeviceProfile {
         self.has_slow_flush() && self.flush_blocks_io != Some(false)
     }
 
+    /// Returns the time for which a slow flush holds up all other I/O; zero if it does not.
+    pub fn flush_stall(&self) -> Duration {
+        self.flush.filter(|_| self.stalls_on_flush()).unwrap_or_default()
+    }
+
     /// Whether a figure that both profiles have differs by a factor of four or more.
     pub fn differs_from(&self, other: &DeviceProfile) -> bool {
         let mut pairs = self.figures().into_iter().zip(other.figures());

@@ -9,7 +9,7 @@ use cairn_testkit::loop_device::LoopDevice;
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::wait::wait_until;
 
-use crate::support::cluster::{device_file, json, log_of, metric, wait_healthy};
+use crate::support::cluster::{device_file, ends, json, log_of, metric, wait_healthy};
 use crate::support::{cairn, start_with};
 
 const MIB: u32 = 1 << 20;
@@ -32,8 +32,11 @@ fn freed_space_is_discarded_on_a_block_device_and_stays_reserved_in_a_file() {
     if !LoopDevice::is_available() {
         return;
     }
-    let options = DevOptions::new(cairn()).volumes(&["v:128M"]).device_size("512M");
+    let options = DevOptions::new(cairn()).volumes(&[]).device_size("512M");
     let mut dev = start_with(options.args(&["--metas", "1", "--nodes", "3"]));
+    // Each write must wait for node-1. If that fell behind, it would get the data as small copies with pages of its log
+    // between them, and the freed runs would be too short for discards.
+    ends(&dev, 0, "volume create v 128M --write-quorum 3");
     let line = dev.kill("node-1");
     let path = device_file(&dev, "node-1");
     let backing = path.with_extension("backing");

@@ -42,20 +42,50 @@ def abort_fuse_mounts(directories):
         subprocess.run(["unshare", "--mount", "sh", "-c", script], check=False)
 
 
+def try_lock(file):
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
 class Cache:
+    """One run and one search can exist at a time. They take turns by two more locks, and the run has precedence."""
+
     def __init__(self):
         self.path = Path(os.environ.get("CAIRN_CACHE") or DEFAULT_PATH).resolve()
         self.source = self.path / "src"
         self.scratch = self.path / "tmp"
         self.logs = self.path / "logs"
         self.records = self.path / "records.jsonl"
+        self.search_records = self.path / "search.jsonl"
         try:
             self.size_max = float(os.environ.get("CAIRN_CACHE_GIB", DEFAULT_SIZE_GIB)) * 2**30
         except ValueError as error:
             raise UsageError("CAIRN_CACHE_GIB must be a number") from error
 
     def lock(self):
-        """Creates the cache if necessary, and reserves it until this process ends."""
+        """Reserves the cache for a run until this process ends. Waits for a search to pause."""
+        self.enter("run")
+        fcntl.flock(self.wanted_file, fcntl.LOCK_EX)
+        fcntl.flock(self.used_file, fcntl.LOCK_EX)
+
+    def is_wanted(self):
+        """Returns whether a run has the cache, or waits for it."""
+        is_free = try_lock(self.wanted_file)
+        fcntl.flock(self.wanted_file, fcntl.LOCK_UN)
+        return not is_free
+
+    def try_borrow(self):
+        """Reserves the cache for a search, which must call `give_back` as soon as it `is_wanted`."""
+        return not self.is_wanted() and try_lock(self.used_file)
+
+    def give_back(self):
+        fcntl.flock(self.used_file, fcntl.LOCK_UN)
+
+    def enter(self, role):
+        """Creates the cache if necessary, and makes this process its only `run` or its only `search`."""
         self.path.mkdir(parents=True, exist_ok=True)
         tag = self.path / "CACHEDIR.TAG"
         # A run executes programs from the cache, and deletes files in it.
@@ -63,13 +93,13 @@ class Cache:
         is_new = set(os.listdir(self.path)) <= {tag.name, *IMAGE_DIRECTORIES}
         if not (is_tagged or is_new) or self.path.stat().st_uid != os.geteuid():
             raise UsageError(f"{self.path} has other files or another owner: set CAIRN_CACHE to a new directory")
-        self.lock_file = tag.open("a")
-        try:
-            fcntl.flock(self.lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            raise UsageError(f"another run uses {self.path}: wait for it, or stop it") from error
         if not is_tagged:
             tag.write_text(TAG)
+        self.role_file, self.wanted_file, self.used_file = (
+            (self.path / f"{name}.lock").open("a") for name in (role, "wanted", "used")
+        )
+        if not try_lock(self.role_file):
+            raise UsageError(f"another {role} uses {self.path}: wait for it, or stop it")
 
     def clean(self):
         """Removes what namespaces do not: the hung FUSE mounts, loop devices and temporary files of earlier runs."""
@@ -100,6 +130,11 @@ class Cache:
                 remove(path if path == self.scratch else path.rename(self.scratch / f"deleted-{path.name}"))
                 self.scratch.mkdir(exist_ok=True)
                 excess -= size
+
+    def prepare(self, tree):
+        self.clean()
+        self.trim()
+        self.check_out(tree)
 
     def check_out(self, tree):
         """Copies the tree into the cache. Git rewrites only files that differ, so Cargo rebuilds only their crates."""

@@ -4,6 +4,7 @@ import json
 import os
 import platform
 from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
 
 from .tree import EXPORT_PATH, short_hash
 
@@ -11,8 +12,23 @@ PASSED, FAILED, SKIPPED, STALE, NEVER_RUN = "passed", "failed", "skipped", "stal
 RECORDS_PER_JOB_MAX = 50
 
 
+def utc_now():
+    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+class Checksummed:
+    """A data class that is stored as a line of JSON."""
+
+    def encode(self):
+        fields = asdict(self)
+        return json.dumps(fields | {"checksum": short_hash(json.dumps(fields))}, separators=(",", ":"))
+
+    def applies_here(self):
+        return True
+
+
 @dataclass(frozen=True)
-class Record:
+class Record(Checksummed):
     job: str
     verdict: str
     key: str
@@ -26,19 +42,18 @@ class Record:
     command: str
     architecture: str = platform.machine()
 
-    def encode(self):
-        fields = asdict(self)
-        return json.dumps(fields | {"checksum": short_hash(json.dumps(fields))}, separators=(",", ":"))
+    def applies_here(self):
+        return self.architecture == platform.machine()
 
 
-def read_records(path):
-    """Yields the file's records, except those that are damaged, or of another format or architecture."""
+def read_records(path, kind=Record):
+    """Yields the file's records, except those that are damaged, or of another kind, format or architecture."""
     for line in path.read_text(errors="replace").split("\n") if path.is_file() else ():
         try:
-            record = Record(**{name: value for name, value in json.loads(line).items() if name != "checksum"})
+            record = kind(**{name: value for name, value in json.loads(line).items() if name != "checksum"})
         except (AttributeError, TypeError, ValueError):
             continue
-        if record.encode() == line and record.architecture == platform.machine():
+        if record.encode() == line and record.applies_here():
             yield record
 
 
@@ -87,8 +102,8 @@ class Records:
             del records[1 if records[0] is deciding else 0]
         write_records(self.path, [record for records in self.by_job.values() for record in records])
 
-    def export(self, jobs):
-        """Writes the deciding record of each job into the tree, and returns their number."""
-        deciding = [record for _, record in map(self.state, jobs) if record]
-        write_records(self.tree.root / EXPORT_PATH, deciding)
-        return len(deciding)
+    def export(self, jobs, others):
+        """Writes the deciding record of each job into the tree, followed by `others`. Returns their number."""
+        records = [record for _, record in map(self.state, jobs) if record] + others
+        write_records(self.tree.root / EXPORT_PATH, records)
+        return len(records)

@@ -5,10 +5,9 @@ import re
 import signal
 import subprocess
 import time
-from datetime import UTC, datetime
 from pathlib import Path
 
-from .records import FAILED, PASSED, SKIPPED, Record
+from .records import FAILED, PASSED, SKIPPED, Record, utc_now
 
 # A job should last at most this long. `status` lists those that take longer.
 JOB_MINUTES = 15
@@ -34,8 +33,9 @@ def can_start(job, running, cpus):
 class Process:
     """A running job."""
 
-    def __init__(self, job, command, cache, variables):
+    def __init__(self, job, command, cache, variables, timeout_minutes):
         self.job = job
+        self.timeout_minutes = timeout_minutes
         self.started = time.monotonic()
         self.restart_timeout()
         self.log = cache.logs / f"{job.name}.log"
@@ -57,7 +57,7 @@ class Process:
         return time.monotonic() - self.started
 
     def restart_timeout(self):
-        self.timeout = time.monotonic() + 60 * (ARTIFACT_TIMEOUT_MINUTES if self.job.is_artifact else TIMEOUT_MINUTES)
+        self.timeout = time.monotonic() + 60 * self.timeout_minutes
 
     def poll(self):
         """Returns the verdict and the CPU time in seconds, or `None` while the job runs."""
@@ -96,8 +96,8 @@ class Runner:
         pending = list(jobs)
         reported = time.monotonic()
         try:
-            while time.monotonic() < self.deadline:
-                pending = [job for job in pending if not self.try_start(job)]
+            while self.may_continue():
+                pending = self.start_jobs(pending)
                 if not self.running:
                     break
                 time.sleep(0.2)
@@ -111,6 +111,16 @@ class Runner:
                 process.child.kill()
                 process.child.wait()
         return self.verdicts
+
+    def may_continue(self):
+        return time.monotonic() < self.deadline
+
+    def timeout_minutes(self, job):
+        return ARTIFACT_TIMEOUT_MINUTES if job.is_artifact else TIMEOUT_MINUTES
+
+    def start_jobs(self, pending):
+        """Starts the jobs that can start now, and returns the others."""
+        return [job for job in pending if not self.try_start(job)]
 
     def try_start(self, job):
         if any(self.verdicts.get(name) != PASSED for name in job.needs):
@@ -128,22 +138,25 @@ class Runner:
             "CAIRN_LAST_PASSED": passes[-1].commit.rstrip("+") if passes else "",
             "TMPDIR": str(self.cache.scratch),
         }
-        self.running.append(Process(job, self.tree.command_of(job), self.cache, variables))
+        self.running.append(Process(job, self.tree.command_of(job), self.cache, variables, self.timeout_minutes(job)))
         return True
 
     def try_finish(self, process):
         # A job in the background may get no CPU time until the foreground is done.
         if process.job.background and not all(other.job.background for other in self.running):
             process.restart_timeout()
-        if not (result := process.poll()):
-            return False
-        job, (verdict, cpu_s) = process.job, result
+        if result := process.poll():
+            self.finish(process, *result)
+        return bool(result)
+
+    def finish(self, process, verdict, cpu_s):
+        job = process.job
         record = Record(
             job=job.name,
             verdict=verdict,
             key=self.tree.key_of(job),
-            commit=self.tree.commit[:10] + ("+" if self.tree.is_modified else ""),
-            ended=datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
+            commit=self.tree.label,
+            ended=utc_now(),
             wall_s=round(process.elapsed_s()),
             cpu_s=round(cpu_s),
             command=self.tree.command_of(job),
@@ -154,4 +167,3 @@ class Runner:
         process.print_log(verdict)
         if verdict == FAILED:
             print(f"    Repeat it with `.ci/verify --again {job.name}`, which runs `{record.command}`")
-        return True

@@ -1,5 +1,6 @@
 """Reads the table of jobs. The header of jobs.toml explains its fields."""
 
+import re
 import tomllib
 from dataclasses import dataclass
 
@@ -23,10 +24,17 @@ class Job:
     background: bool = False
     network: bool = False
     reads_pages: bool = False
+    search: str | None = None
 
     @property
     def is_artifact(self):
         return self.tier is None
+
+    @property
+    def search_size(self):
+        """Returns the number and the unit of the field `search`."""
+        count, unit = self.search.split(" ", 1)
+        return int(count), unit
 
 
 def load_table(root):
@@ -41,6 +49,8 @@ def load_table(root):
                         raise ValueError(f"there are two jobs `{job.name}`")
                     if not all(name in table and table[name].is_artifact for name in job.needs):
                         raise ValueError(f"`{job.name}` needs something that is not an earlier artifact")
+                    if job.search is not None and (job.is_artifact or not re.fullmatch(r"\d+ .+", job.search)):
+                        raise ValueError(f"`search` of `{job.name}` needs a job, and a number followed by a unit")
                     table[job.name] = job
         if sections:
             raise ValueError(f"there is no tier `{next(iter(sections))}`")

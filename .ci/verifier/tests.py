@@ -13,6 +13,7 @@ from pathlib import Path
 
 from .records import read_records, write_records
 from .runner import can_start
+from .search import REPLAY
 from .table import Job
 from .tree import git
 
@@ -78,6 +79,18 @@ class VerifyTest(unittest.TestCase):
         while not condition():
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.05)
+
+    def search_status(self, code=1):
+        return json.loads(self.verify("status", "--json", code=code))["search"]
+
+    def search_until(self, condition):
+        """Runs a search until `condition` holds for its summary, and returns the summary after the search's death."""
+        with self.start("search") as process:
+            try:
+                self.wait_until(lambda: condition(self.search_status()))
+            finally:
+                process.kill()
+        return self.search_status()
 
     def test_killed_run_repeats_no_finished_job(self):
         self.table(*(row(name, f"[[ -e $OUT/{name} ]] || {{ touch $OUT/{name}; sleep 600; }}") for name in "abc"))
@@ -192,8 +205,90 @@ class VerifyTest(unittest.TestCase):
         self.assertIn("no tier `comit`", self.verify(code=2))
         self.table(row("a"))
         self.assertIn("no job matches", self.verify("b", code=2))
+        self.assertIn("has a `search` field", self.verify("search", code=2))
+        self.table(row("a", search="many seeds"))
+        self.assertIn("a number followed by a unit", self.verify(code=2))
+        self.table(row("a"))
         (self.cache / "tmp").mkdir(parents=True)
         self.assertIn("has other files", self.verify(code=2))
+
+    def test_search_sums_new_seeds_by_commit_and_passes_no_job(self):
+        note = "echo {seed} $(nice) >>$OUT/seeds"
+        self.table(
+            row("build", section="artifact"),
+            row("plain"),
+            row("sim", note, search="500 seeds", needs=["build"]),
+            row("fuzz", section="release", search="1 runs"),
+        )
+        self.commit()
+        first = self.search_until(lambda it: it["total"].get("seeds", {}).get("clean", 0) >= 1500)
+        (self.clone / "lib.rs").write_text("second")
+        self.commit()
+        both = self.search_until(lambda it: [len(units) for units in it["commits"].values()] == [2, 2])
+
+        sums = [units["seeds"]["clean"] for units in both["commits"].values()]
+        self.assertIn(first["total"]["seeds"]["clean"], sums)
+        self.assertEqual(both["total"]["seeds"]["clean"], sum(sums))
+        seeds, priorities = zip(*map(str.split, (self.out / "seeds").read_text().splitlines()))
+        self.assertEqual((len(set(seeds)), set(priorities)), (len(seeds), {"19"}))
+        self.assertLessEqual(sum(sums), 500 * len(seeds))
+        self.assertNotIn("plain", (self.out / "starts").read_text())
+        self.assert_states("never run", "never run")
+        self.assertRegex(self.verify("status", code=1), rf"all commits +seeds +{sum(sums)} +0 ")
+
+    def test_search_continues_after_failures_and_keeps_them(self):
+        # The runs of the search with the numbers 2 and 4 pass, and all others fail.
+        fails = "{ echo '  replay: chaos sim --seed {seed}'; false; }"
+        self.table(row("sim", f"[[ $(wc -l <$OUT/starts) == [135] ]] || {fails}", search="10 seeds"))
+        self.verify()
+        self.assertIn("2 passed, 7 failed", self.verify("search", code=1))
+
+        status = self.search_status(code=1)
+        self.assertEqual([status["total"]["seeds"][name] for name in ("clean", "failed_runs")], [20, 7])
+        logs = {log.name for log in self.cache.glob("logs/search-*")}
+        self.assertEqual(logs, {finding["log"] for finding in status["findings"]})
+        self.assertEqual(len(status["findings"]), 3)
+        for finding in status["findings"]:
+            self.assertRegex(finding["replays"], r"^chaos sim --seed \d+$")
+            self.assertIn(finding["replays"], finding["command"])
+            self.assertIn(finding["replays"], self.verify("status", code=1))
+
+        # Another machine gets the results, and the first one does not count them twice.
+        self.verify("export")
+        self.assertEqual(self.search_status(code=1), status)
+        shutil.rmtree(self.cache)
+        self.assertEqual(self.search_status(code=1), status)
+        # On the next tree the failures are still listed, but no longer decide.
+        (self.clone / "lib.rs").write_text("second")
+        (self.out / "starts").unlink()
+        self.verify()
+        self.assertEqual(self.search_status(code=0), status)
+
+    def test_search_ends_at_its_deadline_and_counts_no_interrupted_job(self):
+        self.table(row("hangs", "sleep 600", search="1 seeds"))
+        self.assertIn("No job has ended", self.verify("search", "--minutes", "0.05", code=1))
+        self.assertEqual(self.search_status()["total"], {})
+
+    def test_search_pauses_for_a_run_and_keeps_the_corpus(self):
+        shutil.copy(Path(__file__).parents[2] / ".gitignore", self.clone)
+        corpus = "chaos/libfuzzer/corpus"
+        grow = f"mkdir -p {corpus}; cp lib.rs {corpus}/$(<lib.rs)"
+        fuzz = f"{grow}; flock -s $OUT/fuzzing sh -c 'touch $OUT/$(cat lib.rs); sleep 600'"
+        self.table(row("fuzz", fuzz, search="1 runs"), row("alone", "flock -w 60 $OUT/fuzzing true"))
+        with self.start("search") as process:
+            try:
+                self.wait_until((self.out / "first").exists)
+                self.assertIn("another search uses", self.verify("search", code=2))
+                (self.clone / "lib.rs").write_text("later")
+                self.verify("alone")
+                self.wait_until((self.out / "later").exists)
+            finally:
+                process.kill()
+        self.assertEqual({path.name for path in (self.cache / "src" / corpus).iterdir()}, {"first", "later"})
+
+    def test_search_finds_the_replay_commands_of_all_tools(self):
+        log = "  replay: chaos sim --seed 1\nreplay it: chaos fuzz --seed 2\nReproduce with:\n\n\tcargo fuzz run x\n"
+        self.assertEqual(REPLAY.findall(log), ["chaos sim --seed 1", "chaos fuzz --seed 2", "cargo fuzz run x"])
 
     def test_background_jobs_run_beside_a_full_foreground(self):
         wide = Job("wide", "", 1, cpus=2, lock="hosts")

@@ -23,6 +23,11 @@ def short_hash(text):
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
+def first_seed(number):
+    """Maps any number to the first of 100,000 seeds that are above all fixed ones."""
+    return (1000 + number % 10**8) * 10**5
+
+
 class Tree:
     """A snapshot of all files that Git does not ignore."""
 
@@ -35,6 +40,7 @@ class Tree:
             git(root, "add", "--all", GIT_INDEX_FILE=index)
             self.id = git(root, "write-tree", GIT_INDEX_FILE=index)
         self.is_modified = self.id != git(root, "rev-parse", "HEAD^{tree}")
+        self.label = self.commit[:10] + ("+" if self.is_modified else "")
         entries = {line.split("\t")[1]: line for line in git(root, "ls-tree", "-r", self.id).splitlines()}
         entries.pop(EXPORT_PATH, None)
         self.key_with_pages = short_hash("\n".join(entries.values()))
@@ -47,8 +53,7 @@ class Tree:
 
     def command_of(self, job):
         """Returns the job's command. Its new seeds follow from the key, so a repetition can't draw luckier ones."""
-        first_seed = (1000 + int(short_hash(self.key + job.name), 16) % 10**8) * 10**5
-        return job.run.replace("{seed}", str(first_seed))
+        return job.run.replace("{seed}", str(first_seed(int(short_hash(self.key + job.name), 16))))
 
     def as_commit(self):
         """Returns HEAD, or if the tree is modified, an unreferenced commit on top of it."""

@@ -14,7 +14,7 @@ use cairn_proto::ids::DeviceId;
 use crate::config::DEVICES_MAX;
 
 /// Unit of the `size` file in `/sys/block`.
-const SECTOR_BYTES: u64 = 512;
+pub(crate) const SECTOR_BYTES: u64 = 512;
 /// Number of header bytes before the serial number in the SCSI VPD page "Unit Serial Number".
 const VPD_HEADER_BYTES: usize = 4;
 

@@ -659,6 +659,8 @@ mod tests {
                 by_operator: false,
                 detected_volatile: true,
             },
+            footprint: Default::default(),
+            uuid: None,
             phase: Phase::Stopped(None),
             identity: None,
             opened: None,

@@ -1,6 +1,7 @@
 //! The main loop of a storage node. It opens the devices, serves each on its own thread, and reports on them to the
 //! metadata service. Serving data does not depend on that service.
 
+pub mod aliases;
 pub(crate) mod device;
 mod error;
 pub mod format;
@@ -52,6 +53,8 @@ pub struct Node {
     config: NodeConfig,
     meta: MetaClient,
     devices: Vec<Device>,
+    /// Devices that have left the configuration, but whose threads may still write to their disks.
+    closing: Vec<Device>,
     port: Port,
     /// Receives devices once they become usable, after being unusable at startup, failing to open, or failing in
     /// service.
@@ -106,6 +109,7 @@ impl Node {
             config,
             meta,
             devices,
+            closing: Vec::new(),
             port,
             late_devices: late,
             late_sender: found,
@@ -183,13 +187,23 @@ impl Node {
     /// Adds the devices that have become usable since the last call.
     fn add_late_devices(&mut self) {
         while let Ok(device) = self.late_devices.try_recv() {
-            tracing::info!(path = %device.path.display(), "the device is now online");
-            // Replace the failed entry for this configuration slot.
-            self.devices.retain(|known| known.index != device.index);
-            self.devices.push(device);
-            if let Err(error) = device::check_unique_uuids(&self.devices) {
+            self.add_late_device(device);
+        }
+    }
+
+    /// Adds `device`, or schedules another attempt if the node has its disk open through another path.
+    fn add_late_device(&mut self, device: Device) {
+        // Replace the failed entry for this configuration slot.
+        self.devices.retain(|known| known.index != device.index);
+        self.closing.retain_mut(|closing| !closing.close());
+        match aliases::admit(&device, self.devices.iter().chain(&self.closing)) {
+            Ok(()) => {
+                tracing::info!(path = %device.path.display(), "the device is now online");
+                self.devices.push(device);
+            }
+            Err(error) => {
                 tracing::error!("{error}");
-                self.devices.pop();
+                opener::schedule_reopen(&self.config, &device, &self.late_sender);
             }
         }
     }

@@ -45,7 +45,7 @@ impl BareDevice {
     /// # Errors
     /// The device is too small, or an I/O operation fails.
     pub fn format(&mut self, params: FormatParams) -> Result<Identity, DriverError> {
-        open::format(&mut self.engine, &self.file, params, self.geometry)
+        open::format(&mut self.engine, &self.file, params, self.geometry, || {})
     }
 
     /// Opens the store on the device, and returns when recovery is complete. No operation may be in flight. The caller

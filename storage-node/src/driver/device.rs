@@ -97,6 +97,12 @@ pub enum DeviceError {
          that, or choose another device"
     )]
     InUse,
+    /// Another process is using the device's storage through this other path.
+    #[error(
+        "the same disk is in use as {} by another process (a node or a VM): stop that, or choose another device",
+        .0.display()
+    )]
+    InUseAs(PathBuf),
     /// The device is smaller than the minimum size of a store.
     #[error(
         "the device is too small: its size is {}, and the minimum is {}",

@@ -22,7 +22,7 @@ pub fn format(device: DeviceFile, params: FormatParams) -> Result<Identity, Driv
     let mut engine = Engine::new(IoEngineSetting::Auto)?;
     let geometry = device.geometry();
     let file = device.into_fd(&mut engine);
-    open::format(&mut engine, &file, params, geometry)
+    open::format(&mut engine, &file, params, geometry, || {})
 }
 
 impl DeviceFile {

@@ -93,8 +93,12 @@ pub(super) const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of attempts to open a block device exclusively before it is reported as in use.
 pub(super) const CLAIM_TRIES: u32 = 20;
-/// Delay between attempts to open a block device exclusively.
+/// Delay between attempts to open a block device exclusively, or to get the turn to format it.
 pub(super) const CLAIM_PAUSE: Duration = Duration::from_millis(25);
+/// Time for which the formatting of one device can hold up that of the others.
+pub(super) const FORMAT_TURN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of extents after which the search for the layers below a device ends.
+pub(super) const FOOTPRINT_EXTENTS_MAX: usize = 1024;
 /// Maximum length in bytes of a path or an error message that a node and its disk helper exchange.
 pub(super) const HELPER_MESSAGE_BYTES_MAX: u64 = 8192;
 /// Time that the disk helper waits for a part of the node's request.

@@ -16,7 +16,9 @@ mod discards;
 pub mod disk_helper;
 mod disk_test;
 mod engine;
+mod footprint;
 mod format;
+mod format_turn;
 mod limits;
 mod listeners;
 mod log_quota;
@@ -39,6 +41,7 @@ pub use device::{DeviceError, DeviceFile, DevicePath, WriteCache, peek_identity}
 #[cfg(any(test, debug_assertions, feature = "testing"))]
 pub(crate) use engine::replace_file;
 pub use engine::{EngineChoice, EngineError, IoEngine, IoEngineSetting, IoUringUnavailable};
+pub(crate) use footprint::{Footprint, Overlap};
 pub use format::format;
 pub use limits::DriverLimits;
 pub use port::Port;

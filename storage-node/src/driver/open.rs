@@ -21,17 +21,20 @@ const TIMEOUT: Duration = Duration::from_millis(200);
 /// Interval between progress log messages while a device is being opened.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Formats the device with an empty store, measuring its IOPS along the way.
+/// Formats the device with an empty store, measuring its IOPS along the way. Calls `on_marked` once the device no
+/// longer reads as blank.
 pub(super) fn format(
     engine: &mut Engine,
     file: &Arc<OwnedFd>,
     params: FormatParams,
     geometry: DiskGeometry,
+    on_marked: impl Fn(),
 ) -> Result<Identity, DriverError> {
     let mut formatter: Formatter = Store::format(params, geometry).map_err(DriverError::Store)?;
     let mut is_measured = false;
     loop {
         if formatter.is_marked() && !std::mem::replace(&mut is_measured, true) {
+            on_marked();
             let used = DiskGeometry {
                 blocks: geometry.blocks.min(DEVICE_BLOCKS_MAX),
                 ..geometry

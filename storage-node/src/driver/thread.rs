@@ -13,8 +13,9 @@ use cairn_wire::clock;
 use tokio::sync::oneshot;
 
 use super::control::{ControlMessage, ControlQueue};
-use super::device::DeviceFile;
+use super::device::{DeviceError, DeviceFile};
 use super::engine::{Engine, EngineError, IoEngine};
+use super::format_turn::FormatTurn;
 use super::limits::DriverLimits;
 use super::mailbox::{DeviceMessage, Mailbox, Receiver};
 use super::open;
@@ -28,7 +29,7 @@ use crate::store::{FormatParams, Identity, MemoryShare, OpenError, OpenExpectati
 pub struct ThreadConfig {
     /// The open, exclusively locked device.
     pub device: DeviceFile,
-    /// If set, the device is first formatted with these parameters, which destroys all data on it.
+    /// If set, the device must be blank, and is first formatted with these parameters.
     pub format: Option<FormatParams>,
     /// UUID that the device must have. `None` when the device is to be formatted.
     pub expect: Option<DeviceUuid>,
@@ -59,6 +60,12 @@ pub enum DriverError {
     /// The store can't be formatted or opened.
     #[error("{0}")]
     Store(#[source] OpenError),
+    /// The device could not be inspected before it was formatted.
+    #[error("{0}")]
+    Probe(#[source] DeviceError),
+    /// The device was to be formatted, but has been written to since it was found blank.
+    #[error("the disk is no longer blank, so it was not formatted: check whether it is in use through another path")]
+    NoLongerBlank,
     /// No I/O engine could be created.
     #[error(transparent)]
     Engine(#[from] EngineError),
@@ -280,13 +287,17 @@ fn run(
     let mut engine = Engine::new(config.driver.io_engine)?;
     let geometry = config.device.geometry();
     let is_block_device = config.device.is_block_device();
+    let format = match config.format {
+        Some(params) => Some((FormatTurn::take(&config.device, params.device)?, params)),
+        None => None,
+    };
     let file = config.device.into_fd(&mut engine);
     let mut expect = OpenExpectation {
         cluster: None,
         device: config.expect,
     };
-    if let Some(params) = config.format {
-        let identity = open::format(&mut engine, &file, params, geometry)?;
+    if let Some((turn, params)) = format {
+        let identity = open::format(&mut engine, &file, params, geometry, || turn.set_marked())?;
         tracing::info!(device = %identity.device, cluster = %identity.cluster, "device formatted");
         expect.device = Some(identity.device.uuid);
     }

@@ -10,15 +10,15 @@ use cairn_wire::device_names;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::NodeError;
 use super::memory::Load;
 use super::opener::backoff;
 use super::size::SizeWatcher;
 use super::swap::SwapWatcher;
+use super::{NodeError, aliases};
 use crate::config::NodeConfig;
 use crate::driver::{
-    DeviceError, DeviceFile, DevicePath, DeviceThread, DriverError, DriverLimits, IoEngine, OpenedDevice, Port,
-    ThreadConfig, WriteCache,
+    DeviceError, DeviceFile, DevicePath, DeviceThread, DriverError, DriverLimits, Footprint, IoEngine, OpenedDevice,
+    Overlap, Port, ThreadConfig, WriteCache,
 };
 use crate::host::HostStatus;
 use crate::store::{FormatParams, Identity, OpenError, Probe};
@@ -66,6 +66,10 @@ pub(crate) struct Device {
     /// Time at which the device began to be served.
     pub(crate) served_since: Option<tokio::time::Instant>,
     pub(crate) path: PathBuf,
+    /// The storage that the device occupied when it was opened.
+    pub(crate) footprint: Footprint,
+    /// UUID of the device, from the time at which its formatting begins.
+    pub(crate) uuid: Option<DeviceUuid>,
     pub(crate) write_cache: WriteCache,
     pub(crate) phase: Phase,
     /// Task that detects a different disk appearing at the device's path. Present while the device has a thread.
@@ -102,7 +106,17 @@ impl Device {
             volatile_cache: wanted.volatile_cache,
         };
         let in_use = |error: &DeviceError| matches!(error, DeviceError::InUse);
-        let file = retry_while_in_use(timeout, || DeviceFile::open(&place), in_use).map_err(of_device)?;
+        let mut others = Vec::from_iter(config.devices.iter().map(|device| device.path.clone()));
+        others.remove(index);
+        let file = match retry_while_in_use(timeout, || DeviceFile::open(&place), in_use) {
+            Err(DeviceError::InUse) => Err(match aliases::find_alias(&path, &others) {
+                Some((other, Overlap::Certain)) => aliases::error(&path, other, Overlap::Certain),
+                _ => of_device(DeviceError::InUse),
+            }),
+            opened => opened.map_err(of_device),
+        }?;
+        let footprint = Footprint::of(&path);
+        aliases::check_not_in_use(&path, &others).map_err(of_device)?;
         let found = file.probe().map_err(of_device)?;
         let geometry = file.geometry();
         let write_cache = file.write_cache();
@@ -113,7 +127,10 @@ impl Device {
         };
         let expected = config.meta.identity().cluster();
         let (phase, identity) = match found {
-            Probe::Blank | Probe::Unfinished => (Phase::Blank(file), None),
+            Probe::Blank | Probe::Unfinished => match aliases::find_alias(&path, &others) {
+                Some((other, overlap)) => return Err(aliases::error(&path, other, overlap)),
+                None => (Phase::Blank(file), None),
+            },
             Probe::Cairn(superblock) => {
                 // The level comes first: the advice for another cluster's device does not help with an unreadable one.
                 superblock
@@ -159,6 +176,8 @@ impl Device {
             failures: 0,
             served_since: None,
             path,
+            footprint,
+            uuid: identity.map(|identity| identity.device.uuid),
             write_cache,
             phase,
             watch: None,
@@ -195,14 +214,17 @@ impl Device {
         self.opened.is_some() && self.has_failed()
     }
 
-    /// Whether the failed device can be reopened at once, because its disk accepts writes again or a different disk is
-    /// at its path.
+    /// Whether the failed device can be reopened at once, because its disk accepts writes again, a different disk is
+    /// at its path, or its content has changed.
     pub(super) fn can_be_opened(&self) -> bool {
         let error = match &self.phase {
             Phase::Stopped(Some(NodeError::ThreadExited { error, .. })) => Some(error),
             _ => None,
         };
-        matches!(error, Some(DriverError::Failed(_) | DriverError::Replaced))
+        matches!(
+            error,
+            Some(DriverError::Failed(_) | DriverError::Replaced | DriverError::NoLongerBlank)
+        )
     }
 
     /// Starts the device's thread if it has not had one yet. A blank device is formatted for the cluster of the node's
@@ -217,6 +239,7 @@ impl Device {
                 Ok(params) => {
                     let device = params.device;
                     let incarnation = params.incarnation;
+                    self.uuid = Some(device);
                     tracing::info!(
                         path = %self.path.display(), %device, %incarnation, cluster = %params.cluster,
                         "formatting"
@@ -225,12 +248,19 @@ impl Device {
                 }
                 Err(error) => Phase::Stopped(Some(error)),
             },
-            Phase::Formatted(file) => {
-                let expect = self.identity.map(|identity| identity.device.uuid);
-                start_thread(config, self.failures, (file, port), None, expect)
-            }
+            Phase::Formatted(file) => start_thread(config, self.failures, (file, port), None, self.uuid),
             other => other,
         };
+    }
+
+    /// Asks the device's thread to stop, for a device that has left the configuration. Returns whether it has exited.
+    pub(super) fn close(&mut self) -> bool {
+        (self.watch, self.size) = (None, None);
+        let (Phase::Running(thread) | Phase::Opening(thread, _)) = &mut self.phase else {
+            return true;
+        };
+        thread.stop();
+        thread.try_join().is_some()
     }
 
     /// Polls the device's thread, and updates `phase` if it has finished opening or has exited. Stops the thread if the
@@ -375,28 +405,6 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N], NodeError> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).map_err(|error| NodeError::System(error.into()))?;
     Ok(bytes)
-}
-
-/// Checks that no two of the node's devices have the same UUID.
-pub(super) fn check_unique_uuids(devices: &[Device]) -> Result<(), NodeError> {
-    let formatted = devices
-        .iter()
-        .filter_map(|device| Some((device, device.identity.as_ref()?)));
-    let mut seen: Vec<(&Device, &Identity)> = Vec::new();
-    for (device, identity) in formatted {
-        for (other, other_identity) in &seen {
-            let one = other.path.display();
-            let two = device.path.display();
-            if identity.device.uuid == other_identity.device.uuid {
-                return Err(NodeError::DuplicateDevice(format!(
-                    "{one} and {two} have the same device UUID {}: one is a copy of the other; remove the copy",
-                    identity.device.uuid
-                )));
-            }
-        }
-        seen.push((device, identity));
-    }
-    Ok(())
 }
 
 /// Returns the first device's error if all devices have failed for good, so that the node must exit. A device that is

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use cairn_http::MetricsError;
+use cairn_proto::ids::DeviceUuid;
 
 use crate::driver::{DeviceError, DriverError, EngineError};
 use crate::store::OpenError;
@@ -32,9 +33,40 @@ pub enum NodeError {
         #[source]
         error: OpenError,
     },
-    /// Two of the node's devices have the same UUID, so one is a copy of the other.
-    #[error("{0}")]
-    DuplicateDevice(String),
+    /// Two of the node's paths lead to the same storage.
+    #[error(
+        "{} and {} are two paths to the same disk, or to overlapping parts of it: give the node only one of them (for \
+         a multipath disk, its map in /dev/mapper)",
+        path.display(),
+        other.display()
+    )]
+    SameDisk { path: PathBuf, other: PathBuf },
+    /// An unformatted disk reports the same identifier as another of the node's disks.
+    #[error(
+        "{} and {} seem to be two paths to the same disk, because both report {identifier}: give the node only one \
+         of them (for a multipath disk, its map in /dev/mapper). If they are different disks, first run `cairn device \
+         format {} --cluster ID`",
+        path.display(),
+        other.display(),
+        path.display()
+    )]
+    SameIdentifier {
+        path: PathBuf,
+        other: PathBuf,
+        identifier: String,
+    },
+    /// Two of the node's devices have the same UUID, and sysfs does not show that they are one disk.
+    #[error(
+        "{} and {} have the same device UUID {uuid}: they are two paths to the same disk, or one is a copy of the \
+         other. Remove the second path or the copy from the node's configuration, and erase neither",
+        other.display(),
+        path.display()
+    )]
+    DuplicateDevice {
+        path: PathBuf,
+        other: PathBuf,
+        uuid: DeviceUuid,
+    },
     /// Listening on an address failed.
     #[error("can't listen on {address} ({error}): choose another address, or stop the process that uses it")]
     Listen {

@@ -8,8 +8,8 @@ use cairn_proto::disk::DiskGeometry;
 use cairn_proto::ids::{ClusterId, DeviceUuid, Incarnation};
 use cairn_proto::units::ByteSize;
 
-use super::NodeError;
 use super::device::random;
+use super::{NodeError, aliases};
 use crate::driver::{self, DeviceFile, DevicePath, DriverError};
 use crate::store::{FormatParams, Identity, OpenError, Probe};
 
@@ -50,7 +50,7 @@ impl FormatPlan {
     /// Opens and inspects the device. A missing file is created with `create_size`. Existing data is not changed.
     ///
     /// # Errors
-    /// The device is unusable, or another process is using it.
+    /// The device is unusable, or another process is using it, through this path or another.
     pub fn open(path: &Path, create_size: Option<ByteSize>) -> Result<FormatPlan, NodeError> {
         let of_device = |error| NodeError::Device {
             path: path.to_path_buf(),
@@ -62,6 +62,7 @@ impl FormatPlan {
             volatile_cache: None,
         })
         .map_err(of_device)?;
+        aliases::check_not_in_use(path, &[]).map_err(of_device)?;
         let found = device.probe().map_err(of_device)?;
         let is_unfinished = found == Probe::Unfinished;
         let loss = match found {

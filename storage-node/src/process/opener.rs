@@ -11,9 +11,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::NodeError;
-use super::device::{Device, PREDECESSOR_BOUND, check_unique_uuids};
+use super::device::{Device, PREDECESSOR_BOUND};
 use super::swap::{DiskIdentity, LOOK_INTERVAL};
+use super::{NodeError, aliases};
 use crate::config::NodeConfig;
 use crate::driver::DeviceError;
 
@@ -88,15 +88,21 @@ pub(super) async fn prepare_each(
             );
         }
     }
-    let devices: Vec<Device> = devices.into_values().collect();
-    check_unique_uuids(&devices)?;
+    let mut admitted = Vec::new();
+    for (index, device) in devices {
+        match aliases::admit(&device, &admitted) {
+            Ok(()) => admitted.push(device),
+            Err(error) if affects_one_device(&error) => drop(unusable.insert(index, error)),
+            Err(error) => return Err(error),
+        }
+    }
     let (found, late) = mpsc::channel(config.devices.len());
     for (index, error) in unusable {
         schedule_retry(config, index, &error, &found);
     }
     tokio::spawn(wait_for(config.clone(), attempts, found.clone()));
     Ok(PreparedDevices {
-        devices,
+        devices: admitted,
         late_devices: late,
         late_sender: found,
     })
@@ -121,7 +127,7 @@ pub(super) fn open_now(config: &NodeConfig, places: &[usize], found: &mpsc::Send
 fn affects_one_device(error: &NodeError) -> bool {
     match error {
         NodeError::Device { error, .. } => !matches!(error, DeviceError::Kind(_)),
-        NodeError::Store { .. } => true,
+        NodeError::Store { .. } | NodeError::SameDisk { .. } | NodeError::SameIdentifier { .. } => true,
         _ => false,
     }
 }

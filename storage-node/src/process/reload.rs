@@ -9,8 +9,9 @@ use std::path::Path;
 use tokio::sync::{mpsc, watch};
 
 use super::device::{Device, Phase};
-use super::{Node, NodeError, check, opener};
+use super::{Node, NodeError, aliases, check, opener};
 use crate::config::{DEVICES_MAX, DeviceConfig, NodeConfig};
+use crate::driver::Overlap;
 
 /// State for reloading the node's configuration at run time.
 #[derive(Debug, Default)]
@@ -24,8 +25,8 @@ pub(super) struct ReloadState {
 /// on the file system.
 ///
 /// # Errors
-/// `new` is not a valid configuration, or a newly listed device does not exist: a misspelt path must not remove a
-/// working device.
+/// `new` is not a valid configuration, a newly listed path leads to the same disk as another, or a newly listed device
+/// does not exist: a misspelt path must not remove a working device.
 pub fn check_change(old: &NodeConfig, new: &NodeConfig) -> Result<(), NodeError> {
     check(new)?;
     for (index, device) in new.devices.iter().enumerate() {
@@ -37,6 +38,13 @@ pub fn check_change(old: &NodeConfig, new: &NodeConfig) -> Result<(), NodeError>
         let can_be_made = || device.create_size.is_some() && path.parent().is_some_and(Path::exists);
         if find(&old.devices, path).is_none() && !path.exists() && !can_be_made() {
             return refuse("does not exist: correct its path, or remove it from the configuration");
+        }
+    }
+    let paths = Vec::from_iter(new.devices.iter().map(|device| device.path.clone()));
+    for path in paths.iter().filter(|path| find(&old.devices, path).is_none()) {
+        let others = Vec::from_iter(paths.iter().filter(|other| *other != path).cloned());
+        if let Some((other, Overlap::Certain)) = aliases::find_alias(path, &others) {
+            return Err(aliases::error(path, other, Overlap::Certain));
         }
     }
     Ok(())
@@ -97,9 +105,12 @@ impl Node {
                         %path,
                         "device removed from the node's configuration; any replicas still on it are treated as down"
                     );
-                    // Dropping the device makes its thread finish the requests in flight and close it.
-                    self.devices.retain(|device| device.index != place);
+                    let removed = self.devices.extract_if(.., |device| device.index == place);
+                    self.closing.extend(removed);
+                    self.closing.retain_mut(|closing| !closing.close());
                     self.changes.vacant.insert(place);
+                    // The old path must not count as a second path to the disk of another entry.
+                    self.config.devices[place].path.clear();
                 }
             }
         }

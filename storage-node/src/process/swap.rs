@@ -21,7 +21,7 @@ pub(super) enum DiskIdentity {
 }
 
 impl DiskIdentity {
-    fn of(metadata: &Metadata) -> DiskIdentity {
+    pub(super) fn of(metadata: &Metadata) -> DiskIdentity {
         match metadata.file_type().is_block_device() {
             true => DiskIdentity::Disk(metadata.rdev()),
             false => DiskIdentity::File(metadata.dev(), metadata.ino()),

@@ -83,10 +83,10 @@ async fn a_copy_that_appears_late_is_not_served() {
     config.devices.push(DeviceConfig::new(&copy));
     let PreparedDevices { mut devices, .. } = opener::prepare_all(&config).await.unwrap();
     std::fs::copy(&path, &copy).unwrap();
-    devices.push(Device::prepare(&config, 1, Duration::ZERO).unwrap());
+    let late = Device::prepare(&config, 1, Duration::ZERO).unwrap();
     let port = device::bind_port(&config).unwrap();
     devices[0].start(&config, &port);
-    let error = device::check_unique_uuids(&devices).unwrap_err();
+    let error = aliases::admit(&late, &devices).unwrap_err();
     assert!(error.to_string().contains("one is a copy of the other"), "{error}");
 }
 

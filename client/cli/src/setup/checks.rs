@@ -5,7 +5,7 @@ use std::fs::{self, Metadata};
 use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use cairn_cli::config::Config;
 use cairn_client::accounts::{group_id, user_id};
@@ -16,7 +16,7 @@ use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::DEVICES_MAX;
 use cairn_storage_node::driver::{DeviceError, IoEngine, IoEngineSetting, disk_helper};
 use cairn_storage_node::process::format::{ExistingContent, FormatPlan};
-use cairn_storage_node::process::{NodeError, memory};
+use cairn_storage_node::process::{NodeError, aliases, memory};
 use serde::Serialize;
 
 use super::host::{Host, Service, systemctl};
@@ -122,7 +122,9 @@ pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> R
     if let Some(node) = &plan.config.node {
         report.add("io_engine", io_engine(node.io_engine.unwrap_or_default()));
         let paths = plan.devices(&plan.config);
-        paths.iter().for_each(|path| report.add("device", device(plan, path)));
+        devices(plan, &paths)
+            .into_iter()
+            .for_each(|finding| report.add("device", finding));
         if paths.len() > DEVICES_MAX {
             report.add(
                 "device",
@@ -292,15 +294,34 @@ async fn store(plan: &Plan, name: &str) -> Finding {
     }
 }
 
-fn device(plan: &Plan, path: &Path) -> Finding {
-    let is_listed = plan.devices(&plan.before).iter().any(|own| own == path);
+/// Checks each of the node's disks, and then that no two of them hold the same device.
+fn devices(plan: &Plan, paths: &[PathBuf]) -> Vec<Finding> {
+    let listed = plan.devices(&plan.before);
     let is_own = |cluster| plan.credentials.values().any(|own| own.cluster == cluster);
-    usable_device(&plan.host, path, is_listed, &is_own)
+    let check = |(index, path): (usize, &PathBuf)| {
+        let others = [&paths[..index], &paths[index + 1..]].concat();
+        usable_device(&plan.host, path, &others, listed.contains(path), &is_own)
+    };
+    let mut findings = Vec::from_iter(paths.iter().enumerate().map(check));
+    if findings.iter().all(Result::is_ok)
+        && let Err(error) = aliases::check_unique_uuids(paths)
+    {
+        findings.push(Err(Failure::failed(error.to_string())));
+    }
+    findings
 }
 
-/// Checks that the node of `host` can use the disk at `path` without destroying data. `is_listed` means that the
-/// node's configuration has the disk already, and `is_own` recognizes the host's cluster.
-pub(super) fn usable_device(host: &Host, path: &Path, is_listed: bool, is_own: &dyn Fn(ClusterId) -> bool) -> Finding {
+/// Checks that the node of `host` can use the disk at `path` beside its disks `others`, without destroying data.
+/// `is_listed` means that the node's configuration has the disk already, and `is_own` recognizes the host's cluster.
+pub(super) fn usable_device(
+    host: &Host,
+    path: &Path,
+    others: &[PathBuf],
+    is_listed: bool,
+    is_own: &dyn Fn(ClusterId) -> bool,
+) -> Finding {
+    // This comes first, because the advice to erase a disk must not be given for another path to one that has data.
+    aliases::check_distinct(path, others).map_err(|error| Failure::failed(error.to_string()))?;
     let name = path.display();
     let erase = format!(
         "Choose another disk, or erase this one: `cairn device format {} --blank`.",

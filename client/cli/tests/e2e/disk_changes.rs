@@ -9,13 +9,15 @@ use std::process::{Command, Stdio};
 
 use cairn_cli::config::Config;
 use cairn_testkit::dev::{Dev, DevOptions};
+use cairn_testkit::loop_device::LoopDevice;
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::{Guarded, run};
 use cairn_testkit::stamped::Stamped;
 use cairn_testkit::wait::wait_until;
 use serde_json::Value;
 
-use crate::support::cluster::{WHOLE_BOUND, assert_on_device, device_file, json, wait_healthy};
+use crate::reload::{REFUSED, TAKEN, edit, hang_up};
+use crate::support::cluster::{WHOLE_BOUND, assert_on_device, device_file, json, log_of, wait_healthy};
 use crate::support::{cairn, start_with};
 
 const NODE: &str = "node-1";
@@ -124,6 +126,66 @@ fn a_disk_is_added_to_a_running_node_and_an_unfit_one_changes_nothing() {
     assert_eq!(fs::metadata(config_file(&dev)).unwrap().mode() & 0o777, 0o640);
     region.write_all(&mut guest).unwrap();
     region.check(&mut guest);
+}
+
+#[test]
+fn a_disk_with_two_paths_is_never_used_through_both() {
+    if !LoopDevice::is_available() {
+        return;
+    }
+    let (mut dev, mut guest, mut region) = cluster();
+    let own = device_file(&dev, NODE);
+    let file = new_disk(&dev, "shared");
+    let loops = [(); 2].map(|()| LoopDevice::attach(&file).unwrap());
+    let (first, second) = (loops[0].path(), loops[1].path());
+    let list = |dev: &Dev, paths: &[&Path]| {
+        let devices = Vec::from_iter(paths.iter().map(|path| path.to_path_buf().into()));
+        edit(dev, NODE, |config| config.node.as_mut().unwrap().devices = devices);
+    };
+    let same_disk = |one: &Path, other: &Path| format!("{} and {} are two paths", one.display(), other.display());
+
+    // The node starts with both paths of the blank disk. It serves its other disk, and writes nothing to this one.
+    let line = dev.kill(NODE);
+    list(&dev, &[&own, first, second]);
+    dev.restart(NODE, &line);
+    let is_written = || fs::metadata(&file).unwrap().blocks() > 0;
+    let is_refused = |one, other| log_of(&dev, NODE).contains(&same_disk(one, other));
+    let has_decided = || is_written() || (is_refused(first, second) && is_refused(second, first));
+    assert!(wait_until(WHOLE_BOUND, has_decided), "{}", log_of(&dev, NODE));
+    assert!(!is_written(), "{}", log_of(&dev, NODE));
+    wait_healthy(&dev);
+
+    // A reload refuses them too.
+    list(&dev, &[&own]);
+    hang_up(&dev, NODE, TAKEN);
+    list(&dev, &[&own, first, second]);
+    hang_up(&dev, NODE, REFUSED);
+    assert!(!is_written());
+    assert!(fs::read(&file).unwrap() == vec![0; 256 << 20]);
+
+    // Once the node serves the disk, no command accepts its other paths.
+    list(&dev, &[&own]);
+    let added: Value =
+        serde_json::from_str(&run(&mut on_host(&dev, "add --json", first)).expect_success().out).unwrap();
+    let uuid = added["uuid"].as_str().unwrap();
+    for alias in [second, &file] {
+        assert_refused(&dev, "add", alias, 6, &same_disk(alias, first));
+        assert_refused(
+            &dev,
+            &format!("replace --yes {uuid}"),
+            alias,
+            6,
+            &same_disk(alias, first),
+        );
+        for line in [&["format", "--blank", "--wipe", uuid][..], &["inspect"]] {
+            let ran = run(Command::new(cairn()).arg("device").args(line).arg(alias));
+            let in_use = format!("in use as {}", first.display());
+            assert!(ran.status.code() == Some(7) && ran.err.contains(&in_use), "{ran:#?}");
+        }
+    }
+    region.write_all(&mut guest).unwrap();
+    region.check(&mut guest);
+    wait_healthy(&dev);
 }
 
 #[test]

@@ -21,7 +21,7 @@ use crate::support::cluster::{WHOLE_BOUND, json, log_of, metric, wait_healthy};
 use crate::support::{cairn, start, start_with};
 
 pub(crate) const TAKEN: &str = "SIGHUP: configuration reloaded";
-const REFUSED: &str = "SIGHUP: reload failed, the configuration is unchanged";
+pub(crate) const REFUSED: &str = "SIGHUP: reload failed, the configuration is unchanged";
 
 fn config_file(dev: &Dev, part: &str) -> PathBuf {
     dev.path().join(format!("conf/{part}.toml"))

@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use cairn_testkit::addresses::Loopback;
+use cairn_testkit::loop_device::LoopDevice;
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::{Guarded, Ran, run};
 use cairn_testkit::stamped::Stamped;
@@ -229,6 +230,21 @@ fn a_failed_check_changes_nothing_and_names_the_cure() {
     host.ip = [192, 0, 2, 1].into();
     host.leaves_all("new --device disk", 6, "Run `ip address` to list");
     ends(host.cairn("doctor --prefix ."), 8, "not set up");
+}
+
+#[test]
+fn two_paths_to_one_disk_fail_the_checks() {
+    if !LoopDevice::is_available() {
+        return;
+    }
+    let network = Loopback::lease();
+    let host = Host::new(&network, 1);
+    let loops = [(); 2].map(|()| LoopDevice::attach(&host.path("disk")).unwrap());
+    let [first, second] = [0, 1].map(|index| loops[index].path().display().to_string());
+    for alias in [second.as_str(), "disk"] {
+        let line = format!("new --device {first} --device {alias}");
+        host.leaves_all(&line, 6, "are two paths to the same disk");
+    }
 }
 
 #[test]

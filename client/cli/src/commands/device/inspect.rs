@@ -6,6 +6,7 @@ use cairn_ops::{Failure, FailureKind, Meter, Observer as _};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_storage_node::driver::{DeviceError, DeviceReader};
+use cairn_storage_node::process::aliases;
 use cairn_storage_node::store::inspect::{InspectOptions, InspectProgress, Inspection, inspect};
 use cairn_storage_node::store::{OpenError, Probe};
 use clap::Args;
@@ -46,7 +47,9 @@ fn volume_id(text: &str) -> Result<VolumeId, String> {
 
 pub(crate) fn run(global: &Global, args: &InspectDevice) -> Result<(), Failure> {
     let in_use = |error: &DeviceError| matches!(error, DeviceError::InUse);
-    let opened = retry_while_in_use(|| DeviceReader::open(&args.path), in_use);
+    // A device that is being written through another path would look damaged.
+    let opened = aliases::check_not_in_use(&args.path, &[])
+        .and_then(|()| retry_while_in_use(|| DeviceReader::open(&args.path), in_use));
     let mut device = opened.map_err(|error| failure_of(&args.path, &error))?;
     let options = InspectOptions {
         program_level: cairn_api::program_level(),

@@ -27,7 +27,7 @@ pub(crate) fn retry_while_in_use<T, E>(
 pub(super) fn failure_of(path: &Path, error: &DeviceError) -> Failure {
     let kind = match error {
         DeviceError::Missing | DeviceError::NoDisk | DeviceError::Kind(_) => FailureKind::NotFound,
-        DeviceError::InUse => FailureKind::Occupied,
+        DeviceError::InUse | DeviceError::InUseAs(_) => FailureKind::Occupied,
         DeviceError::TooSmall { .. } | DeviceError::Sectors(_) => FailureKind::Refused,
         DeviceError::Io { .. } => FailureKind::Failed,
     };

@@ -39,11 +39,10 @@ impl Addition {
         if path.to_str().is_none() {
             return Err(Failure::usage("the disk's path is not valid UTF-8"));
         }
-        let listed = node
-            .section()?
-            .devices
-            .into_iter()
-            .find(|own| is_same(&own.path, &path));
+        let mut devices = node.section()?.devices;
+        let position = devices.iter().position(|own| is_same(&own.path, &path));
+        let listed = position.map(|position| devices.remove(position));
+        let others = Vec::from_iter(devices.into_iter().map(|own| own.path));
         let is_listed = listed.is_some();
         let write_cache = disk.write_cache;
         let entry = listed.unwrap_or(DeviceSection { path, write_cache });
@@ -53,7 +52,8 @@ impl Addition {
             return Err(refused(message).hint("Omit --write-cache, or change the entry and restart the node."));
         }
         let cluster = node.meta.identity().cluster();
-        checks::usable_device(&node.host, &entry.path, is_listed, &|found| found == cluster).map_err(as_refusal)?;
+        checks::usable_device(&node.host, &entry.path, &others, is_listed, &|found| found == cluster)
+            .map_err(as_refusal)?;
 
         let content = content_of(&entry.path);
         let uuid = content.map(|id| id.uuid.to_string()).unwrap_or_default();
@@ -67,8 +67,10 @@ impl Addition {
         }
         // A node that has a device twice does not start.
         if let Some(original) = records.iter().find(|device| !is_listed && device.state() == State::Up) {
-            let message = format!("{name} is a copy of device {uuid:.8} at {}", original.path());
-            return Err(refused(message).hint(erase));
+            let other = original.path();
+            let message = format!("{name} is a copy of device {uuid:.8} at {other}, or another path to that disk");
+            let hint = format!("Make sure that it is a different disk: otherwise erasing it destroys {other}. {erase}");
+            return Err(refused(message).hint(hint));
         }
         Ok(Addition {
             entry,

@@ -693,6 +693,8 @@ pub fn members(cluster: &ClusterView<'_>) -> Vec<admin::Member> {
             id: *id,
             address: member.address.clone(),
             state: match *id == cluster.status.id || cluster.leader.is_member_alive(*id, cluster.now) {
+                // A server that has lost state runs, but no quorum can count on it.
+                _ if cluster.status.lost.contains(id) => admin::State::Down,
                 true => admin::State::Up,
                 false if leads && cluster.is_member_unknown(*id) => admin::State::Unknown,
                 false => admin::State::Down,

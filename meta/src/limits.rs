@@ -377,6 +377,18 @@ pub const HEARTBEAT_TICKS: usize = 2;
 pub const ELECTION_TICKS: usize = 10;
 /// Number of distinct Raft election timeouts. Each member's timeout is chosen by its id.
 pub const ELECTION_SPREAD: u64 = 16;
+/// Number of ticks after which every Raft election that was in progress has ended.
+pub const ELECTION_OVER_TICKS: u64 = 50;
+/// Interval in ticks at which a member that has lost state queries the others.
+pub const QUERY_TICKS: u64 = 5;
+/// Interval in ticks at which a member that has lost state repeats that in its log.
+pub const LOST_WARNING_TICKS: u64 = 300;
+/// Number of ticks without a message after which a member that had lost state counts as down instead.
+pub const LOST_PEER_TICKS: u64 = 30;
+/// Maximum number of members in a progress table. One may be joining while another is being removed.
+pub const PROGRESS_MEMBERS_MAX: usize = META_MEMBERS_MAX + 1;
+/// Minimum pause between two background syncs of the high-water mark, which compete with the log for the disk.
+pub const MARK_SYNC_PAUSE_MS: u64 = 100;
 /// Number of ticks after which an unacknowledged Raft snapshot is sent again.
 pub const SNAPSHOT_RETRY_TICKS: u64 = 100;
 /// Timeout for a linearizable read or a proposal, in Raft ticks.
@@ -1155,6 +1167,7 @@ const _: () = assert!(
 const _: () = assert!(16 * VOLUMES_MAX < PART_BYTES_MAX);
 const _: () = assert!(KEPT_ENTRIES < SNAPSHOT_ENTRIES);
 const _: () = assert!(HEARTBEAT_TICKS < ELECTION_TICKS);
+const _: () = assert!(ELECTION_TICKS as u64 + 2 * ELECTION_SPREAD < ELECTION_OVER_TICKS);
 const _: () = assert!(NODE_HEARTBEAT_MS as u64 * 3 < NODE_SILENCE_MS);
 const _: () = assert!(NODE_HEARTBEAT_MS as u64 + RELAY_TIMEOUT_MS + RELAY_FALLBACK_MS < NODE_SILENCE_MS);
 const _: () = assert!(PIECE_BYTES_MAX < MEMBER_BYTES_MAX);

@@ -491,6 +491,22 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     MirrorNamesKept = ("mirror-names-kept", "mirror"),
     /// Planted bug: a follower deletes its previous point at the commit (rule MR17).
     MirrorNoFallback = ("mirror-no-fallback", "mirror"),
+    /// Planted bug: a metadata server does not compare its log and vote with their high-water mark (rule RL1).
+    LogMarkIgnored = ("log-mark-ignored", "raft"),
+    /// Planted bug: the high-water mark still covers log entries while a new leader replaces them (rule RL2).
+    LogMarkNotLowered = ("log-mark-not-lowered", "raft"),
+    /// Planted bug: a metadata server ignores that a peer knows it to have got further (rule RL3).
+    PeerEvidenceIgnored = ("peer-evidence-ignored", "raft"),
+    /// Planted bug: a metadata server that has lost state still votes (rule RL4).
+    LostMemberVotes = ("lost-member-votes", "raft"),
+    /// Planted bug: a metadata server that has lost state trusts the first report of a peer (rule RL5).
+    OneReportSuffices = ("one-report-suffices", "raft"),
+    /// Planted bug: a metadata server that has lost state votes in a term in which it may have voted (rule RL5).
+    LostVoteCastAgain = ("lost-vote-cast-again", "raft"),
+    /// Planted bug: a metadata server that is refilling its log judges candidates by that log alone (rule RL6).
+    RefillingMemberVotes = ("refilling-member-votes", "raft"),
+    /// Planted bug: the leader still counts on the entries that a metadata server has lost (rule RL7).
+    LostProgressKept = ("lost-progress-kept", "raft"),
     /// Planted bug: an identity follows from counters alone, so two clusters derive the same one (rule SN1).
     IdentityFromCounters = ("identity-from-counters", "identity"),
     /// Planted bug: a follower ignores a change of its primary's identity (rule SN2).

@@ -388,11 +388,11 @@ pub fn hunt_one(planted: Planted, first: Option<u64>, seeds_max: u64) -> Found {
 }
 
 /// The simulator has no backups or mirrors. Their own models find their bugs. So it never moves a disk identity either,
-/// whose bugs the unit tests of meta find.
+/// whose bugs the unit tests of meta find. They also find those of a damaged Raft log.
 fn simulated() -> impl Iterator<Item = &'static Planted> {
     Planted::ALL
         .iter()
-        .filter(|planted| !["backup", "mirror", "identity"].contains(&planted.component()))
+        .filter(|planted| !["backup", "mirror", "identity", "raft"].contains(&planted.component()))
 }
 
 /// Hunts all bugs that seeds can show, or the one of this name; `print` gets a table, line by line. Whether all were

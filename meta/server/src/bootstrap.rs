@@ -17,7 +17,7 @@ use cairn_trust::{Authority, Credential, Role, Roles, generate_key, random};
 
 use super::driver::unix_ms;
 use crate::log::sled::{Identity, SledLogStore};
-use crate::log::{file, snapshot_file};
+use crate::log::{file, mark_file, snapshot_file};
 use crate::process::{MetaError, REPLACED_KEY, check_address, new_directory};
 use cairn_meta::log::{LogContents, LogError};
 use cairn_meta::metadata_backup::Backup;
@@ -343,8 +343,11 @@ fn failed(doing: &str, path: &Path) -> impl FnOnce(std::io::Error) -> LogError {
 
 /// Whether a cluster was created in `dir`, or a server has run there. A failing disk does not count as empty.
 pub(crate) fn is_used(dir: &Path) -> bool {
-    let has_bootstrap = dir.join(FILE).try_exists();
-    has_bootstrap.unwrap_or_else(|error| cairn_wire::file_system::is_transient(&error)) || SledLogStore::exists(dir)
+    let has = |name| {
+        let found = dir.join(name).try_exists();
+        found.unwrap_or_else(|error| cairn_wire::file_system::is_transient(&error))
+    };
+    has(FILE) || has(mark_file::NAME) || SledLogStore::exists(dir)
 }
 
 /// On a server's first start, creates the Raft log from the initial state that `Bootstrap` stored in `dir`, and removes

@@ -26,9 +26,10 @@ use crate::api::call::ServiceContext;
 use crate::api::metered::MeteredService;
 use crate::config::MetaConfig;
 use crate::log::sled::{Identity, SledLogStore};
+use crate::log::{mark_file, repair};
 use crate::{bootstrap, discovery, disk_space, driver, listener, signer};
 use cairn_meta::limits::{RPC_WINDOW_BYTES, RPCS_PER_CONNECTION_MAX};
-use cairn_meta::log::{LogContents, LogError};
+use cairn_meta::log::{LogContents, LogError, LogStore as _};
 use cairn_meta::raft::{MetaNode, NodeConfig, NodeError};
 use cairn_meta::state::Refusal;
 use cairn_meta::state::cluster::upgrade::Program;
@@ -84,6 +85,15 @@ impl MetaError {
             self,
             MetaError::Node(NodeError::Level(_)) | MetaError::Log(LogError::Level(..))
         )
+    }
+
+    /// Returns a description of the stored data that is corrupt, if that is the error.
+    fn damaged_data(&self) -> Option<&str> {
+        match self {
+            MetaError::Log(LogError::Damaged { what })
+            | MetaError::Node(NodeError::Log(LogError::Damaged { what })) => Some(what),
+            _ => None,
+        }
     }
 
     /// Whether the server has stopped for lack of disk space, inodes, file descriptors or memory. Its data is intact,
@@ -186,7 +196,7 @@ async fn run_until(
         identity,
     };
     tracing::info!(id, address = %local.address, dir = %config.dir.display(), "metadata server starting");
-    let join_at = config.join.clone().filter(|_| node.state().cluster().is_none());
+    let join_at = config.join.clone().filter(|_| is_new(&node));
     let (handle, events) = driver::channel(Succession::open(&config.dir, signer, node.state())?);
     let audit = config
         .audit_log
@@ -276,9 +286,27 @@ fn address(config: &MetaConfig, listener: &TcpListener, known: Option<&str>) -> 
     }
 }
 
-/// Opens the data directory and creates the Raft node. Only a server that is joining a cluster may initialize an empty
+/// Whether `node` has never had the state of a cluster. A member that has lost its snapshot has none either.
+fn is_new(node: &MetaNode<SledLogStore>) -> bool {
+    node.state().cluster().is_none() && node.log().mark().incarnation == Default::default()
+}
+
+/// Opens the data directory and creates the Raft node. Corrupt files are set aside if other servers can replace them.
+pub(crate) fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaError> {
+    let opened = open_unrepaired(config);
+    match opened.as_ref().err().and_then(MetaError::damaged_data) {
+        Some(what) if repair::discard_log(&config.dir)? => {
+            let kept = config.dir.join(repair::DAMAGED);
+            tracing::error!("{what} is corrupt: moved the Raft log to {}", kept.display());
+            open_unrepaired(config)
+        }
+        _ => opened,
+    }
+}
+
+/// Like [`open`], but fails if a file is corrupt. Only a server that is joining a cluster may initialize an empty
 /// directory.
-fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaError> {
+fn open_unrepaired(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaError> {
     let dir = config.dir.display();
     let fail = |message: String| Err(MetaError::Config(message));
     let empty = format!(
@@ -298,6 +326,11 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
             ));
         }
         (Some(identity), _) => identity,
+        (None, _) if config.dir.join(mark_file::NAME).exists() => {
+            return Err(
+                LogError::damaged(format!("the Raft log in {dir} (it existed before, but is now missing)")).into(),
+            );
+        }
         (None, Some(id)) if config.join.is_some() => {
             let identity = new_directory(id)?;
             log.initialise(identity, &LogContents::default())?;
@@ -312,6 +345,7 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
         ..NodeConfig::new(identity.id, u64::from_le_bytes(*random()))
     };
     let node = MetaNode::new(settings, log).map_err(MetaError::Node)?;
+    node.check_recoverable().map_err(MetaError::Node)?;
     match (node.state().cluster(), config.credential.cluster) {
         (Some(own), configured) if own != configured => fail(format!(
             "this credential is for cluster {}, but {dir} belongs to cluster {} ({own}): use a credential of \
@@ -319,7 +353,7 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
             config.credential.describe_cluster(),
             node.state().cluster_name()
         )),
-        (None, _) if config.join.is_none() => fail(empty),
+        (None, _) if config.join.is_none() && is_new(&node) => fail(empty),
         _ if signer::effective_credential(&config.credential, node.state().root()).is_none() => {
             fail(REPLACED_KEY.to_string())
         }

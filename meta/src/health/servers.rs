@@ -12,6 +12,15 @@ use crate::limits::{BACKUP_OLD_S, VERSIONS_MAX};
 
 /// Returns a problem if there is no leader, or if this server can't judge the cluster's health yet.
 pub(super) fn leadership(cluster: &ClusterView<'_>) -> Option<Problem> {
+    if cluster.status.leader == 0 && !cluster.status.lost.is_empty() {
+        let lost = Vec::from_iter(cluster.status.lost.iter().map(ToString::to_string)).join(" and server ");
+        let message = format!(
+            "the metadata servers have no leader (no quorum): server {lost} lost part of the Raft log or a vote, and \
+             can't vote until the others have restored that. Start all servers that are down. If no majority is \
+             intact, run `cairn meta recover`"
+        );
+        return Some(Problem::new(ProblemCode::NoLeader, message));
+    }
     if cluster.status.leader == 0 {
         let members = convert::members(cluster);
         let up = members.iter().filter(|it| it.state() == admin::State::Up).count();
@@ -50,13 +59,14 @@ pub(super) fn check(cluster: &ClusterView<'_>, report: &mut impl FnMut(Problem))
     {
         let id = member.id;
         let address = &member.address;
-        report(
-            Problem::new(
-                ProblemCode::MetaDown,
-                format!("metadata server {id} ({address}) is down. Start it, or remove it from the cluster"),
-            )
-            .about(id),
-        );
+        let message = match cluster.status.lost.contains(&id) {
+            true => format!(
+                "metadata server {id} ({address}) has lost part of its Raft log or its vote, and does not count for \
+                 the quorum until it has caught up. Keep the other servers running, and check its disk"
+            ),
+            false => format!("metadata server {id} ({address}) is down. Start it, or remove it from the cluster"),
+        };
+        report(Problem::new(ProblemCode::MetaDown, message).about(id));
     }
     let members = cluster.state.members();
     // A single server on loopback is a test setup: no other host could join it.

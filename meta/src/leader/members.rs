@@ -170,7 +170,7 @@ pub(super) fn check_quorum_without(cluster: &ClusterView<'_>, leaving: &BTreeSet
         let peer = cluster.status.peers.iter().find(|peer| peer.id == other);
         let has_log = peer.is_some_and(|peer| peer.matched + READY_ENTRIES >= cluster.status.applied);
         let is_up = other == cluster.status.id || (has_log && cluster.leader.is_member_alive(other, cluster.now));
-        is_up && !cluster.state.is_member_in_maintenance(other)
+        is_up && !cluster.status.lost.contains(&other) && !cluster.state.is_member_in_maintenance(other)
     };
     let (ready, missing): (Vec<u64>, Vec<u64>) = left.iter().copied().partition(|other| is_ready(*other));
     let needed = left.len() / 2 + 1;
@@ -272,6 +272,7 @@ mod tests {
                     applied: 5000,
                     log: (0, 0),
                     peers: vec![peer(1, 5000), peer(2, 5000), peer(3, matched)],
+                    lost: Vec::new(),
                 },
                 is_leader: true,
                 now: begun + Duration::from_millis(after_ms),

@@ -121,6 +121,7 @@ impl Rig {
                 applied: 0,
                 log: (0, 0),
                 peers: Vec::new(),
+                lost: Vec::new(),
             },
         };
         rig.start_server();
@@ -260,6 +261,11 @@ impl Rig {
         self.status.leader = id;
         self.status.term += 1;
         self.call(|leader, cx| drop(leader.handle_leader_change(cx)));
+    }
+
+    /// Makes Raft report that exactly the metadata servers `ids` have lost state.
+    pub(crate) fn set_lost_members(&mut self, ids: &[u64]) {
+        self.status.lost = ids.to_vec();
     }
 
     /// Makes Raft report that metadata server `id` has the complete log.

@@ -2,6 +2,7 @@
 
 use raft::eraftpb::{Entry, HardState, Snapshot};
 
+use crate::log::mark::Mark;
 use crate::log::{LogContents, LogError, LogStore};
 use crate::state::State;
 
@@ -24,6 +25,9 @@ enum BufferedWrite {
 pub struct MemoryLogStore {
     durable: LogContents,
     buffered: Vec<BufferedWrite>,
+    mark: Mark,
+    /// The mark that a power failure leaves. It catches up with `mark` at the next flush.
+    durable_mark: Mark,
     flushes: u64,
     fail_flush: bool,
     /// The snapshot being written, and the number of polls left until it becomes durable.
@@ -46,6 +50,7 @@ impl MemoryLogStore {
         for write in buffered.into_iter().take(kept) {
             apply(&mut self.durable, write);
         }
+        self.mark = self.durable_mark.clone();
         self.fail_flush = false;
     }
 
@@ -175,6 +180,20 @@ impl LogStore for MemoryLogStore {
             apply(&mut self.durable, write);
         }
         self.flushes += 1;
+        self.sync_mark()
+    }
+
+    fn mark(&self) -> &Mark {
+        &self.mark
+    }
+
+    fn write_mark(&mut self, mark: &Mark) -> Result<(), LogError> {
+        self.mark.clone_from(mark);
+        Ok(())
+    }
+
+    fn sync_mark(&mut self) -> Result<(), LogError> {
+        self.durable_mark.clone_from(&self.mark);
         Ok(())
     }
 }

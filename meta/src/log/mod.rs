@@ -1,10 +1,12 @@
 //! The interface to a metadata server's durable storage: its Raft log, its vote and its latest snapshot. The store on
 //! disk is in `cairn-meta-server`.
 
+pub mod mark;
 pub mod memory;
 
 use raft::eraftpb::{Entry, HardState, Snapshot};
 
+use crate::log::mark::Mark;
 use crate::state::State;
 
 /// Everything that a log store holds, as loaded at startup.
@@ -77,6 +79,15 @@ pub trait LogStore {
 
     /// Makes all earlier writes durable before returning.
     fn flush(&mut self) -> Result<(), LogError>;
+
+    /// Returns the high-water mark that was last written, or found at startup. It is empty if none could be read.
+    fn mark(&self) -> &Mark;
+
+    /// Replaces the high-water mark, without waiting for the disk. A power failure may bring an earlier mark back.
+    fn write_mark(&mut self, mark: &Mark) -> Result<(), LogError>;
+
+    /// Makes the high-water mark durable before returning.
+    fn sync_mark(&mut self) -> Result<(), LogError>;
 }
 
 /// An error that makes the log store unusable.
@@ -93,7 +104,8 @@ pub enum LogError {
     /// Stored data is corrupt or missing.
     #[error(
         "{what} is corrupt: this metadata server can't use its data directory; remove it from the cluster and add a \
-         new server with a different id, which will copy the metadata from the other servers"
+         new server with a different id, which will copy the metadata from the other servers. If there are no others, \
+         run `cairn meta recover` with the newest backup"
     )]
     Damaged {
         /// Description and location of the corrupt data.

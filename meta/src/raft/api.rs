@@ -176,17 +176,6 @@ pub enum StepError {
     /// The snapshot in the message cannot be decoded.
     #[error("invalid Raft snapshot from the leader: {0}")]
     Snapshot(StateError),
-    /// This member has lost log entries: the leader believes that it has entries beyond the end of its log.
-    #[error(
-        "Raft log entries were lost: the leader expects this server to have entries up to {expected}, but its log \
-         ends at {last}; remove this metadata server and add a new one with a different id"
-    )]
-    LostEntries {
-        /// Index up to which the leader believes that this member has entries.
-        expected: u64,
-        /// Index of the last entry in this member's log.
-        last: u64,
-    },
 }
 
 /// A fatal error that has permanently stopped a `MetaNode`.
@@ -202,6 +191,13 @@ pub enum NodeError {
     /// This program version does not support the cluster's feature level: it is too old or too new.
     #[error("{0}")]
     Level(#[from] LevelError),
+    /// The member has lost log entries or its vote, and knows no other member that has them.
+    #[error(
+        "this metadata server has lost part of its Raft log or its vote, and its data directory lists no other server \
+         to catch up with: recover the metadata with `cairn meta recover --from-dir` and that directory. If the \
+         cluster does have other servers, remove this one and add a new one with a different id instead"
+    )]
+    LostAlone,
     /// The Raft library returned a fatal error.
     #[error("fatal Raft error: {0}")]
     Raft(#[from] raft::Error),
@@ -224,6 +220,8 @@ pub struct MetaStatus {
     pub log: (u64, u64),
     /// Replication progress of each member, sorted by id. Empty unless this member is the leader.
     pub peers: Vec<PeerProgress>,
+    /// The running members that have lost part of their log or their vote and have not caught up yet, sorted by id.
+    pub lost: Vec<u64>,
 }
 
 /// The leader's view of one member's replication progress.

@@ -47,6 +47,9 @@ impl LocalRaftState {
         }
         match message.get_msg_type() {
             MessageType::MsgAppend => self.entries_contradiction(message),
+            MessageType::MsgHeartbeat => {
+                (message.commit > self.last).then_some("it commits entries that this server does not have")
+            }
             MessageType::MsgSnapshot => self.snapshot_contradiction(message),
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
                 (self.is_leader && message.term == self.term && message.index.max(message.reject_hint) > self.last)

@@ -1,6 +1,7 @@
 //! The Raft adapter: a sans-I/O [`MetaNode`] around `raft::RawNode`, driven in one thread.
 
 mod api;
+pub mod envelope;
 mod inbound;
 pub mod message;
 mod node;

@@ -1,5 +1,6 @@
 //! `MetaNode`: one member of the metadata Raft group, as a state machine without its own clock, sockets or threads.
 
+mod loss;
 mod snapshots;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -9,13 +10,14 @@ use cairn_api::Code;
 use cairn_proto::codec::{Put, Reader};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
+use loss::LossTracker;
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType, Message, MessageType};
 use raft::{RawNode, ReadState, Ready, StateRole};
 use snapshots::SnapshotTracker;
 
 use super::api::*;
+use super::envelope::{Body, Envelope};
 use super::inbound::LocalRaftState;
-use super::message::{decode_message, encode_message};
 use super::storage::LogMirror;
 use crate::limits::*;
 use crate::log::LogStore;
@@ -71,6 +73,7 @@ pub struct MetaNode<L> {
     ticks: u64,
     next_tick: Option<Time>,
     snapshots: SnapshotTracker,
+    loss: LossTracker,
     leader: (u64, u64),
     removed: bool,
 }
@@ -119,12 +122,8 @@ impl<L: LogStore> MetaNode<L> {
         let removed = !snapshot.is_empty() && !conf_state.voters.contains(&config.id);
         let mirror = LogMirror::new(stored, conf_state);
         let is_alone = mirror.conf_state.voters == [config.id];
-        let mut raw = RawNode::new(&config.raft(applied), mirror, &logger())?;
-        if is_alone {
-            // The only voter need not wait for an election timeout.
-            raw.campaign()?;
-        }
-        Ok(MetaNode {
+        let raw = RawNode::new(&config.raft(applied), mirror, &logger())?;
+        let mut node = MetaNode {
             audit: config.audit.then(|| vec![AppliedChange::Snapshot { index: applied }]),
             snapshots: SnapshotTracker::after(log.snapshot_bytes(), &state),
             config,
@@ -140,52 +139,51 @@ impl<L: LogStore> MetaNode<L> {
             reads: PendingReads::default(),
             ticks: 0,
             next_tick: None,
+            loss: LossTracker::default(),
             leader: (0, 0),
             removed,
-        })
+        };
+        node.check_mark()?;
+        if is_alone && !node.is_lost() {
+            // The only voter need not wait for an election timeout.
+            node.raw.campaign()?;
+        }
+        Ok(node)
     }
 
-    /// Processes an encoded Raft message from another member. A malformed or inconsistent message changes nothing.
+    /// Processes an encoded [`Envelope`] from another member. A malformed or inconsistent message does not reach Raft.
     ///
     /// # Errors
     /// The message was rejected; the `StepError` gives the reason.
     pub fn step(&mut self, bytes: &[u8]) -> Result<(), StepError> {
-        self.step_message(decode_message(bytes).map_err(StepError::Damaged)?, &mut None)
+        self.step_envelope(Envelope::decode(bytes).map_err(StepError::Damaged)?, &mut None)
     }
 
     /// Validates a decoded message and passes it to Raft. Consumes `state` if the message carries a snapshot that this
     /// member needs.
-    fn step_message(&mut self, message: Message, state: &mut Option<State>) -> Result<(), StepError> {
-        let from = message.from;
-        let to = message.to;
+    fn step_envelope(&mut self, envelope: Envelope, state: &mut Option<State>) -> Result<(), StepError> {
+        let from = envelope.from;
+        let to = envelope.to;
         if to != self.config.id || from == to || from == 0 {
             return Err(StepError::Misdirected { from, to });
         }
         self.finish_ready();
-        self.check_message(&message)?;
-        self.prepare_install(&message, state)?;
-        if !self.failed {
-            // Messages that Raft rejects here (a proposal, an unknown peer) need no response.
-            let _ = self.raw.step(message);
+        if self.failed {
+            return Ok(());
         }
-        Ok(())
-    }
-
-    fn check_message(&self, message: &Message) -> Result<(), StepError> {
-        let last = self.raw.raft.raft_log.last_index();
-        if message.get_msg_type() == MessageType::MsgHeartbeat
-            && message.commit > last
-            && message.term >= self.raw.raft.term
-        {
-            // Raft would panic, because it assumes that its own log never loses entries.
-            return Err(StepError::LostEntries {
-                expected: message.commit,
-                last,
-            });
+        if self.is_of_other_incarnation(&envelope) {
+            return Err(StepError::Contradiction(
+                "it belongs to another incarnation of the cluster",
+            ));
         }
-        if let Some(reason) = LocalRaftState::of(&self.raw.raft).find_contradiction(message) {
+        let opened = self.open_envelope(envelope).map_err(|error| self.fail(error));
+        let Ok(Some(message)) = opened else { return Ok(()) };
+        if let Some(reason) = LocalRaftState::of(&self.raw.raft).find_contradiction(&message) {
             return Err(StepError::Contradiction(reason));
         }
+        self.prepare_install(&message, state)?;
+        // Messages that Raft rejects here (a proposal, an unknown peer) need no response.
+        let _ = self.raw.step(message);
         Ok(())
     }
 
@@ -199,13 +197,14 @@ impl<L: LogStore> MetaNode<L> {
         }
         let late = (now - due).as_nanos() / self.config.tick.as_nanos().max(1);
         for _ in 0..=u64::try_from(late).unwrap_or(u64::MAX).min(CATCH_UP_TICKS - 1) {
-            self.raw.tick();
-            self.ticks += 1;
+            self.tick_raft();
         }
         self.next_tick = Some(now + self.config.tick);
         self.retry_snapshots();
         self.expire_requests();
-        if let Err(error) = self.compact() {
+        self.expire_lost_peers();
+        let advanced = self.advance_mark().map_err(NodeError::Log);
+        if let Err(error) = advanced.and_then(|()| self.compact()) {
             self.fail(error);
         }
     }
@@ -394,7 +393,7 @@ impl<L: LogStore> MetaNode<L> {
         self.finish_ready();
         let raft = &self.raw.raft;
         let is_first = self.state.members().keys().next() == Some(&self.config.id);
-        let is_waiting = raft.leader_id == 0 && raft.state != StateRole::Candidate;
+        let is_waiting = raft.leader_id == 0 && raft.state != StateRole::Candidate && !self.is_lost();
         if is_first && is_waiting && !self.failed && self.ticks < crate::limits::ELECTION_TICKS as u64 {
             // If Raft refuses, the normal election timeout still applies.
             let _ = self.raw.campaign();
@@ -509,6 +508,7 @@ impl<L: LogStore> MetaNode<L> {
             applied: self.applied,
             log: (mirror.stored.entries.len() as u64, mirror.bytes()),
             peers,
+            lost: self.lost_members(),
         }
     }
 
@@ -536,6 +536,9 @@ impl<L: LogStore> MetaNode<L> {
         }
         let entries = ready.take_entries();
         let hard_state = ready.hs().cloned();
+        if let Some(first) = entries.first() {
+            self.lower_mark(self.raw.store().position(first.index - 1))?;
+        }
         if !entries.is_empty() || hard_state.is_some() {
             self.log.write(&entries, hard_state.as_ref())?;
             let mirror = self.raw.mut_store();
@@ -547,6 +550,7 @@ impl<L: LogStore> MetaNode<L> {
         if ready.must_sync() {
             // One flush covers all inputs fed since the previous flush.
             self.log.flush()?;
+            self.advance_mark()?;
         }
         self.send(ready.take_persisted_messages());
         self.apply(ready.take_committed_entries())?;
@@ -649,12 +653,9 @@ impl<L: LogStore> MetaNode<L> {
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.snapshots.record_offer(message.to, self.ticks);
             }
-            if let Some(bytes) = encode_message(&message) {
-                self.actions.push_back(MetaAction::Send {
-                    to: message.to,
-                    message: bytes,
-                });
-            }
+            let (to, matched) = (message.to, self.matched_by(&message));
+            let message = Box::new(message);
+            self.send_body(to, Body::Raft { matched, message });
         }
     }
 

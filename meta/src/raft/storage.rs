@@ -4,6 +4,7 @@ use raft::eraftpb::{ConfState, Entry, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 
 use crate::log::LogContents;
+use crate::log::mark::Position;
 
 /// In-memory copy of the log store, which the Raft library reads. `MetaNode` keeps it in sync with the store.
 #[derive(Clone, Debug)]
@@ -54,6 +55,16 @@ impl LogMirror {
 
     pub(super) fn last(&self) -> u64 {
         self.stored.truncated.0 + self.stored.entries.len() as u64
+    }
+
+    /// Returns the position of the entry at `index`, which must be in the log or the last one compacted away.
+    pub(super) fn position(&self, index: u64) -> Position {
+        let term = self.at(index).map_or(self.stored.truncated.1, |entry| entry.term);
+        Position { term, index }
+    }
+
+    pub(super) fn last_position(&self) -> Position {
+        self.position(self.last())
     }
 
     /// Returns the approximate total size in bytes of the retained log entries.

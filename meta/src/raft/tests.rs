@@ -6,10 +6,13 @@ use std::time::Duration;
 use cairn_api::Code;
 use cairn_proto::ids::ClusterId;
 use cairn_proto::level::{FEATURE_LEVEL, Level};
+use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
+use super::envelope::{Body, Envelope};
 use super::*;
 use crate::limits::COMMAND_BYTES_MAX;
+use crate::log::LogStore as _;
 use crate::log::memory::MemoryLogStore;
 use crate::state::cluster::upgrade::Program;
 use crate::state::command::{
@@ -49,6 +52,10 @@ struct World {
     reads: BTreeMap<Ticket, u32>,
     /// Everything that was sent, in order: what two runs with one seed have in common.
     trace: u32,
+    /// The bug of the members that start from now on.
+    planted: Planted,
+    /// Whether the test damages a disk. Otherwise no member may ever believe that it has lost state.
+    has_faulty_disk: bool,
 }
 
 fn member(id: u64) -> Member {
@@ -75,6 +82,30 @@ fn config(id: u64, run: u64) -> NodeConfig {
     }
 }
 
+/// Encodes `message` as a member would that knows nothing of the recipient.
+fn seal(message: &::raft::eraftpb::Message) -> Option<Vec<u8>> {
+    let envelope = Envelope {
+        to: message.to,
+        from: message.from,
+        incarnation: Default::default(),
+        is_lost: false,
+        progress: Default::default(),
+        body: Body::Raft {
+            matched: Default::default(),
+            message: Box::new(message.clone()),
+        },
+    };
+    envelope.encode()
+}
+
+/// Returns the Raft message in the encoded envelope `bytes`, if it has one.
+fn unseal(bytes: &[u8]) -> Option<::raft::eraftpb::Message> {
+    match Envelope::decode(bytes).unwrap().body {
+        Body::Raft { message, .. } => Some(*message),
+        _ => None,
+    }
+}
+
 impl World {
     fn new(count: u64, seed: u64) -> World {
         let members: BTreeMap<u64, Member> = (1..=count).map(|id| (id, member(id))).collect();
@@ -93,6 +124,8 @@ impl World {
             acknowledged: 0,
             reads: BTreeMap::new(),
             trace: 0,
+            planted: Planted::Nothing,
+            has_faulty_disk: false,
         };
         for id in 1..=count {
             world.start(id, MemoryLogStore::new(bootstrap(members.clone())));
@@ -104,12 +137,19 @@ impl World {
         self.runs += 1;
         // Members that restart write their snapshots slowly.
         log.delay_snapshots(if self.runs > 3 { 20 } else { 0 });
-        self.nodes
-            .insert(id, MetaNode::new(config(id, self.runs), log).unwrap());
+        let config = NodeConfig {
+            planted: self.planted,
+            ..config(id, self.runs)
+        };
+        self.nodes.insert(id, MetaNode::new(config, log).unwrap());
     }
 
     fn crash(&mut self, id: u64) {
         let mut log = self.nodes.remove(&id).unwrap().into_log();
+        if self.has_faulty_disk {
+            // A loss is detectable only once the background sync of the mark has ended.
+            log.sync_mark().unwrap();
+        }
         let kept = self.dice.below(log.unflushed() as u64 + 1) as usize;
         log.crash(kept);
         self.down.insert(id, log);
@@ -122,6 +162,7 @@ impl World {
 
     fn collect(&mut self) {
         for (id, node) in &mut self.nodes {
+            assert!(self.has_faulty_disk || !node.is_lost(), "member {id} is intact");
             while node.drive().unwrap() {
                 while let Some(action) = node.poll_action() {
                     match action {
@@ -347,8 +388,10 @@ fn a_crash_after_a_snapshot_and_before_the_flush_of_its_commit_index_is_survived
 }
 
 /// Crashes, cuts and losses at random while every member that believes that it leads is written to and read from.
-fn storm(seed: u64) {
+/// `fault` damages the log of member 1 at each of its crashes.
+fn storm(seed: u64, fault: Option<fn(&MemoryLogStore) -> MemoryLogStore>) {
     let mut world = World::new(3 + 2 * (seed % 2), seed);
+    world.has_faulty_disk = fault.is_some();
     let count = 3 + 2 * (seed % 2);
     world.init();
     let mut healed_at = 0;
@@ -359,7 +402,12 @@ fn storm(seed: u64) {
         world.loss = [0, 5, 30][world.dice.below(3) as usize];
         let victim = 1 + world.dice.below(count);
         match world.dice.below(8) {
-            0 if world.nodes.contains_key(&victim) => world.crash(victim),
+            0 if world.nodes.contains_key(&victim) => {
+                world.crash(victim);
+                if let Some(fault) = fault.filter(|_| victim == 1) {
+                    world.down.insert(victim, fault(&world.down[&victim]));
+                }
+            }
             1 | 2 if world.down.contains_key(&victim) => world.restart(victim),
             // Often the leader: for a while it will not know that another one is elected.
             3 if step >= healed_at => {
@@ -402,7 +450,7 @@ fn storm(seed: u64) {
 
 #[test]
 fn reads_see_every_acknowledged_write_through_any_storm() {
-    (1..=12).for_each(storm);
+    (1..=12).for_each(|seed| storm(seed, None));
 }
 
 #[test]
@@ -681,35 +729,6 @@ fn a_failed_flush_stops_the_node_and_no_dependent_message_leaves_it() {
     world.write(10);
 }
 
-#[test]
-fn a_member_that_lost_entries_says_so_instead_of_going_down() {
-    let mut world = World::new(3, 1);
-    world.init();
-    (2..10).for_each(|value| world.write(value));
-    world.await_equal();
-    let leader = world.await_leader();
-    let victim = (1..=3).find(|id| *id != leader).unwrap();
-    let members: BTreeMap<u64, Member> = (1..=3).map(|id| (id, member(id))).collect();
-    world.crash(victim);
-    let fresh = MemoryLogStore::new(bootstrap(members));
-    world
-        .nodes
-        .insert(victim, MetaNode::new(config(victim, 99), fresh).unwrap());
-    let found = (0..5000).find_map(|_| {
-        world.now += Duration::from_millis(1);
-        world.nodes.values_mut().for_each(|node| node.tick(world.now));
-        world.collect();
-        let messages: Vec<_> = world
-            .network
-            .drain(..)
-            .filter(|(from, to, _)| *from == leader && *to == victim)
-            .collect();
-        let node = world.nodes.get_mut(&victim).unwrap();
-        messages.iter().find_map(|(_, _, message)| node.step(message).err())
-    });
-    assert!(matches!(found, Some(StepError::LostEntries { .. })), "{found:?}");
-}
-
 /// Each would end the process if Raft saw it, or does no harm. A member may lie about the future, so the group may lose
 /// its leader; what is committed stays.
 #[test]
@@ -757,7 +776,7 @@ fn no_message_of_a_member_ends_another_one() {
             }
             for to in 1..=3 {
                 (message.to, message.from) = (to, to % 3 + 1);
-                let Some(bytes) = message::encode_message(&message) else {
+                let Some(bytes) = seal(&message) else {
                     continue;
                 };
                 let stepped = world.nodes.get_mut(&to).unwrap().step(&bytes);
@@ -777,7 +796,7 @@ fn nonsense_and_misdirected_messages_change_nothing() {
     let mut message = ::raft::eraftpb::Message::default();
     message.set_msg_type(::raft::eraftpb::MessageType::MsgHeartbeat);
     (message.to, message.from) = (2, 3);
-    let bytes = message::encode_message(&message).unwrap();
+    let bytes = seal(&message).unwrap();
     assert_eq!(node.step(&bytes), Err(StepError::Misdirected { from: 3, to: 2 }));
     world.write(3);
 }
@@ -804,7 +823,7 @@ fn the_leader_keeps_its_log_for_a_follower_that_loads_a_snapshot_but_not_for_eve
     (2..60).for_each(|value| world.write(value));
     world.restart(away);
     world.until("a snapshot is on its way", |world| {
-        let has_snapshot = |bytes| super::message::decode_message(bytes).unwrap().has_snapshot();
+        let has_snapshot = |bytes: &[u8]| unseal(bytes).unwrap().has_snapshot();
         world.network.iter().any(|(_, _, bytes)| has_snapshot(bytes))
     });
     world.crash(away);

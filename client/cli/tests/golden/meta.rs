@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cairn_meta::log::LogStore as _;
 use cairn_meta::metadata_backup::Backup;
+use cairn_meta::raft::envelope;
 use cairn_meta::raft::message::{decode_message, encode_message};
 use cairn_meta::state::State;
 use cairn_meta::state::command::Logged;
@@ -92,6 +93,9 @@ fn the_messages_of_raft_are_written_and_read_as_before() {
         Some(format!("{:?} = {kind}", other.get_msg_type()))
     }));
     written.insert("message".into(), bytes);
+    for (kind, envelope) in envelope::samples().iter().enumerate() {
+        written.insert(format!("envelope-{kind}"), envelope.encode().unwrap());
+    }
     golden().exact("raft", &written);
 }
 

@@ -12,12 +12,18 @@ use cairn_meta::log::LogError;
 /// Free bytes that are enough for one of these files and its directory entry.
 const SMALL_FILE_BYTES: u64 = 64 << 10;
 
-/// Atomically replaces the file `name` in `dir`. Durable on return; a crash leaves either the old or the new file.
-pub(crate) fn write(dir: &Path, name: &str, magic: &[u8; 8], format: u16, body: &[u8]) -> Result<(), LogError> {
+/// Returns the contents of a file with `body`.
+pub(super) fn encode(magic: &[u8; 8], format: u16, body: &[u8]) -> Vec<u8> {
     let mut bytes = magic.to_vec();
     bytes.put_u16(format);
     bytes.put_bytes(body);
     bytes.put_u32(crc32fast::hash(&bytes));
+    bytes
+}
+
+/// Atomically replaces the file `name` in `dir`. Durable on return; a crash leaves either the old or the new file.
+pub(crate) fn write(dir: &Path, name: &str, magic: &[u8; 8], format: u16, body: &[u8]) -> Result<(), LogError> {
+    let bytes = encode(magic, format, body);
     super::reserve::make_room(dir, SMALL_FILE_BYTES);
     let new = dir.join(format!("{name}.new"));
     let path = dir.join(name);

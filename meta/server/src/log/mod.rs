@@ -6,7 +6,9 @@ mod durable;
 pub(crate) mod file;
 #[cfg(test)]
 mod full_disk_tests;
+pub(crate) mod mark_file;
 pub(crate) mod removal;
+pub(crate) mod repair;
 pub(crate) mod reserve;
 pub mod sled;
 pub(crate) mod snapshot_file;

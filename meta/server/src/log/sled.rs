@@ -16,7 +16,9 @@
 //!
 //! The vote is stored twice because `sled` silently truncates a torn log, and a forgotten vote could elect two leaders
 //! in one term. The file becomes durable before the copy in the log, so at startup its term is never the lower one, and
-//! it takes precedence. A directory with a vote file but no log has lost its log, and is never reinitialised.
+//! it takes precedence. A directory with a vote file but no log has lost its log, and does not count as new.
+//!
+//! A third file, `mark`, shows when the log has lost its end: see `mark_file.rs`.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -26,8 +28,10 @@ use raft::eraftpb::{Entry, HardState, Snapshot};
 use sled::IVec;
 
 use crate::log::database::{self, Database};
+use crate::log::mark_file::MarkFile;
 use crate::log::snapshot_file::{self, SnapshotWriteTask};
 use crate::log::{file, reserve};
+use cairn_meta::log::mark::Mark;
 use cairn_meta::log::{LogContents, LogError, LogStore};
 use cairn_meta::raft::message::{decode_entry, decode_hard_state, encode_entry, encode_hard_state};
 use cairn_meta::state::State;
@@ -38,6 +42,7 @@ const TRUNCATED_KEY: &[u8] = b"t";
 const ENTRY_PREFIX: u8 = b'e';
 const IDENTITY_FORMAT: u16 = 1;
 
+pub(super) const VOTE_FILE: &str = "vote";
 const VOTE_MAGIC: &[u8; 8] = b"CAIRNVOT";
 const VOTE_FORMAT: u16 = 1;
 /// Size from which on the entries of a write may make `sled` create a file, for which the log's reserve is no use.
@@ -63,6 +68,7 @@ pub struct SledLogStore {
     /// The background snapshot write, if any. Declared before the database so that its thread exits before the
     /// directory is unlocked.
     writing: Option<SnapshotWriteTask>,
+    mark: MarkFile,
     database: Database,
     identity: Option<Identity>,
     /// Term and vote currently stored in the `vote` file.
@@ -93,6 +99,7 @@ impl SledLogStore {
         snapshot_file::remove_unfinished(dir);
         let mut store = SledLogStore {
             dir: dir.to_path_buf(),
+            mark: MarkFile::default(),
             database,
             writing: None,
             identity: None,
@@ -101,6 +108,7 @@ impl SledLogStore {
             flush_time: Duration::ZERO,
         };
         store.identity = store.read_identity()?;
+        store.mark = MarkFile::open(dir, store.identity)?;
         match (store.identity, store.read_vote()?) {
             (None, None) => {}
             (Some(identity), Some((voter, vote))) if identity == voter => store.vote = vote,
@@ -242,7 +250,7 @@ impl SledLogStore {
     }
 
     fn read_vote(&self) -> Result<Option<(Identity, Vote)>, LogError> {
-        let Some(body) = file::read(&self.dir, "vote", VOTE_MAGIC, VOTE_FORMAT)? else {
+        let Some(body) = file::read(&self.dir, VOTE_FILE, VOTE_MAGIC, VOTE_FORMAT)? else {
             return Ok(None);
         };
         let mut reader = Reader::new(&body);
@@ -257,20 +265,23 @@ impl SledLogStore {
             .map_err(|error| self.damaged("the Raft vote file", error))
     }
 
+    fn owner(&self) -> Identity {
+        self.identity
+            .expect("only a directory that was initialised is written to")
+    }
+
     /// Durably writes the term and vote of `hard_state` to the `vote` file, if they have changed.
     fn persist_vote(&mut self, hard_state: &HardState) -> Result<(), LogError> {
         let vote = (hard_state.term, hard_state.vote);
         if vote == self.vote {
             return Ok(());
         }
-        let identity = self
-            .identity
-            .expect("only a directory that was initialised is written to");
+        let identity = self.owner();
         let mut body = Vec::new();
         for number in [vote.0, vote.1, identity.id, identity.directory] {
             body.put_u64(number);
         }
-        self.timed(|store| file::write(&store.dir, "vote", VOTE_MAGIC, VOTE_FORMAT, &body))?;
+        self.timed(|store| file::write(&store.dir, VOTE_FILE, VOTE_MAGIC, VOTE_FORMAT, &body))?;
         self.vote = vote;
         Ok(())
     }
@@ -305,6 +316,10 @@ impl SledLogStore {
 
 impl LogStore for SledLogStore {
     fn load(&mut self) -> Result<LogContents, LogError> {
+        if let Some(identity) = self.identity {
+            // The first write needs space, descriptors and a thread, which may be short later.
+            self.mark.write(identity, &self.mark.mark().clone())?;
+        }
         let mut hard_state = self.read_hard_state()?;
         if self.vote.0 < hard_state.term {
             if !self.is_untouched()? {
@@ -312,6 +327,10 @@ impl LogStore for SledLogStore {
                 return Err(self.damaged("the Raft vote file", why));
             }
             self.persist_vote(&hard_state)?;
+        }
+        if self.vote == (hard_state.term, 0) && hard_state.vote != 0 {
+            let why = format!("it lacks the vote of term {}", hard_state.term);
+            return Err(self.damaged("the Raft vote file", why));
         }
         (hard_state.term, hard_state.vote) = self.vote;
         let truncated = match self.get(TRUNCATED_KEY)? {
@@ -446,6 +465,18 @@ impl LogStore for SledLogStore {
 
     fn flush(&mut self) -> Result<(), LogError> {
         self.timed(|store| store.database.flush())
+    }
+
+    fn mark(&self) -> &Mark {
+        self.mark.mark()
+    }
+
+    fn write_mark(&mut self, mark: &Mark) -> Result<(), LogError> {
+        self.mark.write(self.owner(), mark)
+    }
+
+    fn sync_mark(&mut self) -> Result<(), LogError> {
+        self.timed(|store| store.mark.sync(store.owner()))
     }
 }
 
@@ -734,6 +765,11 @@ mod tests {
         assert!(error.contains("the Raft vote file"), "{error}");
         let error = tampered(|store| store.put_hard_state(&hard_state(9, 5)).unwrap());
         assert!(error.contains("has term 1, but the log has term 9"), "{error}");
+        let error = tampered(|store| {
+            let body = [1, 0, IDENTITY.id, IDENTITY.directory].map(u64::to_le_bytes).concat();
+            file::write(&store.dir, VOTE_FILE, VOTE_MAGIC, VOTE_FORMAT, &body).unwrap();
+        });
+        assert!(error.contains("lacks the vote of term 1"), "{error}");
     }
 
     #[test]

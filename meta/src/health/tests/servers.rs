@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cairn_api::ProblemCode;
 use cairn_proto::level::Level;
 
 use super::{Case, Cured};
@@ -31,6 +32,23 @@ pub(super) fn a_silent_server_is_down_until_it_sends_again(case: Case) -> Cured 
             rig.stopped_members.clear();
             rig.pass(1);
         })
+}
+
+#[test]
+fn a_server_that_has_lost_state_is_named_with_and_without_a_leader() {
+    Case(ProblemCode::MetaDown)
+        .given(Rig::new(3))
+        .caused_by("3", |rig| rig.set_lost_members(&[3]))
+        .mentions("has lost part of its Raft log")
+        .cured_by(|rig| rig.set_lost_members(&[]));
+    Case(ProblemCode::NoLeader)
+        .given(Rig::new(3))
+        .caused_by("", |rig| {
+            rig.set_lost_members(&[3]);
+            rig.elect(0);
+        })
+        .mentions("server 3 lost part of the Raft log")
+        .cured_by(|rig| rig.elect(2));
 }
 
 pub(super) fn two_servers_are_too_few_until_a_third_joins(case: Case) -> Cured {

@@ -12,7 +12,8 @@ use raft::{ProgressState, Ready, SnapshotStatus, Storage as _};
 use super::MetaNode;
 use crate::limits::*;
 use crate::log::LogStore;
-use crate::raft::message::decode_message;
+use crate::log::mark::Position;
+use crate::raft::envelope::{Body, Envelope};
 use crate::raft::{AppliedChange, NodeError, StepError};
 use crate::state::State;
 use crate::state::codec::snapshot::check_level;
@@ -59,10 +60,12 @@ impl<L: LogStore> MetaNode<L> {
     /// # Errors
     /// The message was rejected; the `StepError` gives the reason.
     pub fn step_snapshot(&mut self, offer: &[u8], snapshot: Snapshot, state: State) -> Result<(), StepError> {
-        let mut message = decode_message(offer).map_err(StepError::Damaged)?;
+        let mut envelope = Envelope::decode(offer).map_err(StepError::Damaged)?;
         let mut state = Some(state);
-        message.set_snapshot(snapshot);
-        let result = self.step_message(message, &mut state);
+        if let Body::Raft { message, .. } = &mut envelope.body {
+            message.set_snapshot(snapshot);
+        }
+        let result = self.step_envelope(envelope, &mut state);
         if let Some(unused) = state {
             self.log.release(unused);
         }
@@ -106,6 +109,8 @@ impl<L: LogStore> MetaNode<L> {
             .cloned()
             .unwrap_or_else(|| self.raw.store().stored.hard_state.clone());
         hard_state.commit = hard_state.commit.max(index);
+        let term = snapshot.get_metadata().term;
+        self.lower_mark(Position { term, index })?;
         self.log.install_snapshot(&snapshot, &hard_state)?;
         let mirror = self.raw.mut_store();
         mirror.install(snapshot);

@@ -1,5 +1,7 @@
 //! Whole groups in one thread, on virtual time, over a network and logs that fail.
 
+mod loss;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 

@@ -49,6 +49,7 @@ mod living_guest;
 mod locks;
 mod members;
 mod memory;
+mod meta_damage;
 mod migrate;
 mod mirrors;
 mod missing_copy;

@@ -1,6 +1,8 @@
 //! The durable log store of a metadata server: the Raft log and vote in sled, and the latest snapshot in a file.
 
 mod closing;
+#[cfg(test)]
+mod damage_tests;
 mod database;
 mod durable;
 pub(crate) mod file;

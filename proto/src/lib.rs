@@ -10,6 +10,7 @@ pub mod codec;
 pub mod collections;
 pub mod descriptor;
 pub mod disk;
+pub mod doubt;
 pub mod frame;
 pub mod guests;
 pub mod identity;

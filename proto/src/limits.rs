@@ -87,6 +87,8 @@ pub const FRAME_BLOCKS_MAX: u32 = (FRAME_DATA_BYTES_MAX / BLOCK_BYTES) as u32;
 pub const COLLECT_RUNS_MAX: usize = 1920;
 /// Maximum number of extents in one `Damaged` message, by which a device reports unreadable blocks.
 pub const DAMAGED_RUNS_MAX: usize = 256;
+/// Maximum number of writes in doubt that a device records for one replica.
+pub const DOUBTS_MAX: usize = 2048;
 /// Maximum length of a network address in a message.
 pub const ADDRESS_BYTES_MAX: usize = 255;
 /// Maximum number of valid keys per device: two while its node's credential is being rotated.
@@ -120,6 +122,7 @@ const _: () = assert!(VOLUME_BYTES_MAX / CHUNK_BYTES <= u32::MAX as u64);
 const _: () = assert!(FRAME_DATA_BYTES_MAX.is_multiple_of(BLOCK_BYTES));
 const _: () = assert!((FRAME_BLOCKS_MAX as usize) * 16 + 256 <= FRAME_CONTROL_BYTES_MAX);
 const _: () = assert!(COLLECT_RUNS_MAX * 32 + 256 <= FRAME_CONTROL_BYTES_MAX);
+const _: () = assert!(DOUBTS_MAX * crate::doubt::Doubt::WIRE_BYTES + 256 <= FRAME_CONTROL_BYTES_MAX);
 const _: () = assert!(DAMAGED_RUNS_MAX * 16 + 256 <= FRAME_CONTROL_BYTES_MAX);
 const _: () = assert!(REQUEST_BYTES_IN_FLIGHT_MAX >= FRAME_DATA_BYTES_MAX as u64);
 const _: () = assert!(READ_GRANT_TRUSTED_MS * 10 == READ_GRANT_MS * 8);

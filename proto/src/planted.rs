@@ -45,6 +45,22 @@ macro_rules! planted {
 planted! {
     /// Planted bug: a write is acknowledged before it is flushed.
     AckBeforeFlush = ("ack-before-flush", "store"),
+    /// Planted bug: crash recovery drops the damaged writes of the last batch without recording a doubt (rule FD1).
+    DoubtForgotten = ("doubt-forgotten", "store"),
+    /// Planted bug: a device that has lost commits does not mark its replicas (rule FD2).
+    LostCommitsUnmarked = ("lost-commits-unmarked", "store"),
+    /// Planted bug: a holder counts a member that has lost commits like any other (rule FD4).
+    LostCommitsTrusted = ("lost-commits-trusted", "coordinator"),
+    /// Planted bug: a holder discards a write in doubt without waiting for the missing member (rule FD5).
+    DoubtIgnored = ("doubt-ignored", "coordinator"),
+    /// Planted bug: a damaged write that was never acknowledged makes its blocks lost (rule FD6).
+    UnacknowledgedDamageKept = ("unacknowledged-damage-kept", "coordinator"),
+    /// Planted bug: a read of a damaged block fails while a device that may have it is down (rule FD7).
+    DamagedReadFailsEarly = ("damaged-read-fails-early", "coordinator"),
+    /// Planted bug: a resync overwrites a returning replica that has writes which the group has lost (rule FD9).
+    NewerReplicaOverwritten = ("newer-replica-overwritten", "coordinator"),
+    /// Planted bug: a probe counts a response that is in doubt (rule FD10).
+    ProbeIgnoresDoubt = ("probe-ignores-doubt", "client"),
     /// Planted bug: crash recovery accepts the last log record without verifying its data checksums.
     SkipDataChecksum = ("skip-data-checksum", "store"),
     /// Planted bug: blocks are reused while the write that supersedes them is still in flight.

@@ -82,6 +82,14 @@ fn is_about(planted: Planted, options: &Options) -> bool {
 /// Bugs that no seed is known to show yet, so that they are only tried by name: see DESIGN.md, "Planted bugs".
 const HIDDEN: &[Planted] = &[
     Planted::FetchIgnoresGeneration,
+    Planted::DoubtForgotten,
+    Planted::LostCommitsUnmarked,
+    Planted::LostCommitsTrusted,
+    Planted::DoubtIgnored,
+    Planted::UnacknowledgedDamageKept,
+    Planted::DamagedReadFailsEarly,
+    Planted::NewerReplicaOverwritten,
+    Planted::ProbeIgnoresDoubt,
     Planted::MoveUnchecked,
     Planted::HomeInUse,
     Planted::MapPageLeavesEarly,

@@ -151,6 +151,7 @@ fn of_sessions(holder: Holder, version: Version) -> Vec<Message> {
             group,
             role: ReplicaRole::InSync,
             config: Box::new(config(holder.group(group))),
+            doubts: Default::default(),
         }),
         Message::Describe(Describe {
             holder,
@@ -162,6 +163,7 @@ fn of_sessions(holder: Holder, version: Version) -> Vec<Message> {
             group,
             created: true,
             stable: version,
+            doubts: Default::default(),
         }),
         Message::Confirm(Confirm { holder }),
         Message::Confirmed(Confirm { holder }),
@@ -280,6 +282,7 @@ fn of_reads(holder: Holder, range: BlockRange, version: Version) -> Vec<Message>
             commit: CommitSeq(1),
             queue_us: 2,
             read_us: 3,
+            is_in_doubt: true,
             blocks: states.to_vec(),
             bytes: vec![blocks(1)],
         }),

@@ -131,6 +131,7 @@ mod tests {
             group: GroupIndex(0),
             created,
             stable: Version::ZERO,
+            doubts: Default::default(),
         };
         Event::Response {
             device: DeviceId::default(),

@@ -468,6 +468,7 @@ impl Node {
                 group: join.group,
                 created: std::mem::take(&mut self.dropped),
                 stable: Version::ZERO,
+                doubts: Default::default(),
             }),
             Message::Read(_) if self.unsealed => Message::Failed(Failed::new(FailureKind::NotSealed, "seal it first")),
             Message::Write(_) | Message::Read(_) if self.dropped => {

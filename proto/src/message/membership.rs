@@ -7,6 +7,7 @@ use super::views::{get_group_versions, put_group_versions};
 use super::{Holder, get_group_index, no_data};
 use crate::capability::Capability;
 use crate::codec::{DecodeError, Put, Reader};
+use crate::doubt::{DoubtUpdate, Doubts};
 use crate::frame::DataPart;
 use crate::ids::{GroupIndex, Version};
 use crate::replication::GroupConfig;
@@ -115,6 +116,8 @@ pub struct Join {
     pub role: ReplicaRole,
     /// The group configuration that assigns the role. The device stores it (rule 64).
     pub config: Box<GroupConfig>,
+    /// The change to the doubts about the replica.
+    pub doubts: DoubtUpdate,
 }
 
 impl Join {
@@ -125,6 +128,7 @@ impl Join {
         out.put_u8(self.role as u8);
         out.put_bytes(&[0; 7]);
         self.config.encode(out);
+        self.doubts.encode(out);
         DataPart::new()
     }
 
@@ -139,12 +143,13 @@ impl Join {
             group,
             role,
             config: Box::new(GroupConfig::decode(reader)?),
+            doubts: DoubtUpdate::decode(reader)?,
         })
     }
 }
 
 /// Response to `Join`: the device now has a replica of the group, and accepts the sender's fencing token for it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Joined {
     pub holder: Holder,
     pub group: GroupIndex,
@@ -153,6 +158,8 @@ pub struct Joined {
     /// The device's last known watermark for the replica group: every write up to this version is on all in-sync
     /// replicas. Zero if unknown.
     pub stable: Version,
+    /// The writes that the replica may have lost, after the update that the request has made.
+    pub doubts: Doubts,
 }
 
 impl Joined {
@@ -163,6 +170,7 @@ impl Joined {
         out.put_u8(u8::from(self.created));
         out.put_bytes(&[0; 7]);
         out.put_u64(self.stable.to_bits());
+        self.doubts.encode(out);
         DataPart::new()
     }
 
@@ -177,6 +185,7 @@ impl Joined {
             group,
             created,
             stable: Version::from_bits(reader.u64()?),
+            doubts: Doubts::decode(reader)?,
         })
     }
 }

@@ -55,6 +55,9 @@ pub struct ReadResponse {
     pub queue_us: u32,
     /// Time spent reading, in microseconds.
     pub read_us: u32,
+    /// True if the device may have lost a newer write of one of these blocks. A reader that has not joined the replica
+    /// must then not count on this response (rule FD10).
+    pub is_in_doubt: bool,
     /// State of each block of the requested range.
     pub blocks: Vec<BlockState>,
     /// Content of the blocks whose state is `Data`, in order, as buffers of whole blocks.
@@ -67,7 +70,8 @@ impl ReadResponse {
         out.put_u32(self.queue_us);
         out.put_u32(self.read_us);
         out.put_u32(u32::try_from(self.blocks.len()).expect("an answer is bounded"));
-        out.put_u32(0);
+        out.put_u8(self.is_in_doubt.into());
+        out.put_bytes(&[0; 3]);
         self.blocks.iter().for_each(|block| block.encode(out));
         self.bytes.iter().cloned().collect()
     }
@@ -77,7 +81,8 @@ impl ReadResponse {
         let queue_us = reader.u32()?;
         let read_us = reader.u32()?;
         let count = reader.count("blocks", FRAME_BLOCKS_MAX as usize)?;
-        reader.zeroes(4)?;
+        let is_in_doubt = reader.bool("in doubt")?;
+        reader.zeroes(3)?;
         let mut blocks = Vec::with_capacity(count);
         for _ in 0..count {
             blocks.push(BlockState::decode(reader)?);
@@ -94,6 +99,7 @@ impl ReadResponse {
             commit,
             queue_us,
             read_us,
+            is_in_doubt,
             blocks,
             bytes,
         })

@@ -252,6 +252,7 @@ fn read_answer() -> impl Strategy<Value = Message> {
                 commit: CommitSeq(commit),
                 queue_us,
                 read_us,
+                is_in_doubt: commit % 2 == 1,
                 blocks: states,
                 bytes,
             })
@@ -307,12 +308,14 @@ fn membership() -> impl Strategy<Value = Message> {
                     in_sync: vec![DeviceId::default()],
                     ..GroupConfig::default()
                 }),
+                doubts: Default::default(),
             }),
             2 => Message::Joined(Joined {
                 holder,
                 group,
                 created,
                 stable,
+                doubts: Default::default(),
             }),
             3 => Message::Confirm(Confirm { holder }),
             4 => Message::Confirmed(Confirm { holder }),

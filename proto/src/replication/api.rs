@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::attachment::pace::Pace;
 use super::config::GroupConfig;
 use super::lineage::{Amendment, Lineage, OriginBlocks, OriginRead};
+use super::wait::GroupWait;
 use crate::block::{BlockState, Content};
 use crate::capability::Capability;
 use crate::card::DeviceCard;
@@ -217,6 +218,12 @@ pub enum Event {
         /// The damaged blocks, as a bounded number of extents.
         runs: Vec<(Layer, BlockRange)>,
     },
+    /// The highest commit of each device that the metadata servers knew of when they granted the volume. Must precede
+    /// the first connection (rule FD3).
+    KnownCommits(Vec<(DeviceId, CommitSeq)>),
+    /// The metadata servers have recorded that the [`GroupWait`] with this number is over, so the group continues without
+    /// the data of the awaited devices (rule FD8). May be repeated, and may name a wait that has ended already.
+    WaitEnded { group: GroupIndex, number: u32 },
     /// Sets the throttling of background copies. The initial value is [`Pace::Unlimited`].
     Pace(Pace),
     /// The metadata service has newer replica group configurations, which should now be queried.
@@ -414,6 +421,8 @@ pub struct GroupStatus {
     pub damage_found: u64,
     /// Number of damaged blocks that were repaired from another member.
     pub damage_repaired: u64,
+    /// The devices that the group waits for because they may have the only good copy of some data, if any.
+    pub wait: Option<GroupWait>,
 }
 
 /// The role of a device in a group.

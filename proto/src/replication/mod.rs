@@ -10,6 +10,7 @@ pub mod config;
 mod group;
 pub mod limits;
 mod lineage;
+mod wait;
 
 pub use api::{
     Action, BlockChange, ChangeOutcome, ConfigChange, Event, GroupPhase, GroupStatus, MemberRole, MemberStatus,
@@ -20,6 +21,7 @@ pub use attachment::pace::{GuestLoad, OpStats, Pace, SMALL_BLOCKS_MAX};
 pub use config::{Grant, GroupConfig, Move, Provenance, VolumeSettings};
 pub use limits::ReplicationLimits;
 pub use lineage::{Amendment, Lineage, OnFull, OriginBlocks, OriginRead, ReplicaPolicy, Room};
+pub use wait::{GroupWait, WAIT_WRITES_MAX, WaitCause};
 
 #[cfg(test)]
 mod tests;

@@ -276,6 +276,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             group: group.index,
             created,
             stable,
+            doubts: Default::default(),
         };
         self.respond(request, Message::Joined(joined));
     }

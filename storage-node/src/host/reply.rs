@@ -66,6 +66,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                     commit: host.store.commit(),
                     queue_us: micros(working.since.saturating_since(request.arrived)),
                     read_us: micros(host.now.saturating_since(working.since)),
+                    is_in_doubt: false,
                     blocks,
                     bytes,
                 })

@@ -285,6 +285,7 @@ impl Client {
             group: GroupIndex(0),
             role: ReplicaRole::InSync,
             config: first_config(whom, holder(generation)),
+            doubts: Default::default(),
         }));
         assert!(matches!(joined, Message::Joined(_)), "{joined:?}");
         self

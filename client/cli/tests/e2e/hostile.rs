@@ -175,6 +175,7 @@ impl Attacker {
             group,
             role,
             config: config.into(),
+            doubts: Default::default(),
         })
     }
 

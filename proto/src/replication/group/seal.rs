@@ -48,6 +48,7 @@ impl Group {
             group: self.index,
             role,
             config: Box::new(self.config.clone()),
+            doubts: Default::default(),
         });
         self.send(cx, SlotMask::one(slot), Class::Guest, join, GroupQuery::Join);
     }

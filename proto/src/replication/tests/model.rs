@@ -227,6 +227,7 @@ impl Device {
                     group: join.group,
                     created,
                     stable: self.stables.get(&join.group).copied().unwrap_or_default(),
+                    doubts: Default::default(),
                 }))
             }
             Message::Describe(_) => Ok(Message::Described(crate::message::Empty)),

@@ -291,6 +291,7 @@ pub(super) fn join_of(generation: u32) -> Join {
         group: GroupIndex(0),
         role: ReplicaRole::InSync,
         config: config_of(1),
+        doubts: Default::default(),
     }
 }
 

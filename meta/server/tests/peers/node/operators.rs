@@ -110,6 +110,7 @@ async fn the_space_of_a_deleted_volume_comes_back() {
         group: GroupIndex(0),
         role: ReplicaRole::InSync,
         config: first_config(whom, holder),
+        doubts: Default::default(),
     });
     assert!(matches!(client.ask(join), Message::Joined(joined) if joined.created));
     let selector = admin::VolumeSelector {

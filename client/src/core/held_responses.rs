@@ -5,6 +5,8 @@
 //! the replica. The coordinator is not notified. If responses were not held back: (1) The volume is deleted, and all
 //! devices drop their replicas. (2) The coordinator makes the devices members again. Their replicas are empty, and
 //! therefore equal. (3) Guests read zeroes, and writes are acknowledged and then dropped again.
+//!
+//! A device that has lost commits is held back too, because it may have lost the seal of a newer holder (rule FD4).
 
 use std::collections::BTreeSet;
 
@@ -71,6 +73,7 @@ impl HeldResponses {
     }
 
     /// Returns whether `response` shows that the device has lost a replica: it reports none, or it had to recreate one.
+    /// Lost commits count too.
     fn has_lost(&mut self, device: DeviceId, response: &Event) -> bool {
         match response {
             Event::Response {
@@ -84,7 +87,7 @@ impl HeldResponses {
             Event::Response {
                 message: Message::Joined(joined),
                 ..
-            } => !self.seen.insert((device, joined.group)) && joined.created,
+            } => (!self.seen.insert((device, joined.group)) && joined.created) || joined.doubts.has_lost_commits,
             _ => false,
         }
     }
@@ -139,6 +142,20 @@ mod tests {
             grant: false,
             message: Message::Joined(joined),
         }
+    }
+
+    #[test]
+    fn device_that_lost_commits_is_held_back_until_the_grant_is_verified() {
+        let mut response = joined(false);
+        if let Event::Response {
+            message: Message::Joined(joined),
+            ..
+        } = &mut response
+        {
+            joined.doubts.has_lost_commits = true;
+        }
+        let verdict = HeldResponses::default().classify(DeviceId::default(), response);
+        assert!(matches!(verdict, Verdict::HoldAndVerify));
     }
 
     #[test]

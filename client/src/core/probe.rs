@@ -100,6 +100,9 @@ enum ReadState {
     /// The device has no replica of the group. If all of the group's devices say so, the volume's writer died before
     /// creating any replica, and the blocks read as unwritten. Otherwise this is treated like `Refused`, and retried.
     Empty,
+    /// The device may have lost a newer write of these blocks, so its response counts only together with those of all
+    /// other members (rule FD10). The request is repeated, because the holder may settle the doubt.
+    InDoubt,
     Responded,
 }
 
@@ -131,7 +134,11 @@ impl ProbeRead {
     /// Merges a device's response, keeping the newest version of each block.
     fn merge(&mut self, volume: VolumeId, device: DeviceId, received: &ReadResponse) {
         let range = self.operation.range();
-        self.requests.insert(device, ReadState::Responded);
+        let state = match received.is_in_doubt {
+            true => ReadState::InDoubt,
+            false => ReadState::Responded,
+        };
+        self.requests.insert(device, state);
         let mut data = received.bytes.iter().flat_map(blocks_of);
         let mut blocks = Vec::with_capacity(received.blocks.len());
         for (state, i) in received.blocks.iter().zip(0..range.count()) {
@@ -153,7 +160,7 @@ impl ProbeRead {
             blocks.push((*state, content));
         }
         keep_newest(&mut self.blocks, &blocks);
-        if blocks.iter().all(|(_, content)| content.is_some()) {
+        if !received.is_in_doubt && blocks.iter().all(|(_, content)| content.is_some()) {
             self.intact.0.insert(device);
             keep_newest(&mut self.intact.1, &blocks);
         }
@@ -165,16 +172,14 @@ impl ProbeRead {
         members > 0 && without.count() == members
     }
 
-    /// Returns whether a quorum of the `members` has responded, and either the newest version of each block was
-    /// readable or all members have responded.
+    /// Returns whether all `members` have responded, or a quorum has responded without doubts and the newest version of
+    /// each block was readable.
     fn is_complete(&self, settings: &VolumeSettings, members: usize) -> bool {
-        let responses = self
-            .requests
-            .values()
-            .filter(|state| **state == ReadState::Responded)
-            .count();
-        responses >= settings.quorums.seal(members)
-            && (responses == members || self.blocks.iter().all(|(_, content)| content.is_some()))
+        let count = |wanted| self.requests.values().filter(|state| **state == wanted).count();
+        let certain = count(ReadState::Responded);
+        let is_readable = self.blocks.iter().all(|(_, content)| content.is_some());
+        (members > 0 && certain + count(ReadState::InDoubt) == members)
+            || (certain >= settings.quorums.seal(members) && is_readable)
     }
 
     fn outcome(self) -> Result<Outcome, OpError> {
@@ -396,7 +401,7 @@ impl Probe {
         }
         for read in self.reads.values_mut() {
             read.requests
-                .retain(|_, state| !matches!(state, ReadState::Refused | ReadState::Empty));
+                .retain(|_, state| !matches!(state, ReadState::Refused | ReadState::Empty | ReadState::InDoubt));
         }
         // The holder, the members or their addresses may have changed.
         self.query_holder();

@@ -182,12 +182,15 @@ impl ClientCore {
         });
     }
 
-    pub(super) fn handle_probe_frame(&mut self, conn: ConnId, envelope: Envelope) {
+    pub(super) fn handle_probe_frame(&mut self, conn: ConnId, mut envelope: Envelope) {
         let Some((handle, device)) = self.probes.get(&conn).copied() else {
             return;
         };
         let now = self.now;
         let ours = self.hello(device);
+        if let Message::ReadAnswer(response) = &mut envelope.message {
+            response.is_in_doubt &= !self.config.limits.replication.planted.is(Planted::ProbeIgnoresDoubt);
+        }
         let Some(probe) = self.probe(handle) else { return };
         match envelope.message {
             Message::Hello(theirs) => {

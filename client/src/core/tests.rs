@@ -49,6 +49,8 @@ struct Node {
     dropped: bool,
     /// It was started again, and nobody has sealed it since.
     unsealed: bool,
+    /// It may have lost a newer write of each block.
+    is_in_doubt: bool,
     /// The name of a message that it refuses as outdated.
     refuses: &'static str,
 }
@@ -498,6 +500,7 @@ impl Node {
                         .map(|held| held.map_or(BlockState::ABSENT, |held| held.0))
                         .collect(),
                     bytes: held.flatten().map(|held| held.1.clone()).collect(),
+                    is_in_doubt: self.is_in_doubt,
                     ..ReadResponse::default()
                 })
             }

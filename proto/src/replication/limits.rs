@@ -57,6 +57,8 @@ pub struct ReplicationLimits {
     pub reconcile_timeout: Duration,
     /// Maximum number of times the replica comparison at attach restarts because a member arrived late.
     pub reconcile_restarts_max: u32,
+    /// Number of writes below its watermark that are compared when a member returns to another holder (rule FD9).
+    pub rechecked_writes: u64,
     /// Interval between health checks of the members.
     pub health_interval: Duration,
     /// Minimum write latency for a member to count as slow. It must also exceed the bound set by `slow_factor`.
@@ -123,6 +125,7 @@ impl ReplicationLimits {
         early_after: Duration::from_millis(250),
         reconcile_timeout: Duration::from_millis(500),
         reconcile_restarts_max: 2,
+        rechecked_writes: 256,
         health_interval: Duration::from_millis(250),
         slow_min: Duration::from_millis(100),
         slow_factor: 10,
@@ -243,6 +246,12 @@ pub(super) const VIEWS_OPEN_MAX: usize = 512;
 /// the metadata leader requests longer.
 pub(super) const HOLD_MAX: Duration = Duration::from_secs(2);
 
+/// Number of damaged, undecided writes at which a comparison pauses (rule FD6).
+pub(super) const UNDECIDED_DAMAGE_MAX: usize = 1024;
+
+/// Time after which a group reports that it waits for a device (rule FD8).
+pub(super) const WAIT_REPORTED_AFTER: Duration = Duration::from_secs(2);
+
 /// Maximum number of damaged blocks recorded per group member in order to count each only once.
 pub(super) const DAMAGE_NOTED_MAX: usize = 4096;
 
@@ -288,6 +297,11 @@ planted! {
     unconfirmed_read: StaleReadAfterTakeOver,
     respond_unverified: AnswerUnverified,
     lost_too_early: LostTooEarly,
+    lost_commits_trusted: LostCommitsTrusted,
+    doubt_ignored: DoubtIgnored,
+    unacknowledged_damage_kept: UnacknowledgedDamageKept,
+    damaged_read_fails_early: DamagedReadFailsEarly,
+    newer_replica_overwritten: NewerReplicaOverwritten,
     found_stays_lost: FoundStaysLost,
     only_copy_swapped: OnlyCopySwapped,
     blocked_read_waits: BlockedReadWaits,

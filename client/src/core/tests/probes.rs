@@ -274,3 +274,31 @@ fn a_probe_reads_as_many_members_as_the_present_write_quorum_needs() {
         );
     }
 }
+
+#[test]
+fn probe_counts_a_response_in_doubt_only_with_those_of_all_members() {
+    use cairn_proto::planted::{BUILT_IN, Planted};
+
+    for planted in [Planted::Nothing, Planted::ProbeIgnoresDoubt] {
+        let mut limits = CoreLimits::DEFAULT;
+        limits.replication.planted = planted;
+        let mut bench = Bench::with(limits);
+        let held = Bench::held_by_another();
+        bench.nodes = held.nodes;
+        bench.generation = held.generation;
+        bench.holder = true;
+        // Member 1 has the write and is late. Member 2 has lost it, and member 3 has never had it.
+        bench.nodes.values_mut().skip(1).for_each(|node| node.blocks.clear());
+        bench.nodes.get_mut(&device(1)).unwrap().mute = true;
+        bench.nodes.get_mut(&device(2)).unwrap().is_in_doubt = true;
+        bench.probe(1, 0);
+        bench.pass(Duration::from_secs(5));
+        let has_bug = BUILT_IN && planted != Planted::Nothing;
+        assert_eq!(bench.replies.contains_key(&OpId(1)), has_bug, "with {planted}");
+        if !has_bug {
+            bench.nodes.get_mut(&device(1)).unwrap().mute = false;
+            bench.pass(Duration::from_secs(10));
+            bench.assert_read(1, 1);
+        }
+    }
+}

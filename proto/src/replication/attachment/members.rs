@@ -429,7 +429,16 @@ impl Coordinator {
     /// Notifies a device's groups that it has lost writes that it had acknowledged (rule 27).
     pub(super) fn handle_lost_commits(&mut self, m: MemberId) {
         for (group, slot) in self.groups_of(m) {
-            self.groups[group].member_lost_commits(&mut self.cx, slot);
+            self.groups[group].member_reverted(&mut self.cx, slot);
+        }
+    }
+
+    /// Records the commits that the metadata servers knew of at the grant. Each device checks its own (rule FD3).
+    pub(super) fn set_known_commits(&mut self, commits: &[(DeviceId, CommitSeq)]) {
+        for (device, commit) in commits {
+            for (group, slot) in self.cx.members.find(*device).map_or(Vec::new(), |m| self.groups_of(m)) {
+                self.groups[group].set_known_commit(slot, *commit);
+            }
         }
     }
 

@@ -233,7 +233,12 @@ impl Coordinator {
             Event::Lineage(incarnation, lineage) => self.apply_lineage(incarnation, lineage),
             Event::Task(task, size) => self.handle_task(task, size),
             Event::Origin { read, blocks } => self.groups[read.group].origin_read(&mut self.cx, read, blocks),
-            Event::KnownCommits(_) | Event::WaitEnded { .. } => {}
+            Event::KnownCommits(commits) => self.set_known_commits(&commits),
+            Event::WaitEnded { group, number } => {
+                if group.index() < self.groups.len() && self.cx.fenced.is_none() {
+                    self.groups[group].end_wait(&mut self.cx, number);
+                }
+            }
             Event::ConfigsChanged => self.cx.meta.needs_refresh = true,
             Event::Pace(pace) => self.set_pace(pace),
             Event::Meta(response) => self.handle_meta_response(response),

@@ -189,7 +189,7 @@ impl Group {
         }
     }
 
-    fn devices_at(&self, cx: &Context, slots: SlotMask) -> Vec<DeviceId> {
+    pub(super) fn devices_at(&self, cx: &Context, slots: SlotMask) -> Vec<DeviceId> {
         let member = |slot: Slot| cx.members[self.replicas[slot].member].device;
         slots.iter().map(member).collect()
     }
@@ -328,6 +328,9 @@ impl Group {
             self.join(cx, slot);
         }
         self.log_config(cx);
+        if !was_in_sync.minus(in_sync).and(self.startup.given_up).is_empty() {
+            self.renew_after_dropped_writes(cx);
+        }
         if let Some(reconcile) = self.phase.comparison()
             && !reconcile.participants().minus(in_sync).is_empty()
         {

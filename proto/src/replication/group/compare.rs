@@ -10,8 +10,10 @@ use std::time::Duration;
 
 use super::listing::{ListStream, Segment, has_only_known_views, is_ended, next_segment};
 use super::replica::SkipReason;
+use super::undecided::UndecidedWrites;
 use super::{Group, GroupQuery, LostBlocks, Phase, Replica, Slot, SlotMask, Step};
 use crate::block::{BlockState, Content, Cursor};
+use crate::doubt::Doubt;
 use crate::frame::Class;
 use crate::ids::{ChunkIndex, Layer, Seq, Version};
 use crate::message::{Blocks, Collect, Collected, Message};
@@ -43,6 +45,8 @@ pub(super) struct Comparison {
     /// Progress: the lists have been merged for all chunks before this one.
     chunk: ChunkIndex,
     merged: bool,
+    pub(super) began: Time,
+    pub(super) undecided: UndecidedWrites,
 }
 
 impl Comparison {
@@ -93,7 +97,8 @@ impl Group {
         }
         let id = self.next_job;
         self.next_job += 1;
-        let stable = participants.iter().map(|slot| self.replicas[slot].stable);
+        self.io.early.abandon_review();
+        let stable = participants.iter().map(|slot| self.replicas[slot].complete_through());
         // While a clone has its origin, a hole reads the same as a block copied by flattening, which will fill it
         // later. A full device rejects such copies, so the group must not wait for them.
         let floor = match cx.origin_blocks() {
@@ -104,15 +109,18 @@ impl Group {
         if self.stable == Version::ZERO {
             self.compared_above = above;
         }
+        let above = above.max(floor);
         self.phase = Phase::Comparing(Comparison {
             id,
             slots: participants.iter().collect(),
-            above: above.max(floor),
+            above,
             cut: self.last_version(cx),
             had_open_writes: !self.io.open_writes.is_empty(),
             streams: participants.iter().map(|_| ListStream::new()).collect(),
             chunk: ChunkIndex(0),
             merged: false,
+            began: cx.now,
+            undecided: self.initial_undecided(cx, participants, above),
         });
         self.log_phase(cx);
         self.request_pages(cx);
@@ -318,7 +326,9 @@ impl Group {
             return;
         };
         while has_room(self, participants)
-            && let Some(reconcile) = self.phase.comparison_mut().filter(|reconcile| !reconcile.merged)
+            && let Some(reconcile) = self.phase.comparison_mut()
+            && !reconcile.merged
+            && !reconcile.undecided.is_full()
         {
             let Some(segment) = next_segment(&mut reconcile.streams) else {
                 reconcile.merged = is_ended(&reconcile.streams);
@@ -331,6 +341,10 @@ impl Group {
         if participants.iter().any(lacks_much) || !has_room(self, participants) {
             self.serve_early_from(cx, cx.now);
         }
+        if !self.awaited_for_undecided_writes(cx).is_empty() && self.continue_undecided(cx, participants) {
+            return;
+        }
+        self.review_damaged_writes(cx);
         let merged = self.phase.comparison().is_some_and(Comparison::is_merged);
         if !merged {
             return self.request_pages(cx);
@@ -342,6 +356,25 @@ impl Group {
         } else if cx.limits.propose_before_repair() {
             self.reconsider(cx);
         }
+    }
+
+    /// Keeps guests going while the comparison of `participants` waits for missing members (rule FD5). Returns true if
+    /// it has restarted the comparison, because one of them has arrived.
+    fn continue_undecided(&mut self, cx: &mut Context, participants: SlotMask) -> bool {
+        self.serve_early_from(cx, cx.now);
+        let is_proposed = self.change.is_some_and(|change| change.step != Step::Planned);
+        if !self.present().minus(participants).is_empty() && !is_proposed {
+            let since = self.startup.enough_since;
+            self.reconcile_lost(cx);
+            self.startup.enough_since = since;
+            self.update_phase(cx);
+            return true;
+        }
+        // No I/O is served early while members are ignored (rule 34), and only their ejection would end that.
+        if !self.ignored.is_empty() && participants.len() >= self.compared_min(cx) && !self.awaits_renewal {
+            self.await_renewal(cx);
+        }
+        false
     }
 
     /// Records that a segment of blocks must be copied to each compared replica that lacks the latest write to them.
@@ -357,6 +390,8 @@ impl Group {
         let base = base.expect("some member is compared");
         let is_damaged = |state: &BlockState| state.content == Content::Damaged;
         let has_damage = states.iter().any(is_damaged);
+        let reconcile = self.phase.comparison_mut().expect("the caller merges its lists");
+        reconcile.undecided.supersede_doubts(layer, range, base);
         if !has_damage && Group::is_tracked(&self.io.writes, cx, base, cut) {
             return;
         }
@@ -365,12 +400,17 @@ impl Group {
             (state.version == base && !is_damaged(state)) || (base <= above && *state == BlockState::ABSENT)
         };
         let is_lost = !states.iter().any(is_base) || (cx.limits.lost_too_early() && has_damage);
-        if is_lost {
+        let having = states.iter().filter(|state| state.version == base).count();
+        let had_quorum = self.in_sync.len() - having < cx.settings.quorums.seal(self.in_sync.len());
+        let is_undecided = !states.iter().any(is_base) && !had_quorum && self.may_be_unacknowledged(cx, layer, base);
+        if is_undecided {
+            self.add_undecided_damage(cx, Doubt { range, version: base });
+        } else if is_lost {
             self.note_lost(cx, layer, range, base);
         }
         for (slot, state) in participants.iter().zip(states) {
             // A lost block's version is copied too, so that it stays lost whichever members remain (rule 37).
-            if !(is_base(state) || (is_lost && state.version == base)) {
+            if !(is_undecided || is_base(state) || (is_lost && state.version == base)) {
                 self.replicas[slot].dirty.insert(layer, range);
             }
             if is_damaged(state) {
@@ -399,14 +439,17 @@ impl Group {
     /// Finishes the replica comparison once the replicas of `participants` are identical: starts normal I/O, restarts
     /// to include members that arrived late, or plans to eject the members that were not compared.
     fn reconciled(&mut self, cx: &mut Context, participants: SlotMask) {
-        if self.in_sync == participants {
-            if self.change.is_none() {
-                self.serve(cx);
+        let settled = self.change.is_some_and(|change| change.step != Step::Planned);
+        let refilled = self.reverted().and(self.present()).minus(participants);
+        if self.in_sync == participants.or(refilled) {
+            // A change that was planned meanwhile would eject the members that are about to be refilled.
+            self.change.take_if(|_| !settled && !refilled.is_empty());
+            if self.change.is_none() && !self.has_undecided_writes(cx) {
+                self.serve(cx, refilled);
             }
             return;
         }
         let came = self.present().minus(participants);
-        let settled = self.change.is_some_and(|change| change.step != Step::Planned);
         let few = participants.len() < self.compared_min(cx);
         if settled || came.is_empty() || !few && self.startup.restarts >= cx.limits.reconcile_restarts_max {
             return self.reconsider(cx);
@@ -425,7 +468,7 @@ impl Group {
         let mut equal = participants.iter().map(|slot| &self.replicas[slot]);
         let equal = equal.all(Replica::is_complete) || cx.limits.propose_before_repair();
         let enough = participants.len() >= self.compared_min(cx);
-        (equal && enough && participants != self.in_sync).then_some(participants)
+        (equal && enough && participants != self.in_sync && !self.has_undecided_writes(cx)).then_some(participants)
     }
 
     /// Aborts the replica comparison because a member or one of its responses was lost. It restarts once enough members
@@ -436,6 +479,7 @@ impl Group {
         }
         self.phase = Phase::Waiting;
         self.startup.enough_since = None;
+        self.io.early.abandon_review();
         if self.change.is_some_and(|change| change.step == Step::Planned) {
             self.change = None;
         }

@@ -62,6 +62,11 @@ impl MergedReads {
         self.0.iter().any(|block| block.state.content == Content::Damaged)
     }
 
+    /// Iterates over the newest state of each block.
+    pub(super) fn states(&self) -> impl Iterator<Item = BlockState> {
+        self.0.iter().map(|block| block.state)
+    }
+
     pub(super) fn outcome(&self) -> ReadOutcome {
         outcome(&self.0)
     }

@@ -55,13 +55,40 @@ impl EarlyIo {
     /// Consumes the state and yields the tokens of all its operations: the reads running during the replica comparison,
     /// and those deferred until it has finished.
     pub(super) fn into_ops(self) -> impl Iterator<Item = OpToken> {
-        let reads = self.reads.into_values().map(|read| read.op);
+        let reads = self.reads.into_values().filter_map(|read| read.reader.op());
         reads.chain(self.deferred.into_iter().map(|(op, _)| op))
+    }
+
+    /// Returns true if a damaged write is being reviewed (rule FD6).
+    pub(super) fn has_review(&self) -> bool {
+        self.reads.values().any(|read| read.reader.op().is_none())
+    }
+
+    /// Drops the review of a comparison that has ended, unless it has begun to write.
+    pub(super) fn abandon_review(&mut self) {
+        self.reads
+            .retain(|_, read| read.reader.op().is_some() || matches!(read.stage, Stage::Writing { .. }));
+    }
+}
+
+/// The party on whose behalf an early read runs.
+enum Reader {
+    Guest(OpToken),
+    /// The review of a damaged write (rule FD6), with the responses so far. It needs one from each in-sync member.
+    Review(Vec<(Slot, ReadResponse)>),
+}
+
+impl Reader {
+    fn op(&self) -> Option<OpToken> {
+        match self {
+            Reader::Guest(op) => Some(*op),
+            Reader::Review(_) => None,
+        }
     }
 }
 
 struct EarlyRead {
-    op: OpToken,
+    reader: Reader,
     range: BlockRange,
     /// Id of the first request sent after this read started.
     began: RequestId,
@@ -98,7 +125,7 @@ impl Group {
 
     /// Returns true if guest operations may start now, although the comparison of the group's replicas has not
     /// finished.
-    fn is_early(&self, cx: &Context) -> bool {
+    pub(super) fn is_early(&self, cx: &Context) -> bool {
         matches!(self.phase, Phase::Waiting | Phase::Comparing(_))
             && self.startup.early_at.is_some_and(|at| at <= cx.now)
             && self.ignored.is_empty()
@@ -195,8 +222,11 @@ impl Group {
     }
 
     fn defer_read(&mut self, cx: &mut Context, read: u64) {
-        let EarlyRead { op, range, .. } = self.io.early.reads.remove(&read).expect("the caller has it");
-        self.defer(cx, op, Operation::Read { range });
+        let EarlyRead { reader, range, .. } = self.io.early.reads.remove(&read).expect("the caller has it");
+        match reader {
+            Reader::Guest(op) => self.defer(cx, op, Operation::Read { range }),
+            Reader::Review(_) => self.startup.review_paused = cx.now + cx.limits.retry_pause,
+        }
         self.touch(cx);
     }
 
@@ -212,9 +242,9 @@ impl Group {
     pub(super) fn queue_early_reads(&mut self) {
         self.io.early.reads.retain(|_, read| {
             let is_writing = matches!(read.stage, Stage::Writing { .. });
-            if !is_writing {
+            if let Some(op) = read.reader.op().filter(|_| !is_writing) {
                 let range = read.range;
-                self.io.queued.push_back((read.op, Operation::Read { range }));
+                self.io.queued.push_back((op, Operation::Read { range }));
             }
             is_writing
         });
@@ -231,10 +261,39 @@ impl Group {
     }
 
     fn start_early_read(&mut self, cx: &mut Context, op: OpToken, range: BlockRange) {
+        let read = self.add_early_read(cx, Reader::Guest(op), range);
+        let prompt = self.witnesses().minus(self.slots(|replica| replica.is_late));
+        self.send_early_read(cx, read, prompt);
+        self.decide_early(cx, read);
+    }
+
+    /// Reads `range`, which has a damaged write, from all in-sync members (rule FD6).
+    pub(super) fn start_review(&mut self, cx: &mut Context, range: BlockRange) {
+        let read = self.add_early_read(cx, Reader::Review(Vec::new()), range);
+        self.send_early_read(cx, read, self.in_sync);
+    }
+
+    /// Decides the damaged writes that the review `read` is about, once no response is outstanding.
+    fn decide_review(&mut self, cx: &mut Context, read: u64) {
+        let state = self.io.early.reads.get_mut(&read).expect("the caller has it");
+        let (Reader::Review(responses), true) = (&mut state.reader, state.awaited.is_empty()) else {
+            return;
+        };
+        let (range, responses) = (state.range, std::mem::take(responses));
+        if state.responded != self.in_sync || !self.phase.is_comparing() {
+            return self.defer_read(cx, read);
+        }
+        match self.decide_damaged_writes(cx, range, responses) {
+            content if content.is_empty() => self.end_early(cx, read),
+            content => self.write_back(cx, read, content),
+        }
+    }
+
+    fn add_early_read(&mut self, cx: &Context, reader: Reader, range: BlockRange) -> u64 {
         let read = self.io.next_read;
         self.io.next_read += 1;
         let state = EarlyRead {
-            op,
+            reader,
             range,
             began: cx.requests.next(),
             began_at: cx.now,
@@ -245,9 +304,7 @@ impl Group {
             stage: Stage::Reading,
         };
         self.io.early.reads.insert(read, state);
-        let prompt = self.witnesses().minus(self.slots(|replica| replica.is_late));
-        self.send_early_read(cx, read, prompt);
-        self.decide_early(cx, read);
+        read
     }
 
     fn send_early_read(&mut self, cx: &mut Context, read: u64, to: SlotMask) {
@@ -290,7 +347,10 @@ impl Group {
         };
         if let Some(response) = response.filter(is_good) {
             state.responded.insert(slot);
-            state.merged.add(&response);
+            match &mut state.reader {
+                Reader::Guest(_) => state.merged.add(&response),
+                Reader::Review(responses) => responses.push((slot, response)),
+            }
         }
         self.decide_early(cx, read);
     }
@@ -303,6 +363,9 @@ impl Group {
         let Some(state) = state.filter(|state| matches!(state.stage, Stage::Reading)) else {
             return;
         };
+        if matches!(state.reader, Reader::Review(_)) {
+            return self.decide_review(cx, read);
+        }
         let awaited = state.awaited;
         let responded = state.responded;
         let needed = match cx.limits.early_read_of_one() {
@@ -333,8 +396,8 @@ impl Group {
     /// which makes the result final (rule 70).
     fn settle(&mut self, cx: &mut Context, read: u64) {
         let state = &self.io.early.reads[&read];
-        if state.merged.has_damage() {
-            // Only a full comparison can determine whether the block is lost (rule 37).
+        if state.merged.has_damage() || !self.is_beyond_doubt(cx, state.responded, state.range, &state.merged) {
+            // Only a full comparison can determine whether the block is lost (rules 37 and FD5).
             return self.defer_read(cx, read);
         }
         let is_everybody =
@@ -354,7 +417,9 @@ impl Group {
     /// Starts rewriting `content` on a quorum, to make the result of a read issued during the replica comparison final.
     /// In a clone, first reads any never-written part of `content` from the parent snapshot.
     fn write_back(&mut self, cx: &mut Context, read: u64, content: OldContent) {
-        if self.has_full_member(cx) || self.next_seq > cx.limits.writes_max || !self.is_early(cx) {
+        // A guest's read can wait for the comparison instead, but the comparison waits for a review.
+        let lacks_room = self.has_full_member(cx) && self.io.early.reads[&read].reader.op().is_some();
+        if lacks_room || self.next_seq > cx.limits.writes_max || !self.is_early(cx) {
             return self.defer_read(cx, read);
         }
         let origin_read = content
@@ -412,7 +477,9 @@ impl Group {
 
     fn end_early(&mut self, cx: &mut Context, read: u64) {
         let state = self.io.early.reads.remove(&read).expect("the caller has it");
-        self.return_read(cx, state.op, state.range, state.began, state.merged.outcome());
+        if let Some(op) = state.reader.op() {
+            self.return_read(cx, op, state.range, state.began, state.merged.outcome());
+        }
         self.touch(cx);
     }
 }

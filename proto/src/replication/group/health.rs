@@ -38,6 +38,8 @@ impl Group {
         // A member that does not respond to a write or a confirmation may be the one that the quorum is waiting for.
         let open = !self.io.open_writes.is_empty() || !self.io.held_reads.is_empty();
         open || few
+            || self.wait.is_waiting()
+            || self.reads_blocked_by_damage().next().is_some()
             || self.flatten.is_busy()
             || self.has_surplus(cx)
             || self.config.moving.is_some()
@@ -62,12 +64,17 @@ impl Group {
             Phase::Waiting => self.update_phase(cx),
             Phase::Comparing(_) => {
                 self.recall_skipped(cx);
+                self.recall_awaited_members(cx);
                 self.skip_unhealthy(cx);
             }
             Phase::Serving if self.has_starved_read(cx) || self.has_blocked_read(cx) => self.touch(cx),
             Phase::Sealing | Phase::Serving | Phase::Fenced => {}
         }
+        if self.phase.is_serving() {
+            self.renew_if_last_member_is_in_doubt(cx);
+        }
         self.renew_if_returned(cx);
+        self.update_wait(cx);
     }
 
     /// Restarts the comparison of the group's replicas without any replica that can't keep up with concurrent guest

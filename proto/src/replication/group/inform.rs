@@ -43,14 +43,13 @@ impl Group {
     }
 
     /// Handles a replica's response to `Join`, the request that delivers the group configuration. Sends another `Join`
-    /// if the configuration or the volume's settings have changed in the meantime.
+    /// if the configuration, the volume's settings or the doubts about the replica have changed in the meantime.
     pub(super) fn handle_join_response(&mut self, cx: &mut Context, slot: Slot) {
         if self.informing.remove(slot) {
             self.informed.insert(slot);
             cx.schedule_view_check();
-        } else {
-            self.join(cx, slot);
         }
+        self.join(cx, slot);
     }
 
     /// Returns true if `config`, received from meta, is valid and newer than the committed configuration.

@@ -7,6 +7,8 @@
 //! Responsibilities of the submodules:
 //! - `seal`: when members are compared, and when the group is served; `compare`: which copies make them equal
 //! - `early`: guest I/O during the comparison
+//! - `doubts`, `undecided`: members that may have lost writes, and the writes in question; `wait`: waiting for a device
+//!   that may have them
 //! - `write`: when a write is acknowledged (`acknowledge`); `undo`: when it fails
 //! - `read`: which members may be read, and when no replica can be read (`read_out_of_members`); `selection`: which
 //!   one is read; `confirm`: whether the result may be returned; `blank`: whether zeroes must be written
@@ -23,6 +25,7 @@ mod confirm;
 mod content;
 mod copy;
 mod dirty;
+mod doubts;
 mod early;
 mod flatten;
 mod health;
@@ -40,8 +43,10 @@ mod seal;
 mod selection;
 mod status;
 mod substitute;
+mod undecided;
 mod undo;
 mod views;
+mod wait;
 mod write;
 
 use std::ops::Range;
@@ -56,6 +61,7 @@ use self::phase::{Io, Phase, StartupState};
 pub(crate) use self::read::ReadFailure;
 use self::replica::{Replica, Role};
 pub(crate) use self::requests::GroupQuery;
+use self::wait::WaitState;
 use self::write::{Waiter, WriteState};
 use super::api::{GroupPhase, OpError, OpToken, Operation, Outcome, Renewal};
 use super::attachment::context::Context;
@@ -119,6 +125,10 @@ pub(crate) struct Group {
     flatten: Flatten,
     /// Blocks whose newest version is damaged on every member that has it (rule 37).
     lost: LostBlocks,
+    wait: WaitState,
+    /// True if the group has continued without a device that may have acknowledged writes (rule FD8). A watermark then
+    /// no longer says that the group has everything below it.
+    has_dropped_writes: bool,
     /// Number of blocks found damaged on a member.
     damage_found: u64,
     /// Number of damaged blocks that were repaired.
@@ -164,6 +174,8 @@ impl Group {
             below_cut: 0..0,
             flatten: Flatten::default(),
             lost: LostBlocks::new(),
+            wait: WaitState::default(),
+            has_dropped_writes: false,
             damage_found: 0,
             damage_repaired: 0,
             written_back: 0,

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::SlotMask;
 use super::blank::BlankCache;
 use super::compare::Comparison;
 use super::early::EarlyIo;
@@ -85,6 +86,16 @@ pub(super) struct StartupState {
     /// True if a caller is waiting for an operation, such as a snapshot, that needs the replica comparison to finish.
     /// Missing members then get shorter timeouts.
     pub(super) is_awaited: bool,
+    /// Missing members that are no longer awaited for undecided writes, because the wait was ended (rule FD8).
+    pub(super) given_up: SlotMask,
+    /// Devices that are no longer awaited for the writes that other members have lost, because an operator has accepted
+    /// that loss (rule FD8).
+    pub(super) loss_accepted: SlotMask,
+    /// True if this holder had written when a wait was ended, so that a device may have writes of this generation which
+    /// the group has dropped.
+    pub(super) may_have_dropped_own_writes: bool,
+    /// Time before which no review of a damaged write starts, because the last one failed.
+    pub(super) review_paused: Time,
 }
 
 /// A group's queued and in-flight guest operations.

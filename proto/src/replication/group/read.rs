@@ -59,6 +59,8 @@ pub(super) struct ReadState {
     /// Extents that this read needs but that are unreadable on every replica, each with the number of the snapshot, or
     /// of the volume's current state, in which it was written.
     lost: Vec<(Layer, BlockRange)>,
+    /// True if the read has found damage, and no member is left to try.
+    is_blocked_by_damage: bool,
     /// True for an [`Operation::ReadAhead`].
     is_ahead: bool,
     /// Set if this read checks whether the blocks are blank (absent or zero).
@@ -84,6 +86,7 @@ impl ReadState {
             parts: BTreeMap::new(),
             status: None,
             above: None,
+            is_blocked_by_damage: false,
             is_ahead: false,
             blank: None,
             result: None,
@@ -360,14 +363,18 @@ impl Group {
     }
 
     /// Handles a read that has no member left to try. It fails if all members have a damaged block, or if a block is
-    /// known to be lost (unreadable on every replica). It waits instead for a missing member that may have the block,
-    /// or for one that has only briefly been unreachable.
+    /// known to be lost (unreadable on every replica). It waits instead for a device that may have the block (rule FD7),
+    /// or for a member that has only briefly been unreachable.
     fn read_out_of_members(&mut self, cx: &mut Context, read: u64) {
         let all = self.in_sync;
         // An unreachable member may be able to read a lost block by now, because read errors can be transient.
         let away = match self.may_find_lost() {
             true => all.minus(self.joined()).minus(self.abandoned_members(cx)),
             false => SlotMask::NONE,
+        };
+        let may_come = match cx.limits.damaged_read_fails_early() {
+            true => self.may_have_damaged_blocks(cx).and(all),
+            false => self.may_have_damaged_blocks(cx),
         };
         let state = self.io.reads.get_mut(&read).expect("the caller has it");
         if state.is_ahead {
@@ -380,18 +387,27 @@ impl Group {
             state.result = Some(Ok(Outcome::Skipped));
             return self.finish_read(cx, read);
         }
-        let may_come = all.iter().any(|slot| self.replicas[slot].may_hold_lost_blocks);
-        let is_lost = state.is_lost(cx, &self.lost) && !may_come;
-        if is_lost && !away.minus(state.damaged).is_empty() {
+        let is_lost = state.is_lost(cx, &self.lost);
+        let is_unreadable = is_lost || all.minus(state.damaged).is_empty() && state.queried.is_empty();
+        state.is_blocked_by_damage = is_unreadable || !state.damaged.is_empty() && state.queried.is_empty();
+        if is_lost && !away.minus(state.damaged).is_empty() || is_unreadable && !may_come.is_empty() {
             // No event wakes the read when the member is given up on, so use a timer.
             self.io.reads_wait = true;
+            self.schedule_health_check(cx);
             return self.arm_retry(cx);
         }
-        if is_lost || all.minus(state.damaged).is_empty() && state.queried.is_empty() {
+        if is_unreadable {
             state.result = Some(Err(OpError::Damaged));
             return self.finish_read(cx, read);
         }
         self.io.reads_wait |= state.queried.is_empty();
+    }
+
+    /// Iterates over the ranges of the reads that wait because no available member can read one of their blocks.
+    pub(super) fn reads_blocked_by_damage(&self) -> impl Iterator<Item = BlockRange> {
+        let reads = self.io.reads.values();
+        let blocked = reads.filter(|state| state.is_blocked_by_damage && state.result.is_none());
+        blocked.map(|state| state.range)
     }
 
     /// Sends an overdue read to another member as well, and raises the latency estimates of the members that are late.
@@ -476,7 +492,10 @@ impl Group {
         // After damage or lost commits the maps may be right, and a member that is away may have the only good copy.
         let is_intact = |slot: Slot| {
             let replica = &self.replicas[slot];
-            !replica.stale && !replica.has_lost_commits && replica.damaged.len() == 0
+            !replica.stale
+                && !replica.has_lost_commits
+                && replica.damaged.len() == 0
+                && replica.doubts.writes().is_empty()
         };
         let is_overdue = |state: &&ReadState| cx.waited(state.submitted_at) >= BLOCKED_READ_TIMEOUT;
         self.io.reads.values().take_while(is_overdue).any(is_blocked)

@@ -7,6 +7,7 @@ use super::DirtyMap;
 use super::copy::damage::DamagedBlocks;
 use super::copy::job::CopyJob;
 use super::copy::resync::ResyncComparison;
+use super::doubts::ReplicaDoubts;
 use crate::ids::{ChunkIndex, Layer, Version};
 use crate::limits::BLOCKS_PER_CHUNK;
 use crate::replication::attachment::members::MemberId;
@@ -49,6 +50,7 @@ pub(super) struct Replica {
     /// True if the replica has lost acknowledged writes and has not been compared with the other replicas since (rule
     /// 27).
     pub(super) has_lost_commits: bool,
+    pub(super) doubts: ReplicaDoubts,
     /// True if this client created the replica since it attached the volume, and has not yet compared it with the other
     /// replicas.
     pub(super) is_new: bool,
@@ -129,6 +131,8 @@ pub(super) struct Health {
     pub(super) refusals: Option<RefusalStreak>,
     /// Time until which the device is assumed to have no space for new data.
     pub(super) full_until: Time,
+    /// True if reads of damaged blocks no longer wait for this device, until it joins again (rule FD7).
+    pub(super) is_given_up: bool,
 }
 
 /// Times of the first and the latest rejection in a series from one device.
@@ -151,6 +155,7 @@ impl Replica {
             stale: role == Role::Joining,
             resync: role == Role::Joining,
             has_lost_commits: false,
+            doubts: ReplicaDoubts::default(),
             is_new: false,
             is_late: false,
             higher: false,
@@ -190,6 +195,7 @@ impl Replica {
             stable: self.stable,
             skipped: self.skipped,
             has_lost_commits: self.has_lost_commits,
+            doubts: std::mem::take(&mut self.doubts),
             is_new: self.is_new,
             is_late: self.is_late,
             copy_from: self.copy_from,
@@ -215,6 +221,18 @@ impl Replica {
     /// that it has everything that the other replicas have.
     pub(super) fn trust(&mut self) {
         (self.has_lost_commits, self.is_new) = (false, false);
+        self.doubts.settle();
+    }
+
+    /// Returns the version up to which this replica is known to have every write: its watermark, unless it may have
+    /// lost older blocks. A copy can bring a block of any age.
+    pub(super) fn complete_through(&self) -> Version {
+        let before = |version: Version| Version::from_bits(version.to_bits().saturating_sub(1));
+        let doubted = self.doubts.writes().iter().map(|write| before(write.version));
+        match self.doubts.is_reverted {
+            true => Version::ZERO,
+            false => doubted.fold(self.stable, Version::min),
+        }
     }
 
     /// Marks the replica's content as unknown, so that it is resynced by comparison with an up-to-date member.

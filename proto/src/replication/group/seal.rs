@@ -37,7 +37,7 @@ impl Group {
             Role::Joining => ReplicaRole::Joining,
             Role::Out => return,
         };
-        let is_needed = !replica.joined || !self.informed.contains(slot);
+        let is_needed = !replica.joined || !self.informed.contains(slot) || replica.doubts.needs_update();
         let is_possible = cx.members[replica.member].descriptor_sync == DescriptorSync::Done && cx.may_inform();
         if !is_needed || !is_possible || self.awaits_renewal || self.is_join_in_flight(cx, slot) {
             return;
@@ -48,7 +48,7 @@ impl Group {
             group: self.index,
             role,
             config: Box::new(self.config.clone()),
-            doubts: Default::default(),
+            doubts: self.replicas[slot].doubts.next_update(),
         });
         self.send(cx, SlotMask::one(slot), Class::Guest, join, GroupQuery::Join);
     }
@@ -74,12 +74,16 @@ impl Group {
                 .filter(|(group, _)| *group == self.index)
                 .for_each(|(_, mark)| *mark = Version::ZERO);
         }
+        self.handle_doubts(cx, slot, &response.doubts);
+        let replica = &mut self.replicas[slot];
         if replica.joined {
             return self.member_joined_again(cx, slot, response);
         }
         (replica.joined, replica.behind, replica.skipped) = (true, false, None);
         replica.is_late = false;
         replica.stable = response.stable;
+        replica.health.is_given_up = false;
+        self.startup.given_up.remove(slot);
         self.handle_join_response(cx, slot);
         if response.created {
             let replica = &mut self.replicas[slot];
@@ -160,7 +164,7 @@ impl Group {
             return;
         }
         let enough = self.needed_to_continue(cx);
-        if self.present().len() < enough {
+        if self.present().len() < enough || !self.awaited_for_lost_commits(cx).is_empty() {
             // Too few members remain, so include the skipped ones again.
             self.replicas.values_mut().for_each(|replica| replica.skipped = None);
         }
@@ -184,12 +188,16 @@ impl Group {
             cx.timers.set(Timer::Timeout(self.index), next);
             return;
         }
+        if !self.awaited_for_lost_commits(cx).is_empty() {
+            return self.schedule_health_check(cx);
+        }
+        let participants = self.members_to_compare(cx, present);
         // The planted bug must not skip a comparison requested by stalled copies, or they would request it forever.
         let is_clean = |slot| self.replicas[slot].dirty.is_empty();
         if cx.limits.skip_reconcile() && missing.is_empty() && self.in_sync.iter().all(is_clean) {
-            self.serve(cx);
-        } else if self.may_compare(cx, present) {
-            self.start_reconcile(cx, present);
+            self.serve(cx, SlotMask::NONE);
+        } else if self.may_compare(cx, participants) {
+            self.start_reconcile(cx, participants);
         }
     }
 
@@ -216,11 +224,12 @@ impl Group {
     }
 
     /// Starts normal service, now that every in-sync member is known to have the newest version of every block (rule
-    /// 11).
-    pub(super) fn serve(&mut self, cx: &mut Context) {
+    /// 11). The exception is the members `refilled`, which have lost commits. They are resynced like joining members,
+    /// and not read until then (rule FD4).
+    pub(super) fn serve(&mut self, cx: &mut Context, refilled: SlotMask) {
         let skip = cx.limits.skip_reconcile();
         assert!(cx.fenced.is_none(), "a fenced attachment serves nothing");
-        for slot in self.in_sync.iter() {
+        for slot in self.in_sync.minus(refilled).iter() {
             let replica = &self.replicas[slot];
             let equal = replica.joined && replica.is_complete() && cx.members[replica.member].sealed;
             assert!(equal || skip, "a group is served before all its members are equal");
@@ -229,11 +238,13 @@ impl Group {
             self.change.is_none(),
             "a group is served before its configuration is known"
         );
-        for slot in self.in_sync.iter() {
-            self.replicas[slot].trust();
-        }
+        self.renew_after_dropped_writes(cx);
         self.startup = StartupState::default();
         self.phase = Phase::Serving;
+        for slot in self.in_sync.minus(refilled).iter() {
+            self.trust(cx, slot);
+        }
+        refilled.iter().for_each(|slot| self.member_lost_commits(cx, slot));
         cx.schedule_view_check();
         self.io.draining = false;
         self.advance_stable(cx.holder.generation);

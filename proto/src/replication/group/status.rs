@@ -28,7 +28,7 @@ impl Group {
             moving: self.config.moving.is_some() || self.has_surplus(cx),
             damage_found: self.damage_found,
             damage_repaired: self.damage_repaired,
-            wait: None,
+            wait: self.reported_wait(cx),
         }
     }
 

@@ -28,6 +28,10 @@ impl Group {
     /// waits for the missing replicas, which may have it.
     pub(super) fn equal_minority(&self, cx: &Context) -> Option<SlotMask> {
         let reconcile = self.phase.comparison().filter(|reconcile| reconcile.is_merged())?;
+        // A replacement would get loss markers, after which nobody could tell that the write had no quorum (rule FD6).
+        if reconcile.undecided.has_damaged() {
+            return None;
+        }
         let level = reconcile.participants();
         let few = self.phase.is_comparing() && level.len() < self.compared_min(cx);
         let equal = level.iter().all(|slot| self.replicas[slot].is_complete());
@@ -133,6 +137,10 @@ impl Group {
     /// meanwhile (rule 34).
     pub(super) fn ignore_missing(&mut self, cx: &mut Context) {
         let Some(level) = self.equal_minority(cx) else { return };
+        if self.has_undecided_writes(cx) {
+            // The higher version on the replacement may be the last good copy of an undecided write (rule FD5).
+            return;
+        }
         if !cx.is_meta_fresh() {
             // No device can be admitted without meta, so the missing members are still needed.
             cx.meta.needs_refresh |= self.replicas.values().any(|replica| replica.higher);

@@ -10,6 +10,7 @@ use super::content::{MergedReads, OldContent};
 use super::read::bad_blocks;
 use super::{Group, GroupQuery, Slot, SlotMask, Waiter, WriteState};
 use crate::frame::Class;
+use crate::ids::Version;
 use crate::message::{Blocks, Message, Read, ReadResponse, WriteData};
 use crate::replication::api::{Notice, OpError};
 use crate::replication::attachment::Timer;
@@ -138,7 +139,8 @@ impl Group {
         let range = write.range;
         let untouched = write.refused.minus(write.doubtful);
         if !self.phase.is_serving() {
-            let sources = untouched.and(self.witnesses());
+            let doubting = self.slots(|replica| replica.doubts.has_write_above(range, Version::ZERO));
+            let sources = untouched.and(self.witnesses()).minus(doubting);
             let is_enough = sources.len() >= cx.settings.quorums.seal(self.in_sync.len());
             return if is_enough { sources } else { SlotMask::NONE };
         }

@@ -364,6 +364,10 @@ impl Group {
         let pending = write.pending;
         self.close_write(range);
         self.lost.remove(layer, range);
+        if !self.phase.is_serving() {
+            let number = Seq::new(seq).expect("write numbers are bounded");
+            self.overwrite_undecided(cx, layer, range, Version::new(cx.holder.generation, number));
+        }
         for slot in missed.iter() {
             self.mark_dirty(slot, layer, range);
         }

@@ -144,7 +144,7 @@ fn what_is_damaged_on_all_in_sync_members_stays_damaged_and_an_older_copy_never_
     assert!(newest > older.version);
     (0..2).for_each(|d| world.rot(d, 3));
     (0..2).for_each(|d| world.tell_damage(0, d));
-    world.may_be_lost = true;
+    (world.may_be_lost, world.ends_waits) = (true, true);
     for _ in 0..20 {
         while world.deliver_any() {}
         world.pass(Duration::from_millis(50));
@@ -189,7 +189,7 @@ fn attached_with_one_damaged_copy(limits: ReplicationLimits) -> (World, usize) {
     world.abandon(0);
     world.crash(2);
     world.rot(0, 3);
-    world.may_be_lost = true;
+    (world.may_be_lost, world.ends_waits) = (true, true);
     let h = world.attach();
     (0..3).for_each(|d| world.connect(h, d));
     (world, h)
@@ -219,7 +219,8 @@ fn lost_on_the_only_member_that_has_it() -> (World, usize) {
 /// Member 0 lists block 3 as damaged, but can read it for the repair copy. Then a device joins, and a guest reads.
 fn read_fails_after_an_error_that_has_passed(planted: Planted) -> bool {
     let (mut world, h) = attached_with_one_damaged_copy(ReplicationLimits { planted, ..usual() });
-    world.run_until("listed", |world| world.status(h)[0].damage_found > 0);
+    // The first comparison waits for member 2, and the second one copies the block.
+    world.run_until("listed", |world| world.status(h)[0].damage_found > 1);
     world.mend(0, 3);
     serve_without_member_2(&mut world, h);
     assert!(!is_damaged(&world, 1), "the copy is good");
@@ -571,7 +572,7 @@ fn only_one_block_is_lost(world: &mut World, h: usize) {
 fn one_bad_sector_on_the_last_copy_costs_its_block_and_not_the_volume() {
     let mut world = with_one_of_two_lost();
     world.rot(0, 3);
-    world.may_be_lost = true;
+    (world.may_be_lost, world.ends_waits) = (true, true);
     world.submit(0, range(5, 1), true);
     exchange(&mut world, 0, 1);
     tell_for_a_while(&mut world, 0);
@@ -583,7 +584,7 @@ fn one_bad_sector_on_the_last_copy_costs_its_block_and_not_the_volume() {
 fn a_fresh_attachment_goes_on_with_the_last_copy_though_it_has_a_bad_sector() {
     let mut world = with_one_of_two_lost();
     world.rot(0, 3);
-    world.may_be_lost = true;
+    (world.may_be_lost, world.ends_waits) = (true, true);
     world.abandon(0);
     world.move_copy(1, 2);
     let h = world.attach();

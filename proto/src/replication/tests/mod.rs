@@ -5,6 +5,7 @@ mod blank;
 mod checker;
 mod damage;
 mod early;
+mod faulty_disk;
 mod fetch;
 mod fetching;
 mod full;
@@ -55,20 +56,8 @@ fn usual() -> ReplicationLimits {
         rejoin_min: Duration::from_millis(200),
         rejoin_max: Duration::from_secs(2),
         fetch_pause: Duration::from_millis(500),
+        rechecked_writes: 1,
         ..ReplicationLimits::DEFAULT
-    }
-}
-
-/// Nobody is ejected: for runs in which a device forgets what it has acknowledged, or the only good copy of a block may
-/// be on a member that is away.
-fn all_members(limits: ReplicationLimits) -> ReplicationLimits {
-    let long = Duration::from_secs(1_000_000);
-    ReplicationLimits {
-        refused_timeout: long,
-        unresponsive_timeout_min: long,
-        unresponsive_timeout_max: long,
-        seal_timeout: long,
-        ..limits
     }
 }
 
@@ -102,11 +91,6 @@ fn sweep(seeds: std::ops::Range<u64>, faults: Faults, expected: &[&str]) {
     let count = seeds.end - seeds.start;
     for seed in seeds.start..seeds.start + cairn_testkit::seeds(count, count) {
         let limits = if seed.is_multiple_of(2) { tiny() } else { usual() };
-        let limits = if faults.forget || faults.damage {
-            all_members(limits)
-        } else {
-            limits
-        };
         let world = run(seed, faults, limits);
         for (name, count) in world.results {
             *seen.entry(name).or_insert(0) += count;
@@ -163,9 +147,38 @@ fn one_device_that_forgets_and_rots_is_never_believed() {
         takeovers: true,
         damage: true,
         forget: true,
+        torn: true,
         ..Faults::default()
     };
-    sweep(0..24, faults, &["written", "read", "fenced"]);
+    sweep(0..100, faults, &["written", "read", "fenced"]);
+}
+
+#[test]
+fn faulty_device_loses_nothing_under_frequent_takeovers_and_meta_outages() {
+    let faults = Faults {
+        disconnects: true,
+        crashes: true,
+        takeovers: true,
+        rushed: true,
+        meta: true,
+        damage: true,
+        forget: true,
+        torn: true,
+        ..Faults::default()
+    };
+    sweep(0..60, faults, &["written", "read", "fenced"]);
+}
+
+#[test]
+fn torn_writes_lose_nothing_that_was_acknowledged() {
+    let faults = Faults {
+        disconnects: true,
+        crashes: true,
+        takeovers: true,
+        torn: true,
+        ..Faults::default()
+    };
+    sweep(0..40, faults, &["written", "read", "fenced"]);
 }
 
 #[test]

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use crate::block::{ApplyMode, BlockState, Content, Cursor, Run};
 use crate::buffer::BlockBuf;
 use crate::checksum::range_checksums;
+use crate::doubt::{Doubt, DoubtUpdate, Doubts};
 use crate::ids::*;
 use crate::layout::Layout;
 use crate::limits::{BLOCK_BYTES, READ_GRANT_MS};
@@ -44,8 +45,11 @@ pub(super) struct Device {
     /// Blocks that it has listed.
     pub(super) listed: std::cell::Cell<u32>,
     /// The watermark that writes have told, by group; in memory only.
-    stables: BTreeMap<GroupIndex, Version>,
+    pub(super) stables: BTreeMap<GroupIndex, Version>,
     grant_until: Time,
+    pub(super) doubts: BTreeMap<GroupIndex, Doubts>,
+    /// The last commit if it was a write of data, with the content that it replaced.
+    last_write: Option<(u64, Write, Vec<Option<Held>>)>,
 }
 
 pub(super) enum Answer {
@@ -75,6 +79,8 @@ impl Device {
             listed: Default::default(),
             stables: BTreeMap::new(),
             grant_until: Time::ZERO,
+            doubts: BTreeMap::new(),
+            last_write: None,
         }
     }
 
@@ -84,6 +90,50 @@ impl Device {
         self.recovered = self.commit;
         self.stables.clear();
         self.grant_until = now + Duration::from_millis(READ_GRANT_MS);
+    }
+
+    /// Records a write whose data is incomplete after a crash.
+    pub(super) fn doubt(&mut self, write: &Write) {
+        let (range, version) = (write.range, write.version);
+        self.add_doubts(write.group).writes.push(Doubt { range, version });
+    }
+
+    /// Corrupts the last commit, if it was a write, so that the device returns with the earlier content and a doubt.
+    pub(super) fn corrupt_last_write(&mut self) {
+        let Some((_, write, before)) = self.last_write.take().filter(|(commit, ..)| *commit == self.commit) else {
+            return;
+        };
+        for (block, held) in (write.range.start()..).zip(before) {
+            let key = (write.range.chunk(), write.layer, block);
+            self.blocks.remove(&key);
+            self.blocks.extend(held.map(|held| (key, held)));
+        }
+        self.doubt(&write);
+    }
+
+    /// Marks all replicas, as a device does when the metadata servers find that it has lost commits.
+    pub(super) fn mark_lost_commits(&mut self) {
+        for group in self.groups.clone() {
+            self.add_doubts(group).has_lost_commits = true;
+        }
+    }
+
+    fn add_doubts(&mut self, group: GroupIndex) -> &mut Doubts {
+        self.commit += 1;
+        let doubts = self.doubts.entry(group).or_default();
+        doubts.recorded_at = CommitSeq(self.commit);
+        doubts
+    }
+
+    fn update_doubts(&mut self, join: &Join) -> Doubts {
+        let known = self.doubts.get(&join.group).cloned().unwrap_or_default();
+        match join.doubts {
+            DoubtUpdate::Check(commit) if commit.0 <= self.recovered => {}
+            DoubtUpdate::Check(_) | DoubtUpdate::LostCommits => self.add_doubts(join.group).has_lost_commits = true,
+            DoubtUpdate::Settle(commit) if commit == known.recorded_at => drop(self.doubts.remove(&join.group)),
+            DoubtUpdate::Keep | DoubtUpdate::Settle(_) => {}
+        }
+        self.doubts.get(&join.group).cloned().unwrap_or_default()
     }
 
     pub(super) fn handle(&mut self, now: Time, message: &Message) -> Answer {
@@ -227,7 +277,7 @@ impl Device {
                     group: join.group,
                     created,
                     stable: self.stables.get(&join.group).copied().unwrap_or_default(),
-                    doubts: Default::default(),
+                    doubts: self.update_doubts(join),
                 }))
             }
             Message::Describe(_) => Ok(Message::Described(crate::message::Empty)),
@@ -292,6 +342,9 @@ impl Device {
                 return Err(FailureKind::NoSpace);
             }
         }
+        let before = keys.iter().map(|key| self.blocks.get(key).cloned()).collect();
+        let has_data = matches!(write.data, WriteData::Data { .. });
+        self.last_write = has_data.then(|| (self.commit + 1, write.clone(), before));
         for (i, key) in keys.into_iter().enumerate() {
             let (content, bytes) = match &write.data {
                 WriteData::Data { bytes, checksums } => {

@@ -465,6 +465,7 @@ fn the_newest_copy_of_a_lost_block_is_not_overwritten_when_its_member_joins_agai
     world.crash(2);
     let h = world.attach();
     (0..2).for_each(|d| world.connect(h, d));
+    world.end_wait(h);
     world.run_until("two of three serve", |world| {
         world.status(h)[0].phase == GroupPhase::Serving
     });

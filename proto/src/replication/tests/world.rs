@@ -60,6 +60,8 @@ pub(super) struct Faults {
     pub(super) rushed: bool,
     pub(super) damage: bool,
     pub(super) forget: bool,
+    /// A crash tears the write that a device is storing. With `damage`, it also corrupts the last write of device 0.
+    pub(super) torn: bool,
     pub(super) full: bool,
     /// Answers of meta are lost, and meta is away.
     pub(super) meta: bool,
@@ -96,6 +98,8 @@ pub(super) struct World {
     remembered_commit: u64,
     /// Whether a story has damaged all replicas of a block.
     pub(super) may_be_lost: bool,
+    /// Whether meta ends each wait that needs no operator as soon as it is reported, as if `rebuild-after` had passed.
+    pub(super) ends_waits: bool,
     /// Messages that reached a device, by name.
     pub(super) arrived: BTreeMap<&'static str, u64>,
     /// A device that takes nothing in, and whose connections stand.
@@ -104,8 +108,6 @@ pub(super) struct World {
     pub(super) fetches: Vec<Fetching>,
     /// Pairs of devices of which the second can't read from the first.
     pub(super) cut: BTreeSet<(usize, usize)>,
-    /// What blocks of device 0 held that it can't read any more, by version: where only that is known, it was copied.
-    rotten: BTreeMap<((ChunkIndex, Layer, u32), Version), u64>,
     /// The last answer to what of a range holds data.
     pub(super) last_status: Vec<(u32, bool)>,
     /// How often another attachment was wanted.
@@ -137,11 +139,11 @@ impl World {
             remembered: None,
             remembered_commit: 0,
             may_be_lost: false,
+            ends_waits: false,
             arrived: BTreeMap::new(),
             frozen: None,
             fetches: Vec::new(),
             cut: BTreeSet::new(),
-            rotten: BTreeMap::new(),
             last_status: Vec::new(),
             renewals: 0,
         }
@@ -184,6 +186,23 @@ impl World {
     pub(super) fn is_resyncing(&self, h: usize, d: usize) -> bool {
         let mut sent = self.holders[h].links[d].to_device.iter();
         sent.any(|(_, message)| matches!(message, Message::Copy(copy) if copy.source == CopySource::Resync))
+    }
+
+    /// Returns the wait that the first group of a holder reports.
+    pub(super) fn wait(&self, h: usize) -> Option<GroupWait> {
+        self.status(h).remove(0).wait
+    }
+
+    /// Lets the first group of a holder report a wait, and returns that.
+    pub(super) fn run_until_wait(&mut self, h: usize) -> GroupWait {
+        self.run_until("a wait is reported", |world| world.wait(h).is_some());
+        self.wait(h).unwrap()
+    }
+
+    /// Ends the wait of a holder's first group, as the metadata servers do after a timeout or for an operator.
+    pub(super) fn end_wait(&mut self, h: usize) {
+        let (group, number) = (GroupIndex(0), self.run_until_wait(h).number);
+        self.tell(h, Event::WaitEnded { group, number });
     }
 
     pub(super) fn is_idle(&self, h: usize) -> bool {
@@ -276,8 +295,6 @@ impl World {
                 self.history.write_undone(value);
                 "used up"
             }
-            // Only device 0 rots, so what is damaged on all who are in sync was never acknowledged, nor read.
-            (Err(OpError::Damaged), None) if self.faults.damage && self.is_rotten(op.range) => "damaged",
             (Err(OpError::Damaged), None) if self.may_be_lost => "damaged",
             (result, value) => panic!("{value:?} ended as {result:?}"),
         };
@@ -322,19 +339,6 @@ impl World {
         }
     }
 
-    /// Whether a block of the range is damaged of which nobody was ever told.
-    fn is_rotten(&self, range: BlockRange) -> bool {
-        (0..range.count()).any(|i| {
-            let key = (range.chunk(), Layer(0), range.start() + i);
-            let held = self.devices.iter().filter_map(|device| device.in_head(key.0, key.2));
-            let mut damaged = held.filter(|held| held.state.content == Content::Damaged);
-            damaged.any(|held| {
-                let value = self.rotten.get(&(key, held.state.version));
-                value.is_some_and(|value| !self.history.is_known(range.volume_block(i), *value))
-            })
-        })
-    }
-
     pub(super) fn submit(&mut self, h: usize, range: BlockRange, write: bool) -> bool {
         let overlaps = |op: &InFlight| op.range.overlaps(&range) && (write || op.value.is_some());
         if self.holders[h].released || self.holders[h].in_flight.values().any(overlaps) {
@@ -367,6 +371,11 @@ impl World {
     /// A discard that the history knows nothing of.
     pub(super) fn discard(&mut self, h: usize, range: BlockRange) {
         self.submit_unseen(h, range, Operation::Discard { range });
+    }
+
+    /// Reads a range. Unlike `submit`, this never queries the status of the blocks instead.
+    pub(super) fn read(&mut self, h: usize, range: BlockRange) {
+        self.submit_unseen(h, range, Operation::Read { range });
     }
 
     /// Asks what of a range holds data.
@@ -454,6 +463,9 @@ impl World {
     }
 
     pub(super) fn crash(&mut self, d: usize) {
+        if self.faults.torn && self.devices[d].alive {
+            self.tear_last_batch(d);
+        }
         self.devices[d].alive = false;
         for h in 0..self.holders.len() {
             self.disconnect(h, d);
@@ -469,6 +481,8 @@ impl World {
             if let Some(blocks) = self.remembered.take() {
                 self.devices[d].blocks = blocks;
                 self.devices[d].commit = self.remembered_commit;
+                self.devices[d].restart(now);
+                return self.devices[d].mark_lost_commits();
             } else {
                 self.remembered = Some(self.devices[d].blocks.clone());
                 self.remembered_commit = self.devices[d].commit;
@@ -670,6 +684,9 @@ impl World {
                 self.holders[h].coordinator.handle_timeout(self.now);
                 self.drain(h);
             }
+            if self.ends_waits && self.wait(h).is_some_and(|wait| !wait.cause.needs_operator()) {
+                self.end_wait(h);
+            }
         }
     }
 
@@ -720,12 +737,6 @@ impl World {
         for key in all {
             let held: Vec<_> = self.devices.iter().map(|device| device.blocks.get(&key)).collect();
             let good = |held: &&Held| held.state.content != Content::Damaged;
-            let newest = |held: Vec<&Held>| held.iter().map(|held| held.state.version).max();
-            let damaged = held.iter().flatten().copied().filter(|held| !good(held)).collect();
-            if newest(damaged) > newest(held.iter().flatten().copied().filter(good).collect()) {
-                // Nobody has it any more.
-                continue;
-            }
             assert!(held.iter().flatten().all(good), "{key:?} is still damaged");
             let mut states = held
                 .iter()

@@ -191,7 +191,9 @@ impl Group {
             return SlotMask::NONE;
         }
         let finders = self.slots(|replica| replica.joined && replica.may_hold_lost_blocks);
-        finders.and(self.in_sync).minus(self.abandoned_members(cx))
+        // A member that has lost commits would be left out of the comparison until it is refilled (rule FD4).
+        let finders = finders.and(self.in_sync).minus(self.reverted());
+        finders.minus(self.abandoned_members(cx))
     }
 
     /// Returns true if there is damage that may soon be repaired from a member that has only briefly been unavailable.

@@ -12,6 +12,7 @@ pub(super) mod resync;
 
 use crate::block::Content;
 use crate::buffer::concat;
+use crate::doubt::Doubt;
 use crate::frame::Class;
 use crate::ids::{ChunkIndex, Layer, Version};
 use crate::message::{Blocks, Copy, CopySource, Message, Read, ReadResponse};
@@ -75,7 +76,7 @@ impl Group {
                 (Some(_), Role::Joining) => self.equal_minority(cx).is_none(),
                 (Some(comparison), _) => !comparison.participants().contains(target),
             };
-            if !replica.joined || replica.behind || waits {
+            if !replica.joined || replica.behind || replica.doubts.is_newer || waits {
                 continue;
             }
             let in_sync = replica.role == Role::InSync;
@@ -105,7 +106,8 @@ impl Group {
             return;
         }
         replica.resync = false;
-        replica.trust();
+        self.trust(cx, target);
+        let replica = &mut self.replicas[target];
         if std::mem::take(&mut replica.behind_logged) {
             let group = self.index;
             let device = cx.members[replica.member].device;
@@ -303,7 +305,9 @@ impl Group {
                 .and(self.sources())
                 .minus(SlotMask::one(source));
             let compared = self.phase.is_comparing() && others.minus(SlotMask::one(target)).is_empty();
-            if compared || last {
+            if compared && self.may_be_unacknowledged(cx, layer, version) {
+                self.add_undecided_damage(cx, Doubt { range: block, version });
+            } else if compared || last {
                 self.note_lost(cx, layer, block, version);
                 for other in self.writers().minus(SlotMask::one(source)).iter() {
                     self.replicas[other].may_hold_lost_blocks |= !compared;

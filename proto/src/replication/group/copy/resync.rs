@@ -3,7 +3,7 @@
 
 use super::damage::blocks_of;
 use crate::block::{BlockState, Content, Cursor};
-use crate::ids::{ChunkIndex, Version};
+use crate::ids::{ChunkIndex, Seq, Version};
 use crate::message::Collected;
 use crate::replication::attachment::context::Context;
 use crate::replication::group::listing::{ListStream, Segment, has_only_known_views, is_ended, next_segment};
@@ -67,6 +67,9 @@ impl Group {
         {
             self.replicas[target].compared = segment.range.chunk();
             self.note_difference(cx, target, &compare, &segment);
+            if self.replicas[target].doubts.is_newer {
+                return true;
+            }
         }
         for (slot, stream) in [compare.source, target].into_iter().zip(&mut compare.streams) {
             if let Some(from) = stream.next_request() {
@@ -108,18 +111,28 @@ impl Group {
     /// may have changed since (rule 72).
     fn shared_until(&self, cx: &Context, target: Slot) -> Version {
         let replica = &self.replicas[target];
-        let is_rewritten = cx.flattens()
-            || replica.stable.generation() <= cx.views.lineage.views.rewritten
-            || self.config.origin.loss_accepted;
+        let is_rewritten = cx.flattens() || self.is_watermark_outdated(cx, target);
+        let stable = replica.complete_through();
         let is_trusted = replica.role == Role::Joining && !replica.has_lost_commits;
         match is_trusted && (!is_rewritten || cx.limits.old_watermark_trusted()) {
             _ if cx.limits.full_rejoin() => Version::ZERO,
-            true if replica.stable.generation() == cx.holder.generation => replica.stable,
+            true if replica.stable.generation() == cx.holder.generation => stable,
             // Disks that lied about flushes may have lost writes above their own watermarks before this holder could
-            // notice.
-            true => replica.stable.min(self.compared_above),
+            // notice. If an earlier holder has continued without such writes, the last of them prove it (rule FD9).
+            true => {
+                let seq =
+                    Seq::new(stable.seq().get().saturating_sub(cx.limits.rechecked_writes)).expect("it is not higher");
+                Version::new(stable.generation(), seq).min(self.compared_above)
+            }
             false => Version::ZERO,
         }
+    }
+
+    /// Returns true if the group's blocks may have changed, or gone back, below the watermark of the replica `target`.
+    pub(crate) fn is_watermark_outdated(&self, cx: &Context, target: Slot) -> bool {
+        self.replicas[target].stable.generation() <= cx.views.lineage.views.rewritten
+            || self.config.origin.loss_accepted
+            || self.has_dropped_writes
     }
 
     /// Marks a segment of blocks as dirty on `target` if it differs from the source there.
@@ -135,6 +148,7 @@ impl Group {
         self.lost.observe_version(layer, range, source.version);
         let is_lost = self.lost.intersects(layer, range);
         let is_settled = self.is_base_final();
+        let proves_loss = self.proves_loss(cx, target, own.version);
         let replica = &mut self.replicas[target];
         if source.content == Content::Damaged && is_lost {
             // No member has a good copy of the block, except perhaps the target.
@@ -160,6 +174,8 @@ impl Group {
                 replica.dirty.insert(layer, block);
             }
             replica.may_hold_lost_blocks = true;
+        } else if is_higher && proves_loss {
+            self.keep_newer_replica(cx, target);
         } else if is_higher && !is_settled {
             replica.higher = true;
         } else if lacks || is_higher || own.content == Content::Damaged {

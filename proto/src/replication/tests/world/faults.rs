@@ -74,6 +74,24 @@ impl World {
         }
     }
 
+    /// Lets a crashing device tear a write that it is about to store, or lets device 0 corrupt the last one.
+    pub(super) fn tear_last_batch(&mut self, d: usize) {
+        if self.faults.damage && d == 0 && self.random.one_in(2) {
+            return self.devices[d].corrupt_last_write();
+        }
+        let sent = self
+            .holders
+            .iter()
+            .filter_map(|holder| holder.links[d].to_device.front());
+        for (_, message) in sent {
+            if let Message::Write(write) = message
+                && write.holder.generation == self.devices[d].seal
+            {
+                self.devices[d].doubt(write);
+            }
+        }
+    }
+
     /// Damages a block of device 0: the others never lose anything.
     fn damage(&mut self) {
         let data = self.devices[0].blocks.iter();
@@ -84,8 +102,6 @@ impl World {
         }
         let key = keys[self.random.below(keys.len() as u64) as usize];
         let was = &self.devices[0].blocks[&key];
-        let value = u64::from_le_bytes(was.bytes[..8].try_into().unwrap());
-        self.rotten.insert(((key.0, Layer(0), key.2), was.state.version), value);
         let held = Held {
             state: BlockState {
                 content: Content::Damaged,
@@ -177,7 +193,7 @@ impl World {
     }
 
     fn needs_renewal(&self, h: usize) -> bool {
-        self.holders[h].coordinator.renewal() == Some(Renewal::Required)
+        self.holders[h].coordinator.renewal() >= Some(Renewal::MembersReturned)
     }
 
     /// Lets another attachment follow the last one, if that one can't go on.

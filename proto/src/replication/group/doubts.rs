@@ -1,0 +1,244 @@
+//! Members that may have lost acknowledged writes (rules FD3, FD4 and FD9): what the holder knows of their doubts, which
+//! members it compares, and when it tells a device that its doubts are settled.
+
+use super::{Group, Role, Slot, SlotMask};
+use crate::doubt::{Doubt, DoubtUpdate, Doubts};
+use crate::ids::{CommitSeq, Version};
+use crate::replication::attachment::context::Context;
+use crate::units::BlockRange;
+
+/// The holder's view of the doubts about one replica.
+#[derive(Default)]
+pub(super) struct ReplicaDoubts {
+    /// The doubts in the device's last response to a `Join`.
+    reported: Doubts,
+    settlement: Settlement,
+    /// The commit that the metadata servers knew of at the grant, until the device has checked it (rule FD3).
+    known_commit: Option<CommitSeq>,
+    /// True if the device has yet to record that this replica may lack acknowledged writes.
+    needs_mark: bool,
+    /// The update in the last `Join` that was sent.
+    sent: DoubtUpdate,
+    /// True if the device has lost commits that it had acknowledged, and the replica has not been refilled since.
+    pub(super) is_reverted: bool,
+    /// True if this joining replica has acknowledged writes that the group has lost. It gets no copies (rule FD9).
+    pub(super) is_newer: bool,
+}
+
+/// Progress in settling the doubts that a device has reported.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum Settlement {
+    /// The replica may lack the writes in doubt.
+    Open,
+    /// The replica is equal to the others, and its device has yet to learn that.
+    Due,
+    #[default]
+    Done,
+}
+
+impl ReplicaDoubts {
+    /// Returns the writes that the replica may have acknowledged and then lost.
+    pub(super) fn writes(&self) -> &[Doubt] {
+        match self.settlement {
+            Settlement::Open => &self.reported.writes,
+            Settlement::Due | Settlement::Done => &[],
+        }
+    }
+
+    /// Returns true if the replica may have lost a write to `range` that is newer than `version`.
+    pub(super) fn has_write_above(&self, range: BlockRange, version: Version) -> bool {
+        let mut writes = self.writes().iter();
+        writes.any(|write| write.range.overlaps(&range) && write.version > version)
+    }
+
+    /// Records that the replica is equal to the others.
+    pub(super) fn settle(&mut self) {
+        (self.is_reverted, self.needs_mark) = (false, false);
+        if self.settlement == Settlement::Open {
+            self.settlement = Settlement::Due;
+        }
+    }
+
+    /// Returns true if the device must get a `Join`, even if it has the configuration.
+    pub(super) fn needs_update(&self) -> bool {
+        self.needs_mark || self.settlement == Settlement::Due
+    }
+
+    /// Returns the update for a `Join` that is about to be sent.
+    pub(super) fn next_update(&mut self) -> DoubtUpdate {
+        self.sent = match (self.needs_mark, self.settlement) {
+            (true, _) => DoubtUpdate::LostCommits,
+            (false, Settlement::Due) => DoubtUpdate::Settle(self.reported.recorded_at),
+            (false, _) => self.known_commit.map_or(DoubtUpdate::Keep, DoubtUpdate::Check),
+        };
+        self.sent
+    }
+
+    /// Takes the doubts in the response to a `Join`. Returns true if there are some that the holder did not know.
+    fn take_response(&mut self, doubts: &Doubts) -> bool {
+        self.known_commit = None;
+        match std::mem::take(&mut self.sent) {
+            DoubtUpdate::LostCommits => self.needs_mark = false,
+            // A device that keeps its doubts all the same must not get the request for ever.
+            DoubtUpdate::Settle(_) if self.settlement == Settlement::Due => self.settlement = Settlement::Done,
+            DoubtUpdate::Keep | DoubtUpdate::Check(_) | DoubtUpdate::Settle(_) => {}
+        }
+        if *doubts == self.reported {
+            return false;
+        }
+        self.reported = doubts.clone();
+        self.settlement = match doubts.is_empty() {
+            true => Settlement::Done,
+            false => Settlement::Open,
+        };
+        !doubts.is_empty()
+    }
+}
+
+impl Group {
+    /// Records the commit of the device in `slot` that the metadata servers knew of at the grant.
+    pub(crate) fn set_known_commit(&mut self, slot: Slot, commit: CommitSeq) {
+        self.replicas[slot].doubts.known_commit = Some(commit);
+    }
+
+    /// Handles a member whose device has reconnected with fewer commits than it had reported to this holder (rule 27).
+    /// The device records that in its next `Join`, so that later holders know it too.
+    pub(crate) fn member_reverted(&mut self, cx: &mut Context, slot: Slot) {
+        let replica = &mut self.replicas[slot];
+        if replica.role != Role::Out {
+            (replica.doubts.is_reverted, replica.doubts.needs_mark) = (true, true);
+        }
+        self.member_lost_commits(cx, slot);
+    }
+
+    /// Handles the doubts in a member's response to `Join`. Must run before the member counts for any read or quorum.
+    pub(super) fn handle_doubts(&mut self, cx: &mut Context, slot: Slot, doubts: &Doubts) {
+        let own = &mut self.replicas[slot].doubts;
+        if !own.take_response(doubts) {
+            return;
+        }
+        let is_reverted = doubts.has_lost_commits && !cx.limits.lost_commits_trusted();
+        if is_reverted && !std::mem::replace(&mut own.is_reverted, true) {
+            self.member_lost_commits(cx, slot);
+        }
+        doubts.writes.iter().for_each(|write| self.doubt_write(cx, slot, write));
+        let compared = self.phase.comparison().map(|comparison| comparison.participants());
+        if compared.is_some_and(|compared| compared.contains(slot)) {
+            self.reconcile_lost(cx);
+        }
+    }
+
+    /// Stops relying on the member in `slot` for a write that it may have acknowledged and then lost (rule FD5).
+    fn doubt_write(&mut self, cx: &mut Context, slot: Slot, doubt: &Doubt) {
+        let is_own = doubt.version.generation() == cx.holder.generation;
+        let write = self.io.writes.get_mut(&doubt.version.seq().get());
+        let open = write.filter(|write| is_own && !write.acknowledged);
+        let is_open = open.is_some();
+        if let Some(write) = open
+            && write.durable.remove(slot)
+        {
+            write.unsent.insert(slot);
+            write.doubtful.insert(slot);
+        }
+        let Some(view) = cx.views.table.view_of_version(doubt.version) else {
+            return;
+        };
+        let others = self.in_sync.minus(SlotMask::one(slot));
+        let lacks = match is_open {
+            // A power cut may tear a write on all members. The last one still counts as having the earlier content.
+            true => others.iter().any(|other| self.replicas[other].holds(view, doubt.range)),
+            // A copy to the only member came from the origin of a clone, and nobody could repair it.
+            false => is_own || !others.is_empty(),
+        };
+        if lacks && self.phase.is_serving() && !cx.limits.doubt_ignored() {
+            self.mark_dirty(slot, view, doubt.range);
+        }
+        // The doubts are settled when the member is logged as caught up.
+        self.log_behind(cx, slot);
+    }
+
+    /// Records that a member is equal to the others, and has its device forget its doubts.
+    pub(super) fn trust(&mut self, cx: &mut Context, slot: Slot) {
+        self.replicas[slot].trust();
+        if self.replicas[slot].doubts.needs_update() {
+            self.join(cx, slot);
+        }
+    }
+
+    /// Returns the in-sync members that have lost commits, and have not been refilled since.
+    pub(super) fn reverted(&self) -> SlotMask {
+        self.slots(|replica| replica.doubts.is_reverted).and(self.in_sync)
+    }
+
+    /// Has the client attach the volume again if the only available member of a served group may have lost writes. A
+    /// served group can't compare a single member, so it could neither report its wait nor admit a replacement.
+    pub(super) fn renew_if_last_member_is_in_doubt(&mut self, cx: &mut Context) {
+        let available = self.in_sync.minus(self.abandoned_members(cx));
+        let is_in_doubt = |slot: Slot| {
+            let replica = &self.replicas[slot];
+            let doubts = &replica.doubts;
+            let has_doubts = doubts.is_reverted || !doubts.writes().is_empty();
+            replica.joined && !replica.is_complete() && has_doubts && !doubts.needs_mark
+        };
+        let has_other_copy = available != self.in_sync || !self.config.rescue.is_empty();
+        if available.len() != 1 || !available.iter().all(is_in_doubt) || !has_other_copy || self.awaits_renewal {
+            return;
+        }
+        match cx.is_meta_fresh() {
+            true => self.await_renewal(cx),
+            false => cx.meta.needs_refresh = true,
+        }
+    }
+
+    /// Returns the members to compare, out of the `present` ones (rule FD4). Those that have lost commits are left out
+    /// if no other is missing, and the rest suffices: they may also have blocks that were undone long ago.
+    pub(super) fn members_to_compare(&self, cx: &Context, present: SlotMask) -> SlotMask {
+        let witnesses = present.minus(self.reverted());
+        match present == self.in_sync && witnesses.len() >= cx.settings.quorums.seal(self.in_sync.len()) {
+            true => witnesses,
+            false => present,
+        }
+    }
+
+    /// Returns the devices for which the comparison waits, because members have lost commits and the others are too few
+    /// to have every acknowledged write (rule FD4). Otherwise:
+    ///
+    /// 1. a and b acknowledge `v`, and c lags.
+    /// 2. a returns to an earlier state, and b is down.
+    /// 3. a and c agree on the old value. b is ejected, and its resync undoes `v`.
+    pub(super) fn awaited_for_lost_commits(&self, cx: &Context) -> SlotMask {
+        let (present, reverted) = (self.present(), self.reverted());
+        let needed = cx.settings.quorums.seal(self.in_sync.len());
+        if present.len() < needed || present.minus(reverted).len() >= needed || cx.limits.lost_commits_trusted() {
+            return SlotMask::NONE;
+        }
+        // A group that has continued with a single replica keeps an older one, which may now be the newest.
+        let rescue = match reverted == self.in_sync {
+            true => self.slots(|replica| self.config.rescue.contains(&cx.members[replica.member].device)),
+            false => SlotMask::NONE,
+        };
+        let awaited = self.in_sync.or(rescue).minus(present);
+        awaited.minus(self.startup.loss_accepted)
+    }
+
+    /// Returns true if the joining member `target` has a write that all in-sync members once had, and that the group has
+    /// lost since (rule FD9). `own` is its version of a block of which the group has only an older one.
+    pub(super) fn proves_loss(&self, cx: &Context, target: Slot, own: Version) -> bool {
+        let replica = &self.replicas[target];
+        replica.role == Role::Joining
+            && own <= replica.stable
+            && !self.is_watermark_outdated(cx, target)
+            && !cx.limits.newer_replica_overwritten()
+    }
+
+    /// Stops the resync of `target`, which has writes that the group has lost. Its device records that, so that a later
+    /// holder does not skip the blocks below its watermark.
+    pub(super) fn keep_newer_replica(&mut self, cx: &mut Context, target: Slot) {
+        let replica = &mut self.replicas[target];
+        (replica.doubts.is_newer, replica.doubts.needs_mark) = (true, true);
+        replica.has_lost_commits = true;
+        replica.distrust();
+        replica.dirty.clear();
+        self.join(cx, target);
+    }
+}

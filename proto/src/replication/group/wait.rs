@@ -1,0 +1,150 @@
+//! The group's wait for devices that may have the only good copy of some data (rules FD7 and FD8). The holder only
+//! reports the wait. The metadata servers decide when it is over, and record that first.
+
+use super::{Group, Role, SlotMask};
+use crate::doubt::Doubt;
+use crate::ids::Version;
+use crate::replication::attachment::context::Context;
+use crate::replication::limits::WAIT_REPORTED_AFTER;
+use crate::replication::wait::{GroupWait, WAIT_WRITES_MAX, WaitCause};
+use crate::time::Time;
+
+/// The current wait of a group, if it has one.
+#[derive(Default)]
+pub(super) struct WaitState {
+    current: Option<(WaitCause, SlotMask)>,
+    /// Number of the current or last wait.
+    number: u32,
+    since: Time,
+}
+
+impl WaitState {
+    pub(super) fn is_waiting(&self) -> bool {
+        self.current.is_some()
+    }
+}
+
+impl Group {
+    /// Returns the devices that may have a good copy of blocks which no available member can read: former members, and
+    /// members that have not been compared since the blocks were lost (rule FD7).
+    pub(super) fn may_have_damaged_blocks(&self, cx: &Context) -> SlotMask {
+        self.slots(|replica| {
+            let may_have = match replica.role {
+                Role::InSync => replica.may_hold_lost_blocks,
+                Role::Joining => replica.may_hold_lost_blocks || (replica.stale && !replica.is_new),
+                Role::Out => self.config.stale.contains(&cx.members[replica.member].device),
+            };
+            may_have && !replica.health.is_given_up
+        })
+    }
+
+    /// Returns what the group is waiting for now, with the most serious cause first.
+    fn find_wait(&self, cx: &Context) -> Option<(WaitCause, SlotMask)> {
+        let for_lost_commits = match self.phase.is_complete() && !self.phase.is_serving() {
+            true => self.awaited_for_lost_commits(cx),
+            false => SlotMask::NONE,
+        };
+        let for_damage = match self.reads_blocked_by_damage().next() {
+            Some(_) => {
+                let away = self.slots(|replica| !replica.joined && !replica.health.is_given_up);
+                self.may_have_damaged_blocks(cx).or(away.and(self.in_sync))
+            }
+            None => SlotMask::NONE,
+        };
+        let waits = [
+            (WaitCause::NewerReplica, self.slots(|replica| replica.doubts.is_newer)),
+            (WaitCause::LostCommits, for_lost_commits),
+            (WaitCause::UndecidedWrites, self.awaited_for_undecided_writes(cx)),
+            (WaitCause::DamagedBlocks, for_damage),
+        ];
+        waits.into_iter().find(|(_, awaited)| !awaited.is_empty())
+    }
+
+    /// Notes when a wait has begun, changed or ended.
+    pub(super) fn update_wait(&mut self, cx: &Context) {
+        let found = self.find_wait(cx);
+        // A comparison that starts again must not restart the timeout of its wait.
+        if found.is_none() && !self.phase.is_serving() {
+            return;
+        }
+        let before = std::mem::replace(&mut self.wait.current, found);
+        if found.is_some() && found != before {
+            self.wait.number = self.wait.number.wrapping_add(1);
+        }
+        if found.map(|(cause, _)| cause) != before.map(|(cause, _)| cause) {
+            self.wait.since = cx.now;
+        }
+    }
+
+    /// Returns the wait to report. A short one is left out, because members of a group rarely start at the same moment.
+    pub(super) fn reported_wait(&self, cx: &Context) -> Option<GroupWait> {
+        let waited = cx.now.saturating_since(self.wait.since);
+        let is_current = |wait: &(WaitCause, SlotMask)| self.find_wait(cx) == Some(*wait);
+        let (cause, awaited) = self
+            .wait
+            .current
+            .filter(|_| waited >= WAIT_REPORTED_AFTER)
+            .filter(is_current)?;
+        let mut writes = match (cause, self.phase.comparison()) {
+            (WaitCause::UndecidedWrites, Some(comparison)) => comparison.undecided.list(),
+            (WaitCause::DamagedBlocks, _) => {
+                let version = Version::ZERO;
+                let reads = self.reads_blocked_by_damage();
+                reads.map(|range| Doubt { range, version }).collect()
+            }
+            _ => Vec::new(),
+        };
+        let blocks = writes.iter().map(|write| u64::from(write.range.count())).sum();
+        writes.truncate(WAIT_WRITES_MAX);
+        Some(GroupWait {
+            number: self.wait.number,
+            cause,
+            awaited: self.devices_at(cx, awaited),
+            lost_commits: self.devices_at(cx, self.reverted()),
+            writes,
+            blocks,
+            waited,
+        })
+    }
+
+    /// Has the client attach the volume again before a device rejoins that may have writes of this generation which the
+    /// group has dropped. Its resync would take them for new writes, and keep them (rule 21).
+    pub(super) fn renew_after_dropped_writes(&mut self, cx: &mut Context) {
+        if std::mem::take(&mut self.startup.may_have_dropped_own_writes) {
+            self.await_renewal(cx);
+        }
+    }
+
+    /// Continues without the devices of the wait `number`, which the metadata servers have ended. Does nothing if the
+    /// group has another wait by now.
+    pub(crate) fn end_wait(&mut self, cx: &mut Context, number: u32) {
+        self.update_wait(cx);
+        let found = self.find_wait(cx).filter(|_| self.wait.number == number);
+        let Some((cause, awaited)) = self.wait.current.take_if(|wait| Some(*wait) == found) else {
+            return;
+        };
+        for slot in awaited.iter() {
+            let replica = &mut self.replicas[slot];
+            (replica.health.is_given_up, replica.doubts.is_newer) = (true, false);
+        }
+        self.has_dropped_writes |= cause != WaitCause::DamagedBlocks;
+        match cause {
+            WaitCause::DamagedBlocks => self.retry_reads(cx),
+            WaitCause::NewerReplica => {}
+            WaitCause::UndecidedWrites | WaitCause::LostCommits => {
+                self.startup.given_up = self.startup.given_up.or(awaited);
+                self.startup.may_have_dropped_own_writes |= self.next_seq > 1;
+                if cause == WaitCause::LostCommits {
+                    self.startup.loss_accepted = self.startup.loss_accepted.or(awaited);
+                }
+                // The missing members have had their time.
+                let since = self.startup.enough_since;
+                self.reconcile_lost(cx);
+                self.startup.enough_since = since;
+                self.update_phase(cx);
+            }
+        }
+        self.update_wait(cx);
+        self.touch(cx);
+    }
+}

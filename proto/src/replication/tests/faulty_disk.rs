@@ -1,0 +1,504 @@
+//! One faulty disk, while another member is late (rules FD3 to FD9). The devices 0, 1 and 2 are a, b and c.
+
+use std::time::Duration;
+
+use super::damage::tell_for_a_while;
+use super::stories::{attached_with, is_served, range};
+use super::usual;
+use super::world::{Faults, World};
+use crate::block::Content;
+use crate::ids::{ChunkIndex, CommitSeq, GroupIndex, Layer};
+use crate::message::Message;
+use crate::planted::{BUILT_IN, Planted};
+use crate::replication::{Event, GroupPhase, ReplicationLimits, WaitCause};
+
+const A: usize = 0;
+const B: usize = 1;
+const C: usize = 2;
+/// The block that the faults hit.
+const BLOCK: u32 = 3;
+
+/// Returns a world in which all members have the blocks 0 to 7.
+fn written(planted: Planted) -> World {
+    let faults = Faults {
+        damage: true,
+        ..Faults::default()
+    };
+    let mut world = attached_with(faults, ReplicationLimits { planted, ..usual() });
+    write(&mut world, 0, 0, 8);
+    while world.deliver_any() {}
+    world
+}
+
+fn write(world: &mut World, h: usize, start: u32, count: u32) {
+    assert!(world.submit(h, range(start, count), true));
+    world.run_until("written", |world| world.is_idle(h));
+}
+
+fn run_for(world: &mut World, span: Duration) {
+    let until = world.now + span;
+    world.run_until("the time has passed", |world| world.now >= until);
+}
+
+/// Starts a read, and returns whether it ends within a time in which missing members would be ejected.
+fn read_ends(world: &mut World, h: usize, block: u32) -> bool {
+    world.read(h, range(block, 1));
+    run_for(world, usual().eject_after * 5);
+    world.is_idle(h)
+}
+
+/// Attaches the volume with the running devices.
+fn attach(world: &mut World) -> usize {
+    let h = world.attach();
+    [A, B, C].into_iter().for_each(|d| world.connect(h, d));
+    h
+}
+
+fn come_back(world: &mut World, h: usize, d: usize) {
+    world.restart(d);
+    world.connect(h, d);
+}
+
+fn eject(world: &mut World, d: usize) {
+    world.crash(d);
+    let has_two = |world: &World| world.meta.configs.iter().all(|config| config.in_sync.len() == 2);
+    world.run_until("ejected", has_two);
+}
+
+fn is_in_sync(world: &World, d: usize) -> bool {
+    world.meta.configs[0].in_sync.contains(&world.devices[d].id)
+}
+
+fn value(world: &World, d: usize) -> Option<u64> {
+    world.devices[d].value(Layer(0), range(BLOCK, 1))
+}
+
+/// Waits until all replicas are equal and have no doubts, and checks all reads so far.
+fn check_healed(world: &mut World, h: usize) {
+    world.run_until("healed", |world| {
+        let is_settled = world.devices.iter().all(|device| device.doubts.is_empty());
+        world.is_idle(h) && world.is_complete(h) && is_settled
+    });
+    world.check_convergence();
+    world.history.check().unwrap();
+    assert_eq!(world.wait(h), None);
+}
+
+/// a and b acknowledge a write while c is ejected. Then a returns to the state before that write, and b is down.
+/// Returns the commit that a had reached.
+fn reverted(planted: Planted) -> (World, CommitSeq) {
+    let mut world = written(planted);
+    eject(&mut world, C);
+    let image = (world.devices[A].blocks.clone(), world.devices[A].commit);
+    write(&mut world, 0, BLOCK, 1);
+    // This write tells the members that the one before is stable.
+    write(&mut world, 0, 7, 1);
+    let commit = CommitSeq(world.devices[A].commit);
+    world.abandon(0);
+    [A, B].into_iter().for_each(|d| world.crash(d));
+    (world.devices[A].blocks, world.devices[A].commit) = image;
+    [A, C].into_iter().for_each(|d| world.restart(d));
+    (world, commit)
+}
+
+fn reverted_and_marked(planted: Planted) -> (World, usize) {
+    let (mut world, _) = reverted(planted);
+    world.devices[A].mark_lost_commits();
+    let h = attach(&mut world);
+    (world, h)
+}
+
+#[test]
+fn reverted_member_is_not_read_while_the_good_one_is_down() {
+    let (mut world, h) = reverted_and_marked(Planted::Nothing);
+    let newest = value(&world, B);
+    assert!(!read_ends(&mut world, h, BLOCK));
+    let wait = world.run_until_wait(h);
+    assert_eq!(wait.cause, WaitCause::LostCommits);
+    assert_eq!(wait.awaited, [world.devices[B].id]);
+    assert_eq!(wait.lost_commits, [world.devices[A].id]);
+    assert!(is_in_sync(&world, B) && !is_in_sync(&world, C));
+    come_back(&mut world, h, B);
+    check_healed(&mut world, h);
+    assert_eq!(value(&world, A), newest);
+
+    let (mut world, h) = reverted_and_marked(Planted::LostCommitsTrusted);
+    assert_eq!(read_ends(&mut world, h, BLOCK), BUILT_IN);
+    assert_eq!(world.history.check().is_err(), BUILT_IN);
+}
+
+#[test]
+fn commit_in_the_grant_reveals_a_reverted_member_to_all_later_holders() {
+    let (mut world, commit) = reverted(Planted::Nothing);
+    let h = world.attach();
+    world.tell(h, Event::KnownCommits(vec![(world.devices[A].id, commit)]));
+    [A, B, C].into_iter().for_each(|d| world.connect(h, d));
+    assert!(!read_ends(&mut world, h, BLOCK));
+    world.abandon(h);
+    let h = attach(&mut world);
+    assert!(!read_ends(&mut world, h, BLOCK));
+    come_back(&mut world, h, B);
+    check_healed(&mut world, h);
+}
+
+#[test]
+fn holder_that_sees_lost_commits_records_them_for_later_holders() {
+    let mut world = written(Planted::Nothing);
+    world.disconnect(0, C);
+    let image = (world.devices[A].blocks.clone(), world.devices[A].commit);
+    write(&mut world, 0, BLOCK, 1);
+    [A, B].into_iter().for_each(|d| world.crash(d));
+    (world.devices[A].blocks, world.devices[A].commit) = image;
+    come_back(&mut world, 0, A);
+    world.run_until("marked", |world| !world.devices[A].doubts.is_empty());
+    world.abandon(0);
+    let h = attach(&mut world);
+    assert!(!read_ends(&mut world, h, BLOCK));
+    come_back(&mut world, h, B);
+    check_healed(&mut world, h);
+}
+
+#[test]
+fn accepted_loss_lets_the_group_continue_and_resyncs_the_late_member() {
+    let (mut world, h) = reverted_and_marked(Planted::Nothing);
+    let old = value(&world, A);
+    assert!(!read_ends(&mut world, h, BLOCK));
+    world.end_wait(h);
+    world.run_until("read", |world| world.is_idle(h) && !is_in_sync(world, B));
+    let watermarks = world.devices[B].stables.clone();
+    world.restart(B);
+    world.devices[B].stables = watermarks;
+    world.connect(h, B);
+    world.run_until("b is in sync", |world| is_in_sync(world, B) && world.is_complete(h));
+    assert_eq!([A, B, C].map(|d| value(&world, d)), [old; 3]);
+}
+
+#[test]
+fn end_of_another_wait_is_ignored() {
+    let (mut world, h) = reverted_and_marked(Planted::Nothing);
+    let wait = world.run_until_wait(h);
+    for (group, number) in [(0, wait.number - 1), (0, wait.number + 1), (200, wait.number)] {
+        let group = GroupIndex(group);
+        world.tell(h, Event::WaitEnded { group, number });
+    }
+    assert!(!read_ends(&mut world, h, BLOCK));
+}
+
+/// Nobody notices that a has reverted, so b is ejected. Then b returns with its watermark, to the same holder or to the
+/// next one.
+fn late_member_with_lost_writes(planted: Planted, is_next_holder: bool) -> (World, usize, Option<u64>) {
+    let (mut world, _) = reverted(planted);
+    let newest = value(&world, B);
+    let mut h = attach(&mut world);
+    world.run_until("b is ejected", |world| is_served(world, h) && !is_in_sync(world, B));
+    if is_next_holder {
+        assert!(world.release(h));
+        h = attach(&mut world);
+    }
+    let watermarks = world.devices[B].stables.clone();
+    world.restart(B);
+    world.devices[B].stables = watermarks;
+    world.connect(h, B);
+    run_for(&mut world, Duration::from_secs(10));
+    (world, h, newest)
+}
+
+#[test]
+fn late_member_whose_watermark_proves_a_loss_is_kept_until_that_is_accepted() {
+    let (mut world, h, newest) = late_member_with_lost_writes(Planted::Nothing, false);
+    assert_eq!(world.run_until_wait(h).cause, WaitCause::NewerReplica);
+    world.abandon(h);
+    let h = attach(&mut world);
+    let wait = world.run_until_wait(h);
+    assert_eq!(
+        (wait.cause, wait.awaited),
+        (WaitCause::NewerReplica, vec![world.devices[B].id])
+    );
+    assert_eq!(value(&world, B), newest);
+    assert!(!is_in_sync(&world, B));
+    world.end_wait(h);
+    world.run_until("b is in sync", |world| is_in_sync(world, B) && world.is_complete(h));
+    assert_eq!(value(&world, B), value(&world, A));
+
+    let (mut world, h, _) = late_member_with_lost_writes(Planted::Nothing, true);
+    assert_eq!(world.run_until_wait(h).cause, WaitCause::NewerReplica);
+
+    let (world, _, newest) = late_member_with_lost_writes(Planted::NewerReplicaOverwritten, false);
+    assert_eq!(value(&world, B) != newest, BUILT_IN);
+}
+
+/// a and b acknowledge a write that c misses. All crash, the write is corrupted on a, and b stays down.
+fn corrupted_last_commit(planted: Planted) -> (World, usize) {
+    let mut world = written(planted);
+    world.disconnect(0, C);
+    write(&mut world, 0, BLOCK, 1);
+    world.abandon(0);
+    [A, B, C].into_iter().for_each(|d| world.crash(d));
+    world.devices[A].corrupt_last_write();
+    [A, C].into_iter().for_each(|d| world.restart(d));
+    let h = attach(&mut world);
+    (world, h)
+}
+
+#[test]
+fn write_in_doubt_blocks_only_its_own_reads_until_the_missing_member_returns() {
+    let (mut world, h) = corrupted_last_commit(Planted::Nothing);
+    let newest = value(&world, B);
+    assert!(read_ends(&mut world, h, 2));
+    write(&mut world, h, 4, 1);
+    assert!(!read_ends(&mut world, h, BLOCK));
+    let wait = world.run_until_wait(h);
+    assert_eq!((wait.cause, wait.blocks), (WaitCause::UndecidedWrites, 1));
+    assert_eq!(
+        (wait.awaited, wait.writes[0].range),
+        (vec![world.devices[B].id], range(BLOCK, 1))
+    );
+    come_back(&mut world, h, B);
+    check_healed(&mut world, h);
+    assert_eq!(value(&world, A), newest);
+
+    let (mut world, h) = corrupted_last_commit(Planted::DoubtIgnored);
+    assert_eq!(read_ends(&mut world, h, BLOCK), BUILT_IN);
+    assert_eq!(world.history.check().is_err(), BUILT_IN);
+}
+
+#[test]
+fn skipped_member_is_compared_again_while_a_write_is_in_doubt() {
+    let (mut world, h) = corrupted_last_commit(Planted::Nothing);
+    world.devices[B].unlisted = true;
+    come_back(&mut world, h, B);
+    let first = world.run_until_wait(h);
+    run_for(&mut world, usual().eject_after * 10);
+    let later = world.run_until_wait(h);
+    assert_eq!(later.number, first.number);
+    assert!(later.waited >= usual().eject_after * 10, "{later:?}");
+    world.devices[B].unlisted = false;
+    assert!(read_ends(&mut world, h, BLOCK));
+    check_healed(&mut world, h);
+}
+
+#[test]
+fn overwriting_a_write_in_doubt_ends_the_wait() {
+    let (mut world, h) = corrupted_last_commit(Planted::Nothing);
+    world.run_until_wait(h);
+    write(&mut world, h, BLOCK, 1);
+    world.run_until("served without b", |world| is_served(world, h) && !is_in_sync(world, B));
+    come_back(&mut world, h, B);
+    check_healed(&mut world, h);
+}
+
+#[test]
+fn ended_wait_discards_a_write_in_doubt() {
+    let (mut world, h) = corrupted_last_commit(Planted::Nothing);
+    assert!(!read_ends(&mut world, h, BLOCK));
+    world.end_wait(h);
+    world.run_until("served without b", |world| {
+        world.is_idle(h) && is_served(world, h) && world.devices[A].doubts.is_empty()
+    });
+    assert!(!is_in_sync(&world, B));
+}
+
+/// The power fails while a write is on its way to all members. It is complete on `complete`, and torn on `torn`.
+fn power_cut(planted: Planted, complete: &[usize], torn: &[usize]) -> World {
+    let mut world = written(planted);
+    world.submit(0, range(BLOCK, 1), true);
+    let [Message::Write(write), ..] = world.catch(0, [A, B, C], |message| matches!(message, Message::Write(_))) else {
+        unreachable!("only writes are caught")
+    };
+    for d in complete {
+        let _response = world.devices[*d].handle(world.now, &Message::Write(write.clone()));
+    }
+    torn.iter().for_each(|d| world.devices[*d].doubt(&write));
+    world.abandon(0);
+    [A, B, C].into_iter().for_each(|d| world.crash(d));
+    world
+}
+
+#[test]
+fn torn_write_causes_no_wait_if_a_member_has_it_or_none_is_missing() {
+    let cases: [(&[usize], &[usize], &[usize]); 3] = [
+        (&[C], &[A], &[A, C]),
+        (&[], &[B], &[A, C]),
+        (&[], &[A, B, C], &[A, B, C]),
+    ];
+    for (complete, torn, returning) in cases {
+        let mut world = power_cut(Planted::Nothing, complete, torn);
+        returning.iter().for_each(|d| world.restart(*d));
+        let h = attach(&mut world);
+        assert!(read_ends(&mut world, h, BLOCK), "{complete:?} {torn:?}");
+        assert!(is_served(&world, h));
+        come_back(&mut world, h, B);
+        check_healed(&mut world, h);
+    }
+}
+
+#[test]
+fn replacement_is_admitted_while_a_write_is_in_doubt() {
+    let mut world = written(Planted::Nothing);
+    eject(&mut world, C);
+    write(&mut world, 0, BLOCK, 1);
+    world.abandon(0);
+    [A, B].into_iter().for_each(|d| world.crash(d));
+    world.devices[A].corrupt_last_write();
+    [A, C].into_iter().for_each(|d| world.restart(d));
+    let h = attach(&mut world);
+    write(&mut world, h, 5, 1);
+    assert!(is_in_sync(&world, C) && is_in_sync(&world, B));
+    assert!(!read_ends(&mut world, h, BLOCK));
+    come_back(&mut world, h, B);
+    check_healed(&mut world, h);
+}
+
+#[test]
+fn surviving_holder_repairs_a_write_in_doubt() {
+    let mut world = written(Planted::Nothing);
+    world.disconnect(0, C);
+    write(&mut world, 0, BLOCK, 1);
+    [A, B].into_iter().for_each(|d| world.crash(d));
+    world.devices[A].corrupt_last_write();
+    [A, C].into_iter().for_each(|d| come_back(&mut world, 0, d));
+    assert!(!read_ends(&mut world, 0, BLOCK));
+    come_back(&mut world, 0, B);
+    check_healed(&mut world, 0);
+}
+
+#[test]
+fn surviving_holder_reports_a_wait_if_its_last_member_is_in_doubt() {
+    let mut world = written(Planted::Nothing);
+    eject(&mut world, C);
+    write(&mut world, 0, BLOCK, 1);
+    [A, B].into_iter().for_each(|d| world.crash(d));
+    world.devices[A].corrupt_last_write();
+    [A, C].into_iter().for_each(|d| come_back(&mut world, 0, d));
+    world.run_until("a renewal is wanted", |world| world.renewals > 0);
+    world.abandon(0);
+    let h = attach(&mut world);
+    assert_eq!(world.run_until_wait(h).cause, WaitCause::UndecidedWrites);
+    come_back(&mut world, h, B);
+    check_healed(&mut world, h);
+}
+
+#[test]
+fn dropped_write_of_the_running_holder_is_undone_on_the_late_member() {
+    let mut world = written(Planted::Nothing);
+    world.disconnect(0, C);
+    write(&mut world, 0, BLOCK, 1);
+    [A, B].into_iter().for_each(|d| world.crash(d));
+    world.devices[A].corrupt_last_write();
+    [A, C].into_iter().for_each(|d| come_back(&mut world, 0, d));
+    world.end_wait(0);
+    world.run_until("a renewal is wanted", |world| world.renewals > 0);
+    assert!(!is_in_sync(&world, B));
+    world.abandon(0);
+    world.restart(B);
+    let h = attach(&mut world);
+    world.run_until("b is in sync", |world| is_in_sync(world, B) && world.is_complete(h));
+    assert_eq!(value(&world, B), value(&world, A));
+}
+
+/// A write reaches only a, and is corrupted there. If `is_listed`, a knows that when it lists its blocks. Otherwise the
+/// repair copy finds the damage.
+fn damaged_unacknowledged(planted: Planted, returning: &[usize], is_listed: bool) -> (World, usize) {
+    let mut world = power_cut(planted, &[A], &[]);
+    world.may_be_lost = true;
+    returning.iter().for_each(|d| world.restart(*d));
+    let h = attach(&mut world);
+    if !is_listed {
+        let is_copy_read = |(_, message): &(_, Message)| matches!(message, Message::Read(_));
+        world.run_until("a copy begins", |world| {
+            world.holders[h].links[A].to_device.iter().any(is_copy_read)
+        });
+    }
+    world.rot(A, BLOCK);
+    (world, h)
+}
+
+#[test]
+fn damaged_unacknowledged_write_is_replaced_by_the_acknowledged_content() {
+    for is_listed in [true, false] {
+        let (mut world, h) = damaged_unacknowledged(Planted::Nothing, &[A, B, C], is_listed);
+        let acknowledged = value(&world, B);
+        world.run_until("served", |world| is_served(world, h));
+        check_healed(&mut world, h);
+        assert_eq!([A, B, C].map(|d| value(&world, d)), [acknowledged; 3]);
+
+        let (mut world, h) = damaged_unacknowledged(Planted::UnacknowledgedDamageKept, &[A, B, C], is_listed);
+        world.run_until("served", |world| is_served(world, h));
+        assert_eq!(value(&world, B).is_none(), BUILT_IN);
+    }
+}
+
+#[test]
+fn damaged_write_is_not_declared_lost_while_a_member_is_late() {
+    for is_listed in [true, false] {
+        let (mut world, h) = damaged_unacknowledged(Planted::Nothing, &[A, C], is_listed);
+        let acknowledged = value(&world, B);
+        assert!(read_ends(&mut world, h, 2));
+        assert!(!read_ends(&mut world, h, BLOCK));
+        assert_eq!(world.run_until_wait(h).cause, WaitCause::UndecidedWrites);
+        come_back(&mut world, h, B);
+        check_healed(&mut world, h);
+        assert_eq!(value(&world, A), acknowledged);
+        assert!(!world.results.contains_key("damaged"));
+    }
+}
+
+#[test]
+fn write_that_had_a_quorum_stays_lost_when_both_copies_are_damaged() {
+    let mut world = power_cut(Planted::Nothing, &[A, B], &[]);
+    world.may_be_lost = true;
+    [A, B, C].into_iter().for_each(|d| world.restart(d));
+    let h = attach(&mut world);
+    world.run_until("compared", |world| {
+        let group = world.status(h).remove(0);
+        group.phase == GroupPhase::Reconciling && group.members.iter().any(|member| member.lacking_blocks > 0)
+    });
+    [A, B].into_iter().for_each(|d| world.rot(d, BLOCK));
+    assert!(read_ends(&mut world, h, BLOCK));
+    assert_eq!(world.results.get("damaged"), Some(&1));
+    let held = &world.devices[C].blocks[&(ChunkIndex(0), Layer(0), BLOCK)];
+    assert_eq!(held.state.content, Content::Damaged);
+}
+
+/// c is ejected, and a block is damaged on a. Then b reboots, and c is rebuilt from a.
+fn good_copy_reboots(planted: Planted) -> World {
+    let mut world = written(planted);
+    world.may_be_lost = true;
+    eject(&mut world, C);
+    write(&mut world, 0, BLOCK, 1);
+    world.rot(A, BLOCK);
+    world.crash(B);
+    come_back(&mut world, 0, C);
+    tell_for_a_while(&mut world, 0);
+    world.run_until("c replaces b", |world| is_in_sync(world, C) && !is_in_sync(world, B));
+    world
+}
+
+#[test]
+fn read_of_a_damaged_block_waits_while_the_good_copy_reboots() {
+    let mut world = good_copy_reboots(Planted::Nothing);
+    write(&mut world, 0, 5, 1);
+    assert!(!read_ends(&mut world, 0, BLOCK));
+    let wait = world.run_until_wait(0);
+    assert_eq!(
+        (wait.cause, wait.awaited),
+        (WaitCause::DamagedBlocks, vec![world.devices[B].id])
+    );
+    come_back(&mut world, 0, B);
+    check_healed(&mut world, 0);
+    assert!(!world.results.contains_key("damaged"));
+
+    let mut world = good_copy_reboots(Planted::DamagedReadFailsEarly);
+    read_ends(&mut world, 0, BLOCK);
+    assert_eq!(world.results.contains_key("damaged"), BUILT_IN);
+}
+
+#[test]
+fn read_of_a_damaged_block_fails_when_the_wait_is_ended() {
+    let mut world = good_copy_reboots(Planted::Nothing);
+    assert!(!read_ends(&mut world, 0, BLOCK));
+    world.end_wait(0);
+    world.run_until("the read has failed", |world| world.is_idle(0));
+    assert!(read_ends(&mut world, 0, BLOCK), "the next read does not wait again");
+    assert_eq!(world.results.get("damaged"), Some(&2));
+}

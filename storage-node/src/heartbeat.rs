@@ -14,7 +14,7 @@ use std::time::Duration;
 use cairn_api::client::Heartbeats;
 use cairn_api::limits::DAMAGED_VOLUMES_MAX;
 use cairn_api::{ClientError, Code, MetaClient, admin, internal};
-use cairn_proto::ids::{ClusterIncarnation, DeviceId, Epoch, Generation, GroupId, GroupIndex, VolumeId};
+use cairn_proto::ids::{ClusterIncarnation, CommitSeq, DeviceId, Epoch, Generation, GroupId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::limits::PINGING_CLIENTS_MAX;
 use cairn_proto::message::Holder;
@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::config::NodeConfig;
 use crate::driver::WriteCache;
 use crate::hardware::DiskHardware;
-use crate::host::{HeldReplica, HostStatus, ScrubStatus};
+use crate::host::{CommitVerdict, HeldReplica, HostStatus, ScrubStatus};
 use crate::process::RepairTasks;
 use crate::process::device::{Device, Phase, random};
 use crate::smart::SmartMonitor;
@@ -63,9 +63,6 @@ pub(crate) struct Reporter {
     /// The node id that the metadata service assigned at registration, and the devices that were registered. `None` if
     /// the node must register.
     registered: Option<(u64, Vec<DeviceId>)>,
-    /// Devices that have lost acknowledged writes, according to the metadata service's response to a registration. The
-    /// node registers again to confirm that it knows of the loss.
-    lost_writes: Vec<DeviceId>,
     interval: Duration,
     disks: DiskHardware,
     smart: SmartMonitor,
@@ -113,7 +110,6 @@ impl Reporter {
             instance_id,
             rejected: BTreeMap::new(),
             registered: None,
-            lost_writes: Vec::new(),
             interval: INTERVAL,
             disks: DiskHardware::default(),
             smart: SmartMonitor::new(&config.smart_dir),
@@ -161,8 +157,8 @@ impl Reporter {
         self.interval
     }
 
-    /// Runs one reporting round. Registers the node if it is unregistered or its set of devices has changed, then sends
-    /// a heartbeat and any reports that the response requests.
+    /// Runs one reporting round. Registers the node if it is unregistered, its set of devices has changed, or a device
+    /// is unverified. Then sends a heartbeat and any reports that the response requests.
     pub(crate) async fn report(&mut self, devices: &mut [Device]) {
         let served: Vec<DeviceId> = devices
             .iter()
@@ -178,7 +174,13 @@ impl Reporter {
         refresh_statuses(devices).await;
         self.propagate_incarnation(devices);
         let known = self.registered.as_ref().is_some_and(|(_, known)| *known == served);
-        let outcome = if known {
+        let running = devices
+            .iter()
+            .filter(|it| it.is_running() && it.unresponsive_since.is_none());
+        let needs_check = running
+            .filter_map(|it| it.last_status.as_ref())
+            .any(HostStatus::needs_check);
+        let outcome = if known && !needs_check {
             self.heartbeat(devices).await
         } else {
             // Send a heartbeat at once: a freshly started metadata server grants nothing until it has the inventories.
@@ -248,8 +250,8 @@ impl Reporter {
                 addresses: vec![self.advertised.clone()],
                 capacity_bytes: bytes(status.capacity_blocks),
                 used_bytes: bytes(status.used_blocks),
-                commit_seq: status.commit.0,
-                confirms_lost_writes: self.lost_writes.contains(&opened.identity.device),
+                commit_seq: status.reported_commit().0,
+                confirms_lost_writes: status.check.has_unreported_loss,
                 last_volume: status.last_volume.as_ref().map(Into::into),
                 cluster_id: opened.identity.cluster.0.to_vec(),
             });
@@ -263,7 +265,6 @@ impl Reporter {
             .register_node(self.registration(registrations.clone()))
             .await?;
         self.check_response(&response.incarnation, devices)?;
-        let confirmed = self.lost_writes.len();
         for outcome in response.devices {
             let sent = registrations.iter().find(|it| it.id == outcome.id);
             let is_meant = |device: &&mut Device| id_of(device).map(internal::DeviceId::from) == outcome.id;
@@ -273,19 +274,15 @@ impl Reporter {
             if !outcome.code.is_empty() {
                 pending.retain(|id| Some(*id) != id_of(device));
                 self.handle_withheld(device, sent, outcome);
-            } else if let Some(id) = id_of(device).filter(|id| outcome.lost_writes && !self.lost_writes.contains(id)) {
-                self.lost_writes.push(id);
-                tracing::error!(
-                    path = %device.path.display(),
-                    "the device has lost writes that it had acknowledged: its disk or write cache is unreliable"
-                );
+            } else {
+                pass_verdict(device, sent, &outcome);
             }
         }
         let id = response.node_id;
         if id != 0 {
             tracing::info!(node = self.name, id, devices = pending.len(), "registered");
         }
-        self.registered = (id != 0 && self.lost_writes.len() == confirmed).then_some((id, pending));
+        self.registered = (id != 0).then_some((id, pending));
         self.usage.clear();
         self.set_interval(response.heartbeat_interval_ms);
         Ok(())
@@ -424,6 +421,26 @@ impl Reporter {
     }
 }
 
+/// Passes `device` the `outcome` of its registration `sent`. The device stays unverified until it has stored a verdict
+/// that it has lost nothing, or that its loss is recorded (rule FD2).
+fn pass_verdict(device: &Device, sent: &internal::RegisterDevice, outcome: &internal::DeviceOutcome) {
+    let verdict = CommitVerdict {
+        commit: CommitSeq(sent.commit_seq),
+        confirms_loss: sent.confirms_lost_writes,
+        has_lost_writes: outcome.lost_writes,
+    };
+    if verdict.is_new_loss() {
+        tracing::error!(
+            path = %device.path.display(),
+            "the device has lost writes that it had acknowledged: its disk or write cache is unreliable"
+        );
+    }
+    if let Phase::Running(thread) = &device.phase {
+        // If the thread is stuck, the node registers again when it responds.
+        thread.store_verdict(verdict);
+    }
+}
+
 /// Returns the id of a device, or `None` if it has never been opened.
 fn id_of(device: &Device) -> Option<DeviceId> {
     device.opened.map(|opened| opened.identity.device)
@@ -495,7 +512,7 @@ fn report_of(device: &Device, disks: &DiskHardware, smart: &SmartMonitor) -> Opt
         id: Some(id_of(device)?.into()),
         capacity_bytes: bytes(status.capacity_blocks),
         used_bytes: bytes(status.used_blocks),
-        commit_seq: status.commit.0,
+        commit_seq: status.reported_commit().0,
         last_volume_id: status.last_volume.as_ref().map_or(0, |last| last.volume.0),
         inventory_digest: status.inventory_digest,
         failed: status.failed.is_some(),
@@ -643,8 +660,6 @@ impl HeldReplica {
 
 #[cfg(test)]
 mod tests {
-    use cairn_proto::ids::CommitSeq;
-
     use super::*;
 
     /// A device whose thread has ended after it had said this.
@@ -685,6 +700,7 @@ mod tests {
             compression_rate: 0,
             compression_lag: Duration::ZERO,
             commit: CommitSeq(1),
+            check: Default::default(),
             failed: None,
             inventory_digest: 0,
             incarnation: None,

@@ -10,13 +10,16 @@ use bytes::Bytes;
 use cairn_proto::block::{ApplyMode, BlockState, Content, Cursor, Run};
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskError, DiskOp, DiskToken};
+use cairn_proto::doubt::Doubts;
 use cairn_proto::ids::{ChunkIndex, CommitSeq, Generation, GroupId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::{StampedTable, ViewTable};
 use cairn_storage_node::host::{HeldReplica, Membership, ReplicaStore};
-use cairn_storage_node::store::api::{DamagedBlock, Note, NoteSubject, ScrubState, WriteContent};
+use cairn_storage_node::store::api::{
+    CommitCheck, DamagedBlock, DoubtTable, Note, NoteSubject, ScrubState, WriteContent,
+};
 use cairn_storage_node::store::{StoreAction, StoreError, StoreReply, StoreRequest, Ticket, ViewUsage};
 use cairn_testkit::rng::Rng;
 
@@ -33,6 +36,7 @@ pub struct Kept {
     replicas: BTreeMap<GroupId, Membership>,
     notes: BTreeMap<NoteSubject, Note>,
     tables: BTreeMap<VolumeId, StampedTable>,
+    doubts: DoubtTable,
     pub(super) whole: BTreeMap<GroupId, Version>,
     /// Each block in the view where it was born.
     blocks: BTreeMap<Place, (BlockState, Bytes)>,
@@ -71,6 +75,7 @@ impl ModelStore {
                     kept.commit += 1;
                 }
             }
+            kept.doubts.record_start(CommitSeq(kept.commit));
             kept.commit
         };
         ModelStore {
@@ -163,6 +168,7 @@ impl Kept {
             StoreRequest::DropReplica { group, .. } => {
                 self.replicas.remove(&group);
                 self.whole.remove(&group);
+                self.doubts.remove(group);
                 self.notes.remove(&NoteSubject::Group(group));
                 self.blocks.retain(|place, _| place.0 != group);
             }
@@ -243,6 +249,7 @@ impl Kept {
                     }
                 }
             }
+            StoreRequest::ChangeDoubts(change) => self.doubts.apply(CommitSeq(self.commit + 1), change, &self.replicas),
             StoreRequest::SaveScrub { .. } => {}
             StoreRequest::Read { .. }
             | StoreRequest::Collect { .. }
@@ -346,7 +353,9 @@ impl Kept {
             .get(&NoteSubject::Group(group))
             .zip(self.replicas.get(&group));
         if held.is_none_or(|(note, held)| (note.incarnation, held.epoch) <= (config.incarnation, new.epoch)) {
-            self.replicas.insert(group, new);
+            if self.replicas.insert(group, new).is_none() {
+                self.doubts.record_creation(CommitSeq(self.commit + 1), group, new.role);
+            }
             self.notes.insert(NoteSubject::Group(group), config);
         }
     }
@@ -580,6 +589,14 @@ impl ReplicaStore for ModelStore {
             epoch: membership.epoch,
         };
         kept.replicas.iter().map(held).collect()
+    }
+
+    fn doubts(&self, group: GroupId) -> Doubts {
+        self.kept.borrow().doubts.get(group).cloned().unwrap_or_default()
+    }
+
+    fn commit_check(&self) -> CommitCheck {
+        self.kept.borrow().doubts.check()
     }
 
     fn note(&self, subject: NoteSubject) -> Option<Note> {

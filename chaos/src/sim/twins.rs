@@ -130,6 +130,7 @@ impl World {
             cluster: state.cluster(),
             displace: false,
             confirms_lost_writes: false,
+            known_commit: Default::default(),
         };
         let registration = RegisterNode {
             name: match plan.has_same_name {

@@ -11,7 +11,7 @@ use cairn_proto::descriptor::Descriptor;
 use cairn_proto::guests::Guest;
 use cairn_proto::identity::Serial;
 use cairn_proto::ids::{
-    ClientId, ClusterId, DeviceId, Generation, GuestTurn, Layer, Revision, TableRevision, Version, VolumeId,
+    ClientId, ClusterId, CommitSeq, DeviceId, Generation, GuestTurn, Layer, Revision, TableRevision, Version, VolumeId,
 };
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
@@ -722,6 +722,8 @@ pub struct DeviceEntry {
     /// Signed record of this device's addresses and keys, with which other devices connect to it to copy blocks
     /// directly during a repair. Without it, those blocks pass through the client.
     pub card: Option<Arc<DeviceCard>>,
+    /// The highest commit that the metadata servers know the device to have reached (rule FD3).
+    pub known_commit: CommitSeq,
 }
 
 /// The properties of a volume, as provided by the metadata servers.

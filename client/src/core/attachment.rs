@@ -195,6 +195,8 @@ impl ClientCore {
                 return self.handle_refusal(handle, why);
             }
         };
+        let known_commits = entries.iter().map(|entry| (entry.device, entry.known_commit));
+        coordinator.handle(now, replication::Event::KnownCommits(known_commits.collect()));
         coordinator.handle(now, replication::Event::Descriptor(Box::new(described.descriptor)));
         let size = ByteSize(self.volumes[&handle].layer.size());
         let capabilities = Capabilities::new(grant.capability, described.size, size);

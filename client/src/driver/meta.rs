@@ -21,7 +21,7 @@ use cairn_proto::codec::Reader;
 use cairn_proto::guests::{Claim, Ruling};
 use cairn_proto::guests::{ClaimKind, ClaimTerms, Guest, Verdict};
 use cairn_proto::ids::ClaimNumber;
-use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GuestTurn, Layer, Revision, VolumeId};
+use cairn_proto::ids::{ClientId, ClusterId, CommitSeq, DeviceId, Generation, GuestTurn, Layer, Revision, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
@@ -932,6 +932,7 @@ fn devices(devices: &[internal::DeviceRoute]) -> Result<Vec<DeviceEntry>, MetaEr
                 .filter_map(|key| Fingerprint::from_slice(key))
                 .collect(),
             card: DeviceCard::decode(&mut Reader::new(&device.card)).ok().map(Arc::new),
+            known_commit: CommitSeq(device.known_commit),
         })
     };
     devices.iter().map(entry).collect()

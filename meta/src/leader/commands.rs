@@ -71,6 +71,14 @@ impl Leader {
             Command::Node(NodeCommand::RegisterNode(register)) => {
                 for device in &mut register.devices {
                     device.displace = may_displace(&self.view(cx), &register.name, device.id.uuid)?;
+                    device.known_commit = self.known_commit(state, &device.id);
+                    let is_own = state
+                        .devices()
+                        .get(&device.id)
+                        .is_some_and(|it| it.principal == access.name);
+                    if device.confirms_lost_writes && is_own {
+                        self.forget_commits_after(&device.id, device.commit_seq);
+                    }
                 }
             }
             // Only exports that are down are removed, so forgetting their last report changes nothing if the command

@@ -7,7 +7,7 @@ use std::time::Duration;
 use cairn_api::Code;
 use cairn_api::admin::{DeviceCompression, DeviceMemory, DevicePerformance, DeviceScrub, WriteCache};
 use cairn_api::internal::DeviceHeartbeat;
-use cairn_proto::ids::{DeviceId, NodeId};
+use cairn_proto::ids::{CommitSeq, DeviceId, NodeId};
 use cairn_proto::time::Time;
 
 use crate::convert::single_line;
@@ -141,7 +141,9 @@ impl Leader {
             pages: (0, stamp),
             written: Time::ZERO,
         });
-        device.report = report;
+        // A device that was reopened reports the commit with which it started, before its registration is checked.
+        let commit_seq = device.report.commit_seq.max(report.commit_seq);
+        device.report = DeviceReport { commit_seq, ..report };
         let Some((was, at)) = device.inventory else {
             return true;
         };
@@ -153,6 +155,20 @@ impl Leader {
                 false => Duration::from_secs(count as u64),
             };
         (was.digest, was.deletions) != (stamp.digest, stamp.deletions) || (was != stamp && is_old)
+    }
+
+    /// Returns the highest commit that `device` is known to have reached, by the replicated state and the heartbeats.
+    pub fn known_commit(&self, state: &State, device: &DeviceId) -> CommitSeq {
+        let recorded = state.devices().get(device).map(|it| it.commit_seq);
+        let reported = self.report(device).map(|it| it.commit_seq);
+        recorded.max(reported).unwrap_or_default()
+    }
+
+    /// Lowers the commit from the heartbeats of `device`, which has lost all after `kept` and counts on from there.
+    pub(crate) fn forget_commits_after(&mut self, device: &DeviceId, kept: CommitSeq) {
+        if let Some(device) = self.term.devices.all.get_mut(device) {
+            device.report.commit_seq = device.report.commit_seq.min(kept);
+        }
     }
 
     /// Records the write cache mode, the I/O engine and the statistics from the heartbeat of a known device.
@@ -403,8 +419,6 @@ impl Leader {
 
 #[cfg(test)]
 mod tests {
-    use cairn_proto::ids::CommitSeq;
-
     use super::*;
     use crate::leader::testing::Rig;
     use crate::limits::NODE_SILENCE_MS;

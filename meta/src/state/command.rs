@@ -115,7 +115,7 @@ record! {
         pub capacity_bytes: u64,
         /// Bytes in use on the device.
         pub used_bytes: u64,
-        /// Commit sequence number (the device's counter of durable commits) found on the device when it was opened. A
+        /// The lowest commit with which the device has started since it was last checked, or else its current commit. A
         /// value lower than one reported earlier means that the device has lost writes.
         pub commit_seq: CommitSeq,
         /// Cluster that the device belongs to, or `None` if it has not joined one yet.
@@ -123,10 +123,11 @@ record! {
         /// Whether the device may be taken over from the node that registered it before, because the proposer considers
         /// that node dead.
         pub displace: bool,
-        /// Whether this node process has already been notified that the device's commit sequence number is lower than
-        /// the recorded one, and is registering again to confirm that. This rules out a delayed registration from an
-        /// earlier process, so the device has really lost data.
+        /// Whether the device has accepted that it has lost writes, and has marked its replicas. This rules out a
+        /// delayed registration, whose commit is merely out of date.
         pub confirms_lost_writes: bool,
+        /// The highest commit of the device that the proposer knows. Heartbeats are ahead of the replicated state.
+        pub known_commit: CommitSeq,
     }
 }
 

@@ -301,8 +301,8 @@ record! {
         pub used_bytes: u64,
         /// Whether the device is active, failed, replaced or removed.
         pub state: DeviceState,
-        /// Highest commit sequence number (the device's counter of durable commits) that the device has reported. A
-        /// lower number after a restart reveals lost writes.
+        /// Highest commit sequence number (the device's counter of durable commits) that the device has reported
+        /// since it last lost writes. A lower number after a restart reveals lost writes.
         pub commit_seq: CommitSeq,
         /// Whether the device has ever restarted with a lower commit sequence number (its counter of durable commits)
         /// than it had reported, meaning that it lost durable writes.

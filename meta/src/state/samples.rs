@@ -144,6 +144,7 @@ pub(crate) fn registration(id: DeviceId) -> DeviceRegistration {
         cluster: None,
         displace: false,
         confirms_lost_writes: false,
+        known_commit: Default::default(),
     }
 }
 

@@ -457,8 +457,8 @@ fn a_device_that_says_less_than_it_did_has_forgotten_something() {
         ..node("n1", [""; 3], vec![at(seq)])
     };
     assert!(
-        !fixture.registered(started(1, 0))[0].lost_writes,
-        "it was late: the device was not opened anew"
+        fixture.registered(started(1, 0))[0].lost_writes,
+        "the same process may have reopened the device"
     );
     assert!(!fixture.0.devices()[&device(1)].lost_writes);
     assert!(!fixture.registered(started(2, 50))[0].lost_writes);
@@ -468,14 +468,19 @@ fn a_device_that_says_less_than_it_did_has_forgotten_something() {
     for _lost_answer in 0..2 {
         assert!(fixture.registered(started(3, 49))[0].lost_writes);
     }
-    // The device has caught up meanwhile, with other commits.
-    let mut confirmed = started(3, 50);
+    let mut behind_heartbeat = started(3, 50);
+    behind_heartbeat.devices[0].known_commit = CommitSeq(51);
+    assert!(fixture.registered(behind_heartbeat)[0].lost_writes);
+    let mut confirmed = started(3, 49);
     confirmed.devices[0].confirms_lost_writes = true;
     assert!(fixture.registered(confirmed)[0].lost_writes);
-    assert_eq!(
-        fixture.0.devices()[&device(1)].commit_seq,
-        CommitSeq(50),
-        "what was known stays"
+    assert!(
+        !fixture.registered(started(4, 49))[0].lost_writes,
+        "the loss counts once"
+    );
+    assert!(
+        fixture.registered(started(5, 48))[0].lost_writes,
+        "another loss is noticed"
     );
     assert!(fixture.0.devices()[&device(1)].lost_writes);
     assert_eq!(

@@ -37,6 +37,8 @@ pub(super) enum ControlMessage {
     Revoked(oneshot::Sender<Vec<bytes::Bytes>>),
     /// Delivers the result of a TCP connection attempt to another device.
     PeerDialed(PeerId, io::Result<TcpStream>),
+    /// Delivers the metadata servers' verdict on whether the device has lost commits.
+    Verdict(crate::host::CommitVerdict),
     /// Starts a scrub of all data on the device.
     Scrub,
     /// Changes the settings for background work, such as the scrub and compaction rates.

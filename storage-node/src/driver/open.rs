@@ -121,12 +121,24 @@ fn log_damage(store: &Store) {
     let copies = counters.superblocks_damaged;
     let checkpoints = counters.checkpoints_damaged;
     let map_pages = counters.map_copies_damaged;
+    let device = store.identity().map(|identity| identity.device.uuid);
     if let Some(lost) = store.lost_parts().filter(|lost| lost.count > 0) {
-        let device = store.identity().map(|identity| identity.device.uuid);
         tracing::warn!(?device, "{lost}; check the disk");
     }
+    if counters.skipped_at_open > 0 {
+        tracing::info!(
+            ?device,
+            changes = counters.skipped_at_open,
+            "the last commit has incomplete data, as after a power failure; the other replicas decide on its writes"
+        );
+    }
+    if counters.lost_at_open > 0 {
+        tracing::error!(
+            ?device,
+            "the disk has corrupted or lost its last commit; its replicas are compared with the others; check the disk"
+        );
+    }
     if copies + checkpoints + map_pages > 0 {
-        let device = store.identity().map(|identity| identity.device.uuid);
         tracing::warn!(
             ?device,
             "found damaged metadata on the device: {copies} superblock copies, {checkpoints} checkpoints and \

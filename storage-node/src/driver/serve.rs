@@ -318,6 +318,7 @@ impl DeviceLoop {
                     let keys: usize = pages.iter().map(|page| cairn_proto::revoked::key_count(page)).sum();
                     self.metrics.revoked_keys.set(keys as f64);
                 }
+                ControlMessage::Verdict(verdict) => self.host.handle(self.now, HostEvent::Verdict(verdict)),
                 ControlMessage::Scrub => self.host.handle(self.now, HostEvent::Scrub),
                 // Send errors are ignored, because the requester may have stopped waiting.
                 ControlMessage::Status(reply) => drop(reply.send(self.status())),
@@ -453,7 +454,7 @@ impl DeviceLoop {
         tracing::info!(device = %self.device, %conn, address = self.address(conn), "closing the connection: {reason}");
         self.network.count_closed(match reason {
             CloseReason::BadFrame(_) => "bad-frame",
-            CloseReason::Refused(_) => "refused",
+            CloseReason::Refused(_) | CloseReason::LostCommits => "refused",
             CloseReason::NoHello(_) => "no-hello",
             CloseReason::Idle(_) => "idle",
             CloseReason::Unexpected(_) => "unexpected",

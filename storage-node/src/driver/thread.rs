@@ -194,6 +194,11 @@ impl DeviceThread {
         self.control.push(ControlMessage::Drop(incarnation, replicas))
     }
 
+    /// Passes the device the response to its registration. Returns `false` if the thread is stuck.
+    pub fn store_verdict(&self, verdict: crate::host::CommitVerdict) -> bool {
+        self.control.push(ControlMessage::Verdict(verdict))
+    }
+
     /// Starts a scrub of all data on the device, unless one is in progress. Returns `false` if the thread is stuck.
     pub fn scrub(&self) -> bool {
         self.control.push(ControlMessage::Scrub)

@@ -121,6 +121,8 @@ pub enum HostEvent {
     /// the device can reject replaced metadata servers. The node repeats this event until [`HostStatus::incarnation`]
     /// shows that the device has stored it.
     Incarnation(IncarnationCard),
+    /// The metadata servers have responded to the device's registration (rule FD2).
+    Verdict(super::CommitVerdict),
     /// An operator has requested a scrub of the whole device. A pass starts unless one is in progress.
     Scrub,
     /// The operator has changed the settings for background work. The wall-clock time in the new settings is ignored.
@@ -201,6 +203,8 @@ pub enum CloseReason {
     Revoked(Fingerprint),
     /// A root key that was trusted when the connection was opened is no longer trusted.
     RootReplaced,
+    /// The device has lost commits, which holders learn when they join again.
+    LostCommits,
 }
 
 impl fmt::Display for CloseReason {
@@ -217,6 +221,7 @@ impl fmt::Display for CloseReason {
             CloseReason::Unexpected(what) => write!(f, "protocol error: the client unexpectedly sent {what}"),
             CloseReason::Revoked(key) => write!(f, "credential key {key} was revoked"),
             CloseReason::RootReplaced => f.write_str("the cluster's root CA was replaced"),
+            CloseReason::LostCommits => f.write_str("the device has lost writes, so its replicas must be compared"),
             CloseReason::Flood => {
                 f.write_str("the client far exceeded the limit on in-flight requests that was set in the handshake")
             }
@@ -243,6 +248,8 @@ pub struct HostStatus {
     pub compression_rate: u64,
     /// Current commit sequence number of the store.
     pub commit: CommitSeq,
+    /// How far the metadata servers have checked that the device has lost no commits.
+    pub check: crate::store::CommitCheck,
     /// Error that stops the device from acknowledging writes, or `None` if it is healthy.
     pub failed: Option<String>,
     /// Hash of the set of replicas on the device, used to detect changes to the set.

@@ -2,6 +2,7 @@
 //! of a volume), `Join` (create or update a replica), `Confirm` (check that a writer is still current) and `Release`
 //! (detach).
 
+use cairn_proto::doubt::DoubtUpdate;
 use cairn_proto::ids::{ClientId, Correlation, GroupId, Version, VolumeId};
 use cairn_proto::message::{
     Confirm, Empty, Envelope, Failed, FailureKind, Hello, Holder, Join, Joined, Message, PeerLimits, Release,
@@ -16,7 +17,7 @@ use super::recovery::config_note;
 use super::reply::failed;
 use super::session::{Connection, Proof};
 use super::{CloseReason, ConnId, DeviceHost, HostAction, Membership, ReplicaStore, Request, Task};
-use crate::store::api::{StoreError, StoreRequest};
+use crate::store::api::{DoubtChange, StoreError, StoreRequest};
 
 impl<S: ReplicaStore> DeviceHost<S> {
     /// Handles the first message of a connection. Responds with the device's own hello, or rejects the peer and closes
@@ -236,7 +237,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let held = self.store.membership(group);
         let is_known = |held: Membership| order.is_lt() || (order.is_eq() && role == held.role);
         if held.is_some_and(is_known) && !underway {
-            return self.finish_join(request, group, false);
+            return self.finish_join(request, group, false, join.doubts);
         }
         if let Err(failed) = self.check_join(join) {
             return self.respond(request, Message::Failed(failed));
@@ -258,11 +259,24 @@ impl<S: ReplicaStore> DeviceHost<S> {
             epoch,
             config,
         };
-        let task = Task::Join { group, created };
+        let task = Task::Join {
+            group,
+            created,
+            update: join.doubts,
+        };
         self.submit(Some(*request), task, None, create);
     }
 
-    pub(super) fn finish_join(&mut self, request: &Request, group: GroupId, created: bool) {
+    /// Responds to a join whose replica exists, once `update` is durable.
+    pub(super) fn finish_join(&mut self, request: &Request, group: GroupId, created: bool, update: DoubtUpdate) {
+        if let Some(change) = self.doubt_change(group, update) {
+            let update = DoubtUpdate::Keep;
+            let task = Task::Join { group, created, update };
+            if matches!(change, DoubtChange::Settle(..)) {
+                self.settled_at = Some(self.now);
+            }
+            return self.submit(Some(*request), task, None, StoreRequest::ChangeDoubts(change));
+        }
         if created {
             self.stable_watermarks.remove(&group);
         }
@@ -276,7 +290,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             group: group.index,
             created,
             stable,
-            doubts: Default::default(),
+            doubts: self.store.doubts(group),
         };
         self.respond(request, Message::Joined(joined));
     }

@@ -10,6 +10,7 @@ mod compression;
 mod control;
 mod damage;
 mod data;
+mod doubts;
 mod fetch;
 mod frozen;
 mod homing;
@@ -37,6 +38,7 @@ pub use api::{
 pub use background::{BackgroundConfig, ScrubStatus};
 use background::{BackgroundScheduler, BackgroundTask};
 use cairn_proto::collections::Map;
+use cairn_proto::doubt::DoubtUpdate;
 use cairn_proto::frame::{Class, Flags};
 use cairn_proto::ids::{Correlation, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::keys::Fingerprint;
@@ -47,6 +49,7 @@ use cairn_proto::time::{Time, earliest};
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::TableStamp;
 use compact_read::FragmentedRanges;
+pub use doubts::CommitVerdict;
 use fetch::Fetches;
 use limits::{Medium, SCRUB_STEP_BLOCKS, SWEEP_INTERVAL};
 pub use policy::Policy;
@@ -105,7 +108,11 @@ enum Task {
     Join {
         group: GroupId,
         created: bool,
+        /// The update that is still to be made, once the replica exists.
+        update: DoubtUpdate,
     },
+    /// Stores the metadata servers' verdict on the device's commits.
+    Verdict(CommitVerdict),
     Write {
         group: GroupId,
         stable: Version,
@@ -195,6 +202,8 @@ pub struct DeviceHost<S = Store> {
     /// Time at which the clients that have volumes attached are next notified of those volumes' damaged blocks on this
     /// device.
     next_damage: Time,
+    /// Time at which a holder last settled doubts.
+    settled_at: Option<Time>,
     now: Time,
 }
 
@@ -228,6 +237,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             next_ticket: 0,
             next_sweep: now,
             next_damage: now,
+            settled_at: None,
             now,
         }
     }
@@ -259,6 +269,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             HostEvent::Background(config) => self.background.reconfigure(now, config),
             HostEvent::Incarnation(card) => drop(self.adopt_card(card)),
             HostEvent::Scrub => self.background.request_scrub(now),
+            HostEvent::Verdict(verdict) => self.handle_verdict(verdict),
         }
     }
 
@@ -348,6 +359,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             space: self.store.space(),
             compression_rate: self.background.config.compression_rate,
             commit: self.store.commit(),
+            check: self.store.commit_check(),
             failed: self.store.failed().map(|error| error.to_string()),
             incarnation: self.cards.durable.clone(),
             inventory_digest: digest(&replicas),
@@ -796,6 +808,7 @@ impl Task {
             Task::Card
             | Task::Revoked
             | Task::Server
+            | Task::Verdict(_)
             | Task::Seal(_)
             | Task::Drop
             | Task::Read { .. }

@@ -127,12 +127,15 @@ impl<S: ReplicaStore> DeviceHost<S> {
             layer,
             cut,
         } = snapshot;
-        let table = self.store.table(volume).map(|held| held.table);
-        let own = table
+        let group = GroupId { volume, index };
+        let held = self.store.table(volume);
+        let own = held
+            .filter(|held| !self.may_lack_origin_blocks(group, held.proof.origin))
+            .map(|held| held.table)
             .filter(|table| table.head() != layer)
             .and_then(|table| Some(table.view(layer)?.cut));
         let own = own.filter(|own| *own == cut || self.config.planted.is(Planted::ReadWithoutCut));
-        if own.is_some_and(|own| own <= self.store.synced_through(GroupId { volume, index })) {
+        if own.is_some_and(|own| own <= self.store.synced_through(group)) {
             return Ok(());
         }
         let message = format!(

@@ -29,6 +29,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             Task::Seal(holder) => return self.seal_stored(holder, reply),
             Task::Walk(group, walk) => return self.handle_walk_reply(group, walk, reply),
             Task::Card => return self.card_stored(&reply),
+            Task::Verdict(verdict) => return self.verdict_stored(verdict, &reply),
             Task::Revoked | Task::Server => return,
             Task::Background(kind) => {
                 self.background
@@ -66,7 +67,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
                     commit: host.store.commit(),
                     queue_us: micros(working.since.saturating_since(request.arrived)),
                     read_us: micros(host.now.saturating_since(working.since)),
-                    is_in_doubt: false,
+                    is_in_doubt: matches!(working.task, Task::Read { group, range, .. }
+                        if host.is_in_doubt(&request, group, range, &blocks)),
                     blocks,
                     bytes,
                 })
@@ -109,8 +111,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// it.
     fn durable_response(&mut self, working: &InFlightRequest, request: &Request, durable: Durable) -> Option<Message> {
         match working.task {
-            Task::Join { group, created } => {
-                self.finish_join(request, group, created);
+            Task::Join { group, created, update } => {
+                self.finish_join(request, group, created, update);
                 None
             }
             Task::Views(stamp) => Some(self.finish_table_change(request.holder, stamp)),

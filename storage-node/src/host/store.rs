@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use cairn_proto::disk::{DiskCompletion, DiskError};
+use cairn_proto::doubt::Doubts;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Epoch, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::level::Level;
@@ -13,7 +14,7 @@ use cairn_proto::views::{StampedTable, ViewTable};
 
 use super::api::{HeldReplica, MemoryStatus};
 use super::{DeviceHost, Task};
-use crate::store::api::{DamagedBlock, Note, NoteSubject, ScrubState};
+use crate::store::api::{CommitCheck, DamagedBlock, Note, NoteSubject, ScrubState};
 use crate::store::{
     CodecJob, CodecResult, CompactProgress, CompressedUsage, CompressionDemand, Counters, DeviceProfile, MemoryShare,
     Origin, ReplicaInfo, Space, Store, StoreAction, StoreRequest, StoreState, Ticket, ViewUsage,
@@ -61,6 +62,10 @@ pub trait ReplicaStore {
     fn membership(&self, group: GroupId) -> Option<Membership>;
     /// Returns the device's replicas, sorted by group.
     fn replicas(&self) -> Vec<HeldReplica>;
+    /// Returns the unsettled doubts about the replica of `group`.
+    fn doubts(&self, group: GroupId) -> Doubts;
+    /// Returns how far the metadata servers have checked that the device has lost no commits.
+    fn commit_check(&self) -> CommitCheck;
     /// Returns the note (a small durable metadata record) stored for `subject`.
     fn note(&self, subject: NoteSubject) -> Option<Note>;
     /// Returns the durably stored table of the snapshots of `volume`. See [`Store::table`].
@@ -324,6 +329,14 @@ impl ReplicaStore for Store {
             epoch: replica.epoch,
         };
         Store::replicas(self).map(held).collect()
+    }
+
+    fn doubts(&self, group: GroupId) -> Doubts {
+        Store::doubts(self, group).cloned().unwrap_or_default()
+    }
+
+    fn commit_check(&self) -> CommitCheck {
+        Store::commit_check(self)
     }
 
     fn note(&self, subject: NoteSubject) -> Option<Note> {

@@ -13,6 +13,7 @@ use cairn_proto::views::StampedTable;
 
 pub use crate::store::background::scrub::{DamagedBlock, DamagedMetadata, MetadataKind};
 pub use crate::store::background::window::DamageCause;
+pub use crate::store::doubts::{CommitCheck, DoubtChange, DoubtTable};
 pub use crate::store::format::note::{Note, NoteSubject};
 pub use crate::store::format::scrub_state::{ScrubCursor, ScrubState};
 
@@ -220,6 +221,8 @@ pub enum StoreRequest {
         /// Data returned by the read; see [`StoreReply::Read`].
         bytes: Vec<Bytes>,
     },
+    /// Changes the doubts about the device or one of its replicas.
+    ChangeDoubts(DoubtChange),
     /// Persists the scrub progress, so that it survives a restart.
     SaveScrub {
         /// Progress to persist. [`Store::scrub_state`](super::Store::scrub_state) returns it afterwards.

@@ -28,6 +28,7 @@ use crate::store::io::{Origin, Purpose};
 use crate::store::limits::{DEVICE_BLOCKS_MAX, GROWTH_BLOCKS_MIN, MemoryShare, REQUEST_BLOCKS_MAX, SHRINK_PAUSE};
 use crate::store::profile::Benchmark;
 use crate::store::read::{CollectRequest, Reads};
+use crate::store::recovery::LogEnd;
 use crate::store::space::{PageRead, PreallocReason};
 use crate::store::status::{LostParts, Space};
 
@@ -107,6 +108,7 @@ enum OpenStage {
 pub(crate) struct RecoveredState {
     pub(crate) cx: Context,
     pub(crate) log: LogPosition,
+    pub(crate) log_end: LogEnd,
     pub(crate) checkpoint: RecoveredCheckpoint,
     pub(crate) scrub: Scrub,
     pub(crate) lost_parts: LostParts,
@@ -117,7 +119,7 @@ impl Engine {
         Engine {
             compaction: Compaction::new(&found.cx.limits),
             cx: found.cx,
-            log: Log::new(found.log),
+            log: Log::new(found.log, found.log_end),
             checkpoints: Checkpoints::new(found.checkpoint),
             reads: Reads::default(),
             scrub: found.scrub,

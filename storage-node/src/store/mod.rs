@@ -6,6 +6,7 @@ mod background;
 pub(crate) mod codec;
 mod commit;
 mod context;
+mod doubts;
 mod engine;
 pub(crate) mod format;
 mod index;
@@ -23,11 +24,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use api::{
-    CompactProgress, CompressedUsage, CompressionDemand, CompressionPolicy, Note, NoteSubject, StoreAction, StoreError,
-    StoreReply, StoreRequest, Ticket, Urgency, ViewUsage,
+    CommitCheck, CompactProgress, CompressedUsage, CompressionDemand, CompressionPolicy, Note, NoteSubject,
+    StoreAction, StoreError, StoreReply, StoreRequest, Ticket, Urgency, ViewUsage,
 };
 pub use background::growth::growth_reserve_blocks;
 use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskGeometry};
+use cairn_proto::doubt::Doubts;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::level::Level;
@@ -361,6 +363,18 @@ impl Store {
     pub fn replica_of(&self, group: GroupId) -> Option<ReplicaInfo> {
         let replica = self.engine()?.cx.index.replicas().get(&group)?;
         Some(info(group, replica))
+    }
+
+    /// Returns the unsettled doubts about the replica of `group`, if there are any.
+    pub fn doubts(&self, group: GroupId) -> Option<&Doubts> {
+        self.engine()?.cx.index.doubts().get(group)
+    }
+
+    /// Returns how far the metadata servers have checked that the device has lost no commits.
+    pub fn commit_check(&self) -> CommitCheck {
+        self.engine()
+            .map(|engine| engine.cx.index.doubts().check())
+            .unwrap_or_default()
     }
 
     /// Returns the durable note (an opaque metadata blob) stored for `subject`.

@@ -2,8 +2,8 @@
 //! it.
 //!
 //! Recovery never writes. A log record is accepted if its successor exists, because only one batch is ever in flight.
-//! The last record is accepted only if all its data is intact, since it may belong to a batch that was being written
-//! when power failed. Such a batch was never acknowledged, and is discarded entirely.
+//! The last record may belong to a batch that was being written when power failed. So its changes apply only where
+//! their data is intact, and the other writes are recorded as doubts (rule FD1).
 
 mod log;
 mod map;
@@ -15,9 +15,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_proto::disk::{DiskCompletion, DiskGeometry};
+use cairn_proto::ids::CommitSeq;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 
+pub(crate) use self::log::LogEnd;
 use self::log::{LogCursor, LogRead, NextStep, ReadRecord, ReplayLoad};
 use self::map::MapRead;
 use self::reads::{BlockRead, ReadSet};
@@ -30,8 +32,7 @@ use crate::store::context::Context;
 use crate::store::engine::{Engine, RecoveredState};
 use crate::store::format::checkpoint_header::{CheckpointHeader, HeaderSlot};
 use crate::store::format::directory::{DirectoryEntry, decode_block};
-use crate::store::format::location::StoredBlock;
-use crate::store::format::record::{BatchHeader, LogAhead, Record};
+use crate::store::format::record::LogAhead;
 use crate::store::format::superblock::{
     Identity, PROBE_BLOCKS, Probe, Superblock, is_damaged, probe_places, probe_read,
 };
@@ -60,7 +61,7 @@ use crate::store::status::{LostParts, OpenError, OpenExpectation, Progress};
 ///    pages that they need have been loaded.
 /// 4. At the apparent end of the log, search for a later record. Finding one proves that an acknowledged record was
 ///    lost, and the device is refused.
-/// 5. Verify the data of the last record, and replay or discard that record.
+/// 5. Verify the data of the last record, and replay it without the changes whose data is damaged.
 /// 6. If blocks may have leaked and the index is small, scan the index to free them.
 ///
 /// The resulting `Engine` performs the first write, the batch that ends recovery. Recovery can therefore be interrupted
@@ -143,7 +144,8 @@ enum Phase {
     Pages(Vec<ReplayLoad>, VecDeque<ReadRecord>, NextStep),
     /// Reading the locations where a later record would be, to distinguish the end of the log from damage.
     ProbeAhead,
-    LastData(Vec<StoredBlock>),
+    /// Reading these device blocks, which hold the data of the last record.
+    LastData(Vec<u64>),
     /// Scanning the index to find leaked blocks.
     Sweep(Box<Sweep>),
 }
@@ -276,7 +278,7 @@ impl Recovery {
             Phase::RecordRest(places, first) => self.handle_record_rest(&places, &first, results),
             Phase::Pages(keys, records, after) => self.handle_pages(keys, records, after, results),
             Phase::ProbeAhead => self.handle_probe_ahead(results),
-            Phase::LastData(blocks) => self.handle_last_data(blocks, results),
+            Phase::LastData(places) => self.handle_last_data(places, results),
             Phase::Sweep(sweep) => Ok(self.continue_sweep(sweep, results)),
         }
     }
@@ -440,10 +442,9 @@ impl Recovery {
         self.read(recent);
     }
 
-    /// Builds the engine from the recovered state. `discarded` says whether the last batch of the log was dropped as
-    /// incomplete. `swept` holds the leaked blocks that a scan of the entire index found, or is `None` if no such scan
-    /// was completed.
-    fn finish(&mut self, discarded: bool, swept: Option<BTreeSet<u64>>) -> Outcome {
+    /// Builds the engine from the recovered state. `swept` holds the leaked blocks that a scan of the entire index
+    /// found, or is `None` if no such scan was completed.
+    fn finish(&mut self, swept: Option<BTreeSet<u64>>) -> Outcome {
         let superblock = self.superblock.expect("the superblock was read");
         let header = self.header();
         let mut loaded = std::mem::replace(&mut self.loaded, ReplayState::empty(&self.limits));
@@ -487,7 +488,9 @@ impl Recovery {
         };
         let mut io = std::mem::take(&mut self.io);
         io.counters.replayed = self.progress.batches;
-        io.counters.discarded_at_open = u64::from(discarded);
+        let log_end = loaded.log.end;
+        io.counters.skipped_at_open = log_end.skipped.len() as u64;
+        io.counters.lost_at_open = log_end.has_lost_commit.into();
         io.counters.blocks_swept = orphans.len() as u64;
         io.counters.superblocks_damaged = self.damaged_superblocks.len() as u64;
         io.counters.map_copies_damaged = loaded.map_copies_damaged;
@@ -504,6 +507,7 @@ impl Recovery {
                 space,
             },
             log: position,
+            log_end,
             checkpoint: RecoveredCheckpoint {
                 sequence: header.sequence,
                 covered: header.covered,
@@ -562,7 +566,13 @@ impl ReplayState {
         }
     }
 
-    fn apply(&mut self, header: &BatchHeader, records: &[Record]) -> Result<(), OpenError> {
+    fn apply(&mut self, batch: &ReadRecord) -> Result<(), OpenError> {
+        let ReadRecord {
+            header,
+            records,
+            doubts,
+        } = batch;
+        self.index.commit = CommitSeq(header.seq);
         let mut effects = Effects::default();
         for record in records {
             self.index.apply(record, &mut effects);
@@ -571,6 +581,10 @@ impl ReplayState {
                 // to read that page.
                 record.data(|block| effects.used.extend(block.location.places()));
             }
+        }
+        for (group, writes) in doubts {
+            // The doubts become durable with the next commit, which names the skipped records.
+            self.index.add_doubts(CommitSeq(header.seq + 1), *group, writes);
         }
         self.log_pages.push((header.seq, header.places.clone()));
         if let Some(group) = effects.miscounted {

@@ -408,8 +408,10 @@ pub struct Counters {
     pub map_bytes_resident: u64,
     /// Number of log batches replayed during recovery.
     pub replayed: u64,
-    /// 1 if recovery discarded the last batch because not all of it had reached the device, and otherwise 0.
-    pub discarded_at_open: u64,
+    /// Number of records of the last batch that recovery skipped, because their data did not match its checksums.
+    pub skipped_at_open: u64,
+    /// 1 if recovery found proof that the log has lost a commit at its end, and otherwise 0.
+    pub lost_at_open: u64,
     /// Number of damaged superblock copies found during recovery, which used a valid copy instead.
     pub superblocks_damaged: u64,
     /// Number of damaged superblock copies rewritten since opening.

@@ -714,6 +714,7 @@ fn entries(signer: &Signer, devices: &[(DeviceId, Device)]) -> Vec<DeviceEntry> 
         DeviceEntry {
             device: *device,
             addresses: known.addresses.clone(),
+            known_commit: known.commit_seq,
             keys: card.iter().flat_map(|card| card.keys()).copied().collect(),
             card,
         }

@@ -25,8 +25,8 @@ use cairn_proto::time::{Time, earliest};
 use cairn_proto::volume_report::VolumeReport;
 use cairn_storage_node::host::limits::HostLimits;
 use cairn_storage_node::host::{
-    BackgroundConfig, ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId, Policy,
-    RemotePeer, ReplicaStore,
+    BackgroundConfig, CommitVerdict, ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus,
+    PeerId, Policy, RemotePeer, ReplicaStore,
 };
 use cairn_storage_node::store::{NoteSubject, OpenError, OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 use cairn_testkit::rng::Rng;
@@ -157,8 +157,8 @@ pub struct NodeActor {
     caller: Caller,
     /// As meta calls it.
     registered: Option<NodeId>,
-    /// Whether meta has told this run that its device lost commits.
-    confirms_lost_writes: bool,
+    /// The commit in its latest registration, and whether that confirms a loss.
+    registering: (cairn_proto::ids::CommitSeq, bool),
     /// When it speaks to meta next.
     beat_at: Option<Time>,
     /// The call with its inventory that is in flight, and that request.
@@ -201,7 +201,7 @@ impl NodeActor {
             peers: BTreeMap::new(),
             links: BTreeMap::new(),
             registered: None,
-            confirms_lost_writes: false,
+            registering: Default::default(),
             beat_at: None,
             inventory: None,
             usage_call: None,
@@ -664,6 +664,7 @@ impl NodeActor {
         self.spread_incarnation(ctx);
         let Some(status) = self.status() else { return };
         let (capacity_bytes, used_bytes) = self.space(&status);
+        self.registering = (status.reported_commit(), status.check.has_unreported_loss);
         let setup = &self.setup;
         let name = Process::Node(setup.index).to_string();
         let device = DeviceRegistration {
@@ -671,10 +672,11 @@ impl NodeActor {
             addresses: vec![address_of(Process::Node(setup.index))],
             capacity_bytes,
             used_bytes,
-            commit_seq: status.commit,
+            commit_seq: status.reported_commit(),
             cluster: Some(setup.cluster),
             displace: false,
-            confirms_lost_writes: self.confirms_lost_writes,
+            confirms_lost_writes: status.check.has_unreported_loss,
+            known_commit: Default::default(),
         };
         let command = RegisterNode {
             domain: FailureDomain {
@@ -735,7 +737,7 @@ impl NodeActor {
 
     /// Sends a heartbeat, and in a seed about space the usage of its replicas.
     fn beat(&mut self, ctx: &mut Ctx<'_>) {
-        let (Some(node), Some(status)) = (self.registered, self.status()) else {
+        let (Some(node), Some(status)) = (self.registered, self.status().filter(|it| !it.needs_check())) else {
             return self.register(ctx);
         };
         let (capacity_bytes, used_bytes) = self.space(&status);
@@ -744,7 +746,7 @@ impl NodeActor {
             id: Some(id.into()),
             capacity_bytes,
             used_bytes,
-            commit_seq: status.commit.0,
+            commit_seq: status.reported_commit().0,
             last_volume_id: status.last_volume.as_ref().map_or(0, |last| last.volume.0),
             inventory_digest: status.inventory_digest,
             failed: status.failed.is_some(),
@@ -935,9 +937,15 @@ impl NodeActor {
                 ctx.note(format_args!("is registered as {node}: {devices:?}"));
                 // A device that another node serves still, as far as meta knows: later.
                 let is_refused = devices.iter().any(|device| device.refusal.is_some());
-                let must_confirm = !self.confirms_lost_writes && devices.iter().any(|device| device.lost_writes);
-                self.confirms_lost_writes |= must_confirm;
-                self.registered = (!is_refused && !must_confirm).then_some(node);
+                let verdict = CommitVerdict {
+                    commit: self.registering.0,
+                    confirms_loss: self.registering.1,
+                    has_lost_writes: devices.iter().any(|device| device.lost_writes),
+                };
+                if let (false, Stage::Serving(host)) = (is_refused, &mut self.stage) {
+                    host.handle(ctx.now, HostEvent::Verdict(verdict));
+                }
+                self.registered = (!is_refused).then_some(node);
                 self.beat_at = again;
             }
             Some(Answer::Heartbeat(response)) => self.handle_heartbeat_response(ctx, &response, sender),

@@ -9,6 +9,7 @@ use cairn_proto::disk::{DeviceBlock, DiskGeometry, DiskOp};
 use cairn_proto::ids::{Epoch, Generation, GroupId, Layer, Seq, Version, VolumeId};
 use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_storage_node::store::api::DoubtChange;
 use cairn_storage_node::store::api::WriteContent;
 use cairn_storage_node::store::inspect::inspect;
 use cairn_storage_node::store::{
@@ -121,6 +122,22 @@ fn compress(rig: &mut Rig, workload: &mut Workload, chunk: u32) {
     rig.compact_volume();
 }
 
+/// Writes a block and corrupts it, so that the next recovery skips the write.
+fn damage_last_commit(rig: &mut Rig, workload: &Workload) {
+    let head = rig.store.table(GROUP.volume).map_or(Layer(0), |held| held.table.head());
+    let version = Version::new(
+        Generation::new(workload.generation).unwrap(),
+        Seq::new(workload.seq * 16 + 15).unwrap(),
+    );
+    let range = range(5, 0, 1);
+    rig.call(write(head, range, version, DataKind::Repeated.data(range, version)));
+    let written = DataKind::Repeated.blocks(range, version);
+    let mut blocks = (0..GEOMETRY.blocks).map(DeviceBlock);
+    if let Some(at) = blocks.find(|at| rig.device.peek(*at)[..] == written) {
+        rig.device.flip_bit(at, 0);
+    }
+}
+
 /// Whether a compressed block on the device continues in a second container.
 fn has_continued_block(rig: &Rig) -> bool {
     (1..GEOMETRY.blocks)
@@ -142,12 +159,12 @@ fn put_note(subject: NoteSubject, words: &'static str) -> StoreRequest {
     }
 }
 
-fn story(seed: u64) -> Rig {
+fn story(seed: u64) -> (Rig, Workload) {
     let mut workload = Workload::new(300, 2);
     let mut prng = Prng::new(seed);
-    let mut work = |rig: &mut Rig, requests, cold_chunk| {
+    let mut work = |rig: &mut Rig, workload: &mut Workload, requests, cold_chunk| {
         create(rig, GROUP);
-        compress(rig, &mut workload, cold_chunk);
+        compress(rig, workload, cold_chunk);
         for _ in 0..requests {
             let request = workload.request_with_views(&mut prng, &rig.store, true, true);
             rig.call(request);
@@ -157,8 +174,10 @@ fn story(seed: u64) -> Rig {
     rig.store.raise_level(rig.now, FEATURE_LEVEL);
     rig.call(StoreRequest::SaveScrub { state: SCRUB });
     rig.call(put_note(NoteSubject::Server, "node-1"));
-    work(&mut rig, 20, 6);
+    work(&mut rig, &mut workload, 20, 6);
+    damage_last_commit(&mut rig, &workload);
     let mut rig = open(rig.device);
+    rig.call(StoreRequest::ChangeDoubts(DoubtChange::Mark(GROUP)));
     for subject in [NoteSubject::Cluster, NoteSubject::Revoked(1)] {
         rig.call(StoreRequest::PutNote {
             subject,
@@ -168,12 +187,12 @@ fn story(seed: u64) -> Rig {
             },
         });
     }
-    work(&mut rig, 40, 7);
+    work(&mut rig, &mut workload, 40, 7);
     come_and_go(&mut rig);
     rig.call(put_note(NoteSubject::Server, "node-2"));
     rig.call(StoreRequest::SaveScrub { state: SCRUB });
     rig.advance_time();
-    rig
+    (rig, workload)
 }
 
 /// All that a store holds. Each block is read, and compared with its version.
@@ -212,26 +231,52 @@ fn content(rig: &mut Rig) -> Vec<u8> {
     out
 }
 
+/// Returns the used blocks of `rig` after a damaged commit and a recovery that has ended before its checkpoint. Only
+/// then does the log have a batch that names skipped records.
+fn after_interrupted_recovery(mut rig: Rig, workload: &Workload) -> MemoryDevice {
+    damage_last_commit(&mut rig, workload);
+    let mut device = MemoryDevice::new(GEOMETRY);
+    for at in (0..GEOMETRY.blocks)
+        .map(DeviceBlock)
+        .filter(|at| !rig.store.is_free(*at))
+    {
+        device.poke(at, rig.device.peek(at));
+    }
+    let mut recovering = Rig::opening(device, rig.store.limits().clone(), 1);
+    while records_after(&recovering.device, rig.store.commit_seq().0).is_empty() {
+        assert!(recovering.step());
+    }
+    recovering.device
+}
+
+fn image_of(device: &MemoryDevice) -> Vec<u8> {
+    (0..GEOMETRY.blocks)
+        .flat_map(|at| *device.peek(DeviceBlock(at)))
+        .collect()
+}
+
+fn device_of(image: &[u8]) -> MemoryDevice {
+    let mut device = MemoryDevice::new(GEOMETRY);
+    for (at, block) in (0..).zip(image.chunks(BLOCK_BYTES)) {
+        device.poke(DeviceBlock(at), block.try_into().unwrap());
+    }
+    device
+}
+
 fn record() -> Samples {
     let known = known_types(decode_record);
     let mut fewest = known_types(decode_record);
-    for mut rig in (0..2000).map(story) {
+    for (rig, workload) in (0..2000).map(story) {
         let commit = rig.store.checkpointed().0;
-        let missing = &known
-            - &records_after(&rig.device, commit)
-                .iter()
-                .map(|record| record[0])
-                .collect();
-        if missing.is_empty() && commit > 0 && has_continued_block(&rig) {
-            let block = |at| {
-                if rig.store.is_free(at) {
-                    [0; BLOCK_BYTES]
-                } else {
-                    *rig.device.peek(at)
-                }
-            };
-            let image = (0..GEOMETRY.blocks).map(DeviceBlock).flat_map(block).collect();
-            return [("image".into(), image), ("content".into(), content(&mut rig))].into();
+        if commit == 0 || !has_continued_block(&rig) {
+            continue;
+        }
+        let device = after_interrupted_recovery(rig, &workload);
+        let missing = &known - &records_after(&device, commit).iter().map(|record| record[0]).collect();
+        if missing.is_empty() {
+            let image = image_of(&device);
+            let content = content(&mut open(device_of(&image)));
+            return [("image".into(), image), ("content".into(), content)].into();
         }
         fewest = std::cmp::min_by_key(fewest, missing, BTreeSet::len);
     }
@@ -253,10 +298,7 @@ fn the_device_of_each_level_is_read() {
     let mut formats =
         facts(types("record", decode_record as fn(&[u8]) -> _).chain(types("directory entry", decode_entry)));
     for (level, kept) in golden().recorded("device", record) {
-        let mut device = MemoryDevice::new(GEOMETRY);
-        for (at, block) in (0..).zip(kept["image"].chunks(BLOCK_BYTES)) {
-            device.poke(DeviceBlock(at), block.try_into().unwrap());
-        }
+        let mut device = device_of(&kept["image"]);
         for record in records_after(&device, 0) {
             let accepted = || accepted_values(&record, |changed| decode_record(&changed).is_ok());
             formats
@@ -288,7 +330,7 @@ fn the_device_of_each_level_is_read() {
 #[test]
 fn one_superblock_of_a_later_level_keeps_the_store_from_writing() {
     for copy in Superblock::copies(GEOMETRY.blocks) {
-        let mut device = story(1).device;
+        let mut device = story(1).0.device;
         set_level(&mut device, copy, FEATURE_LEVEL.next());
         let before = device.changes();
         let rig = open(device);

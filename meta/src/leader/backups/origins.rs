@@ -120,6 +120,7 @@ impl ClusterView<'_> {
             addresses: vec![mover.restore_address.clone()],
             keys: keys.map(|key| key.0.to_vec()).collect(),
             card: Vec::new(),
+            known_commit: 0,
             name: format!("mover {}", mover.host),
         }
     }

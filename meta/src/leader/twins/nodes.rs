@@ -212,7 +212,7 @@ impl Leader {
         let mut claim = registration.claim(IdentityKind::Device, id.uuid.to_string(), title, address);
         let registered = self.registered_device(id, known, node);
         let report = self.report(id);
-        let commit_seq = report.map_or(known.commit_seq, |it| it.commit_seq.max(known.commit_seq));
+        let commit_seq = self.known_commit(cx.state, id);
         let has_failed = report.is_some_and(|it| it.failed) && self.is_served(id, cx.now);
         let is_superseded = cx.state.devices().get(&device.id).is_some_and(|it| !it.is_in_use());
         let is_elsewhere = claim.claimant.location != registered.location;

@@ -116,6 +116,24 @@ fn a_restart_is_admitted_at_once_even_with_lost_writes() {
 }
 
 #[test]
+fn restart_is_checked_against_last_heartbeat_and_loss_resets_known_commit() {
+    let mut rig = cluster();
+    let known = |rig: &mut Rig| rig.call(|leader, cx| leader.known_commit(cx.state, &device(1))).0;
+    rig.disk(1).commit_seq = COMMIT + 5;
+    rig.pass(1);
+    rig.disk(1).commit_seq = COMMIT + 9;
+    rig.pass(1);
+    assert!(rig.state().devices()[&device(1)].commit_seq.0 <= COMMIT + 5);
+    // The device is reopened, and its heartbeat overtakes its registration.
+    rig.disk(1).commit_seq = COMMIT + 7;
+    rig.pass(1);
+    assert_eq!(known(&mut rig), COMMIT + 9);
+    rig.start_node(1);
+    assert!(rig.state().devices()[&device(1)].lost_writes);
+    assert_eq!(known(&mut rig), COMMIT + 7);
+}
+
+#[test]
 fn a_reboot_or_a_move_is_admitted_once_the_old_process_is_quiet() {
     let rebooted = Process {
         instance_id: 2,

@@ -140,19 +140,20 @@ impl State {
             )?;
         }
         let known = self.devices.get(&id);
-        // A run opens a device only once, so a lower commit sequence from the same run is just a delayed earlier
-        // message.
         let run = self.nodes[&node].run;
-        let known_before = known.filter(|known| known.run != run);
-        // This may be a delayed message from a run that has exited. Only a live run can confirm the loss.
-        if !device.confirms_lost_writes && known_before.is_some_and(|known| device.commit_seq < known.commit_seq) {
+        let known_commit = known.map(|known| known.commit_seq.max(device.known_commit));
+        // This may be a delayed message, so nothing changes until the device has marked its replicas and confirms.
+        if !device.confirms_lost_writes && known_commit.is_some_and(|known| device.commit_seq < known) {
             return Ok(true);
         }
-        let forgot_now = device.confirms_lost_writes && known_before.is_some();
-        let forgot = forgot_now || known.is_some_and(|known| known.lost_writes);
-        let commit_seq = known.map_or(device.commit_seq, |known| known.commit_seq.max(device.commit_seq));
-        let loss = known.filter(|_| forgot_now).map(|known| EventCause::CommitLost {
-            commit: known.commit_seq,
+        let forgot = device.confirms_lost_writes || known.is_some_and(|known| known.lost_writes);
+        // A device repeats its confirmation until it has stored the response.
+        let is_repeated = known.is_some_and(|known| known.lost_writes && known.commit_seq == device.commit_seq);
+        let loss = (device.confirms_lost_writes && !is_repeated).then(|| EventCause::CommitLost {
+            // A device may also have found by itself that it has lost the commit after its last one.
+            commit: known_commit
+                .unwrap_or_default()
+                .max(CommitSeq(device.commit_seq.0.saturating_add(1))),
         });
         let error = match (&loss, known) {
             (Some(loss), _) => loss.to_string(),
@@ -166,7 +167,7 @@ impl State {
             capacity_bytes: device.capacity_bytes,
             used_bytes: device.used_bytes,
             state: DeviceState::Active,
-            commit_seq,
+            commit_seq: device.commit_seq,
             lost_writes: forgot,
             problem: error,
             unresponsive: known.is_some_and(|known| known.unresponsive),
@@ -197,7 +198,7 @@ impl State {
             Some(former) if former != node => log(EventDetails::DeviceMoved { device: name.clone() }, None),
             Some(_) => {}
         }
-        if forgot_now {
+        if loss.is_some() {
             log(EventDetails::DeviceLostWrites { device: name.clone() }, loss);
         }
         if was_failed {
@@ -206,7 +207,7 @@ impl State {
                 Some(EventCause::NodeRestarted),
             );
         }
-        Ok(forgot_now)
+        Ok(device.confirms_lost_writes)
     }
 
     /// Returns the initial `DeviceAttributes` of a newly formatted disk. The disk keeps the storage medium and

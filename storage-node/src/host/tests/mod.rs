@@ -3,6 +3,7 @@ mod background;
 mod compact_read;
 mod compression;
 mod damage;
+mod doubts;
 mod fencing;
 mod fetch;
 mod recovery;

@@ -185,7 +185,7 @@ fn only_a_join_makes_a_replica_and_it_says_so_once() {
         world.store_ends();
         let (answer, grant) = world.answer(conn).expect("it is answered");
         assert!(
-            matches!(answer, Message::Joined(joined) if joined.created == created),
+            matches!(&answer, Message::Joined(joined) if joined.created == created),
             "{answer:?}"
         );
         assert!(grant);

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use cairn_proto::capability::{Capability, ClusterKey, Grant, Rights};
 use cairn_proto::disk::{DiskCompletion, DiskError};
+use cairn_proto::doubt::Doubts;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
@@ -16,7 +17,8 @@ use cairn_proto::views::StampedTable;
 
 use crate::host::*;
 use crate::store::api::{
-    BlockState, DamagedBlock, Note, NoteSubject, ScrubState, StoreAction, StoreError, StoreReply, StoreRequest, Ticket,
+    BlockState, CommitCheck, DamagedBlock, DoubtTable, Note, NoteSubject, ScrubState, StoreAction, StoreError,
+    StoreReply, StoreRequest, Ticket,
 };
 use crate::store::{CompressionDemand, ViewUsage};
 
@@ -38,6 +40,7 @@ pub(super) struct HeldStore {
     pub(super) tables: BTreeMap<VolumeId, StampedTable>,
     pub(super) whole: BTreeMap<GroupId, Version>,
     pub(super) pages_left: bool,
+    pub(super) doubts: DoubtTable,
     pub(super) commit: u64,
     pub(super) failed: Option<DiskError>,
     pub(super) scrub: ScrubState,
@@ -85,6 +88,12 @@ impl ReplicaStore for HeldStore {
             epoch: membership.epoch,
         };
         self.replicas.iter().map(held).collect()
+    }
+    fn doubts(&self, group: GroupId) -> Doubts {
+        self.doubts.get(group).cloned().unwrap_or_default()
+    }
+    fn commit_check(&self) -> CommitCheck {
+        self.doubts.check()
     }
     fn note(&self, subject: NoteSubject) -> Option<Note> {
         self.notes.get(&subject).cloned()
@@ -175,6 +184,9 @@ impl HeldStore {
                                 .into_iter()
                                 .map(|(index, version)| (GroupId { volume, index }, version)),
                         );
+                    }
+                    StoreRequest::ChangeDoubts(change) => {
+                        self.doubts.apply(CommitSeq(self.commit), change, &self.replicas);
                     }
                     StoreRequest::PutNote { subject, note } => drop(self.notes.insert(subject, note)),
                     StoreRequest::CreateReplica {

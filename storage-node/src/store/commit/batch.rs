@@ -28,12 +28,14 @@ use crate::store::commit::plan::{
 };
 use crate::store::commit::staging::{Staging, has_ample_space};
 use crate::store::context::Context;
+use crate::store::doubts::DoubtChange;
 use crate::store::format::entry::{Entry, Hole, UniformHole};
 use crate::store::format::record::{BatchHeader, Extent, MarkerKind, Record, body_capacity};
 use crate::store::index::Effects;
 use crate::store::index::load::{PendingRecords, RequestKind};
 use crate::store::io::{Lane, Origin, Purpose, WriteList};
 use crate::store::limits::{LINGER_BLOCKS_MAX, LONG_WRITE_PART, UNSLICED_BATCH_SLICES};
+use crate::store::recovery::LogEnd;
 use crate::store::status::Counters;
 
 /// Write side of the log: the queue of requests waiting for a batch, and the batch in flight.
@@ -45,6 +47,8 @@ pub(crate) struct Log {
     position: LogPosition,
     /// Sequence number of the last commit found during recovery.
     recovered: u64,
+    /// The damage that recovery found at the end of the log, until the batch that records it is sent.
+    end: LogEnd,
     /// Time at which to write an empty batch. Its presence proves to recovery that the preceding batch was durable.
     confirm_at: Option<Time>,
     pub(crate) merges: MergeState,
@@ -83,12 +87,13 @@ pub(crate) struct DurableBatch {
 }
 
 impl Log {
-    pub(crate) fn new(position: LogPosition) -> Log {
+    pub(crate) fn new(position: LogPosition, end: LogEnd) -> Log {
         Log {
             queue: VecDeque::new(),
             batch: None,
             position,
             recovered: position.seq,
+            end,
             confirm_at: None,
             merges: MergeState::default(),
             staging: Staging::default(),
@@ -271,9 +276,9 @@ impl Log {
         }
     }
 
-    /// Writes the first commit batch after crash recovery. It overwrites any last batch that recovery discarded, so
-    /// that the discarded batch cannot reappear. It also zeroes the header of the unused checkpoint at block `erase`,
-    /// if given, so that a later recovery cannot choose that checkpoint after its blocks are reused.
+    /// Writes the first batch after crash recovery. It overwrites a torn record, and makes recovery's decisions about
+    /// the end of the log permanent. It also zeroes the header of the unused checkpoint at block `erase`, if given, so
+    /// that a later recovery cannot choose that checkpoint after its blocks are reused.
     pub(crate) fn end_recovery(&mut self, now: Time, cx: &mut Context, checkpoints: &Checkpoints, erase: Option<u64>) {
         // The erase is part of the batch and is issued first, so that the batch uses a flush that covers both writes.
         if let Some(place) = erase {
@@ -286,14 +291,22 @@ impl Log {
         }
     }
 
-    /// Sends a batch that changes nothing and contains only a marker record. Its presence in the log proves to recovery
-    /// that the preceding batch was durable.
+    /// Sends a batch that begins with a marker record. Its presence in the log proves to recovery that the preceding
+    /// batch was durable.
     fn send_marker(&mut self, now: Time, cx: &mut Context, checkpoints: &Checkpoints, kind: MarkerKind) {
         let mut building = BatchBuilder::default();
         building.drafts.push(Draft::Ready(Record::Marker {
             kind,
             recovered: self.recovered,
         }));
+        let skipped = std::mem::take(&mut self.end.skipped);
+        if !skipped.is_empty() {
+            building.drafts.push(Draft::Ready(Record::Skipped(skipped)));
+        }
+        if self.end.has_lost_commit {
+            let change = DoubtChange::MarkAll(CommitSeq(self.recovered));
+            building.drafts.push(Draft::Ready(Record::Doubts(change)));
+        }
         self.send(now, cx, checkpoints, building);
     }
 
@@ -318,6 +331,7 @@ impl Log {
             seq: self.position.seq + 1,
             checkpoint: checkpoints.sequence(),
             previous_crc: self.position.crc,
+            follows_loss: std::mem::take(&mut self.end.has_lost_commit),
             ahead: cx.space.advance(),
             places,
         };
@@ -385,6 +399,7 @@ impl Log {
         checkpoints.note_batch(batch.log.seq, batch.record_pages);
         let records = batch.records.records();
         let mut effects = Effects::with_capacity(batch.blocks as usize);
+        cx.index.commit = CommitSeq(batch.log.seq);
         records.iter().for_each(|record| cx.index.apply(record, &mut effects));
         cx.index.pack_oldest(cx.limits.open_pages_max());
         count_buffered(records, &mut cx.io.counters);
@@ -393,7 +408,7 @@ impl Log {
         }
         cx.io.counters.blocks_repaired += cx.index.note_repaired(records);
         cx.apply_effects(effects);
-        if !matches!(records, [Record::Marker { .. }]) {
+        if !matches!(records, [Record::Marker { .. }, ..]) {
             self.confirm_at = Some(now + cx.limits.confirm_after);
         }
         DurableBatch {

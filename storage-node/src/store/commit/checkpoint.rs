@@ -377,6 +377,9 @@ impl Checkpoints {
         self.log_page_count += pages;
         self.log_pages_since += pages;
         self.log_pages.push_back((commit, record_pages));
+        if let Some(checkpoint) = &mut self.in_progress {
+            checkpoint.header.last_durable = commit;
+        }
     }
 
     /// Starts a checkpoint as of log position `log` if one is due. No batch may be in flight.
@@ -418,6 +421,7 @@ impl Checkpoints {
             sequence: self.sequence + 1,
             covered: log.seq,
             covered_crc: log.crc,
+            last_durable: log.seq,
             ahead: cx.space.ahead(),
             directory: 0,
             directory_blocks: 0,

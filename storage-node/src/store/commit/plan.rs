@@ -380,6 +380,7 @@ impl Planner<'_> {
                 group, layer, range, ..
             } => self.plan_blocks(building, request, Target::new(*group, *layer, *range)),
             StoreRequest::SaveScrub { state } => Verdict::Accept(Plan::of(Record::Scrub(*state))),
+            StoreRequest::ChangeDoubts(change) => Verdict::Accept(Plan::of(Record::Doubts(*change))),
             StoreRequest::Read { .. }
             | StoreRequest::Collect { .. }
             | StoreRequest::Scrub { .. }

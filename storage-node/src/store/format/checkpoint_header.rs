@@ -33,6 +33,8 @@ pub(crate) struct CheckpointHeader {
     pub(crate) covered: u64,
     /// CRC of the log record of commit `covered`, or zero if there is none.
     pub(crate) covered_crc: u32,
+    /// Last commit that was durable when the header was written. The checkpoint may occupy blocks that it has freed.
+    pub(crate) last_durable: u64,
     /// Device locations at which the log continues after the checkpoint.
     pub(crate) ahead: LogAhead,
     /// Device location of the first block of the checkpoint's root (its top-level directory, a chain of blocks), or
@@ -122,6 +124,7 @@ impl CheckpointHeader {
         put_place(&mut out, self.ahead.next_run);
         out.put_u32(self.ahead.run_left);
         out.put_u32(self.map_page_blocks);
+        out.put_u64(self.last_durable);
         let mut block = BlockBuf::copied_from(&out);
         crc::put(&mut block, CRC_FIELD);
         block.freeze()
@@ -155,6 +158,7 @@ impl CheckpointHeader {
             sequence: reader.u64()?,
             covered: reader.u64()?,
             covered_crc: reader.u32()?,
+            last_durable: 0,
             ahead: LogAhead {
                 next: get_place(&mut reader)?,
                 run_left: 0,
@@ -173,6 +177,7 @@ impl CheckpointHeader {
         };
         (header.ahead.next_run, header.ahead.run_left) = (get_place(&mut reader)?, reader.u32()?);
         header.map_page_blocks = reader.u32()?;
+        header.last_durable = reader.u64()?;
         let page = u64::from(header.map_page_blocks);
         let fits = page.is_power_of_two() && (64..=MAP_PAGE_BLOCKS).contains(&page) && end / page <= MAP_PAGES_MAX;
         if !fits && (page, header.map_blocks) != (0, 0) {
@@ -221,6 +226,7 @@ mod tests {
             leaves: 3,
             map_blocks: 4,
             map_page_blocks: 64,
+            last_durable: 80,
             data_blocks: 5,
             index_blocks: 6,
             used_end: 20,

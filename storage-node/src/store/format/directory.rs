@@ -6,11 +6,15 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::codec::{DecodeError, Put, Reader};
-use cairn_proto::ids::{DeviceId, DeviceUuid, Epoch, Generation, GroupId, Incarnation, Layer, Version, VolumeId};
+use cairn_proto::doubt::{Doubt, Doubts};
+use cairn_proto::ids::{
+    CommitSeq, DeviceId, DeviceUuid, Epoch, Generation, GroupId, Incarnation, Layer, Version, VolumeId,
+};
 use cairn_proto::limits::BLOCK_BYTES;
 
 use super::crc;
 use crate::store::api::CompressedUsage;
+use crate::store::doubts::{CommitCheck, DoubtEntry, DoubtTable};
 use crate::store::format::map_journal::{HOME_BYTES, get_pointer, put_pointer};
 use crate::store::format::note::{Note, NoteSubject};
 use crate::store::format::place::{check_place, get_place, put_place};
@@ -59,6 +63,7 @@ pub(crate) enum DirectoryEntry {
     /// Flag: the free-space map may contain leaked blocks, which are marked as used but not referenced.
     Orphans,
     Recent(RecentEntry),
+    Doubts(DoubtEntry),
 }
 
 /// Packs the entries of a checkpoint's root (its top-level directory) into blocks, before device locations are assigned
@@ -124,6 +129,32 @@ impl DirectoryWriter {
         }
         if let Some(state) = index.scrub() {
             self.add(5, |out| state.encode(out));
+        }
+        self.doubts(index.doubts());
+    }
+
+    fn doubts(&mut self, table: &DoubtTable) {
+        let check = table.check();
+        if check != CommitCheck::default() {
+            self.add(22, |out| {
+                out.put_u64(check.unverified_since.map_or(0, |since| since.0));
+                out.put_u8(check.unverified_since.is_some().into());
+                out.put_u8(check.has_unreported_loss.into());
+                out.put_u8(check.has_ever_lost.into());
+            });
+        }
+        for (group, doubts) in table.iter() {
+            self.add(23, |out| {
+                put_group(out, *group);
+                out.put_u64(doubts.recorded_at.0);
+                out.put_u8(doubts.has_lost_commits.into());
+            });
+            for write in &doubts.writes {
+                self.add(24, |out| {
+                    put_group(out, *group);
+                    write.encode(out);
+                });
+            }
         }
     }
 
@@ -334,6 +365,7 @@ pub(crate) fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<Director
         }
         11 => DirectoryEntry::Note(NoteSubject::decode(&mut body)?, Note::decode(&mut body)?),
         5 => DirectoryEntry::Scrub(ScrubState::decode(&mut body)?),
+        22..=24 => DirectoryEntry::Doubts(decode_doubts(number, &mut body)?),
         _ => DirectoryEntry::Views(ViewsEntry::decode(number, &mut body)?),
     };
     body.finish()?;
@@ -357,6 +389,27 @@ fn decode_replica(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> 
         top: Layer(body.u32()?),
     };
     Ok(DirectoryEntry::Replica(group, replica, is_flagged))
+}
+
+fn decode_doubts(number: u8, body: &mut Reader<'_>) -> Result<DoubtEntry, DecodeError> {
+    if number == 22 {
+        let since = CommitSeq(body.u64()?);
+        return Ok(DoubtEntry::Check(CommitCheck {
+            unverified_since: body.bool("unverified")?.then_some(since),
+            has_unreported_loss: body.bool("unreported loss")?,
+            has_ever_lost: body.bool("former loss")?,
+        }));
+    }
+    let group = get_group(body)?;
+    if number == 24 {
+        return Ok(DoubtEntry::Write(group, Doubt::decode(body)?));
+    }
+    let doubts = Doubts {
+        recorded_at: CommitSeq(body.u64()?),
+        has_lost_commits: body.bool("lost commits")?,
+        writes: Vec::new(),
+    };
+    Ok(DoubtEntry::Replica(group, doubts))
 }
 
 fn decode_counts(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> {
@@ -385,7 +438,10 @@ fn decode_compressed(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeErro
 /// free-space map journal of `map_blocks` blocks.
 pub(crate) fn blocks_max(index: &Index, map_blocks: usize) -> u64 {
     let bytes = index.seals().len() * 16
-        + index.replicas().len() * REPLICA_ENTRY_BYTES
+        // A full device must be able to mark all its replicas.
+        + index.replicas().len() * (REPLICA_ENTRY_BYTES + DOUBTS_ENTRY_BYTES)
+        + index.doubts().writes() * DOUBT_ENTRY_BYTES
+        + CHECK_ENTRY_BYTES
         + index.notes().root_bytes()
         + index.layers().len() * VIEWS_ENTRY_BYTES_MAX
         + index.compressed().views * COMPRESSED_ENTRY_BYTES
@@ -424,6 +480,9 @@ pub(crate) fn recent_blocks_max(recent: &RecentChanges) -> u64 {
 
 const LEAF_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + 16;
 const REPLICA_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 32;
+const CHECK_ENTRY_BYTES: usize = HEAD_BYTES + 11;
+const DOUBTS_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 9;
+const DOUBT_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + Doubt::WIRE_BYTES;
 const COMPRESSED_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 20;
 const MAP_ENTRY_BYTES: usize = HEAD_BYTES + HOME_BYTES + 8;
 /// Size in bytes of the largest entry of a checkpoint's directory, apart from the variable-length ones for metadata

@@ -127,6 +127,7 @@ impl Formatter {
             leaves: 0,
             map_blocks: 0,
             map_page_blocks: 0,
+            last_durable: 0,
             data_blocks: 0,
             index_blocks: 0,
             used_end: SPACE_START + 2,

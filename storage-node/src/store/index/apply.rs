@@ -1,18 +1,20 @@
 //! Applies each type of log record to the index.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use cairn_proto::block::ApplyMode;
-use cairn_proto::ids::{Generation, Version, VolumeId};
+use cairn_proto::ids::{CommitSeq, Generation, GroupId, Version, VolumeId};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
 
 use crate::store::InlineVec;
+use crate::store::doubts::DoubtChange;
 use crate::store::format::entry::{Entry, Hole, UniformHole};
 use crate::store::format::note::NoteSubject;
 use crate::store::format::page::PlainPage;
-use crate::store::format::record::{BlockMove, Record, Target};
+use crate::store::format::record::{BlockMove, MarkerKind, Record, Target};
 use crate::store::index::change::{MergeCounts, PageEditor};
 use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, slot_of};
 use crate::store::index::containers::RemovedEntries;
@@ -72,6 +74,9 @@ impl Index {
                 config,
             } => {
                 self.notes.put(NoteSubject::Group(*group), config.clone());
+                if !self.has_replica(*group) {
+                    self.doubts.record_creation(self.commit, *group, *role);
+                }
                 let replica = self.replicas.entry(*group).or_default();
                 (replica.role, replica.epoch) = (*role, *epoch);
             }
@@ -88,7 +93,16 @@ impl Index {
             Record::Move { at, moves } if self.has_table(at.group) => self.move_shared(at, moves, effects),
             Record::Move { at, moves } => self.move_blocks(at, moves, effects),
             Record::Compress { at, moves } => self.move_into_containers(at, moves, effects),
-            Record::Marker { .. } => {}
+            Record::Marker {
+                kind: MarkerKind::Recovered,
+                recovered,
+            } => self.doubts.record_start(CommitSeq(*recovered)),
+            // Recovery has used the list of skipped records when it replayed the batch before.
+            Record::Marker { .. } | Record::Skipped(_) => {}
+            Record::Doubts(change @ DoubtChange::MarkAll(_)) if self.planted.is(Planted::LostCommitsUnmarked) => {
+                self.doubts.apply(self.commit, *change, &BTreeMap::<GroupId, ()>::new());
+            }
+            Record::Doubts(change) => self.doubts.apply(self.commit, *change, &self.replicas),
             Record::Scrub(state) => self.scrub = Some(*state),
             Record::Floor {
                 group,

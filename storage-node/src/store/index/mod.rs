@@ -30,10 +30,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeInclusive};
 
 use cairn_proto::block::ApplyMode;
-use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, Layer, Version, VolumeId};
+use cairn_proto::doubt::Doubt;
+use cairn_proto::ids::{ChunkIndex, CommitSeq, Epoch, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
 
+use crate::store::doubts::{DoubtEntry, DoubtTable};
 use crate::store::format::directory::DirectoryEntry;
 use crate::store::format::entry::Entry;
 use crate::store::format::record::{Record, Target};
@@ -107,6 +109,9 @@ pub(crate) struct Index {
     replicas: BTreeMap<GroupId, Replica>,
     notes: notes::Notes,
     tables: tables::Tables,
+    doubts: DoubtTable,
+    /// The commit whose records are being applied, or were applied last.
+    pub(crate) commit: CommitSeq,
     /// Number of replicas dropped since the device was opened.
     drops: u64,
     /// Data block counts for each snapshot and for the live volume state, per group. Entries whose counts are all zero
@@ -261,6 +266,8 @@ impl Record {
             | Record::Merge { .. }
             | Record::Reclaimed { .. }
             | Record::Marker { .. }
+            | Record::Skipped(_)
+            | Record::Doubts(_)
             | Record::Scrub(_) => None,
         }
     }
@@ -273,6 +280,8 @@ impl Index {
             replicas: BTreeMap::new(),
             notes: notes::Notes::default(),
             tables: tables::Tables::default(),
+            doubts: DoubtTable::default(),
+            commit: CommitSeq(0),
             layers: BTreeMap::new(),
             compressed: CompressedTotal::default(),
             pending_deletes: BTreeSet::new(),
@@ -325,6 +334,8 @@ impl Index {
             DirectoryEntry::PendingDelete(pending) => self.pending_deletes.insert(pending),
             DirectoryEntry::Orphans => !std::mem::replace(&mut self.has_orphans, true),
             DirectoryEntry::Recent(entry) => self.recent.restore(entry),
+            DirectoryEntry::Doubts(DoubtEntry::Replica(group, _)) if !self.has_replica(group) => false,
+            DirectoryEntry::Doubts(entry) => self.doubts.restore(entry),
             DirectoryEntry::Scrub(state) => self.scrub.replace(state).is_none(),
             // This entry belongs to the free-space map, not to the index.
             DirectoryEntry::MapJournal(..) => false,
@@ -338,6 +349,18 @@ impl Index {
 
     pub(crate) fn replicas(&self) -> &BTreeMap<GroupId, Replica> {
         &self.replicas
+    }
+
+    pub(crate) fn doubts(&self) -> &DoubtTable {
+        &self.doubts
+    }
+
+    /// Records that the replica of `group`, if it exists, may have lost `writes`, as of `commit`.
+    pub(crate) fn add_doubts(&mut self, commit: CommitSeq, group: GroupId, writes: &[Doubt]) {
+        if self.has_replica(group) && !self.planted.is(Planted::DoubtForgotten) {
+            let views = self.views(group.volume).clone();
+            self.doubts.add_writes(commit, group, writes, &views);
+        }
     }
 
     pub(crate) fn has_replica(&self, group: GroupId) -> bool {

@@ -41,6 +41,7 @@ impl Index {
         if self.replicas.remove(&group).is_some() {
             self.notes.remove(NoteSubject::Group(group));
             self.tables.remove_replica(group);
+            self.doubts.remove(group);
             self.take_counts(group);
             self.pending_deletes.insert(group);
         }

@@ -431,6 +431,8 @@ impl Index {
             | Record::Compress { .. }
             | Record::Merge { .. }
             | Record::Marker { .. }
+            | Record::Skipped(_)
+            | Record::Doubts(_)
             | Record::Scrub(_) => return,
         };
         self.loss_markers.note_write(at.key(), pages_mask(at.range));

@@ -138,6 +138,14 @@ pub fn inspect(
         );
         inspection.damage.add_metadata(DamageKind::MapPage, None, description);
     }
+    if engine.cx.io.counters.lost_at_open > 0 {
+        let description = format!(
+            "commit {} is corrupt or missing, and may have been acknowledged; when the device is next used, its \
+             replicas are compared with the others",
+            engine.log.recovered() + 1
+        );
+        inspection.damage.add_metadata(DamageKind::Log, None, description);
+    }
     let mut walk = Walk::new(&mut engine, reader, options, &mut inspection.damage, progress);
     let replicas = walk.replicas();
     let verified = walk.finish(&replicas);
@@ -187,7 +195,7 @@ fn contents(engine: &Engine, replicas: Vec<ReplicaSummary>, verified: Option<Ver
             last_commit: engine.log.recovered(),
             batches: engine.log.recovered() - checkpoint_commit,
             record_pages: engine.checkpoints.log_pages().count() as u64,
-            discarded: engine.cx.io.counters.discarded_at_open > 0,
+            skipped: engine.cx.io.counters.skipped_at_open,
         },
         space: engine.space(),
         scrub: engine.cx.index.scrub(),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use cairn_proto::disk::{DeviceBlock, DiskGeometry};
+use cairn_proto::doubt::Doubts;
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 
@@ -114,9 +115,8 @@ pub struct LogSummary {
     pub batches: u64,
     /// Number of log pages that the replayed batches occupy.
     pub record_pages: u64,
-    /// Whether recovery discarded a final batch because not all of its data had reached the device. Such a batch was
-    /// never acknowledged.
-    pub discarded: bool,
+    /// Number of changes in the last batch that recovery skips, because their data does not match its checksums.
+    pub skipped: u64,
 }
 
 /// Inspection result for one replica on the device.
@@ -129,6 +129,8 @@ pub struct ReplicaSummary {
     pub epoch: Epoch,
     /// Number of data blocks according to the replica's stored counter.
     pub blocks_counted: u64,
+    /// The writes that the replica may have lost.
+    pub doubts: Doubts,
     /// Statistics for each layer (the writes between two snapshots), obtained by scanning the replica's index.
     pub layers: Vec<LayerSummary>,
 }
@@ -167,6 +169,8 @@ pub enum DamageKind {
     Superblock,
     /// A checkpoint header, or the checkpoint that it refers to, is damaged.
     Checkpoint,
+    /// The last commit of the log is corrupt or missing.
+    Log,
     /// One copy of a free-space map page is damaged; the other copy is valid.
     MapPage,
     /// An index page or leaf is unusable, so the state of its blocks is unknown.
@@ -193,6 +197,7 @@ impl DamageKind {
         match self {
             DamageKind::Superblock => "superblock",
             DamageKind::Checkpoint => "checkpoint",
+            DamageKind::Log => "log",
             DamageKind::MapPage => "map_page",
             DamageKind::IndexPage => "index_page",
             DamageKind::Checksum => "checksum",

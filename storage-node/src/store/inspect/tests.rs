@@ -57,7 +57,7 @@ fn a_sound_device_is_counted_as_its_store_counts_and_nothing_is_written() {
     let used = inspection.checkpoints.iter().filter_map(slot).find(|found| found.used);
     assert_eq!(used.expect("one was used").commit, found.log.checkpoint_commit);
     assert_eq!(found.log.last_commit, rig.store.commit_seq().0);
-    assert!(!found.log.discarded);
+    assert_eq!(found.log.skipped, 0);
     assert_eq!((found.space.data, found.space.capacity), (space.data, space.capacity));
     assert_eq!(found.verified.unwrap().blocks, space.data);
     let [replica] = found.replicas.as_slice() else {
@@ -93,8 +93,8 @@ fn what_was_cut_off_by_a_power_failure_is_no_damage() {
         reopened.settle();
         assert_eq!(reopened.store.state(), StoreState::Open);
         assert_eq!(reopened.store.recovered_seq().0, expected.last_commit, "seed {seed}");
-        let discarded = reopened.store.counters().discarded_at_open > 0;
-        assert_eq!(discarded, expected.discarded, "seed {seed}");
+        let skipped = reopened.store.counters().skipped_at_open;
+        assert_eq!(skipped, expected.skipped, "seed {seed}");
     }
 }
 

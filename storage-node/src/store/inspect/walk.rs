@@ -109,6 +109,7 @@ impl<'a> Walk<'a> {
                 role: replica.role,
                 epoch: replica.epoch,
                 blocks_counted: replica.blocks,
+                doubts: self.engine.cx.index.doubts().get(*group).cloned().unwrap_or_default(),
                 layers: Vec::new(),
             })
             .collect();

@@ -3,14 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use cairn_proto::doubt::Doubt;
+use cairn_proto::ids::GroupId;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::planted::Planted;
+use cairn_proto::units::BlockRange;
 
 use super::reads::BlockRead;
 use super::{Outcome, Phase, Recovery};
 use crate::store::commit::LogPosition;
-use crate::store::format::location::StoredBlock;
-use crate::store::format::record::{BatchHeader, HeaderError, LogAhead, Record};
+use crate::store::format::entry::Entry;
+use crate::store::format::record::{BatchHeader, HeaderError, LogAhead, Record, Tag, Target};
 use crate::store::index::chunk::{ChunkKey, PageKey, PagePointer};
 use crate::store::index::{Effects, MissingPart};
 use crate::store::limits::{RECOVERY_READ_BLOCKS_MAX, REPLAY_BATCHES_MAX};
@@ -33,14 +36,60 @@ pub(super) struct LogRead {
     last: Option<ReadRecord>,
     /// Read-ahead cache of log blocks, by device location.
     cache: BTreeMap<u64, Bytes>,
+    pub(super) end: LogEnd,
+}
+
+/// The damage that recovery has found at the end of the log. The batch that ends recovery records it.
+#[derive(Debug, Default)]
+pub(crate) struct LogEnd {
+    /// The numbers of the last batch's records whose data is damaged, ascending.
+    pub(crate) skipped: Vec<u16>,
+    /// Whether a later batch was written completely, and the disk has corrupted or lost it.
+    pub(crate) has_lost_commit: bool,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct ReadRecord {
     pub(super) header: BatchHeader,
     pub(super) records: Vec<Record>,
-    /// Log position before this record, to return to if it is discarded.
-    before: LogCursor,
+    /// The writes that were removed from `records`.
+    pub(super) doubts: BTreeMap<GroupId, Vec<Doubt>>,
+}
+
+impl ReadRecord {
+    /// Removes the data of the records with the numbers `skipped`, so that their blocks keep what they had. The rest of
+    /// the batch stays valid, because each record was planned against the index as it was before the batch.
+    fn skip(&mut self, skipped: &[u16]) {
+        for (record, number) in std::mem::take(&mut self.records).into_iter().zip(0..) {
+            match record {
+                record if skipped.binary_search(&number).is_err() => self.records.push(record),
+                Record::Data { at, version, .. } => {
+                    let range = at.range;
+                    self.doubts.entry(at.group).or_default().push(Doubt { range, version });
+                }
+                Record::Copy { at, entries } => self.skip_copy(at, &entries),
+                Record::Move { .. } | Record::Compress { .. } => {}
+                record => self.records.push(record),
+            }
+        }
+    }
+
+    /// Keeps the holes and loss markers of a copy, and records a doubt for each run of data with one version.
+    fn skip_copy(&mut self, at: Target, entries: &[Entry]) {
+        let data_version = |entry: &Entry| entry.location().map(|_| entry.version());
+        let mut start = at.range.start();
+        for run in entries.chunk_by(|one, next| data_version(one) == data_version(next)) {
+            let range = BlockRange::new(at.range.chunk(), start, run.len() as u32).expect("a part of the range");
+            start = range.end();
+            match data_version(&run[0]) {
+                Some(version) => self.doubts.entry(at.group).or_default().push(Doubt { range, version }),
+                None => self.records.push(Record::Copy {
+                    at: Target { range, ..at },
+                    entries: run.to_vec(),
+                }),
+            }
+        }
+    }
 }
 
 /// An index leaf or page that is being read for replay.
@@ -66,13 +115,6 @@ pub(super) enum NextStep {
 const SHORT_BATCH_BLOCKS: u64 = 4;
 
 type Step = Result<Option<Outcome>, OpenError>;
-
-/// Returns the device blocks that hold `blocks`. A container that several of them share is listed once.
-fn places_of(blocks: &[StoredBlock]) -> impl Iterator<Item = u64> {
-    let mut previous = None;
-    let places = blocks.iter().flat_map(|block| block.location.places());
-    places.filter(move |place| previous.replace(*place) != Some(*place))
-}
 
 impl Recovery {
     /// Starts reading the next log record, unless it is already in the read-ahead cache.
@@ -114,7 +156,7 @@ impl Recovery {
         let first = cache.get(&next).expect("it was just read").clone();
         let peek = BatchHeader::peek(&first, self.header().device, self.end());
         let Some(peek) = peek.filter(|peek| (peek.seq, peek.places[0]) == (position.seq + 1, next)) else {
-            return self.apply_confirmed(NextStep::EndOfLog);
+            return self.handle_no_record(&first);
         };
         let rest = &peek.places[1..];
         let cached: Option<Vec<&[u8]>> = rest.iter().map(|place| Some(&cache.get(place)?[..])).collect();
@@ -142,7 +184,7 @@ impl Recovery {
         let before = self.loaded.place;
         let (header, crc, records) = match BatchHeader::decode(pages, self.end()) {
             Ok(decoded) => decoded,
-            Err(HeaderError::NotARecord) => return self.apply_confirmed(NextStep::EndOfLog),
+            Err(HeaderError::NotARecord) => return self.handle_no_record(pages),
             Err(error) => {
                 return Err(OpenError::Damaged {
                     description: format!("commit {} in the write-ahead log: {error}", before.position.seq + 1),
@@ -163,15 +205,32 @@ impl Recovery {
         let record = ReadRecord {
             header,
             records,
-            before,
+            doubts: BTreeMap::new(),
         };
         let log = &mut self.loaded.log;
+        if let (Some(last), [Record::Marker { .. }, Record::Skipped(skipped), ..]) =
+            (&mut log.last, &record.records[..])
+        {
+            last.skip(skipped);
+        }
         log.confirmed.extend(log.last.replace(record));
         if log.confirmed.len() >= REPLAY_BATCHES_MAX {
             return self.apply_confirmed(NextStep::Next);
         }
         self.read_record();
         Ok(None)
+    }
+
+    /// Ends the log at `pages`, which are not a valid record. A torn record was never acknowledged, but a corrupt one
+    /// may have been.
+    fn handle_no_record(&mut self, pages: &[u8]) -> Step {
+        let LogPosition { seq, crc } = self.loaded.place.position;
+        let header = self.header();
+        let tag = |follows_loss| Tag::new(header.device, seq + 1, crc, follows_loss);
+        // An earlier recovery may have found the corrupt sector, and overwritten it just before the power failed.
+        self.loaded.log.end.has_lost_commit =
+            tag(false).is_corrupt(pages) || tag(true).is_on_any(pages) || header.last_durable > seq;
+        self.apply_confirmed(NextStep::EndOfLog)
     }
 
     /// Checks that the record `header` was written when the latest checkpoint was the chosen one or its direct
@@ -263,14 +322,14 @@ impl Recovery {
                 return Ok(None);
             }
             let record = records.pop_front().expect("it has a front");
-            self.loaded.apply(&record.header, &record.records)?;
+            self.loaded.apply(&record)?;
             self.loaded.index.pack_oldest(self.limits.open_pages_max());
             self.progress.batches += 1;
         }
         match after {
             NextStep::Next => self.read_record(),
             NextStep::EndOfLog => self.probe_ahead(),
-            NextStep::Finish => return Ok(self.finish_replay(false)),
+            NextStep::Finish => return Ok(self.finish_replay()),
         }
         Ok(None)
     }
@@ -278,20 +337,15 @@ impl Recovery {
     /// Searches for a later record after the expected one was not found. If the expected record was in flight at the
     /// crash, nothing follows it, because only one batch is in flight at a time. If a later record exists, the expected
     /// one is damaged.
-    ///
-    /// The same search is done for the last record that was found. It may be a batch that an earlier recovery
-    /// discarded, if the batch that should have overwritten it was lost.
     fn probe_ahead(&mut self) {
-        let before = self.loaded.log.last.as_ref().map(|last| last.before);
-        let ahead = before.iter().chain([&self.loaded.place]).map(|from| &from.ahead);
-        let places: BTreeSet<u64> = ahead.flat_map(|ahead| ahead.places().chain([ahead.next])).collect();
+        let ahead = self.loaded.place.ahead;
+        let places: BTreeSet<u64> = ahead.places().chain([ahead.next]).collect();
         self.phase = Phase::ProbeAhead;
         self.read(places.into_iter().collect());
     }
 
     pub(super) fn handle_probe_ahead(&mut self, results: Vec<BlockRead>) -> Step {
         let here = self.loaded.place;
-        let before = self.loaded.log.last.as_ref().map(|last| last.before);
         let device = self.header().device;
         let end = self.end();
         for result in results {
@@ -302,15 +356,8 @@ impl Recovery {
             };
             // Use the record's intended location, not where it was found: a misdirected write may have landed on the
             // missing record.
-            let belongs = peek.places[0];
-            let lost = |from: &LogCursor| from.ahead.allows(belongs) && peek.seq >= from.position.seq + 2;
-            if lost(&here) {
+            if here.ahead.allows(peek.places[0]) && peek.seq >= here.position.seq + 2 {
                 return Err(self.log_damaged(here.position.seq + 1, here.ahead.next, peek.seq));
-            }
-            // A record intended for the end of the log may simply be the batch that was in flight.
-            let in_flight = (peek.seq, belongs) == (here.position.seq + 1, here.ahead.next);
-            if let Some(before) = before.filter(|before| lost(before) && !in_flight) {
-                return Err(self.log_damaged(before.position.seq + 1, before.ahead.next, peek.seq));
             }
         }
         self.read_last_data();
@@ -321,48 +368,55 @@ impl Recovery {
         OpenError::LogDamaged { place, commit, seen }
     }
 
-    /// Starts reading the data of the last log record, which is accepted only if that data is intact.
+    /// Starts reading the data of the last log record, in order to verify it.
     fn read_last_data(&mut self) {
-        let mut blocks = Vec::new();
-        let last = self.loaded.log.last.iter();
-        for record in last.flat_map(|last| &last.records) {
-            record.data(|block| blocks.push(block));
+        let mut places = Vec::new();
+        for record in self.loaded.log.last.iter().flat_map(|last| &last.records) {
+            record.data(|block| places.extend(block.location.places()));
         }
-        let wanted = places_of(&blocks).collect();
-        self.phase = Phase::LastData(blocks);
-        self.read(wanted);
+        // Several blocks may share a container.
+        places.dedup();
+        self.phase = Phase::LastData(places.clone());
+        self.read(places);
     }
 
-    pub(super) fn handle_last_data(&mut self, blocks: Vec<StoredBlock>, results: Vec<BlockRead>) -> Step {
-        let here = self.loaded.place;
-        let device = self.header().device;
-        let end = self.end();
-        let mut torn = false;
-        let mut confirmed = false;
-        let results: BTreeMap<u64, BlockRead> = places_of(&blocks).zip(results).collect();
-        let read = |place| results[&place].clone().ok();
-        for block in blocks {
-            // Unreadable data does not prove that the batch was never acknowledged. Accept the batch; reads of such a
-            // block will report it as damaged.
-            if block.location.places().any(|place| read(place).is_none()) || block.is_intact(read) {
-                continue;
-            }
-            torn = true;
-            // The next record may have been misdirected onto this data, which would prove that the batch was durable.
-            for content in block.location.places().filter_map(read) {
-                confirmed |= BatchHeader::peek(&content, device, end)
-                    .is_some_and(|peek| peek.seq > here.position.seq && peek.places[0] == here.ahead.next);
-            }
-        }
-        let believed = !torn || confirmed;
-        let Some(last) = self.loaded.log.last.take() else {
-            return Ok(self.finish_replay(false));
+    pub(super) fn handle_last_data(&mut self, places: Vec<u64>, results: Vec<BlockRead>) -> Step {
+        let Some(mut last) = self.loaded.log.last.take() else {
+            return Ok(self.finish_replay());
         };
-        if believed || self.limits.planted.is(Planted::SkipDataChecksum) {
-            self.load_pages(VecDeque::from([last]), NextStep::Finish);
-            return Ok(None);
+        let here = self.loaded.place;
+        let checkpoint = self.header();
+        let end = self.end();
+        let results: BTreeMap<u64, BlockRead> = places.into_iter().zip(results).collect();
+        let read = |place| results[&place].clone().ok();
+        let is_next_record = |content: Bytes| {
+            BatchHeader::peek(&content, checkpoint.device, end)
+                .is_some_and(|peek| peek.seq > here.position.seq && peek.places[0] == here.ahead.next)
+        };
+        let mut damaged = Vec::new();
+        let mut has_mismatch = false;
+        let mut has_misdirected_successor = false;
+        for (record, number) in last.records.iter().zip(0..) {
+            record.data(|block| {
+                let is_readable = block.location.places().all(|place| read(place).is_some());
+                if !is_readable || !block.is_intact(read) {
+                    damaged.push(number);
+                    has_mismatch |= is_readable;
+                    has_misdirected_successor |= block.location.places().filter_map(read).any(is_next_record);
+                }
+            });
         }
-        self.loaded.place = last.before;
-        Ok(self.finish_replay(true))
+        damaged.dedup();
+        // If the batch is known to have been durable, its bad data is ordinary damage. Skipping it would also bring
+        // back the blocks that it has freed, which the checkpoint may occupy. Read errors alone may be transient, and
+        // do not suggest that the batch is torn.
+        let was_durable = has_misdirected_successor || checkpoint.last_durable >= last.header.seq;
+        self.loaded.log.end.has_lost_commit |= has_misdirected_successor;
+        if has_mismatch && !was_durable && !self.limits.planted.is(Planted::SkipDataChecksum) {
+            last.skip(&damaged);
+            self.loaded.log.end.skipped = damaged;
+        }
+        self.load_pages(VecDeque::from([last]), NextStep::Finish);
+        Ok(None)
     }
 }

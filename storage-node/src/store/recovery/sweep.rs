@@ -17,8 +17,6 @@ use crate::store::space::bitmap::Bitmap;
 /// A scan of all index leaves and pages to find leaked blocks. It changes nothing until it is complete.
 #[derive(Debug)]
 pub(super) struct Sweep {
-    /// Whether recovery discarded the last batch of the log.
-    discarded: bool,
     end: u64,
     pass: Pass,
     /// Key of the next leaf to examine, or `None` after the last one.
@@ -51,9 +49,8 @@ enum Pass {
 struct SweepError;
 
 impl Sweep {
-    fn new(discarded: bool, end: u64) -> Sweep {
+    fn new(end: u64) -> Sweep {
         Sweep {
-            discarded,
             end,
             pass: Pass::Leaves,
             next: Some(ChunkKey::MIN),
@@ -182,7 +179,7 @@ impl Sweep {
 impl Recovery {
     /// Continues after log replay: starts the sweep for leaked blocks if there may be any, and otherwise finishes
     /// recovery.
-    pub(super) fn finish_replay(&mut self, discarded: bool) -> Option<Outcome> {
+    pub(super) fn finish_replay(&mut self) -> Option<Outcome> {
         // Load the map pages of the runs in which the log continues, and the last used page, which shows how much of a
         // file is in use.
         let map = &self.loaded.map;
@@ -197,9 +194,9 @@ impl Recovery {
             && map.used().all(|(page, ..)| map.resident().contains(&page));
         let lost = index.leaves().values().any(|leaf| leaf.state == LeafState::Lost);
         if self.is_inspection || !is_small || !index.has_orphans() || lost {
-            return Some(self.finish(discarded, None));
+            return Some(self.finish(None));
         }
-        self.continue_sweep(Box::new(Sweep::new(discarded, self.end())), Vec::new())
+        self.continue_sweep(Box::new(Sweep::new(self.end())), Vec::new())
     }
 
     pub(super) fn continue_sweep(&mut self, mut sweep: Box<Sweep>, results: Vec<BlockRead>) -> Option<Outcome> {
@@ -214,9 +211,9 @@ impl Recovery {
             }
             Ok(None) => {
                 let orphans = self.loaded.unmark_orphans(&sweep);
-                Some(self.finish(sweep.discarded, Some(orphans)))
+                Some(self.finish(Some(orphans)))
             }
-            Err(SweepError) => Some(self.finish(sweep.discarded, None)),
+            Err(SweepError) => Some(self.finish(None)),
         }
     }
 }

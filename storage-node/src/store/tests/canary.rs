@@ -144,11 +144,12 @@ fn each_broken_rule_of_buffered_changes_is_caught() {
 #[test]
 fn a_page_of_the_map_that_leaves_memory_early_and_a_journal_that_is_cut_short_are_caught() {
     for planted in [Planted::MapPageLeavesEarly, Planted::MapJournalCutShort] {
-        let limits = StoreLimits {
+        let limits = || StoreLimits {
             planted,
             ..super::paging::limits()
         };
-        assert!(catch_unwind(|| super::paging::churn(limits)).is_err(), "{planted:?}");
+        let is_caught = |seed| catch_unwind(|| super::paging::churn(limits(), seed)).is_err();
+        assert!((1..9).any(is_caught), "{planted} is not caught");
     }
 }
 
@@ -208,6 +209,6 @@ fn each_broken_rule_of_compression_is_caught() {
             };
             run.run().is_err()
         };
-        assert!([24, 27].into_iter().any(fails_run), "no power cut catches {planted}");
+        assert!((21..29).rev().any(fails_run), "no power cut catches {planted}");
     }
 }

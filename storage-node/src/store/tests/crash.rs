@@ -1,10 +1,11 @@
 //! Power is cut after every operation of the device, and what is recovered is compared with what must be there.
 
+use cairn_proto::doubt::Doubt;
 use cairn_proto::ids::{CommitSeq, Epoch};
 
 use super::model::*;
 use super::rig::*;
-use crate::store::api::{StoreError, StoreReply, StoreRequest};
+use crate::store::api::{DoubtChange, StoreError, StoreReply, StoreRequest};
 use crate::store::{StoreLimits, StoreState};
 use crate::testing::store::crash::brief;
 use crate::testing::{MemoryDevice, Prng};
@@ -35,12 +36,13 @@ impl History {
         Ok(())
     }
 
-    /// The state must be what was acknowledged, with any requests in flight done as a whole. Returns it.
-    fn check(&self, found: &Model) -> Result<(), String> {
+    /// The state must be what was acknowledged, with any requests in flight done, except for the `skipped` writes.
+    fn check(&self, found: &Model, skipped: &[Doubt]) -> Result<(), String> {
         for subset in 0..1u32 << self.open.len() {
             let mut expected = self.acknowledged.clone();
             let done = self.open.iter().enumerate().filter(|(i, _)| subset >> i & 1 == 1);
             done.for_each(|(_, (_, request))| expected.apply(request));
+            expected.skip(skipped, &self.acknowledged);
             if expected == *found {
                 return Ok(());
             }
@@ -90,7 +92,11 @@ fn check_recovered(device: &MemoryDevice, limits: &StoreLimits, seed: u64, histo
         return Err(format!("recovered commit {recovered}, acknowledged {}", history.commit));
     }
     let found = Model::observe(&mut rig)?;
-    history.check(&found)?;
+    if rig.has_lost_commits() {
+        return Err("a power cut was taken for a loss of commits".to_string());
+    }
+    let doubts = rig.store.doubts(GROUP).cloned().unwrap_or_default();
+    history.check(&found, &doubts.writes)?;
     rig.store.check_invariants();
     let data = rig.store.space().data;
     if !rig.counts_data(found.data_blocks()) {
@@ -139,6 +145,9 @@ pub(crate) fn crash_run(blocks: u64, limits: &StoreLimits, seed: u64, operations
         let recovered = check_recovered(&rig.device, limits, prng.below(u64::MAX), &history).map_err(words)?;
         if prng.chance(1, 40) {
             rig = recovered;
+            if let Some(recorded_at) = rig.store.doubts(GROUP).map(|doubts| doubts.recorded_at) {
+                rig.call(StoreRequest::ChangeDoubts(DoubtChange::Settle(GROUP, recorded_at)));
+            }
             history.acknowledged = Model::observe(&mut rig).map_err(words)?;
             history.commit = rig.store.commit_seq().0;
             history.open.clear();

@@ -11,6 +11,7 @@ mod compression;
 mod contradiction;
 mod crash;
 mod discards;
+mod doubts;
 mod exhaustive;
 mod faults;
 mod full;

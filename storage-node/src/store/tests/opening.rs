@@ -140,8 +140,8 @@ fn left(rig: &Rig, at: DeviceBlock, content: &[u8; BLOCK_BYTES]) -> MemoryDevice
     device
 }
 
-/// The batch that ends recovery ends in zeroes as the record does whose place it takes: of both writes together the
-/// first may become whole. It was never acknowledged, and the recovery that did not believe it had not told anybody
+/// The batch that ends recovery ends in the same padding as the record whose place it takes: of both writes together
+/// the first may become whole. It was never acknowledged, and the recovery that did not believe it had not told anybody
 /// yet.
 #[test]
 fn a_torn_record_that_the_end_of_recovery_has_made_whole_is_a_batch_in_flight_as_before() {
@@ -167,7 +167,7 @@ fn a_torn_record_that_the_end_of_recovery_has_made_whole_is_a_batch_in_flight_as
     assert_eq!(end, at);
     let mut whole = marker;
     whole[..SECTOR_BYTES].copy_from_slice(&torn[..SECTOR_BYTES]);
-    assert_eq!(whole, record, "a short record is zero beyond its first sector");
+    assert_eq!(whole, record, "a short record has only padding beyond its first sector");
     let device = left(&rig, at, &whole);
     let mut again = Rig::opening(device, StoreLimits::default(), 1);
     again.settle();

@@ -7,6 +7,7 @@ use super::rig::*;
 use crate::store::inspect::{DamageKind, InspectOptions, inspect};
 use crate::store::space::map::{MapPage, MapPointer};
 use crate::store::{StoreLimits, StoreReply, StoreState};
+use crate::testing::Prng;
 
 const BLOCKS: u64 = 16_000;
 const DATA: u32 = 8192;
@@ -71,8 +72,9 @@ pub(super) fn damage(rig: &mut Rig) -> Vec<DamageKind> {
 }
 
 /// Overwrites a device three times, with power cuts between. Every block stays accounted for.
-pub(super) fn churn(limits: StoreLimits) {
+pub(super) fn churn(limits: StoreLimits, seed: u64) {
     let mut rig = filled(limits);
+    rig.prng = Prng::new(seed);
     for round in 0..8 {
         let most = overwrite(&mut rig, 2 + round * 400..402 + round * 400);
         let counters = rig.store.counters();
@@ -91,7 +93,7 @@ fn few_pages_are_in_memory_and_every_block_is_accounted_for() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
-    churn(limits());
+    churn(limits(), 1);
 }
 
 #[test]

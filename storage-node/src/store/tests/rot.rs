@@ -519,11 +519,11 @@ fn the_images_have_records_of_several_pages_and_a_log_that_changed_its_run() {
     assert!(written(device).len() as u64 > 4 * u64::from(limits().run_blocks));
 }
 
-/// A batch is torn by a power cut and dropped when the device is opened. What is written over it is lost. Then writes
-/// are acknowledged, and power fails again: the dropped batch is there once more, and what was acknowledged must not
+/// A batch is torn by a power cut, and the batch that ends recovery is lost. Then writes are acknowledged, and power
+/// fails again: the torn batch looks like the last one once more, and what was acknowledged must not
 /// vanish. Once the checkpoint after opening is durable, nobody needs what was lost.
 #[test]
-fn a_dropped_batch_whose_successor_was_lost_is_found_out() {
+fn a_torn_batch_whose_successor_was_lost_is_found_out() {
     let mut found = 0;
     let mut survived = 0;
     for seed in 0..40 {
@@ -531,20 +531,16 @@ fn a_dropped_batch_whose_successor_was_lost_is_found_out() {
         rig.create();
         rig.write(0, 0, 3, 1);
         rig.submit(write_request(0, 10, 5, 2));
-        let torn = rig.device.in_flight().find_map(|op| match op {
-            DiskOp::Write { at, .. } => Some(*at),
-            _ => None,
-        });
-        let record = torn.expect("the batch is being written");
         // Its record is kept, with some of its data.
         let mut prng = Prng::new(seed);
         rig.device.power_cut_as(PowerCut::Blocks(0b01_0111), &mut prng);
         let mut rig = Rig::opening(rig.device, limits(), seed);
-        let overwrites = |op: &DiskOp| matches!(op, DiskOp::Write { at, .. } if *at == record);
+        let is_record =
+            |op: &DiskOp| matches!(op, DiskOp::Write { buffers, .. } if buffers[0].starts_with(b"CAIRNREC"));
         while rig.store.state() != StoreState::Open {
-            assert!(rig.step_with(|op| overwrites(op).then_some(Fault::LostWrite)));
+            assert!(rig.step_with(|op| is_record(op).then_some(Fault::LostWrite)));
         }
-        assert_eq!(rig.store.counters().discarded_at_open, 1);
+        assert_eq!(rig.store.counters().skipped_at_open, 1);
         let ticket = rig.submit(write_request(0, 10, 4, 3));
         while !rig.replies.contains_key(&ticket) {
             assert!(rig.step());

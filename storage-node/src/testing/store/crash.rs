@@ -2,8 +2,9 @@
 //!
 //! A seeded workload is run once to record the expected state after each commit. It is then run again, and power is cut
 //! at every operation: when it is submitted, when it completes, and when its result is acknowledged. Recovery must find
-//! exactly the state after the last acknowledged commit, or after one that adds complete requests of the one batch that
-//! was in flight. Power is also cut at every operation of recovery.
+//! exactly the state after the last acknowledged commit, or after the one batch that was in flight, without those of
+//! its writes that the store reports as in doubt. It must never conclude that it has lost commits. Power is also cut at
+//! every operation of recovery.
 
 use std::cell::Cell;
 use std::fmt;
@@ -670,7 +671,7 @@ impl Checker<'_> {
         } else if turn % self.run.resume_every == 1 && rig.store.counters().changes_buffered > 0 {
             // Without buffered changes all counts are exact.
             rig.merge();
-            self.check_content(&mut rig, &self.expected.after(commit))
+            self.check_commit(&mut rig, commit)
                 .map_err(|message| format!("after a merge: {message}"))?;
         }
         if turn.is_multiple_of(self.run.nested_every) || is_interrupted(&device) {
@@ -694,12 +695,39 @@ impl Checker<'_> {
             ));
         }
         let message = |message| format!("at commit {commit}, {acknowledged} being acknowledged: {message}");
-        self.check_content(rig, &self.expected.after(commit)).map_err(message)?;
+        if rig
+            .store
+            .doubts(GROUP)
+            .is_some_and(|it| it.recorded_at.0 <= acknowledged + 1)
+        {
+            return Err(message("an acknowledged write is in doubt".to_string()));
+        }
+        self.check_commit(rig, commit).map_err(message)?;
         Ok(commit)
+    }
+
+    /// Returns the content as of `commit`, without the writes that the store in `rig` reports as in doubt. So a skipped
+    /// write without a doubt is a difference, and so is a write in doubt that has changed a block.
+    fn expected_in(&self, rig: &Rig, commit: u64) -> Arc<Model> {
+        let mut model = self.expected.after(commit);
+        if let Some(doubts) = rig.store.doubts(GROUP) {
+            // The doubts were recorded by the commit after the torn one.
+            let before = self.expected.after(doubts.recorded_at.0 - 2);
+            Arc::make_mut(&mut model).skip(&doubts.writes, &before);
+        }
+        model
+    }
+
+    fn check_commit(&self, rig: &mut Rig, commit: u64) -> Result<(), String> {
+        let expected = self.expected_in(rig, commit);
+        self.check_content(rig, &expected)
     }
 
     /// Checks that the store's content equals `expected`, and that its space accounting matches.
     fn check_content(&self, rig: &mut Rig, expected: &Model) -> Result<(), String> {
+        if rig.has_lost_commits() {
+            return Err("a power cut was taken for a loss of commits".to_string());
+        }
         let found = Model::observe(rig)?;
         if rig.store.has_dead_pages(GROUP.volume) {
             return Err("an idle store has pages left to remove".to_string());
@@ -720,7 +748,7 @@ impl Checker<'_> {
     /// Checks that a recovered store serves new requests, and keeps those that it acknowledges across another power
     /// cut.
     fn check_resumes(&self, mut rig: Rig, commit: u64, prng: &mut Prng) -> Result<(), String> {
-        let mut model = Model::clone(&self.expected.after(commit));
+        let mut model = Arc::unwrap_or_clone(self.expected_in(&rig, commit));
         let mut workload = Workload::new(self.run.span, self.run.largest);
         workload.seq = 1_000_000;
         workload.data_kind = self.run.data_kind(self.run.requests);
@@ -788,14 +816,14 @@ impl Checker<'_> {
     ///
     /// If `reported` is set, the first recovery had finished and may have reported its result. Then only the content as
     /// of `commit` may be found; the only later commits allowed are the marker that ends a recovery and those that free
-    /// deleted data, which change nothing visible. Otherwise its result was never exposed, and the incomplete write
-    /// batch that it discarded may be recovered after all. See "Power cuts, case by case" in DESIGN.md.
+    /// deleted data, which change nothing visible. Otherwise its result was never exposed, and the torn batch
+    /// that it overwrote may be recovered after all. See "Power cuts, case by case" in DESIGN.md.
     fn check_again(&self, rig: &mut Rig, acknowledged: u64, commit: u64, reported: bool) -> Result<(), String> {
         let found = rig.store.recovered_seq().0;
         if found <= commit {
             return self.check(rig, acknowledged).map(|_| ());
         }
-        let outcome = self.check_content(rig, &self.expected.after(commit));
+        let outcome = self.check_commit(rig, commit);
         if reported || found > commit + 1 {
             return outcome;
         }
@@ -820,7 +848,7 @@ impl Checker<'_> {
                 "commit {commit} was recovered, and {found} when power had failed"
             ));
         }
-        self.check_content(&mut again, &self.expected.after(commit))
+        self.check_commit(&mut again, commit)
     }
 }
 

@@ -20,6 +20,7 @@ use super::workload::Workload;
 use crate::store::OpenError;
 use crate::store::api::{StoreReply, StoreRequest};
 use crate::store::format::place::{PLACE_BYTES, get_place};
+use crate::store::format::record::BatchHeader;
 use crate::store::inspect::{InspectOptions, inspect};
 use crate::store::{ScrubCursor, StoreLimits, StoreState};
 use crate::testing::{MemoryDevice, Prng};
@@ -59,9 +60,6 @@ pub struct Image {
 
 /// Byte offset of a structure's own CRC. Pages and containers have none.
 const CRC_FIELD: usize = 12;
-/// Byte offset of the CRC over a log record's first `HEAD_BYTES` bytes.
-const HEAD_CRC_FIELD: usize = 188;
-const HEAD_BYTES: usize = 192;
 /// Byte offsets of a log record's page count and of its page addresses.
 const RECORD_PAGES_FIELD: usize = 10;
 const RECORD_PLACES_FIELD: usize = 74;
@@ -319,9 +317,8 @@ impl Structure {
         if matches!(self.kind, Kind::Page | Kind::Container) {
             return;
         }
-        self.content[CRC_FIELD..CRC_FIELD + 4].fill(0);
         if self.kind == Kind::Record {
-            put_crc(&mut self.content[..HEAD_BYTES], HEAD_CRC_FIELD);
+            return BatchHeader::fix_crcs(&mut self.content);
         }
         put_crc(&mut self.content, CRC_FIELD);
     }

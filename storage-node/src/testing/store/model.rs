@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cairn_proto::block::{ApplyMode, BlockState, Content, Cursor, Run};
+use cairn_proto::doubt::Doubt;
 use cairn_proto::ids::{Epoch, Layer, Version};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::BlockRange;
@@ -109,6 +110,7 @@ impl Model {
             | StoreRequest::ReturnHome
             | StoreRequest::Compress
             | StoreRequest::CompactRead { .. }
+            | StoreRequest::ChangeDoubts(_)
             | StoreRequest::SaveScrub { .. } => {}
         }
     }
@@ -177,6 +179,18 @@ impl Model {
             apply.copies(&held, &new).then_some(new)
         };
         self.blocks.update(layer.0, range, new);
+    }
+
+    /// Undoes the `skipped` writes of the last batch: their blocks get the state that they have in `before`.
+    pub fn skip(&mut self, skipped: &[Doubt], before: &Model) {
+        for Doubt { range, version } in skipped {
+            let layer = self.views().view_of_version(*version).unwrap_or_default().0;
+            for i in 0..range.count() {
+                let old = before.blocks.get(&(range.chunk().0, layer, range.start() + i));
+                self.blocks
+                    .set(layer, one_of(range, i), old.copied().unwrap_or(BlockState::ABSENT));
+            }
+        }
     }
 
     /// Returns the number of blocks that hold data.

@@ -338,6 +338,11 @@ impl Rig {
         while self.step_among(|op| !only_reads || matches!(op, DiskOp::Read { .. }), |_| None) {}
     }
 
+    /// Whether the store has concluded that the device or its replica has lost commits.
+    pub fn has_lost_commits(&self) -> bool {
+        self.store.commit_check().has_ever_lost || self.store.doubts(GROUP).is_some_and(|it| it.has_lost_commits)
+    }
+
     /// Whether the store counts `blocks` data blocks, both for the device and for the replica. The count may be too
     /// high by one for each buffered index change, because the overwritten block is freed only when that change is
     /// applied.

@@ -220,7 +220,13 @@ impl MetaActor {
                 Answer::Done {
                     cluster: cx.state.cluster().unwrap_or_default(),
                     devices: match &outcome {
-                        Outcome::Attached { groups, .. } => devices_of(cx.state, groups),
+                        Outcome::Attached { groups, .. } => {
+                            let mut devices = devices_of(cx.state, groups);
+                            for (id, device) in &mut devices {
+                                device.commit_seq = self.leader.known_commit(cx.state, id);
+                            }
+                            devices
+                        }
                         _ => Vec::new(),
                     },
                     outcome,

@@ -133,6 +133,10 @@ pub(super) struct ReplicaRecord {
     /// Epoch of the most recent membership configuration of the replica group that listed this replica as a member.
     pub(super) epoch: u64,
     pub(super) configuration: Option<ConfigRecord>,
+    /// Number of writes that the replica may have lost in a crash, and that no client has checked since.
+    pub(super) writes_in_doubt: usize,
+    /// Whether the device has lost commits, and no client has refilled the replica since.
+    pub(super) lost_commits: bool,
     pub(super) data_bytes: u64,
     /// Average number of extents (contiguous block ranges on the device) per non-empty 64 MiB chunk, as a measure of
     /// fragmentation: 1 is ideal. `null` if the replica has no data.
@@ -297,8 +301,8 @@ fn log(log: &LogSummary) -> LogRecord {
         last_commit: log.last_commit,
         batches: log.batches,
         record_pages: log.record_pages,
-        last_batch: match (log.discarded, log.batches) {
-            (true, _) => "dropped",
+        last_batch: match (log.skipped > 0, log.batches) {
+            (true, _) => "incomplete",
             (false, 0) => "none",
             (false, _) => "believed",
         },
@@ -378,6 +382,8 @@ fn replica(found: &ReplicaSummary, all: &Contents) -> ReplicaRecord {
         },
         epoch: found.epoch.0,
         configuration: configuration(found, all),
+        writes_in_doubt: found.doubts.writes.len(),
+        lost_commits: found.doubts.has_lost_commits,
         data_bytes: bytes(found.blocks_counted),
         extents_per_chunk: (chunks > 0).then(|| (extents as f64 / chunks as f64 * 100.0).round() / 100.0),
         layers,

@@ -91,7 +91,7 @@ fn head(record: &Record) -> String {
             ),
         };
         let last = match log.last_batch {
-            "dropped" => "; one more unacknowledged commit was found and ignored",
+            "incomplete" => "; the last one has incomplete data, as after a power failure",
             _ => "",
         };
         table.row(["log".to_string(), format!("{message}{last}")]);
@@ -218,6 +218,17 @@ fn contents(record: &Record) -> String {
         }
     }
     text.push_str(&format!("\n{}", table.render()));
+    for replica in &record.replicas {
+        let doubt = match (replica.lost_commits, replica.writes_in_doubt) {
+            (false, 0) => continue,
+            (false, writes) => format!("may lack {}", count(writes as u64, "write")),
+            (true, _) => "may lack any write".to_string(),
+        };
+        let (volume, group) = (replica.volume_id, replica.group);
+        text.push_str(&format!(
+            "volume {volume}, group {group} {doubt}, until it is compared with the other replicas\n"
+        ));
+    }
     if record.volumes.len() > 1 {
         let mut table = Table::new(&["VOLUME", "DATA"]).right(&[0, 1]);
         for volume in &record.volumes {

@@ -6,8 +6,9 @@ use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{DeviceId, DeviceUuid, Incarnation};
-use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 
+use super::sectors::{self, Tag};
 use super::{LogAhead, Record};
 use crate::store::format::crc;
 use crate::store::format::place::{PLACE_BYTES, check_place, get_place, put_place};
@@ -24,9 +25,12 @@ const HEAD_CRC_FIELD: usize = 188;
 /// Size of the batch header, which precedes the records in the first log page.
 pub(crate) const HEADER_BYTES: usize = 192;
 
+/// Number of bytes of a log page that are not the trailers of its sectors.
+const PAGE_PAYLOAD_BYTES: usize = BLOCK_BYTES / SECTOR_BYTES * sectors::PAYLOAD_BYTES;
+
 /// Returns the number of record bytes that fit into a batch of `pages` log pages.
 pub(crate) const fn body_capacity(pages: usize) -> usize {
-    pages * BLOCK_BYTES - HEADER_BYTES
+    pages * PAGE_PAYLOAD_BYTES - HEADER_BYTES
 }
 
 /// On-disk header that precedes the records of a batch in the log.
@@ -40,6 +44,8 @@ pub(crate) struct BatchHeader {
     pub(crate) checkpoint: u64,
     /// CRC of the previous batch's log record.
     pub(crate) previous_crc: u32,
+    /// Whether the batch ends a recovery that has found a commit to be lost, and so overwrites the evidence.
+    pub(crate) follows_loss: bool,
     /// Device locations at which the log continues after this batch.
     pub(crate) ahead: LogAhead,
     /// Device locations of the batch's log pages. The first is the page that contains this header.
@@ -85,13 +91,38 @@ impl BatchHeader {
         let pages = self.places.len();
         assert!((1..=RECORD_PAGES_MAX).contains(&pages), "a record of {pages} pages");
         let mut block = BlockBuf::zeroed(pages);
-        let (head, body) = block.split_at_mut(HEADER_BYTES);
+        let (head, body) = block[..pages * PAGE_PAYLOAD_BYTES].split_at_mut(HEADER_BYTES);
         let room = body.len();
         let mut body = SliceWriter(body);
         records.iter().for_each(|record| record.encode(&mut body));
         self.encode_head(head, room - body.0.len(), records.len());
-        let crc = crc::put(&mut block, CRC_FIELD);
+        let crc = crc::put(&mut block[..pages * PAGE_PAYLOAD_BYTES], CRC_FIELD);
+        self.tag().spread(&mut block);
         (block.freeze(), crc)
+    }
+
+    fn tag(&self) -> Tag {
+        Tag::new(self.device, self.seq, self.previous_crc, self.follows_loss)
+    }
+
+    /// Recomputes all CRCs and trailers of the log pages of a batch, after a test has changed them.
+    #[cfg(any(test, debug_assertions, feature = "testing"))]
+    pub(crate) fn fix_crcs(pages: &mut [u8]) {
+        let mut payload = sectors::gather(pages);
+        payload[CRC_FIELD..CRC_FIELD + 4].fill(0);
+        crc::put(&mut payload[..HEADER_BYTES], HEAD_CRC_FIELD);
+        crc::put(&mut payload, CRC_FIELD);
+        pages[..payload.len()].copy_from_slice(&payload);
+        let tag = || -> Result<Tag, DecodeError> {
+            let mut reader = Reader::new(&payload[CRC_FIELD + 4..]);
+            let device = DeviceId {
+                uuid: DeviceUuid(reader.array()?),
+                incarnation: Incarnation(reader.u64()?),
+            };
+            let (seq, _checkpoint) = (reader.u64()?, reader.u64()?);
+            Ok(Tag::new(device, seq, reader.u32()?, payload[CRC_FIELD - 1] != 0))
+        };
+        tag().expect("a page holds a header").spread(pages);
     }
 
     /// Encodes the header into `head`, which must be zeroed. `body` is the size of the records in bytes, and `records`
@@ -101,7 +132,7 @@ impl BatchHeader {
         out.put_bytes(&MAGIC);
         out.put_u16(FORMAT);
         out.put_u8(self.places.len() as u8);
-        out.put_u8(0);
+        out.put_u8(self.follows_loss.into());
         out.put_u32(0);
         out.put_bytes(&self.device.uuid.0);
         out.put_u64(self.device.incarnation.0);
@@ -149,21 +180,22 @@ impl BatchHeader {
     /// Decodes all log pages of a batch into its header, CRC and records. `end` is the exclusive upper bound for valid
     /// device block numbers.
     pub(crate) fn decode(pages: &[u8], end: u64) -> Result<(BatchHeader, u32, Vec<Record>), HeaderError> {
+        let payload = sectors::gather(pages);
         let valid = pages.len().is_multiple_of(BLOCK_BYTES)
             && (1..=RECORD_PAGES_MAX).contains(&(pages.len() / BLOCK_BYTES))
             && pages.starts_with(&MAGIC)
-            && crc::matches(pages, CRC_FIELD)
+            && crc::matches(&payload, CRC_FIELD)
             && head_crc_matches(&pages[..HEADER_BYTES]);
         if !valid {
             return Err(HeaderError::NotARecord);
         }
-        let mut reader = Reader::new(pages);
+        let mut reader = Reader::new(&payload);
         reader.array::<8>()?;
         if reader.u16()? != FORMAT {
             return Err(DecodeError::Invalid("format").into());
         }
         let count = usize::from(reader.u8()?);
-        reader.zeroes(1)?;
+        let follows_loss = reader.bool("follows a loss")?;
         let crc = reader.u32()?;
         let device = DeviceId {
             uuid: DeviceUuid(reader.array()?),
@@ -198,9 +230,13 @@ impl BatchHeader {
             seq,
             checkpoint,
             previous_crc,
+            follows_loss,
             ahead,
             places,
         };
+        if !header.tag().is_on_all(pages) {
+            return Err(HeaderError::NotARecord);
+        }
         Ok((header, crc, records))
     }
 }

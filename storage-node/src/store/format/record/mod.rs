@@ -5,7 +5,7 @@
 //!
 //! To add a record type, create its file and update:
 //! - this file: a variant of `Record` with the next free number, and its case in `encoded_bytes`, `encode` and
-//!   `decode`. If it refers to data blocks, also `data`: recovery accepts the last batch only if its data is intact.
+//!   `decode`. If it refers to data blocks, also `data`: recovery skips a record of the last batch without its data.
 //!   The compiler does not flag a missing case in `decode` or `data`
 //! - `tests.rs`: a case in `record`
 //! - `store/index/`: the index pages that it changes (`pages` and `needs_of` in `mod.rs`), and how it changes them
@@ -16,6 +16,7 @@
 mod ahead;
 mod compress;
 mod copy;
+mod doubts;
 mod header;
 mod layer;
 mod marker;
@@ -25,6 +26,7 @@ mod reclaim;
 mod replica;
 mod scrub;
 mod seal;
+mod sectors;
 #[cfg(test)]
 mod tests;
 mod views;
@@ -42,8 +44,10 @@ use cairn_proto::views::StampedTable;
 pub(crate) use compress::ContainerMove;
 pub(crate) use header::{BatchHeader, HeaderError, body_capacity};
 pub(crate) use marker::MarkerKind;
+pub(crate) use sectors::Tag;
 
 use crate::store::InlineVec;
+use crate::store::doubts::DoubtChange;
 use crate::store::format::entry::{Entry, UniformHole};
 use crate::store::format::location::{Location, StoredBlock};
 use crate::store::format::note::{Note, NoteSubject};
@@ -194,6 +198,10 @@ pub(crate) enum Record {
     /// Points blocks of the index page `at` to new containers. Each move applies only if the block is still at its old
     /// location. The moves are sorted by slot.
     Compress { at: Target, moves: Vec<ContainerMove> },
+    /// The numbers, ascending, of the previous batch's records whose data recovery found incomplete (rule FD1).
+    Skipped(Vec<u16>),
+    /// Changes the doubts about the device or one of its replicas.
+    Doubts(DoubtChange),
 }
 
 const HEAD_BYTES: usize = 4;
@@ -223,6 +231,8 @@ impl Record {
             Record::Removed { .. } => 19,
             Record::Merge { .. } => 20,
             Record::Compress { .. } => 21,
+            Record::Skipped(_) => 22,
+            Record::Doubts(_) => 23,
         }
     }
 
@@ -249,6 +259,8 @@ impl Record {
                 Record::Reclaimed { .. } | Record::Removed { .. } => GROUP_BYTES,
                 Record::Merge { .. } => merge::BYTES,
                 Record::Compress { moves, .. } => compress::bytes(moves.len()),
+                Record::Skipped(skipped) => 2 * skipped.len(),
+                Record::Doubts(_) => doubts::CHANGE_BYTES,
             }
     }
 
@@ -311,6 +323,8 @@ impl Record {
             Record::Reclaimed { group } | Record::Removed { group } => put_group(out, *group),
             Record::Merge { key, pages } => merge::encode(out, *key, *pages),
             Record::Compress { at, moves } => compress::encode(out, at, moves),
+            Record::Skipped(skipped) => doubts::encode_skipped(out, skipped),
+            Record::Doubts(change) => doubts::encode_change(out, *change),
         }
     }
 
@@ -356,6 +370,8 @@ impl Record {
             19 => get_group(&mut body).map(|group| Record::Removed { group }),
             20 => merge::decode(&mut body),
             21 => compress::decode(&mut body, end),
+            22 => doubts::decode_skipped(&mut body),
+            23 => doubts::decode_change(&mut body),
             _ => Err(DecodeError::Invalid("record type")),
         }?;
         body.finish()?;

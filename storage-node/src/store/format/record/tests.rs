@@ -1,7 +1,7 @@
 //! Every record comes back as it was written; nothing that is not one is taken for one.
 
 use cairn_proto::block::Cursor;
-use cairn_proto::ids::{ClusterIncarnation, DeviceId, DeviceUuid, Incarnation, Revision};
+use cairn_proto::ids::{ClusterIncarnation, CommitSeq, DeviceId, DeviceUuid, Incarnation, Revision};
 use cairn_proto::limits::BLOCK_BYTES;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -223,6 +223,18 @@ fn record() -> impl Strategy<Value = Record> {
                 _ => Record::Removed { group },
             }
         }),
+        proptest::collection::btree_set(any::<u16>(), 0..9).prop_map(|set| Record::Skipped(Vec::from_iter(set))),
+        (group(), any::<u64>().prop_map(CommitSeq), 0..5).prop_map(|(group, commit, kind)| {
+            Record::Doubts(match kind {
+                0 => DoubtChange::Mark(group),
+                1 => DoubtChange::Settle(group, commit),
+                2 => DoubtChange::MarkAll(commit),
+                _ => DoubtChange::Verify {
+                    commit,
+                    has_reported_loss: kind == 4,
+                },
+            })
+        }),
         (any::<bool>(), any::<u64>()).prop_map(|(idle, recovered)| Record::Marker {
             kind: if idle { MarkerKind::Idle } else { MarkerKind::Recovered },
             recovered,
@@ -259,6 +271,7 @@ fn header(places: Vec<u64>) -> BatchHeader {
         seq: 77,
         checkpoint: 3,
         previous_crc: 0xabcd,
+        follows_loss: false,
         ahead: LogAhead {
             next: 99,
             run_left: 7,
@@ -295,7 +308,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_refused_without_panic(number in 0..22u8, mut bytes in vec(any::<u8>(), 4..600)) {
+    fn garbage_is_refused_without_panic(number in 0..24u8, mut bytes in vec(any::<u8>(), 4..600)) {
         let len = bytes.len() as u16;
         bytes[0] = number;
         bytes[1] = 0;
@@ -354,6 +367,38 @@ fn a_first_page_tells_whose_it_is_where_it_belongs_and_which_commit_it_is() {
         let found = BatchHeader::peek(&bad, header.device, END);
         let crc_of_all_pages = (12..16).contains(&(bit / 8));
         assert_eq!(found.is_some(), crc_of_all_pages, "bit {bit} of the header");
+    }
+}
+
+#[test]
+fn every_flipped_bit_is_corruption_and_no_mix_of_whole_sectors_is() {
+    let header = header(vec![50]);
+    let tag = Tag::new(header.device, header.seq, header.previous_crc, false);
+    let (written, _) = header.encode(&[Record::Skipped(Vec::from_iter(0..1500))]);
+    for bit in 0..BLOCK_BYTES * 8 {
+        let mut bad = written.to_vec();
+        bad[bit / 8] ^= 1 << (bit % 8);
+        assert!(tag.is_corrupt(&bad), "bit {bit}");
+    }
+    // The block held zeroes, an older record, or an earlier attempt to write this commit.
+    let older = BatchHeader {
+        seq: 76,
+        ..header.clone()
+    };
+    for old in [vec![0; BLOCK_BYTES].into(), older.encode(&[]).0, header.encode(&[]).0] {
+        for kept in 0..=u8::MAX {
+            let byte = |at: usize| {
+                if kept >> (at / 512) & 1 == 1 {
+                    written[at]
+                } else {
+                    old[at]
+                }
+            };
+            assert!(
+                !tag.is_corrupt(&Vec::from_iter((0..BLOCK_BYTES).map(byte))),
+                "{kept:#b}"
+            );
+        }
     }
 }
 

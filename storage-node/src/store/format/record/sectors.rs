@@ -1,0 +1,74 @@
+//! The trailer of each sector of a batch's log pages, by which recovery tells a torn record from a corrupt one.
+//!
+//! A trailer has the batch's *tag*, and a CRC over the tag and the sector's payload. A power failure leaves each sector
+//! either as it was, so that both are wrong, or as it was written, so that both are right. Anything else is corruption.
+
+use cairn_proto::ids::DeviceId;
+use cairn_proto::limits::SECTOR_BYTES;
+
+/// Number of bytes of a record that one sector holds.
+pub(super) const PAYLOAD_BYTES: usize = SECTOR_BYTES - 8;
+
+/// Identifies the position of a batch in the log of one device.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Tag([u8; 4]);
+
+impl Tag {
+    /// Returns the tag of commit `seq`, whose predecessor has the CRC `previous_crc`. A batch that `follows_loss` has
+    /// another tag, so that each of its sectors shows the loss even if the batch is torn.
+    pub(crate) fn new(device: DeviceId, seq: u64, previous_crc: u32, follows_loss: bool) -> Tag {
+        let mut hasher = crc32fast::Hasher::new();
+        hasher.update(&device.uuid.0);
+        hasher.update(&device.incarnation.0.to_le_bytes());
+        hasher.update(&seq.to_le_bytes());
+        hasher.update(&previous_crc.to_le_bytes());
+        hasher.update(&[follows_loss.into()]);
+        Tag(hasher.finalize().to_le_bytes())
+    }
+
+    fn crc(self, payload: &[u8]) -> [u8; 4] {
+        let mut hasher = crc32fast::Hasher::new_with_initial(u32::from_le_bytes(self.0));
+        hasher.update(payload);
+        hasher.finalize().to_le_bytes()
+    }
+
+    /// Returns for each sector of `pages` how many of the two parts of its trailer are right.
+    fn matches(self, pages: &[u8]) -> impl Iterator<Item = u8> {
+        pages.chunks_exact(SECTOR_BYTES).map(move |sector| {
+            let (payload, trailer) = sector.split_at(PAYLOAD_BYTES);
+            u8::from(trailer[..4] == self.0) + u8::from(trailer[4..] == self.crc(payload))
+        })
+    }
+
+    /// Whether all sectors of `pages` are intact and have this tag.
+    pub(super) fn is_on_all(self, pages: &[u8]) -> bool {
+        self.matches(pages).all(|parts| parts == 2)
+    }
+
+    /// Whether a sector of `pages` is intact and has this tag.
+    pub(crate) fn is_on_any(self, pages: &[u8]) -> bool {
+        self.matches(pages).any(|parts| parts == 2)
+    }
+
+    /// Whether all sectors of `pages` were written with this tag, and one has changed since.
+    pub(crate) fn is_corrupt(self, pages: &[u8]) -> bool {
+        self.matches(pages).min() == Some(1)
+    }
+
+    /// Distributes the payload at the start of `pages` over its sectors, and adds their trailers.
+    pub(super) fn spread(self, pages: &mut [u8]) {
+        for sector in (0..pages.len() / SECTOR_BYTES).rev() {
+            let from = sector * PAYLOAD_BYTES;
+            pages.copy_within(from..from + PAYLOAD_BYTES, sector * SECTOR_BYTES);
+            let (payload, trailer) = pages[sector * SECTOR_BYTES..][..SECTOR_BYTES].split_at_mut(PAYLOAD_BYTES);
+            trailer[..4].copy_from_slice(&self.0);
+            trailer[4..].copy_from_slice(&self.crc(payload));
+        }
+    }
+}
+
+/// Returns the payload of `pages`, without the trailers.
+pub(super) fn gather(pages: &[u8]) -> Vec<u8> {
+    let payloads = pages.chunks_exact(SECTOR_BYTES).map(|sector| &sector[..PAYLOAD_BYTES]);
+    Vec::from_iter(payloads).concat()
+}

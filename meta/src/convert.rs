@@ -3,7 +3,7 @@
 mod mirrors;
 pub(crate) mod schedules;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use cairn_api::admin::*;
@@ -13,7 +13,7 @@ use cairn_proto::checksum::element_hash;
 use cairn_proto::ids::*;
 use cairn_proto::ids::{ClientId, DeviceId, DeviceUuid, NodeId, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, GROUPS_PER_VOLUME_MAX};
-use cairn_proto::replication::{OnFull, Room};
+use cairn_proto::replication::{GroupWait, OnFull, Room};
 use cairn_proto::volume_report::VolumeReport;
 pub use schedules::{from_cluster_schedule, from_schedule, to_cluster_schedule, to_schedule, to_schedules};
 
@@ -187,6 +187,21 @@ pub fn attachment_report(report: &internal::AttachmentReport) -> Result<(VolumeI
         repaired_blocks: report.repaired_blocks,
     };
     Ok((VolumeId(report.volume_id), described))
+}
+
+/// Validates and converts the waits for devices in a client's status report.
+pub(crate) fn group_waits(report: &internal::AttachmentReport) -> Result<BTreeMap<GroupIndex, GroupWait>, Refusal> {
+    let waits = report
+        .groups
+        .iter()
+        .filter_map(|group| Some((group.index, group.wait.as_ref()?)));
+    let convert = |(index, wait): (u32, &internal::GroupWait)| {
+        let wait = wait
+            .to_wait()
+            .map_err(|error| invalid(format!("a group's wait is malformed: {error}")))?;
+        Ok((group_index(index)?, wait))
+    };
+    waits.map(convert).collect()
 }
 
 fn group_report(report: &internal::GroupReport) -> Result<(GroupIndex, GroupReport), Refusal> {
@@ -410,6 +425,7 @@ pub fn to_volume_health(condition: &VolumeCondition, state: &State, healthy_too:
         groups_unavailable: count(|group| group.below_quorum),
         groups_comparing: count(|group| group.compared_percent.is_some()),
         wait: None,
+        replica_waits: Vec::new(),
         errors: Vec::new(),
         groups: groups.map(to_group_health).collect(),
         damaged: condition.damaged,
@@ -452,7 +468,7 @@ pub fn to_settings(state: &State) -> admin::Settings {
 fn health_of_group(group: &GroupCondition) -> admin::Health {
     match group.compared_percent {
         _ if group.below_quorum => admin::Health::Unavailable,
-        _ if group.is_degraded() => admin::Health::Degraded,
+        _ if group.is_degraded() || group.awaits_device => admin::Health::Degraded,
         Some(_) => admin::Health::Unknown,
         None => admin::Health::Healthy,
     }

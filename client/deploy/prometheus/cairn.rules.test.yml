@@ -569,6 +569,19 @@ tests:
               runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#volumes-unavailable
   - interval: 1m
     input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="writes-missing"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnWritesMissing, eval_time: 1m}
+      - {alertname: CairnWritesMissing, eval_time: 3m}
+      - alertname: CairnWritesMissing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: writes-missing, severity: critical}
+            exp_annotations:
+              summary: A volume may lack acknowledged writes, and waits for a device or an operator
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#writes-missing
+  - interval: 1m
+    input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="one-replica-left"}', values: 0 1x1 0}
     alert_rule_test:
       - {alertname: CairnOneReplicaLeft, eval_time: 1m}

@@ -299,6 +299,13 @@ groups:
         annotations:
           summary: A volume is unavailable because too few replicas are reachable for a write quorum
           runbook_url: *runbook
+      - alert: CairnWritesMissing
+        expr: max by (job, code, subject) (cairn_meta_problem{code="writes-missing"}) > 0
+        for: 1m
+        labels: {code: writes-missing, severity: critical}
+        annotations:
+          summary: A volume may lack acknowledged writes, and waits for a device or an operator
+          runbook_url: *runbook
       - alert: CairnOneReplicaLeft
         expr: max by (job, code, subject) (cairn_meta_problem{code="one-replica-left"}) > 0
         for: 1m

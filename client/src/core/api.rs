@@ -11,7 +11,8 @@ use cairn_proto::descriptor::Descriptor;
 use cairn_proto::guests::Guest;
 use cairn_proto::identity::Serial;
 use cairn_proto::ids::{
-    ClientId, ClusterId, CommitSeq, DeviceId, Generation, GuestTurn, Layer, Revision, TableRevision, Version, VolumeId,
+    ClientId, ClusterId, CommitSeq, DeviceId, Generation, GroupIndex, GuestTurn, Layer, Revision, TableRevision,
+    Version, VolumeId,
 };
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
@@ -691,7 +692,7 @@ pub enum WaitReason {
 }
 
 /// The metadata servers' response to a client's status report for one volume that it has attached for writing.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Advice {
     /// Id of the volume that the response concerns.
     pub id: VolumeId,
@@ -708,6 +709,9 @@ pub struct Advice {
     /// Current revision of the signed record of the volume's name, size and settings. A client with an older revision
     /// fetches the new one.
     pub revision: Revision,
+    /// The waits for devices that the metadata servers have ended, as (group, number of the wait). They belong to the
+    /// attachment with `generation` (rule FD8).
+    pub ended_waits: Vec<(GroupIndex, u32)>,
 }
 
 /// The addresses and keys needed to connect to a device.

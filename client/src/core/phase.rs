@@ -283,6 +283,7 @@ fn is_healthy(group: &GroupStatus, replicas: usize) -> bool {
         }
     };
     is_served(group)
+        && group.wait.is_none()
         && !group.changing
         && !group.moving
         && in_sync(group).count() >= replicas

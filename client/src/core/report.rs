@@ -200,6 +200,13 @@ impl ClientCore {
                         attachment.schedule_recovery_report(now);
                     }
                 }
+                // Each attachment numbers its own waits, and this client may have attached the volume again.
+                if let Some(coordinator) = volume.coordinator().filter(|it| it.generation() == advice.generation) {
+                    for &(group, number) in &advice.ended_waits {
+                        coordinator.handle(now, replication::Event::WaitEnded { group, number });
+                        self.touched.insert(*handle);
+                    }
+                }
                 // An idle block device would otherwise not notice that it was fenced.
                 let is_old = volume
                     .coordinator()

@@ -239,6 +239,7 @@ impl Bench {
                             generation: report.generation,
                             should_refresh: false,
                             recovering: false,
+                            ended_waits: Vec::new(),
                             revision: report.revision,
                         });
                         self.core.handle(now, Event::Advice(advice.collect()));

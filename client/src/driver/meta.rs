@@ -21,7 +21,9 @@ use cairn_proto::codec::Reader;
 use cairn_proto::guests::{Claim, Ruling};
 use cairn_proto::guests::{ClaimKind, ClaimTerms, Guest, Verdict};
 use cairn_proto::ids::ClaimNumber;
-use cairn_proto::ids::{ClientId, ClusterId, CommitSeq, DeviceId, Generation, GuestTurn, Layer, Revision, VolumeId};
+use cairn_proto::ids::{
+    ClientId, ClusterId, CommitSeq, DeviceId, Generation, GroupIndex, GuestTurn, Layer, Revision, VolumeId,
+};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
@@ -504,6 +506,9 @@ impl From<&internal::AttachmentAdvice> for Advice {
             should_refresh: !advice.look.is_empty(),
             recovering: advice.recovering,
             revision: Revision(advice.revision),
+            ended_waits: (advice.ended_waits.iter())
+                .filter_map(|(index, number)| Some((GroupIndex(u8::try_from(*index).ok()?), *number)))
+                .collect(),
         }
     }
 }
@@ -559,6 +564,7 @@ fn wire_group((group, compared_percent): (&GroupStatus, &u8)) -> internal::Group
         compared_percent: (*compared_percent).into(),
         phase: admin::GroupPhase::from(group.phase).into(),
         members: members.into_iter().map(member).collect(),
+        wait: group.wait.as_ref().map(Into::into),
     }
 }
 

@@ -1,15 +1,16 @@
-//! Health checks of guests: I/O that is blocked or has failed, and exports (the processes that serve volumes to VMs)
-//! that are down. Whatever a tenant can cause or forge at will is only the notice `tenant-guests` (rule E3).
+//! Health checks of guests: I/O that is blocked or has failed, writes that are missing, and exports (the processes that
+//! serve volumes to VMs) that are down. Whatever a tenant can cause or forge at will is only the notice `tenant-guests`
+//! (rule E3).
 
 use std::collections::BTreeMap;
 
 use cairn_api::ProblemCode;
-use cairn_api::admin::{Export, GuestErrorCause, GuestWait, Problem, Severity, State, WaitReason};
+use cairn_api::admin::{Export, GuestErrorCause, GuestWait, Problem, ReplicaWaitCause, Severity, State, WaitReason};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::replication::Room;
 
 use super::NAMES_MAX;
-use crate::leader::{ClusterView, guest_errors, waits};
+use crate::leader::{ClusterView, guest_errors, replica_waits, waits};
 use crate::limits::{PROBLEMS_PER_CODE_MAX, UNHEALTHY_MAX};
 use crate::queries::exports::to_export;
 use crate::state::access::{Access, Rpc};
@@ -57,6 +58,7 @@ pub(super) fn check(cluster: &ClusterView<'_>, access: &Access, waits: &[GuestWa
     let mut notices = TenantNotices::default();
     let mut problems = errors(cluster, access, &mut notices);
     problems.extend(waiting(cluster, waits, &mut notices));
+    problems.extend(missing_writes(cluster, access, &mut notices));
     problems.extend(exports_down(cluster, access, &mut notices));
     for (id, problem) in super::targets::check(cluster, access) {
         match &cluster.state.volumes()[&id].tenant {
@@ -109,6 +111,11 @@ fn waiting<'a>(cluster: &ClusterView<'a>, waits: &[GuestWait], notices: &mut Ten
     }
     let named = critical.iter().take(PROBLEMS_MAX).map(|wait| {
         let is_in_service = cluster.state.volumes().contains_key(&VolumeId(wait.volume_id));
+        let awaiting = replica_waits::of_volume(cluster, VolumeId(wait.volume_id));
+        let remedy = awaiting
+            .iter()
+            .find(|it| it.cause() != ReplicaWaitCause::NewerReplica)
+            .map(|it| it.remedy.as_str());
         let advice = match wait.reason() {
             _ if !is_in_service => {
                 "A metadata recovery has not put the volume back into service: see `cairn meta recover status`"
@@ -121,7 +128,9 @@ fn waiting<'a>(cluster: &ClusterView<'a>, waits: &[GuestWait], notices: &mut Ten
             WaitReason::Attachment | WaitReason::Metadata => {
                 "Check the metadata servers and the log of the volume's export"
             }
-            WaitReason::Replicas => "Check the volume's nodes, and the network between them and its export",
+            WaitReason::Replicas => {
+                remedy.unwrap_or("Check the volume's nodes, and the network between them and its export")
+            }
             WaitReason::Comparison => "No action is needed: I/O resumes automatically",
             WaitReason::Space if expects_room(cluster, VolumeId(wait.volume_id)) => {
                 "Replicas are moving to make room; `cairn balance status` shows the progress"
@@ -135,6 +144,44 @@ fn waiting<'a>(cluster: &ClusterView<'a>, waits: &[GuestWait], notices: &mut Ten
     });
     let rest = summary(ProblemCode::GuestWaits, "guest I/O is blocked", critical.len());
     named.chain(rest).collect()
+}
+
+/// Returns a problem for each volume with a wait for a device that only an operator can end (rule FD8).
+fn missing_writes<'a>(cluster: &ClusterView<'a>, access: &Access, notices: &mut TenantNotices<'a>) -> Vec<Problem> {
+    let state = cluster.state;
+    let waits = cluster.leader.observations().open_waits(.., state);
+    let mut volumes = Vec::from_iter(
+        waits
+            .filter(|(_, it)| it.wait.cause.needs_operator())
+            .map(|(id, _)| id.volume),
+    );
+    volumes.dedup();
+    volumes.retain(|id| cluster.may_access(access, Rpc::GetVolume, *id));
+    // A tenant's client can forge the wait, and also the marks on its replicas from which a repair worker would infer
+    // it. So the leader must know of the loss itself.
+    let is_confirmed = |id: &VolumeId| {
+        let mut devices = state.groups_of(*id).flat_map(|(_, group)| group.listed_devices());
+        !state.runs_own_exports(&state.volumes()[id].tenant) || devices.any(|it| state.devices()[it].lost_writes)
+    };
+    let (critical, others): (Vec<VolumeId>, Vec<VolumeId>) = volumes.into_iter().partition(is_confirmed);
+    let describe = |id: VolumeId| {
+        let mut waits = replica_waits::of_volume(cluster, id);
+        waits.retain(|wait| wait.needs_operator);
+        let more = match waits.len() {
+            1 => String::new(),
+            groups => format!(" ({groups} groups are affected)"),
+        };
+        format!("{}{more}. {}", waits[0].message, waits[0].remedy)
+    };
+    for id in others {
+        notices.add(&state.volumes()[&id].tenant, || describe(id));
+    }
+    let problem =
+        |id: &VolumeId| Problem::new(ProblemCode::WritesMissing, describe(*id)).about(&state.volumes()[id].name);
+    let more = critical.len().saturating_sub(PROBLEMS_MAX) as u64;
+    let rest = Problem::new(ProblemCode::WritesMissing, format!("and {more} more volumes")).with_extent(more);
+    let named = critical.iter().take(PROBLEMS_MAX).map(problem);
+    named.chain((more > 0).then_some(rest)).collect()
 }
 
 /// Returns the problem that stands for those of `volumes` affected volumes that get none of their own.

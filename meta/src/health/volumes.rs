@@ -11,7 +11,7 @@ use crate::health::{NAMES_MAX, rebuild_estimate};
 use crate::leader::guest_errors;
 use crate::leader::heal::HealSettings;
 use crate::leader::heal::condition::{GroupCondition, HealthEvaluator, RepairState, Totals, VolumeCondition};
-use crate::leader::{ClusterView, waits};
+use crate::leader::{ClusterView, replica_waits, waits};
 use crate::limits::{COMMAND_SILENCE_MS, UNHEALTHY_MAX};
 use crate::state::access::{Access, Rpc};
 
@@ -22,6 +22,7 @@ pub fn volume(cluster: &ClusterView<'_>, id: VolumeId) -> Option<VolumeHealth> {
     let outlooks = Outlooks::of(cluster, std::slice::from_ref(&condition));
     let mut health = VolumeHealth {
         wait: waits::of_volume(cluster, id),
+        replica_waits: replica_waits::of_volume(cluster, id),
         errors: guest_errors::of_volume(cluster, id),
         device_full: convert::live_devices(cluster, id).iter().any(is_full),
         ..outlooks.annotate(&condition, convert::to_volume_health(&condition, cluster.state, true))

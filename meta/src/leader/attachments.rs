@@ -1,10 +1,13 @@
 //! Handles the periodic reports of volume holders (the clients attached for writing) about their replica groups.
 
+use std::collections::BTreeMap;
+
 use cairn_api::internal::AttachmentAdvice;
 use cairn_api::internal::*;
 use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, Revision, VolumeId};
+use cairn_proto::replication::GroupWait;
 
-use crate::convert::{self, attachment_report, client_id, invalid};
+use crate::convert::{self, attachment_report, client_id, group_waits, invalid};
 use crate::leader::guest_errors::Reporter;
 use crate::leader::heal::AttachmentReport;
 use crate::leader::{ClusterView, Context, Leader};
@@ -32,8 +35,8 @@ impl Leader {
         let reports = request
             .reports
             .iter()
-            .map(attachment_report)
-            .collect::<Result<Vec<_>, _>>()?;
+            .map(|report| Ok((attachment_report(report)?, group_waits(report)?)))
+            .collect::<Result<Vec<_>, Refusal>>()?;
 
         cx.check_leader()?;
         let reporter = Reporter {
@@ -54,14 +57,15 @@ impl Leader {
         let advice = reports
             .into_iter()
             .zip(request.reports)
-            .map(|((volume, report), raw_report)| {
+            .map(|(((volume, report), waits), raw_report)| {
                 if self.view(cx).holds(access, volume) {
                     let observations = &mut self.term.observations;
                     observations.record_flatten_progress(volume, raw_report.flattened_bytes, cx.now);
                     let mark = (raw_report.mark, Revision(raw_report.revision));
                     observations.record_marked_report(volume, report.clone(), mark, cx.state, cx.now);
+                    observations.record_waits(volume, &report, &waits, cx.state, cx.now);
                 }
-                advise(&self.view(cx), access, volume, &report)
+                advise(&self.view(cx), access, volume, &report, &waits)
             });
         Ok(ReportAttachmentsResponse {
             advice: advice.collect(),
@@ -81,10 +85,16 @@ impl Leader {
 }
 
 /// Builds the response to a client's status `report` on a volume that it has attached. The response tells the client
-/// whether a newer client has taken over the volume, the current revision of the volume's metadata, and which replica
-/// groups' configurations to fetch again. A client that attached the volume only to repair it also learns whether it
-/// must detach.
-fn advise(cluster: &ClusterView<'_>, access: &Access, volume: VolumeId, report: &AttachmentReport) -> AttachmentAdvice {
+/// whether a newer client has taken over the volume, the current revision of the volume's metadata, which replica
+/// groups' configurations to fetch again, and which of its `waits` are over. A client that attached the volume only to
+/// repair it also learns whether it must detach.
+fn advise(
+    cluster: &ClusterView<'_>,
+    access: &Access,
+    volume: VolumeId,
+    report: &AttachmentReport,
+    waits: &BTreeMap<GroupIndex, GroupWait>,
+) -> AttachmentAdvice {
     if cluster.state.awaits_holder(volume, report.generation) {
         return AttachmentAdvice {
             volume_id: volume.0,
@@ -107,6 +117,9 @@ fn advise(cluster: &ClusterView<'_>, access: &Access, volume: VolumeId, report: 
         known.is_some() && group.is_some_and(|group| group.epoch > epoch || group.listed_devices().any(is_rotating))
     };
     let look = report.groups.iter().filter(|(index, group)| newer(index, group.epoch));
+    let ended = waits.iter().filter(|&(&index, wait)| {
+        is_last && (cluster.state).has_wait_ended(GroupId { volume, index }, report.generation, wait.number)
+    });
     AttachmentAdvice {
         volume_id: volume.0,
         give_way: report.repair_worker.is_some_and(|node| !is_last || !is_wanted(node)),
@@ -114,5 +127,6 @@ fn advise(cluster: &ClusterView<'_>, access: &Access, volume: VolumeId, report: 
         generation: known.map_or(0, |known| known.generation.get()),
         revision: known.map_or(0, |known| known.revision.0),
         recovering: false,
+        ended_waits: ended.map(|(index, wait)| (index.0.into(), wait.number)).collect(),
     }
 }

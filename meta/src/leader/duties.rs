@@ -227,12 +227,11 @@ impl Leader {
 
     /// Runs the once-a-second round: healing, snapshot schedules and expiry, tenants' quotas, backups and hosts.
     fn run_round(&mut self, cx: &Context<'_>) {
-        let mut commands = heal::decide(
-            cx.state,
-            &mut self.term.observations,
-            cx.now,
-            &HealSettings::of(cx.state),
-        );
+        let unix_ms = self.view(cx).clocks().stamp_ms();
+        let observations = &mut self.term.observations;
+        let ended_waits = observations.review_waits(cx.state, cx.now, unix_ms);
+        let mut commands = heal::decide(cx.state, observations, cx.now, &HealSettings::of(cx.state));
+        commands.extend(ended_waits.map(Command::from));
         let queues = Queues::new(cx.state, &self.term.backups.movers);
         commands.extend(self.plan_retention(cx, &queues));
         commands.extend(

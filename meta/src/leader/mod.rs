@@ -31,6 +31,7 @@ mod problem_log;
 pub mod problems;
 pub mod readers;
 pub mod recovery;
+pub mod replica_waits;
 pub mod retention;
 mod root_steps;
 mod slow_changes;

@@ -12,7 +12,7 @@ use cairn_proto::time::Time;
 use crate::convert::live_devices;
 use crate::health::devices::is_full;
 use crate::leader::guest_errors::{Reporter, is_limited_by_quota};
-use crate::leader::{ClusterView, Context, Leader};
+use crate::leader::{ClusterView, Context, Leader, replica_waits};
 use crate::limits::{
     REPORTERS_PER_VOLUME_MAX, UNFOUND_WAITS_MAX, WAIT_EVENTS_MAX, WAIT_EVENTS_PAUSE_MS, WAIT_SILENCE_MS,
 };
@@ -166,7 +166,13 @@ fn describe(cluster: &ClusterView<'_>, reporter: Reporter, report: &WaitReport) 
     let id = VolumeId(report.volume_id);
     let Subject { name: volume, tenant } = Subject::of(cluster.state, id)?;
     let is_tenant_full = cluster.state.tenants().get(tenant).is_some_and(|it| it.is_full);
+    let is_about_replicas = matches!(
+        report.reason(),
+        WaitReason::Replicas | WaitReason::Comparison | WaitReason::Devices
+    );
+    let awaited = replica_waits::awaited_by_guest(cluster, id).filter(|_| is_about_replicas);
     let reason = match report.reason() {
+        _ if awaited.is_some() => WaitReason::Replicas,
         // A write that only some replicas have refused is resent to them until it has its quorum.
         WaitReason::Comparison | WaitReason::Devices
             if is_tenant_full || live_devices(cluster, id).iter().any(is_full) =>
@@ -175,12 +181,15 @@ fn describe(cluster: &ClusterView<'_>, reporter: Reporter, report: &WaitReport) 
         }
         reason => reason,
     };
-    let progress_percent = report.progress_percent.map(|percent| percent.min(100));
+    let progress_percent = report
+        .progress_percent
+        .filter(|_| awaited.is_none())
+        .map(|percent| percent.min(100));
     let progress = progress_percent.map_or(String::new(), |percent| format!(" ({percent} % done)"));
     let seconds = report.waited_ms / 1000;
     let what = match reason {
         WaitReason::Attachment => "the volume to be attached",
-        WaitReason::Replicas => "enough replicas to become reachable",
+        WaitReason::Replicas => awaited.as_deref().unwrap_or("enough replicas to become reachable"),
         WaitReason::Comparison => "the volume's replicas to be compared",
         WaitReason::Space if is_limited_by_quota(cluster, id) => "free space within its tenant's quota",
         WaitReason::Space => "free space on a full device",

@@ -61,6 +61,7 @@ pub use crate::state::recovery::{
     RestoreRevoked,
 };
 pub use crate::state::replicas::redundancy::{AddReplica, ConfirmQuorum};
+pub use crate::state::replicas::waits::{AcceptLoss, EndWaits};
 pub use crate::state::schedules::ChangeSchedules;
 pub use crate::state::schedules::upkeep::CancelExpiry;
 pub use crate::state::sets::NoteDomain;
@@ -672,6 +673,8 @@ commands! {
         ConfirmQuorum = 491,
         /// Assigns one more device to a group whose volume gets more replicas.
         AddReplica = 492,
+        /// Ends the waits of groups for devices that have been away for too long.
+        EndWaits = 1200,
     }
     /// A command about storage nodes, their devices and their hosts.
     Node(NodeCommand) {
@@ -830,7 +833,7 @@ commands! {
         /// Gives a follower the interval of its primary.
         AdoptInterval = 740,
     }
-    /// A command about the recovery of lost metadata.
+    /// A command about the recovery from lost metadata or lost writes.
     Recovery(RecoveryCommand) {
         /// Records which replicas a device holds, for a metadata recovery.
         NoteFound = 60,
@@ -847,6 +850,8 @@ commands! {
         AdoptVolume = 64,
         /// Discards replicas that a metadata recovery found on devices and kept, but did not put into service.
         DiscardFound = 65,
+        /// Ends the waits of an online volume for devices, and gives up the data that only they may have.
+        AcceptLoss = 1201,
     }
     /// A command about problems, notifications, load and the audit trail.
     Monitoring(MonitoringCommand) {

@@ -120,6 +120,7 @@ impl State {
             ReplicaCommand::MoveMember(command) => self.move_member(time_ms, command),
             ReplicaCommand::ConfirmQuorum(command) => self.confirm_quorum(time_ms, command),
             ReplicaCommand::AddReplica(command) => self.add_replica(command),
+            ReplicaCommand::EndWaits(command) => self.end_waits(time_ms, command),
         }
     }
 
@@ -227,6 +228,7 @@ impl State {
             RecoveryCommand::RestoreRevoked(command) => self.restore_revoked(time_ms, command),
             RecoveryCommand::FinishRecovery(command) => self.finish_recovery(time_ms, command),
             RecoveryCommand::AdoptVolume(command) => self.adopt_volume(time_ms, command),
+            RecoveryCommand::AcceptLoss(command) => self.accept_loss(time_ms, command),
             RecoveryCommand::DiscardFound(command) => self.discard_found(time_ms, command),
         }
     }

@@ -430,6 +430,7 @@ tables! {
         pub(crate) targets: super::targets::TargetState,
         pub(crate) mirrors: super::mirrors::MirrorTables,
         pub(crate) groups: Groups,
+        pub(crate) waits: super::replicas::waits::WaitState,
         pub(crate) devices: Map<DeviceId, Device>,
         pub(crate) nodes: Map<NodeId, Node>,
         pub(crate) exports: Map<String, super::cluster::exports::Export>,

@@ -11,6 +11,7 @@ use std::fmt::Debug;
 
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::descriptor::Descriptor;
+use cairn_proto::doubt::Doubt;
 use cairn_proto::guests::ClaimKind;
 use cairn_proto::identity::Serial;
 use cairn_proto::ids::*;
@@ -18,6 +19,7 @@ use cairn_proto::keys::ClusterKey;
 use cairn_proto::layout::Layout;
 use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::replication::{GroupConfig, Provenance};
+use cairn_proto::units::BlockRange;
 use cairn_proto::views::{StampedTable, ViewTable};
 use cairn_proto::volume_report::VolumeReport;
 
@@ -250,6 +252,10 @@ samples! {
     [] Serial => |seed, _| Serial::derive(&[seed]);
     [] Generation => |seed, _| Generation::new(seed.into()).expect("a small number");
     [] Version => |seed, _| Version::from_bits(seed.into());
+    [] Doubt => |seed, facts| Doubt {
+        range: BlockRange::full_chunk(ChunkIndex(seed.into())),
+        version: Version::sample(seed, facts),
+    };
     [] Layout => |_, _| Layout::fixed(3);
     [] ChecksumAlgorithm => |_, _| ChecksumAlgorithm::Crc32;
     // The golden samples of the protocol messages cover these types in full.

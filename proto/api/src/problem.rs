@@ -79,6 +79,7 @@ problems! {
     ScrubOverdue = "scrub-overdue": Warning,
     CompressionBehind = "compression-behind": Warning,
     VolumesUnavailable = "volumes-unavailable": Critical,
+    WritesMissing = "writes-missing": Critical,
     OneReplicaLeft = "one-replica-left": Critical,
     VolumesDegraded = "volumes-degraded": Warning,
     NoSpare = "no-spare": Warning,

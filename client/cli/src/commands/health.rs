@@ -117,6 +117,12 @@ pub(super) fn describe(health: &VolumeHealth) -> String {
             groups(health.groups_comparing)
         ));
     }
+    if !health.replica_waits.is_empty() {
+        parts.push(format!(
+            "a device is awaited in {}",
+            groups(health.replica_waits.len() as u32)
+        ));
+    }
     if health.damaged {
         parts.push("some damaged data has not been repaired yet".to_string());
     }
@@ -198,7 +204,7 @@ pub(crate) mod tests {
     #[test]
     fn health_has_stable_keys_for_programs() {
         insta::assert_snapshot!(output::keys(&Json(&health())), @"
-        damaged damaged_blocks device_full errors groups groups_comparing groups_degraded groups_healthy groups_unavailable repair_worker repaired_blocks repairs state volume volume_id wait
+        damaged damaged_blocks device_full errors groups groups_comparing groups_degraded groups_healthy groups_unavailable late_writes repair_worker repaired_blocks repairs replica_waits state volume volume_id wait
         compared_percent index joining phase replicas_in_sync replicas_reachable replicas_wanted stale state
         bytes_per_second copied_bytes device group incarnation moving node node_id outlook rebuild remaining_bytes remaining_ms state
         ");

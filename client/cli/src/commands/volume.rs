@@ -78,7 +78,7 @@ Example:
     /// Move a volume and its snapshots to the trash
     #[command(visible_alias = "rm")]
     Delete(DeleteVolume),
-    /// Bring online a volume that a metadata recovery left offline, or acknowledge its lost settings
+    /// Bring online a volume that a metadata recovery left offline, or accept the loss of its settings or data
     Adopt(AdoptVolume),
 }
 
@@ -770,6 +770,9 @@ fn facts(volume: &Volume) -> Table {
     }
     if let Some(health) = &volume.health {
         table.row(["state", &health::describe(health)]);
+        for wait in &health.replica_waits {
+            table.row(["waits", &format!("{}. {}", wait.message, wait.remedy)]);
+        }
     }
     table
 }

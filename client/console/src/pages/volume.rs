@@ -58,6 +58,9 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         div.stack {
             @if let Some(it) = &volume.health {
                 @if let Some(wait) = &it.wait { div.banner.bad { (cause(&wait.message)) } }
+                @for wait in &it.replica_waits {
+                    div.banner.bad { (cause(&format!("{}. {}", wait.message, wait.remedy))) }
+                }
                 @for error in &it.errors { div.banner.bad { (cause(&error.message)) } }
                 @if !it.errors.is_empty() { p { (button(visit, "acknowledge", &it.volume)) } }
                 @if it.device_full {

@@ -58,6 +58,7 @@ fn nobody_asks_where_a_device_is_that_no_group_names_any_more() {
     });
     let advice = |id| Advice {
         recovering: false,
+        ended_waits: Vec::new(),
         revision: Revision(0),
         id,
         should_release: false,

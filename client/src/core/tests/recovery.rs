@@ -115,6 +115,7 @@ impl Bench {
             generation: Default::default(),
             should_refresh: true,
             recovering: false,
+            ended_waits: Vec::new(),
             revision,
         }]));
     }

@@ -90,6 +90,7 @@ fn a_newer_configuration_is_asked_for_when_meta_says_that_there_is_one() {
     bench.configs[1].stale = vec![device(4)];
     let advice = |look| Advice {
         recovering: false,
+        ended_waits: Vec::new(),
         revision: Revision(0),
         id: VolumeId(5),
         should_release: true,
@@ -174,6 +175,7 @@ fn a_repair_worker_gives_way_when_it_is_told_to_and_ends_quietly_when_it_is_fenc
     assert!(!bench.closed, "there is nobody to fill, and it waits for one");
     bench.tell(Event::Advice(vec![Advice {
         recovering: false,
+        ended_waits: Vec::new(),
         revision: Revision(0),
         id: VolumeId(5),
         should_release: true,

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use cairn_api::admin::*;
 use cairn_api::{Code, admin};
 use cairn_meta::convert::parse;
-use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::recovery::awaits_clients;
+use cairn_meta::leader::{ClusterView, replica_waits};
 use cairn_meta::limits::{MISSING_LISTED_MAX, PAGE_MAX};
 use cairn_meta::state::recovery::{AdoptVolume, Coverage, DiscardFound, DiscoveredVolume, FinishRecovery, Losses};
 use cairn_meta::state::{Refusal, State};
@@ -61,6 +61,13 @@ pub(crate) async fn finish_recovery(call: Call, request: FinishRecoveryRequest) 
 }
 
 pub(crate) async fn adopt_volume(call: Call, request: AdoptVolumeRequest) -> Result<admin::Volume, Status> {
+    if !request.end_waits.is_empty() {
+        let accepted = call.propose(
+            move |cluster, _| Ok(replica_waits::accept_loss(cluster, &request)?.into()),
+            |outcome, _| volume_of(outcome),
+        );
+        return accepted.await;
+    }
     let adopt = AdoptVolume {
         volume: VolumeId(request.volume_id),
         lost: uuids(&request.lost)?,

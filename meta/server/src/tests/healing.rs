@@ -33,6 +33,7 @@ async fn a_holder_that_reports_hears_what_has_changed() {
             epoch,
             phase: GroupPhase::Serving.into(),
             members: vec![],
+            wait: None,
         }],
         ..AttachmentReport::default()
     };
@@ -183,6 +184,7 @@ async fn a_device_that_is_gone_is_replaced_and_all_of_it_is_told() {
                 comparing: true,
                 ..MemberReport::default()
             }],
+            wait: None,
         }],
         ..AttachmentReport::default()
     };

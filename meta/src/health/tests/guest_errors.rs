@@ -34,7 +34,7 @@ fn with_guest() -> (Rig, Caller) {
 }
 
 /// Returns a cluster with the volume `acme/v` of a tenant that has a quota, and the credential of the tenant's export.
-fn with_tenant() -> (Rig, Caller) {
+pub(super) fn with_tenant() -> (Rig, Caller) {
     let mut rig = Rig::new(3);
     rig.apply(SetTenant {
         name: "acme".into(),

@@ -15,6 +15,7 @@ mod nodes;
 mod paths;
 mod receivers;
 mod recovery;
+mod replica_waits;
 mod servers;
 mod services;
 mod slow_volumes;
@@ -103,6 +104,7 @@ scenarios! {
     TenantFull => space::a_tenant_is_full_while_it_uses_its_whole_quota,
 
     VolumesUnavailable => volumes::a_volume_is_unavailable_while_it_has_no_write_quorum,
+    WritesMissing => replica_waits::writes_are_missing_until_an_operator_accepts_the_loss,
     OneReplicaLeft => volumes::one_replica_is_left_until_a_second_returns,
     VolumesDegraded => volumes::a_volume_is_degraded_while_a_replica_is_down,
     NoSpare => volumes::a_lost_replica_has_no_spare_until_a_node_is_added,

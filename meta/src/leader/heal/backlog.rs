@@ -91,6 +91,7 @@ impl AvailabilityMap {
             Box::new(self.troubled_from(state, first).map(|id| id.volume)),
             Box::new(view.damage.range(from..).map(|(id, _)| *id)),
             Box::new(view.with_trouble.range(from..).copied()),
+            Box::new(view.waits.range(first..).map(|(id, _)| id.volume)),
             Box::new(state.watchlist().in_repair.range(from..).copied()),
         ])
     }
@@ -143,6 +144,7 @@ impl Observations {
                 .next(|from| self.damage.range(from..).map(|(id, _)| *id)),
         );
         volumes.extend(self.backlog.waiting.drain(..));
+        volumes.extend(self.volumes_wanting_holder().take(SURVEY_VOLUMES_MAX));
         volumes.extend(self.tasks.keys().chain(self.background_tasks.requested()));
         volumes.retain(|id| state.volumes().contains_key(id));
         self.visits += volumes.len() as u64;

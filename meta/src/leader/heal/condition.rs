@@ -43,6 +43,8 @@ pub struct GroupCondition {
     /// Progress, in percent, of the attached client's scan for blocks that differ between the group's replicas. `None`
     /// if no scan is pending.
     pub compared_percent: Option<u8>,
+    /// Whether the group waits for a device that may have the only good copy of some data (rule FD8).
+    pub awaits_device: bool,
 }
 
 impl GroupCondition {
@@ -57,9 +59,13 @@ impl GroupCondition {
     }
 
     /// Whether the group is fully healthy: all replicas are in sync and reachable, no comparison of their contents is
-    /// pending, and no member is joining or stale.
+    /// pending, no member is joining or stale, and no device is awaited.
     pub fn is_healthy(&self) -> bool {
-        !self.is_degraded() && self.joining == 0 && self.stale == 0 && self.compared_percent.is_none()
+        !self.is_degraded()
+            && self.joining == 0
+            && self.stale == 0
+            && self.compared_percent.is_none()
+            && !self.awaits_device
     }
 }
 
@@ -288,6 +294,7 @@ impl<'a> HealthEvaluator<'a> {
             compared_percent: said
                 .filter(|said| said.is_comparing() && !volume.replicas_equal)
                 .map(|said| said.compared_percent),
+            awaits_device: self.observations.open_wait(id, self.state).is_some(),
         }
     }
 

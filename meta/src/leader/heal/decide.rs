@@ -550,7 +550,7 @@ fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, n
     view.background_tasks
         .add_to(&mut needy, &volumes, state, standings, now, view.planted);
     needy.retain(|volume, _| may_be_repaired(state, view, *volume, now));
-    end_tasks(view, &needy, now);
+    end_tasks(state, view, &needy, now);
     end_cut_off_tasks(state, view, standings, now);
     resume_reachable_repairs(state, view, standings, now);
     renew_tasks(state, view, now);
@@ -647,8 +647,9 @@ fn repair_rank(
     // Wait for unresponsive members, because a coordinator that started now would have to eject them. A revoked holder,
     // however, must be fenced immediately.
     let mut members = state.groups_of(id).flat_map(|(_, group)| &group.in_sync);
-    let needs_all =
-        view.is_damaged(id) || (is_unequal && (volume.holder_revoked || members.all(|device| standings.is_up(device))));
+    let needs_all = view.is_damaged(id)
+        || view.has_wait_for_holder(id, state, now)
+        || (is_unequal && (volume.holder_revoked || members.all(|device| standings.is_up(device))));
     let groups = state
         .groups_of(id)
         .filter(|(_, group)| needs_all || is_actionable(volume, group, standings));
@@ -674,13 +675,13 @@ fn may_be_repaired(state: &State, view: &Observations, volume: VolumeId, now: Ti
 }
 
 /// Removes repair tasks that are done, were taken over by another client, have lost their node, or make no progress.
-fn end_tasks(view: &mut Observations, needy: &BTreeMap<VolumeId, usize>, now: Time) {
+fn end_tasks(state: &State, view: &mut Observations, needy: &BTreeMap<VolumeId, usize>, now: Time) {
     let mut stuck = Vec::new();
     for (volume, task) in &view.tasks {
         let (moved, compares) = view.progress(*volume).unwrap_or((task.since, false));
         let still = now.saturating_since(moved.max(task.since).max(view.background_tasks.last_progress(volume)));
         let bound = if compares { REPAIR_STUCK_MS.1 } else { REPAIR_STUCK_MS.0 };
-        if needy.contains_key(volume) && still >= ms(bound) {
+        if needy.contains_key(volume) && still >= ms(bound) && !view.has_timed_wait(*volume, state, now) {
             stuck.push(*volume);
         }
     }

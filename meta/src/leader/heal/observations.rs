@@ -199,6 +199,8 @@ pub struct Observations {
     /// Volumes whose latest report shows an in-sync replica that blocks I/O by rejecting the attached client's requests
     /// to compare its contents with the other replicas. A subset of `with_trouble`.
     with_refusal: BTreeSet<VolumeId>,
+    /// The groups that wait for a device which may have the only good copy of some data.
+    pub(super) waits: BTreeMap<GroupId, super::replica_waits::ReportedWait>,
     pub(super) sums: BTreeMap<Client, ClientDigest>,
     /// Client and volume at which the incremental scan of attached volumes for dead VMs resumes. `None` restarts the
     /// scan from the beginning.

@@ -736,7 +736,9 @@ impl State {
             // A metadata server proposes this command on behalf of the caller.
             Command::Recovery(RecoveryCommand::ReadmitPrincipal(_)) => access.check(Rpc::Deliver),
             Command::Recovery(RecoveryCommand::FinishRecovery(_)) => access.check(Rpc::FinishRecovery),
-            Command::Recovery(RecoveryCommand::AdoptVolume(_)) => access.check(Rpc::AdoptVolume),
+            Command::Recovery(RecoveryCommand::AdoptVolume(_) | RecoveryCommand::AcceptLoss(_)) => {
+                access.check(Rpc::AdoptVolume)
+            }
             Command::Recovery(RecoveryCommand::DiscardFound(_)) => access.check(Rpc::DiscardFound),
             Command::Cluster(ClusterCommand::InitCluster(_))
             | Command::Cluster(ClusterCommand::NoteProgram(_))
@@ -753,6 +755,7 @@ impl State {
             | Command::Monitoring(MonitoringCommand::NoteDelivery(_))
             | Command::Replica(ReplicaCommand::ReplaceMember(_))
             | Command::Replica(ReplicaCommand::AddReplica(_))
+            | Command::Replica(ReplicaCommand::EndWaits(_))
             | Command::Node(NodeCommand::NoteDevices(_))
             | Command::Node(NodeCommand::NoteHardware(_))
             | Command::Policy(PolicyCommand::InheritLimits(_))

@@ -15,6 +15,7 @@ mod tests;
 
 use cairn_proto::codec::{DecodeError, Put};
 use cairn_proto::descriptor::Descriptor;
+use cairn_proto::doubt::Doubt;
 use cairn_proto::identity::Serial;
 use cairn_proto::ids::*;
 use cairn_proto::keys::{Fingerprint, PublicKey};
@@ -139,7 +140,7 @@ macro_rules! as_on_the_wire {
     };
 }
 
-as_on_the_wire! { ViewTable Descriptor GroupConfig Provenance StampedTable Serial }
+as_on_the_wire! { ViewTable Descriptor GroupConfig Provenance StampedTable Serial Doubt }
 
 impl Codec for VolumeReport {
     fn encode(&self, out: &mut Encoder) {

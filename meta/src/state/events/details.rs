@@ -20,6 +20,7 @@ use crate::state::monitoring::severity::Severity;
 use crate::state::notifications::{ProblemKey, ReceiverKind};
 use crate::state::policy::profiles::Medium;
 use crate::state::policy::tenants::Quotas;
+use crate::state::replicas::waits::{AffectedRanges, WaitKind};
 use crate::state::volumes::compression::{CompactionFailure, Compression};
 
 record! {
@@ -171,6 +172,15 @@ events! {
     /// A replica that is no longer needed was removed.
     Released: "released", Notice, Other {
         Released { group: GroupIndex, device: DeviceName } = 38,
+    }
+    /// A group has stopped waiting for a device that may have had the only good copy of some blocks, because the
+    /// device is lost or the wait has lasted for `rebuild-after`.
+    WaitTimedOut: "wait-timed-out", Notice, Other {
+        WaitTimedOut { group: GroupIndex, device: DeviceName, kind: WaitKind, ranges: AffectedRanges } = 180,
+    }
+    /// An operator has given up the data that a volume was waiting for, with `cairn volume adopt --accept-loss`.
+    LossAccepted: "loss-accepted", Warning, Deletions {
+        LossAccepted { group: GroupIndex, device: DeviceName, ranges: AffectedRanges } = 181,
     }
     /// A device was added to the cluster.
     DeviceAdded: "device-added", Notice, Other {
@@ -615,11 +625,12 @@ truncate_fields! {
     JobName { store volume backup target }
 }
 
-// These types contain no strings. A list of groups is bounded by the number of groups in a volume.
+// These types contain no strings. Their lists are bounded: a volume has few groups, and few ranges are named.
 impl Truncate for bool {}
 impl Truncate for u8 {}
 impl Truncate for u32 {}
 impl Truncate for u64 {}
+impl Truncate for AffectedRanges {}
 impl Truncate for CommitSeq {}
 impl Truncate for CompactionFailure {}
 impl Truncate for Compression {}
@@ -634,6 +645,7 @@ impl Truncate for ReceiverKind {}
 impl Truncate for Roles {}
 impl Truncate for Vec<GroupIndex> {}
 impl Truncate for VolumeId {}
+impl Truncate for WaitKind {}
 
 impl From<&Holder> for ClientName {
     fn from(holder: &Holder) -> ClientName {

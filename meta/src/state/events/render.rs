@@ -9,6 +9,7 @@ use cairn_proto::units::{ByteSize, utc};
 use super::details::{ClientName, DeviceName, EventCause, EventDetails, JobName};
 use super::{EVENT_TEXT_BYTES_MAX, Event};
 use crate::state::policy::profiles::Medium;
+use crate::state::replicas::waits::{AffectedRanges, WaitKind};
 
 impl Event {
     /// Returns the text that says what happened.
@@ -219,6 +220,26 @@ impl fmt::Display for Message<'_> {
                 write!(f, "{} on {device} removed: it is no longer needed", replica(&[*group]))
             }
             Moving { group, from, to } => write!(f, "{} is being moved from {from} to {to}", replica(&[*group])),
+            WaitTimedOut {
+                group,
+                device,
+                kind,
+                ranges,
+            } => {
+                let result = match kind {
+                    WaitKind::DamagedBlocks => "reads of damaged blocks now fail",
+                    _ => "writes from just before a crash are discarded",
+                };
+                write!(
+                    f,
+                    "group {group} of volume `{volume}` no longer waits for {device}: {result}, in {ranges}"
+                )
+            }
+            LossAccepted { group, device, ranges } => write!(
+                f,
+                "group {group} of volume `{volume}` continues without the data on {device}: a loss was accepted in \
+                 {ranges}"
+            ),
             DeviceAdded { device } => write!(f, "{device} added to the cluster"),
             DeviceReformatted { device } => write!(f, "{device} was reformatted: its previous data is lost"),
             DeviceMoved { device } => write!(f, "{device} was moved here from another node"),
@@ -601,6 +622,26 @@ impl fmt::Display for JobName {
             write!(f, " to `{target}`")?;
         }
         f.write_str(")")
+    }
+}
+
+impl fmt::Display for AffectedRanges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.named.is_empty() {
+            return f.write_str("any block of the group");
+        }
+        let ranges = self
+            .named
+            .iter()
+            .map(|(offset, length)| format!("{} at offset {offset}", ByteSize(*length)));
+        f.write_str(&Vec::from_iter(ranges).join(", "))?;
+        match self
+            .bytes
+            .saturating_sub(self.named.iter().map(|(_, length)| length).sum())
+        {
+            0 => Ok(()),
+            more => write!(f, ", and up to {} more", ByteSize(more)),
+        }
     }
 }
 

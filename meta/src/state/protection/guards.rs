@@ -163,6 +163,7 @@ impl State {
             RecoveryCommand::AdoptVolume(adopt) => {
                 self.check_may_lose(adopt.accept_loss.then_some(adopt.volume).as_slice(), &adopt.lost)
             }
+            RecoveryCommand::AcceptLoss(accept) => self.check_may_lose(&[accept.volume], &[]),
             RecoveryCommand::NoteFound(_)
             | RecoveryCommand::NoteHolding(_)
             | RecoveryCommand::ReadmitPrincipal(_)
@@ -357,7 +358,7 @@ impl State {
         Ok(())
     }
 
-    /// Checks that a recovery may accept a loss of data in `volumes`, and give up the devices `lost`.
+    /// Checks that an operator may accept a loss of data in `volumes`, and give up the devices `lost`.
     fn check_may_lose(&self, volumes: &[VolumeId], lost: &[DeviceUuid]) -> Result<(), Refusal> {
         for id in volumes {
             self.check_unprotected(*id, &format!("accepting a loss may destroy the snapshot; {NEEDS_KEY}"))?;

@@ -149,6 +149,7 @@ impl State {
             trust,
             targets,
             mirrors,
+            waits,
             events,
             guest_errors,
             compression,
@@ -168,6 +169,7 @@ impl State {
         trust.reset_for_recovery();
         targets.reset_for_recovery();
         mirrors.reset_for_recovery();
+        waits.reset_for_recovery();
         events.reset_for_recovery();
         guest_errors.reset_for_recovery();
         compression.reset_for_recovery();

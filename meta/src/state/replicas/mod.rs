@@ -6,3 +6,4 @@ mod healing;
 mod healing_tests;
 pub mod outage;
 pub mod redundancy;
+pub mod waits;

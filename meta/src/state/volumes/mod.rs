@@ -284,6 +284,7 @@ impl State {
         self.targets.forget_volume(id);
         self.compression.forget_volume(id);
         self.protection.forget_volume(id);
+        self.waits.forget_volume(id);
         if volume.trash.is_none() {
             self.names.remove(&volume.name);
         }

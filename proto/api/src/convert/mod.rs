@@ -4,6 +4,7 @@ mod guests;
 mod identity;
 mod qos;
 mod tasks;
+mod waits;
 
 use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::descriptor::Descriptor;

@@ -2,6 +2,7 @@
 //! volume adopt`.
 
 mod begin;
+mod loss;
 mod report;
 
 use std::path::PathBuf;
@@ -93,14 +94,19 @@ pub(crate) struct FinishRecovery {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  cairn volume adopt 57\n  cairn volume adopt id:57 --acknowledge schedules")]
+#[command(after_help = "\
+Example:
+  cairn volume adopt 57
+  cairn volume adopt id:57 --acknowledge schedules
+  cairn volume adopt vm1 --accept-loss")]
 pub(crate) struct AdoptVolume {
-    /// Volume ID or name, as shown by `cairn meta recover status`; id:N for a volume that is online
+    /// Volume ID or name, as shown by `cairn meta recover status`; for a volume that is online, its name or id:N
     pub(crate) volume: String,
     /// Stop reporting that the recovery has lost these settings of the volume, as named by `cairn status`
     #[arg(long, value_name = "LOSS", value_enum, value_delimiter = ',')]
     pub(crate) acknowledge: Vec<Loss>,
-    /// Bring the volume online from the replicas reported so far, accepting that writes may be lost
+    /// Accept that writes may be lost: bring the volume online from the replicas reported so far, or stop an online
+    /// volume from waiting for a device
     #[arg(long)]
     pub(crate) accept_loss: bool,
     #[command(flatten)]
@@ -208,8 +214,21 @@ async fn finish(meta: &MetaClient, args: &FinishRecovery) -> Result<Report, Fail
 
 pub(super) async fn adopt(global: &Global, meta: &MetaClient, args: &AdoptVolume) -> Result<(), Failure> {
     let report = fetch_report(meta).await?;
+    let online = match report.is_offline(&args.volume) {
+        true => None,
+        false => loss::find_online(meta, &args.volume).await?,
+    };
+    if let Some(volume) = online
+        .as_ref()
+        .filter(|_| args.accept_loss && args.acknowledge.is_empty())
+    {
+        return loss::accept(global, meta, volume, args.give_up.yes).await;
+    }
     let request = admin::AdoptVolumeRequest {
-        volume_id: report.volume_id(&args.volume)?,
+        volume_id: match online.filter(|_| !args.acknowledge.is_empty()) {
+            Some(volume) => volume.id,
+            None => report.volume_id(&args.volume)?,
+        },
         lost: confirm_lost_devices(
             &report,
             &args.give_up,
@@ -218,6 +237,7 @@ pub(super) async fn adopt(global: &Global, meta: &MetaClient, args: &AdoptVolume
         accept_loss: args.accept_loss,
         acknowledge_redundancy: args.acknowledge.contains(&Loss::Redundancy),
         acknowledge_schedules: args.acknowledge.contains(&Loss::Schedules),
+        ..Default::default()
     };
     let response = meta.adopt_volume(request).await;
     let volume = response.map_err(|error| Failure::of_meta("adopt the volume", &meta.endpoints(), &error))?;

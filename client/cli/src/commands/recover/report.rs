@@ -44,6 +44,16 @@ impl Report {
         )
     }
 
+    /// Whether `text` names a volume that the recovery has found, and has not brought online.
+    pub(super) fn is_offline(&self, text: &str) -> bool {
+        let number = text.strip_prefix("id:").unwrap_or(text).parse().ok();
+        let mut offline = self
+            .volumes
+            .iter()
+            .filter(|volume| volume.state() != RecoveredState::NewerReplica);
+        offline.any(|volume| volume.name == text || Some(volume.id) == number)
+    }
+
     /// Describes the volume `id` by name, id and size, for use in a confirmation prompt.
     pub(super) fn volume_message(&self, id: u64) -> String {
         let known = self.volumes.iter().find(|volume| volume.id == id);

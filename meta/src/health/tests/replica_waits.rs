@@ -1,0 +1,434 @@
+//! Groups that wait for a device which may have the only good copy of some data: what the operator sees, and what ends
+//! the wait.
+
+use std::time::Duration;
+
+use cairn_api::admin::{AdoptVolumeRequest, GroupPhase, Health, ReplicaWaitId, WaitReason};
+use cairn_api::internal::{self, AttachmentAdvice, ReportAttachmentsRequest};
+use cairn_api::{Code, ProblemCode};
+use cairn_proto::doubt::Doubt;
+use cairn_proto::ids::{ChunkIndex, Generation, NodeId, Seq, Version};
+use cairn_proto::replication::{GroupWait, WaitCause};
+use cairn_proto::units::BlockRange;
+use cairn_trust::Role;
+
+use super::guest_errors::with_tenant;
+use super::guests::report_wait_for;
+use super::{Case, Cured, DEVICE_1, problems, start_nodes, stop_nodes, with_volume};
+use crate::health::volumes;
+use crate::leader::heal::HealSettings;
+use crate::leader::replica_waits;
+use crate::leader::testing::{OWN_ID, Rig};
+use crate::limits::{DEFERRED_ACCEPTANCE_MS, REPAIR_STUCK_MS, TENANT_WAIT_MIN_MS};
+use crate::state::Refusal;
+use crate::state::access::Caller;
+use crate::state::access::tests::caller;
+use crate::state::command::{AcceptLoss, Attach, Detach};
+use crate::state::events::EventKind;
+use crate::state::history::tests::V;
+use crate::state::protection::tests::{key_owner, lock};
+use crate::state::tests::{attach, by_name, device};
+
+/// Returns a cluster whose node 1 is down, and in which the returned hypervisor has attached volume `v`.
+fn with_holder() -> (Rig, Caller) {
+    let mut rig = with_volume();
+    let hypervisor = rig.add_principal("hypervisor", 100, Role::Hypervisor);
+    rig.apply_as(&hypervisor, attach("v", 1, false));
+    stop_nodes(&mut rig, &[1]);
+    (rig, hypervisor)
+}
+
+/// Returns the first wait of a holder for device 1. Unless any block may be affected, it concerns blocks 2 and 3.
+fn wait(cause: WaitCause) -> GroupWait {
+    let write = Doubt {
+        range: BlockRange::new(ChunkIndex(0), 2, 2).unwrap(),
+        version: Version::new(Generation::new(1).unwrap(), Seq::new(7).unwrap()),
+    };
+    let is_lost_commits = cause == WaitCause::LostCommits;
+    GroupWait {
+        number: 1,
+        cause,
+        awaited: vec![device(1)],
+        lost_commits: Vec::from_iter(is_lost_commits.then_some(device(2))),
+        writes: Vec::from_iter((!is_lost_commits).then_some(write)),
+        blocks: if is_lost_commits { 0 } else { 2 },
+        waited: Duration::ZERO,
+    }
+}
+
+fn try_report(rig: &mut Rig, holder: &Caller, wait: Option<internal::GroupWait>) -> Result<AttachmentAdvice, Refusal> {
+    let volume = &rig.state().volumes()[&V];
+    let is_worker = volume.holder.as_ref().is_some_and(|it| it.repair_worker);
+    let phase = if wait.is_some() {
+        GroupPhase::Waiting
+    } else {
+        GroupPhase::Serving
+    };
+    let report = internal::AttachmentReport {
+        volume_id: V.0,
+        generation: volume.generation.get(),
+        repair_worker: is_worker,
+        node_id: if is_worker {
+            holder.name[1..].parse().unwrap()
+        } else {
+            0
+        },
+        groups: vec![internal::GroupReport {
+            epoch: 1,
+            phase: phase.into(),
+            wait,
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let request = ReportAttachmentsRequest {
+        reports: vec![report],
+        ..Default::default()
+    };
+    let response = rig.call_as(holder, |leader, cx, access| {
+        leader.handle_attachment_reports(cx, access, request)
+    });
+    Ok(response?.advice.remove(0))
+}
+
+/// Reports `wait` for group 0. Returns whether the leader says that it is over.
+fn report(rig: &mut Rig, holder: &Caller, wait: &GroupWait) -> bool {
+    let advice = try_report(rig, holder, Some(wait.into())).unwrap();
+    advice.ended_waits.get(&0) == Some(&wait.number)
+}
+
+/// Reports `wait` every second. Returns whether the leader has ended it after `seconds`.
+fn keep_waiting(rig: &mut Rig, holder: &Caller, wait: &GroupWait, seconds: u64) -> bool {
+    let mut wait = wait.clone();
+    rig.pass_with(seconds, |rig| {
+        report(rig, holder, &wait);
+        wait.waited += Duration::from_secs(1);
+    });
+    report(rig, holder, &wait)
+}
+
+fn shown_waits(rig: &mut Rig) -> Vec<ReplicaWaitId> {
+    let waits = rig.call(|leader, cx| replica_waits::of_volume(&leader.view(cx), V));
+    waits.iter().filter_map(|wait| wait.id).collect()
+}
+
+fn acceptance(rig: &mut Rig, end_waits: &[ReplicaWaitId]) -> Result<AcceptLoss, Code> {
+    let request = AdoptVolumeRequest {
+        volume_id: V.0,
+        accept_loss: true,
+        end_waits: end_waits.to_vec(),
+        ..Default::default()
+    };
+    let command = rig.call(|leader, cx| replica_waits::accept_loss(&leader.view(cx), &request));
+    command.map_err(|refusal| refusal.code)
+}
+
+fn accept_shown_waits(rig: &mut Rig) {
+    let shown = shown_waits(rig);
+    let command = acceptance(rig, &shown).unwrap();
+    rig.apply(command);
+}
+
+fn messages(rig: &Rig, kind: EventKind) -> Vec<String> {
+    let events = rig.state().events().filter(|(_, event)| event.kind() == kind);
+    events.map(|(_, event)| event.message()).collect()
+}
+
+fn timeout_s(rig: &Rig) -> u64 {
+    HealSettings::of(rig.state()).timeout().as_secs()
+}
+
+fn detach(rig: &mut Rig, holder: &Caller) {
+    let generation = rig.state().volumes()[&V].generation;
+    rig.apply_as(
+        holder,
+        Detach {
+            volume: by_name("v"),
+            generation,
+            replicas_equal: false,
+            revision: Default::default(),
+            table_revision: None,
+            next_write: None,
+        },
+    );
+}
+
+/// Returns the number of the node that is assigned to repair the volume.
+fn assigned_node(rig: &Rig) -> Option<u8> {
+    (1..=3).find(|number| rig.leader.observations().is_repaired_by(V, NodeId((*number).into())))
+}
+
+/// Lets the assigned node attach the volume as a repair worker, and returns the node's credential.
+fn start_worker(rig: &mut Rig) -> Caller {
+    let number = assigned_node(rig).expect("a repair worker is assigned");
+    let node = rig.node(number).caller.clone();
+    let command = Attach {
+        repair_worker: true,
+        ..attach("v", 9, false)
+    };
+    rig.apply_as(&node, command);
+    node
+}
+
+pub(super) fn writes_are_missing_until_an_operator_accepts_the_loss(case: Case) -> Cured {
+    let (rig, holder) = with_holder();
+    let wait = wait(WaitCause::LostCommits);
+    let longer_than_any_timeout = timeout_s(&rig) + 10;
+    case.given(rig)
+        .caused_by("v", |rig| {
+            assert!(!keep_waiting(rig, &holder, &wait, longer_than_any_timeout))
+        })
+        .mentions(DEVICE_1)
+        .mentions("`cairn volume adopt v --accept-loss`")
+        .cured_by(|rig| {
+            accept_shown_waits(rig);
+            assert!(report(rig, &holder, &wait));
+            assert!(messages(rig, EventKind::LossAccepted)[0].contains("any block"));
+        })
+}
+
+#[test]
+fn a_wait_for_undecided_writes_ends_with_an_event_when_its_device_is_lost() {
+    let (mut rig, holder) = with_holder();
+    let wait = wait(WaitCause::UndecidedWrites);
+    let seconds = timeout_s(&rig) - 10;
+    // The wait begins long after the device has gone down.
+    rig.pass_with(seconds, |rig| drop(try_report(rig, &holder, None)));
+    assert!(!keep_waiting(&mut rig, &holder, &wait, 2));
+    assert_eq!(problems(&mut rig, ProblemCode::WritesMissing), []);
+    let before = rig.state().volumes()[&V].clone();
+
+    assert!(keep_waiting(&mut rig, &holder, &wait, 10));
+    let [event] = &messages(&rig, EventKind::WaitTimedOut)[..] else {
+        panic!("there is not one event")
+    };
+    for part in ["`v`", DEVICE_1, "8 KiB at offset 8192"] {
+        assert!(event.contains(part), "{event}");
+    }
+    let volume = &rig.state().volumes()[&V];
+    assert!(before.history.rewritten < volume.generation && before.revision < volume.revision);
+    assert_eq!(volume.history.rewritten, volume.generation);
+    assert_eq!(shown_waits(&mut rig), []);
+
+    rig.elect(OWN_ID);
+    assert!(report(&mut rig, &holder, &wait), "a new leader knows of the end");
+    assert!(!report(&mut rig, &holder, &GroupWait { number: 2, ..wait }));
+}
+
+#[test]
+fn a_wait_for_a_device_that_is_up_ends_after_the_timeout_and_only_once_that_is_committed() {
+    let (mut rig, holder) = with_holder();
+    start_nodes(&mut rig, &[1]);
+    let mut wait = wait(WaitCause::DamagedBlocks);
+    let seconds = timeout_s(&rig) - 2;
+    assert!(!keep_waiting(&mut rig, &holder, &wait, seconds));
+    wait.waited = Duration::from_secs(seconds);
+    rig.is_log_stalled = true;
+    assert!(!keep_waiting(&mut rig, &holder, &wait, 10));
+    rig.is_log_stalled = false;
+    assert!(keep_waiting(&mut rig, &holder, &wait, 1));
+}
+
+#[test]
+fn a_waiting_volume_is_not_healthy_and_its_guest_is_told_the_device() {
+    let (mut rig, holder) = with_holder();
+    start_nodes(&mut rig, &[1]);
+    let state = |rig: &mut Rig| {
+        rig.call(|leader, cx| volumes::volume(&leader.view(cx), V))
+            .unwrap()
+            .state()
+    };
+    report(&mut rig, &holder, &wait(WaitCause::DamagedBlocks));
+    assert_eq!(state(&mut rig), Health::Degraded);
+    report_wait_for(&mut rig, &holder, V, WaitReason::Devices);
+    let message = problems(&mut rig, ProblemCode::GuestWaits).remove(0).message;
+    assert!(
+        message.contains(DEVICE_1) && message.contains("`rebuild-after`"),
+        "{message}"
+    );
+
+    report_wait_for(&mut rig, &holder, V, WaitReason::Unspecified);
+    try_report(&mut rig, &holder, None).unwrap();
+    assert_eq!(state(&mut rig), Health::Healthy);
+}
+
+#[test]
+fn accepting_a_loss_ends_only_the_wait_that_was_shown() {
+    let (mut rig, holder) = with_holder();
+    let first = wait(WaitCause::LostCommits);
+    let second = GroupWait {
+        number: 2,
+        ..first.clone()
+    };
+    report(&mut rig, &holder, &first);
+    let shown = shown_waits(&mut rig);
+    report(&mut rig, &holder, &second);
+    assert_eq!(acceptance(&mut rig, &shown), Err(Code::StaleGeneration));
+
+    // Another holder takes over while the command is on its way into the log.
+    let shown = shown_waits(&mut rig);
+    let command = acceptance(&mut rig, &shown).unwrap();
+    rig.apply_as(&holder, attach("v", 2, true));
+    assert_eq!(rig.fixture.refused(command), Code::StaleGeneration);
+    assert!(!keep_waiting(&mut rig, &holder, &second, 3));
+
+    let shown = shown_waits(&mut rig);
+    for _retry in 0..2 {
+        let command = acceptance(&mut rig, &shown).unwrap();
+        rig.apply(command);
+    }
+    assert_eq!(messages(&rig, EventKind::LossAccepted).len(), 1);
+    rig.apply_as(&holder, attach("v", 3, true));
+    assert!(
+        !keep_waiting(&mut rig, &holder, &second, 3),
+        "the numbers of each holder are its own"
+    );
+}
+
+#[test]
+fn a_loss_in_a_volume_with_a_locked_snapshot_needs_the_cluster_key() {
+    let mut rig = with_volume();
+    let operator = rig.add_principal("eve", 99, Role::Operator);
+    let holder = rig.add_principal("hypervisor", 100, Role::Hypervisor);
+    let layer = rig.fixture.take(V, "s");
+    rig.apply(lock(V, layer, 1));
+    rig.apply_as(&holder, attach("v", 1, true));
+    report(&mut rig, &holder, &wait(WaitCause::LostCommits));
+    let shown = shown_waits(&mut rig);
+    let command = acceptance(&mut rig, &shown).unwrap();
+    assert_eq!(rig.fixture.send(&holder, command.clone()), Err(Code::Denied));
+    assert_eq!(rig.fixture.send(&operator, command.clone()), Err(Code::SnapshotLocked));
+    assert_eq!(rig.fixture.send(&key_owner(), command), Ok(()));
+}
+
+/// Returns a cluster in which a holder has reported `wait`, and has then left the volume for a long time.
+fn with_abandoned_wait(wait: &GroupWait) -> Rig {
+    let (mut rig, holder) = with_holder();
+    report(&mut rig, &holder, wait);
+    detach(&mut rig, &holder);
+    for _ in 0..REPAIR_STUCK_MS.0 / 1000 + 20 {
+        rig.pass(1);
+        assert_eq!(problems(&mut rig, ProblemCode::WritesMissing).len(), 1);
+    }
+    assert_eq!(
+        assigned_node(&rig),
+        None,
+        "a wait for an operator occupies no repair worker"
+    );
+    rig
+}
+
+#[test]
+fn a_loss_that_is_accepted_without_a_holder_reaches_the_next_one_once() {
+    let wait = wait(WaitCause::LostCommits);
+    let mut rig = with_abandoned_wait(&wait);
+    accept_shown_waits(&mut rig);
+    assert_eq!(problems(&mut rig, ProblemCode::WritesMissing), []);
+    rig.pass(2);
+    let worker = start_worker(&mut rig);
+    let other = GroupWait {
+        awaited: vec![device(3)],
+        ..wait.clone()
+    };
+    assert!(!keep_waiting(&mut rig, &worker, &other, 2), "another loss was accepted");
+    assert!(keep_waiting(
+        &mut rig,
+        &worker,
+        &GroupWait {
+            number: 2,
+            ..wait.clone()
+        },
+        2
+    ));
+    assert!(
+        assigned_node(&rig).is_some(),
+        "the worker stays until it has received the end"
+    );
+    assert!(!keep_waiting(&mut rig, &worker, &GroupWait { number: 3, ..wait }, 2));
+    assert_eq!(messages(&rig, EventKind::LossAccepted).len(), 1);
+}
+
+#[test]
+fn a_loss_that_is_accepted_without_a_holder_expires() {
+    let wait = wait(WaitCause::LostCommits);
+    let mut rig = with_abandoned_wait(&wait);
+    accept_shown_waits(&mut rig);
+    rig.pass(DEFERRED_ACCEPTANCE_MS / 1000 + 1);
+    let holder = caller("hypervisor", 100);
+    rig.apply_as(&holder, attach("v", 2, false));
+    assert!(!keep_waiting(&mut rig, &holder, &wait, 3));
+}
+
+#[test]
+fn a_repair_worker_checks_an_abandoned_wait_when_the_device_returns() {
+    let mut rig = with_abandoned_wait(&wait(WaitCause::LostCommits));
+    start_nodes(&mut rig, &[1]);
+    rig.pass(2);
+    let worker = start_worker(&mut rig);
+    assert_eq!(problems(&mut rig, ProblemCode::WritesMissing).len(), 1);
+    try_report(&mut rig, &worker, None).unwrap();
+    assert_eq!(problems(&mut rig, ProblemCode::WritesMissing), []);
+}
+
+#[test]
+fn a_repair_worker_stays_until_its_wait_times_out() {
+    let (mut rig, holder) = with_holder();
+    start_nodes(&mut rig, &[1]);
+    detach(&mut rig, &holder);
+    rig.pass(20);
+    let worker = start_worker(&mut rig);
+    let wait = wait(WaitCause::DamagedBlocks);
+    assert!(!keep_waiting(&mut rig, &worker, &wait, REPAIR_STUCK_MS.0 / 1000 + 20));
+    assert!(assigned_node(&rig).is_some());
+}
+
+#[test]
+fn a_tenant_can_forge_no_critical_problem_and_no_flood_of_events() {
+    let (mut rig, tenant) = with_tenant();
+    rig.apply_as(&tenant, attach("acme/v", 1, false));
+    report(&mut rig, &tenant, &wait(WaitCause::NewerReplica));
+    assert_eq!(problems(&mut rig, ProblemCode::WritesMissing), []);
+    assert!(
+        problems(&mut rig, ProblemCode::TenantGuests)[0]
+            .message
+            .contains("--accept-loss")
+    );
+
+    let mut overdue = wait(WaitCause::DamagedBlocks);
+    overdue.waited = Duration::from_millis(u64::MAX);
+    for _ in 0..5 {
+        overdue.number += 1;
+        assert!(!keep_waiting(
+            &mut rig,
+            &tenant,
+            &overdue,
+            TENANT_WAIT_MIN_MS / 1000 - 2
+        ));
+    }
+    assert!(keep_waiting(&mut rig, &tenant, &overdue, 4));
+}
+
+#[test]
+fn a_malformed_wait_is_refused_and_that_of_another_client_is_ignored() {
+    let (mut rig, holder) = with_holder();
+    let good = internal::GroupWait::from(&wait(WaitCause::NewerReplica));
+    let flaws: [fn(&mut internal::GroupWait); 6] = [
+        |it| it.cause = 99,
+        |it| it.awaited.clear(),
+        |it| it.awaited[0].uuid.clear(),
+        |it| it.lost_commits = vec![it.awaited[0].clone(); 100],
+        |it| it.writes = vec![it.writes[0]; 65],
+        |it| it.writes[0].blocks = u32::MAX,
+    ];
+    for flaw in flaws {
+        let mut wait = good.clone();
+        flaw(&mut wait);
+        assert_eq!(
+            try_report(&mut rig, &holder, Some(wait)).unwrap_err().code,
+            Code::InvalidArgument
+        );
+    }
+    let other = rig.add_principal("other", 101, Role::Hypervisor);
+    try_report(&mut rig, &other, Some(good)).unwrap();
+    assert_eq!(shown_waits(&mut rig), []);
+}

@@ -1,0 +1,193 @@
+//! Tracks the groups that wait for a device which may have the only good copy of some data, and decides when such a
+//! wait ends (rule FD8 in `proto/RULES.md`).
+//!
+//! A wait that needs an operator can last for days, and a node has few repair workers. So the leader remembers such a
+//! wait after its holder has left, and the worker is paused like any other that makes no progress. A worker is assigned
+//! again as soon as it could end the wait: the awaited devices have returned, or an operator has accepted the loss.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_proto::ids::{Generation, GroupId, GroupIndex, VolumeId};
+use cairn_proto::replication::{GroupPhase, GroupWait, WaitCause};
+use cairn_proto::time::Time;
+
+use super::decide::{AvailabilityMap, HealSettings};
+use super::observations::{AttachmentReport, Observations};
+use crate::limits::{TENANT_WAIT_MIN_MS, WAIT_ENDS_MAX, WAIT_SILENCE_MS};
+use crate::state::State;
+use crate::state::command::EndWaits;
+use crate::state::replicas::waits::{WaitEnd, WaitEnding, groups_of};
+
+/// The last wait that a holder has reported for a group.
+#[derive(Clone, Debug)]
+pub(crate) struct ReportedWait {
+    /// The attachment that has reported the wait.
+    pub(crate) generation: Generation,
+    pub(crate) wait: GroupWait,
+    first_seen: Time,
+    last_seen: Time,
+    /// Whether all awaited devices were up at the last report.
+    were_awaited_up: bool,
+    /// Whether the next holder could end the wait, so that a repair worker should attach the volume.
+    wants_holder: bool,
+}
+
+impl ReportedWait {
+    /// Whether the holder that has reported the wait still has the volume, and keeps reporting.
+    pub(crate) fn is_live(&self, id: GroupId, state: &State, now: Time) -> bool {
+        let volume = state.volumes().get(&id.volume);
+        volume.is_some_and(|it| it.generation == self.generation && it.holder.is_some())
+            && now.saturating_since(self.last_seen) < Duration::from_millis(WAIT_SILENCE_MS)
+    }
+
+    /// Returns the time since the wait began.
+    pub(crate) fn waited(&self, now: Time) -> Duration {
+        self.wait.waited.saturating_add(now.saturating_since(self.last_seen))
+    }
+
+    /// Returns the part of a command that ends this wait of group `id`.
+    pub(crate) fn end(&self, id: GroupId, ending: WaitEnding) -> WaitEnd {
+        WaitEnd {
+            group: id,
+            generation: self.generation,
+            number: self.wait.number,
+            subject: (&self.wait).into(),
+            writes: self.wait.writes.clone(),
+            blocks: self.wait.blocks,
+            ending,
+        }
+    }
+
+    fn has_ended(&self, id: GroupId, state: &State) -> bool {
+        state.has_wait_ended(id, self.generation, self.wait.number)
+    }
+
+    fn has_timed_out(&self, id: GroupId, state: &State, availability: &AvailabilityMap, now: Time) -> bool {
+        let is_lost = |device| availability.is_lost(device) || !state.devices().contains_key(device);
+        let is_too_soon = state.runs_own_exports(&state.volumes()[&id.volume].tenant)
+            && now.saturating_since(self.first_seen) < Duration::from_millis(TENANT_WAIT_MIN_MS);
+        !self.wait.cause.needs_operator()
+            && !is_too_soon
+            && (self.wait.awaited.iter().all(is_lost) || self.waited(now) >= HealSettings::of(state).timeout())
+    }
+}
+
+impl Observations {
+    /// Records the `waits` that came with a holder's `report` on `volume`, and forgets the volume's other waits.
+    pub(crate) fn record_waits(
+        &mut self,
+        volume: VolumeId,
+        report: &AttachmentReport,
+        waits: &BTreeMap<GroupIndex, GroupWait>,
+        state: &State,
+        now: Time,
+    ) {
+        if state.generation_of(volume) != Some(report.generation) {
+            return;
+        }
+        // A new holder does not know whether a group must wait until it has reached the members.
+        let is_sealing = |id: &GroupId| {
+            report
+                .groups
+                .get(&id.index)
+                .is_some_and(|it| it.phase == GroupPhase::Sealing)
+        };
+        let known = self.waits.range(groups_of(volume)).map(|(id, _)| *id);
+        for id in Vec::from_iter(known.filter(|id| !waits.contains_key(&id.index) && !is_sealing(id))) {
+            self.waits.remove(&id);
+        }
+        for (&index, wait) in waits {
+            let id = GroupId { volume, index };
+            if !state.groups().contains_key(&id) {
+                continue;
+            }
+            let is_same = |it: &&ReportedWait| (it.generation, it.wait.number) == (report.generation, wait.number);
+            let reported = ReportedWait {
+                generation: report.generation,
+                wait: wait.clone(),
+                first_seen: self.waits.get(&id).filter(is_same).map_or(now, |it| it.first_seen),
+                last_seen: now,
+                were_awaited_up: wait.awaited.iter().all(|device| self.is_served(device, now)),
+                wants_holder: false,
+            };
+            self.waits.insert(id, reported);
+        }
+    }
+
+    /// Returns the wait of group `id`, unless it has ended.
+    pub(crate) fn open_wait(&self, id: GroupId, state: &State) -> Option<&ReportedWait> {
+        self.waits.get(&id).filter(|it| !it.has_ended(id, state))
+    }
+
+    /// Iterates over the waits of the groups in `range` that have not ended.
+    pub(crate) fn open_waits<'a>(
+        &'a self,
+        range: impl std::ops::RangeBounds<GroupId>,
+        state: &'a State,
+    ) -> impl Iterator<Item = (GroupId, &'a ReportedWait)> {
+        let all = self.waits.range(range).map(|(id, it)| (*id, it));
+        all.filter(|(id, it)| state.groups().contains_key(id) && !it.has_ended(*id, state))
+    }
+
+    /// Whether a holder of `volume` is needed to report one of its waits, or to receive the end of one.
+    pub(super) fn has_wait_for_holder(&self, volume: VolumeId, state: &State, now: Time) -> bool {
+        let mut waits = self.waits.range(groups_of(volume));
+        waits.any(|(id, it)| it.wants_holder || it.is_live(*id, state, now))
+    }
+
+    /// Whether the holder of `volume` reports a wait that will time out. A repair worker must stay until then.
+    pub(super) fn has_timed_wait(&self, volume: VolumeId, state: &State, now: Time) -> bool {
+        let mut waits = self.open_waits(groups_of(volume), state);
+        waits.any(|(id, it)| !it.wait.cause.needs_operator() && it.is_live(id, state, now))
+    }
+
+    /// Forgets the waits that no longer matter, and resumes the repair of volumes whose next holder could end a wait.
+    /// Returns the command that ends the waits whose time is over, if there are any.
+    pub(crate) fn review_waits(&mut self, state: &State, now: Time, unix_ms: u64) -> Option<EndWaits> {
+        if self.waits.is_empty() {
+            return None;
+        }
+        let availability = AvailabilityMap::new(state, self, now, &HealSettings::of(state));
+        let mut ends = Vec::new();
+        self.waits.retain(|&id, it| {
+            if !state.groups().contains_key(&id) {
+                return false;
+            }
+            let is_accepted = state.has_deferred_acceptance(id, &(&it.wait).into(), unix_ms);
+            if it.is_live(id, state, now) {
+                let ending = match is_accepted {
+                    true => Some(WaitEnding::Resumed),
+                    false => it
+                        .has_timed_out(id, state, &availability, now)
+                        .then_some(WaitEnding::TimedOut),
+                };
+                ends.extend(
+                    ending
+                        .filter(|_| !it.has_ended(id, state))
+                        .map(|ending| it.end(id, ending)),
+                );
+                return true;
+            }
+            let have_returned = it.wait.cause == WaitCause::LostCommits
+                && !it.were_awaited_up
+                && it.wait.awaited.iter().all(|device| availability.is_up(device));
+            let wants_holder = is_accepted || have_returned;
+            if wants_holder && !it.wants_holder {
+                self.paused.remove(&id.volume);
+            }
+            it.wants_holder = wants_holder;
+            it.wait.cause.needs_operator() && (is_accepted || !it.has_ended(id, state))
+        });
+        ends.truncate(WAIT_ENDS_MAX);
+        (!ends.is_empty()).then_some(EndWaits { waits: ends })
+    }
+
+    /// Iterates over the volumes that a repair worker should attach because it could end a wait.
+    pub(super) fn volumes_wanting_holder(&self) -> impl Iterator<Item = VolumeId> {
+        self.waits
+            .iter()
+            .filter(|(_, it)| it.wants_holder)
+            .map(|(id, _)| id.volume)
+    }
+}

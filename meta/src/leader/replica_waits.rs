@@ -1,0 +1,132 @@
+//! The operator's side of groups that wait for a device (rule FD8 in `proto/RULES.md`): the description of each wait,
+//! and the command that accepts a loss. `heal/replica_waits.rs` tracks the waits.
+
+use cairn_api::admin::{AdoptVolumeRequest, ReplicaWait, ReplicaWaitCause, ReplicaWaitId, VolumeRange};
+use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
+use cairn_proto::limits::GROUPS_PER_VOLUME_MAX;
+use cairn_proto::replication::WaitCause;
+
+use crate::convert::{generation, group_index, invalid};
+use crate::leader::ClusterView;
+use crate::leader::heal::HealSettings;
+use crate::leader::heal::replica_waits::ReportedWait;
+use crate::state::command::{AcceptLoss, VolumeRef};
+use crate::state::replicas::waits::{AffectedRanges, WaitEnding, byte_ranges, changed_waits, groups_of};
+use crate::state::{Refusal, State};
+
+/// Returns the waits of the groups of volume `id`, those that need an operator first.
+pub fn of_volume(cluster: &ClusterView<'_>, id: VolumeId) -> Vec<ReplicaWait> {
+    let waits = cluster.leader.observations().open_waits(groups_of(id), cluster.state);
+    let mut waits = Vec::from_iter(waits.map(|(id, reported)| describe(cluster, id, reported)));
+    waits.sort_by_key(|wait| !wait.needs_operator);
+    waits
+}
+
+/// Returns what the blocked guest of volume `id` waits for, if a group of the volume waits for a device.
+pub(super) fn awaited_by_guest(cluster: &ClusterView<'_>, id: VolumeId) -> Option<String> {
+    let waits = cluster.leader.observations().open_waits(groups_of(id), cluster.state);
+    // The wait for a newer replica blocks no I/O.
+    let blocking = waits.filter(|(_, it)| it.wait.cause != WaitCause::NewerReplica);
+    let (_, reported) = blocking.min_by_key(|(_, it)| !it.wait.cause.needs_operator())?;
+    let awaited = device_list(cluster.state, &reported.wait.awaited);
+    Some(format!("{awaited}, which may have the only good copy of the data"))
+}
+
+fn device_list(state: &State, devices: &[DeviceId]) -> String {
+    Vec::from_iter(devices.iter().map(|device| state.describe_device(device))).join(" and ")
+}
+
+fn describe(cluster: &ClusterView<'_>, id: GroupId, reported: &ReportedWait) -> ReplicaWait {
+    let (state, wait, group) = (cluster.state, &reported.wait, id.index);
+    let volume = state.volumes()[&id.volume].display_name();
+    let awaited = device_list(state, &wait.awaited);
+    let block_ranges = || wait.writes.iter().map(|write| write.range);
+    let ranges = AffectedRanges::new(block_ranges(), wait.blocks);
+    let (finding, at_stake) = match wait.cause {
+        WaitCause::DamagedBlocks => (
+            format!("waits for {awaited}, which may have the only good copy of {ranges}"),
+            format!("reads of {ranges} fail until {awaited} returns or the blocks are overwritten"),
+        ),
+        WaitCause::UndecidedWrites => (
+            format!("waits for {awaited}, which may have the only good copy of recent writes to {ranges}"),
+            format!("recent writes to {ranges} are undone, although they may be acknowledged and intact on {awaited}"),
+        ),
+        WaitCause::LostCommits => (
+            format!(
+                "waits for {awaited}, which may have the only copy of acknowledged writes that {} has lost",
+                device_list(state, &wait.lost_commits)
+            ),
+            format!("{ranges} may return to older data, and the newer data on {awaited} is erased if it returns"),
+        ),
+        WaitCause::NewerReplica => (
+            format!("serves older data: only {awaited} has acknowledged writes that the other replicas have lost"),
+            format!("the newer data on {awaited} is erased, in {ranges}"),
+        ),
+    };
+    let accept = format!("`cairn volume adopt {volume} --accept-loss`");
+    let remedy = match wait.cause {
+        WaitCause::DamagedBlocks | WaitCause::UndecidedWrites => format!(
+            "Bring the device back online. Otherwise the wait ends when the device is removed, or after {} s \
+             (`rebuild-after`)",
+            HealSettings::of(state).timeout().as_secs()
+        ),
+        WaitCause::LostCommits => format!("Bring the device back online. If it is permanently lost, run {accept}"),
+        WaitCause::NewerReplica => {
+            format!("Check the guest's data, and copy that disk if you need it. Then run {accept}")
+        }
+    };
+    let uuids = |devices: &[DeviceId]| devices.iter().map(|device| device.uuid.to_string()).collect();
+    let to_range = |(offset_bytes, length_bytes)| VolumeRange {
+        offset_bytes,
+        length_bytes,
+    };
+    ReplicaWait {
+        id: Some(ReplicaWaitId {
+            group: group.0.into(),
+            generation: reported.generation.get(),
+            number: wait.number,
+        }),
+        cause: ReplicaWaitCause::from(wait.cause).into(),
+        awaited_devices: uuids(&wait.awaited),
+        lost_writes_devices: uuids(&wait.lost_commits),
+        needs_operator: wait.cause.needs_operator(),
+        ranges: byte_ranges(block_ranges()).into_iter().map(to_range).collect(),
+        affected_bytes: ranges.bytes,
+        waited_ms: u64::try_from(reported.waited(cluster.now).as_millis()).unwrap_or(u64::MAX),
+        message: format!("group {group} of volume `{volume}` {finding}"),
+        remedy,
+        at_stake: format!("group {group}: {at_stake}"),
+    }
+}
+
+/// Returns the command that ends the waits which `request` names, and no others.
+///
+/// # Errors
+/// The request is malformed or lacks `accept_loss`, or one of its waits is no longer reported.
+pub fn accept_loss(cluster: &ClusterView<'_>, request: &AdoptVolumeRequest) -> Result<AcceptLoss, Refusal> {
+    let state = cluster.state;
+    let (volume, record) = state.find(&VolumeRef::Id(VolumeId(request.volume_id)))?;
+    if !request.accept_loss || request.end_waits.len() > usize::from(GROUPS_PER_VOLUME_MAX) {
+        return Err(invalid(
+            "`end_waits` requires `accept_loss`, and may have one entry for each group",
+        ));
+    }
+    let mut waits = Vec::new();
+    for shown in &request.end_waits {
+        let (index, generation) = (group_index(shown.group)?, generation(shown.generation)?);
+        let id = GroupId { volume, index };
+        // This is a retry after a lost response.
+        if state.has_wait_ended(id, generation, shown.number) {
+            continue;
+        }
+        let reported = cluster.leader.observations().open_wait(id, state);
+        let reported = reported.filter(|it| (it.generation, it.wait.number) == (generation, shown.number));
+        let reported = reported.ok_or_else(|| changed_waits(&record.name))?;
+        let ending = match reported.is_live(id, state, cluster.now) {
+            true => WaitEnding::Accepted,
+            false => WaitEnding::Deferred,
+        };
+        waits.push(reported.end(id, ending));
+    }
+    Ok(AcceptLoss { volume, waits })
+}

@@ -31,6 +31,7 @@ mod example;
 mod export;
 mod export_window;
 mod faults;
+mod faulty_disk;
 mod frontends;
 mod full_file_system;
 mod guest;

@@ -3,6 +3,7 @@
 //! Reading order: `options` (the configuration derived from a seed), `world` (the event loop), `run` (one seed from
 //! start to verdict).
 
+mod accepted_loss;
 pub mod actors;
 mod answers;
 pub mod balance;

@@ -171,6 +171,8 @@ pub struct World {
     pub(super) changes: super::redundancy::Changes,
     pub(super) compression: super::compression::Compression,
     pub(super) guest_health: super::guest_health::GuestHealth,
+    /// The time at which the operator next looks for a loss to accept.
+    pub(super) accept_losses_at: Time,
     pub(super) levels: super::upgrade::Levels,
     pub(super) losses: super::loss::Losses,
     pub(super) recoveries: super::recovery::Recoveries,
@@ -218,6 +220,7 @@ impl World {
             changes: super::redundancy::Changes::new(&options),
             compression: super::compression::Compression::new(seed),
             guest_health: Default::default(),
+            accept_losses_at: Time::ZERO,
             levels: super::upgrade::Levels::new(&options),
             losses: super::loss::Losses::new(&options),
             recoveries: super::recovery::Recoveries::new(&options),
@@ -307,6 +310,7 @@ impl World {
             self.schedule
                 .at(at, Event::Nemesis(super::faulting::Strike::Restart(process)));
         }
+        self.accept_losses()?;
         self.collect_network();
         self.check_guest_health()?;
         Ok(true)

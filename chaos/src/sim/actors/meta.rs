@@ -11,15 +11,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use cairn_api::Code;
-use cairn_api::admin::ClusterStatus;
+use cairn_api::admin::{AdoptVolumeRequest, ClusterStatus};
 use cairn_meta::health;
 use cairn_meta::leader::snapshot_jobs::JobRequest;
-use cairn_meta::leader::{Action, Context, Leader, LeaderConfig, MemberInfo, ProposalId};
+use cairn_meta::leader::{Action, Context, Leader, LeaderConfig, MemberInfo, ProposalId, replica_waits};
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{MetaAction, MetaNode, NodeConfig, NodeError, RequestOutcome, Ticket};
 use cairn_meta::state::Refusal;
 use cairn_meta::state::cluster::upgrade::Program;
-use cairn_meta::state::command::{ChangeSettings, Command, InitCluster, Logged, ReplicaCommand, SnapshotCommand};
+use cairn_meta::state::command::{
+    AcceptLoss, ChangeSettings, Command, InitCluster, Logged, ReplicaCommand, SnapshotCommand,
+};
 use cairn_meta::state::model::{MovePurpose, State};
 use cairn_proto::ids::ClusterId;
 use cairn_proto::ids::NodeId;
@@ -195,6 +197,22 @@ impl MetaActor {
             &self.leader.view(&Context::of(&self.node, now, unix_ms)),
             &health::operator(),
         )
+    }
+
+    /// Returns the commands that `cairn volume adopt --accept-loss` would cause now, for each volume that has a wait.
+    pub fn acceptable_losses(&self, now: Time, unix_ms: u64) -> Vec<AcceptLoss> {
+        let cx = Context::of(&self.node, now, unix_ms);
+        let cluster = self.leader.view(&cx);
+        let requests = self.state().volumes().keys().map(|id| AdoptVolumeRequest {
+            volume_id: id.0,
+            accept_loss: true,
+            end_waits: Vec::from_iter(replica_waits::of_volume(&cluster, *id).iter().filter_map(|it| it.id)),
+            ..AdoptVolumeRequest::default()
+        });
+        let requests = requests.filter(|request| !request.end_waits.is_empty());
+        requests
+            .filter_map(|request| replica_waits::accept_loss(&cluster, &request).ok())
+            .collect()
     }
 
     pub(super) fn start(&mut self, ctx: &mut Ctx<'_>) {

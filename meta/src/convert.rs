@@ -426,6 +426,7 @@ pub fn to_volume_health(condition: &VolumeCondition, state: &State, healthy_too:
         groups_comparing: count(|group| group.compared_percent.is_some()),
         wait: None,
         replica_waits: Vec::new(),
+        late_writes: Vec::new(),
         errors: Vec::new(),
         groups: groups.map(to_group_health).collect(),
         damaged: condition.damaged,

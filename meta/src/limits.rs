@@ -692,11 +692,17 @@ pub const GUEST_ERRORS_PER_VOLUME_MAX: usize = 8;
 pub const WAIT_EVENTS_MAX: usize = 8;
 /// Maximum number of waits for devices that the leader ends with one command.
 pub const WAIT_ENDS_MAX: usize = 64;
+/// Time for which the leader keeps a wait that needs an operator after a report has omitted it.
+pub const WAIT_OMITTED_MS: u64 = 10_000;
 /// Minimum time for which the leader must have seen a wait for a device before it times out, if a tenant can forge the
 /// wait. Limits the rate at which a tenant can cause commands and events.
 pub const TENANT_WAIT_MIN_MS: u64 = 10_000;
 /// Time for which a loss that an operator has accepted while the volume had no holder applies to its next holder.
 pub const DEFERRED_ACCEPTANCE_MS: u64 = 600_000;
+/// Maximum number of checks for discarded writes in one heartbeat, in its response, and in one command.
+pub const WRITE_CHECKS_MAX: usize = 64;
+/// Maximum number of records of saved writes for one group. The oldest is dropped; its event and its files remain.
+pub const SALVAGES_PER_GROUP_MAX: usize = 4;
 /// Maximum number of block ranges that an event or a message names.
 pub const NAMED_RANGES_MAX: usize = 4;
 /// Minimum interval between two batches of cluster events about guests whose I/O is blocked.

@@ -17,6 +17,8 @@ use crate::store::StoreLimits;
 
 /// Maximum number of devices per node.
 pub const DEVICES_MAX: usize = 64;
+/// Default of [`NodeConfig::salvage_dir`].
+pub const SALVAGE_DIR: &str = "/var/lib/cairn/node/salvage";
 
 /// Configuration of one storage node.
 #[derive(Clone, Debug)]
@@ -45,6 +47,8 @@ pub struct NodeConfig {
     pub memory: ByteSize,
     /// Directory with the reports of `smartctl` about the disks: see [`smart`](crate::smart).
     pub smart_dir: PathBuf,
+    /// Directory in which the node saves writes that a group has discarded while a device was away (rule FD11).
+    pub salvage_dir: PathBuf,
     /// Limits that only tests and unusual machines need to change.
     pub limits: NodeLimits,
 }

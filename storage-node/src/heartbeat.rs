@@ -5,6 +5,7 @@ mod load;
 mod policy;
 mod recovery;
 mod rejected;
+mod salvage;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,6 +80,7 @@ pub(crate) struct Reporter {
     /// The metadata leader's queries from the last heartbeat response, to be answered in the next heartbeat. Each asks
     /// whether a replica has all data of a snapshot, or for a digest of that data.
     mark_queries: Vec<internal::Mark>,
+    salvage: salvage::Salvage,
     /// Publishes the volumes that the metadata service wants this node to repair.
     repair_tasks: watch::Sender<RepairTasks>,
     /// Whether the last call to the metadata service failed. Used to log an outage only once.
@@ -120,6 +122,7 @@ impl Reporter {
             compression_digest: None,
             revoked: Default::default(),
             mark_queries: Vec::new(),
+            salvage: salvage::Salvage::new(&config.salvage_dir),
             is_meta_unresponsive: false,
             is_wrong_cluster: false,
             planted: config.limits.store.planted,
@@ -307,6 +310,7 @@ impl Reporter {
             pinging_clients: pinging_clients(devices),
             root_step: self.meta.identity().step_reached().0,
             marks: marks(devices, &std::mem::take(&mut self.mark_queries)).await,
+            checked_writes: self.salvage.results(),
             ..internal::HeartbeatRequest::default()
         };
         let response = self.heartbeats.send(&self.meta, request).await?;
@@ -318,6 +322,7 @@ impl Reporter {
         self.publish_repair_tasks(node_id, &response.repair_tasks);
         self.disks.set_leds(&response.locate);
         self.load.tick(&self.meta, devices);
+        self.salvage.follow(&response.write_checks, devices).await;
         self.follow_policy(node_id, &response, devices).await?;
         for wanted in &response.scrub {
             let is_wanted = |device: &&Device| id_of(device).map(internal::DeviceId::from).as_ref() == Some(wanted);

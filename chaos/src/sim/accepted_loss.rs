@@ -14,7 +14,8 @@ use crate::checker::history::Broken;
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl World {
-    /// Accepts the losses that are certain. Any other wait must end without an operator, or the seed fails.
+    /// Accepts the losses that are certain, and dismisses the reports of late writes (rule FD11). Any other wait must end
+    /// without an operator, or the seed fails.
     pub(super) fn accept_losses(&mut self) -> Result<(), Broken> {
         let now = self.now();
         if now < self.accept_losses_at {
@@ -32,9 +33,14 @@ impl World {
             });
         for mut command in of_leader.unwrap_or_default() {
             command.waits.retain(|wait| self.is_loss_certain(wait));
-            if !command.waits.is_empty() {
+            if !command.waits.is_empty() || !command.late_writes.is_empty() {
                 self.note(format_args!("the operator accepts a loss: {command:?}"));
-                *self.faulting.counts.entry("accept-loss").or_default() += 1;
+                let counter = if command.waits.is_empty() {
+                    "dismiss-late-writes"
+                } else {
+                    "accept-loss"
+                };
+                *self.faulting.counts.entry(counter).or_default() += 1;
                 let wish = operator::Wish::Try(Box::new(command.into()));
                 self.deliver(Process::Operator, Input::Operator(wish))?;
             }

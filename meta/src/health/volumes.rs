@@ -11,7 +11,7 @@ use crate::health::{NAMES_MAX, rebuild_estimate};
 use crate::leader::guest_errors;
 use crate::leader::heal::HealSettings;
 use crate::leader::heal::condition::{GroupCondition, HealthEvaluator, RepairState, Totals, VolumeCondition};
-use crate::leader::{ClusterView, replica_waits, waits};
+use crate::leader::{ClusterView, late_writes, replica_waits, waits};
 use crate::limits::{COMMAND_SILENCE_MS, UNHEALTHY_MAX};
 use crate::state::access::{Access, Rpc};
 
@@ -23,6 +23,7 @@ pub fn volume(cluster: &ClusterView<'_>, id: VolumeId) -> Option<VolumeHealth> {
     let mut health = VolumeHealth {
         wait: waits::of_volume(cluster, id),
         replica_waits: replica_waits::of_volume(cluster, id),
+        late_writes: late_writes::of_volume(cluster.state, id),
         errors: guest_errors::of_volume(cluster, id),
         device_full: convert::live_devices(cluster, id).iter().any(is_full),
         ..outlooks.annotate(&condition, convert::to_volume_health(&condition, cluster.state, true))
@@ -233,6 +234,29 @@ pub(super) fn blocked_clones(
              that are down back online"
     );
     Some(Problem::new(ProblemCode::OriginUnreachable, message).with_extent(count as u64))
+}
+
+/// Returns a problem for each volume with discarded writes that a device has brought back (rule FD11). Covers only
+/// volumes that the caller may see.
+pub(super) fn with_late_writes(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem> {
+    let volumes = late_writes::volumes(cluster.state).into_iter();
+    let problems = volumes
+        .filter(|id| cluster.may_access(access, Rpc::GetVolume, *id))
+        .map(|id| {
+            let (name, all) = (
+                &cluster.state.volumes()[&id].name,
+                late_writes::of_volume(cluster.state, id),
+            );
+            let more = match all.len() {
+                1 => String::new(),
+                _ => format!(" (`cairn volume show {name}` lists more)"),
+            };
+            let message = format!("{}{more}. {}", all[0].message, all[0].remedy);
+            Problem::new(ProblemCode::NewerReplica, message)
+                .about(name)
+                .with_extent(all.len() as u64)
+        });
+    problems.take(UNHEALTHY_MAX).collect()
 }
 
 /// Returns a problem if scheduled snapshots are failing for volumes that the caller may see.

@@ -232,6 +232,7 @@ impl Leader {
         let ended_waits = observations.review_waits(cx.state, cx.now, unix_ms);
         let mut commands = heal::decide(cx.state, observations, cx.now, &HealSettings::of(cx.state));
         commands.extend(ended_waits.map(Command::from));
+        commands.extend(self.term.write_checks.take_due(cx.state).map(Command::from));
         let queues = Queues::new(cx.state, &self.term.backups.movers);
         commands.extend(self.plan_retention(cx, &queues));
         commands.extend(

@@ -21,6 +21,7 @@ mod host_removal;
 mod hosts;
 mod impairments;
 pub mod keys;
+pub mod late_writes;
 mod liveness;
 pub(crate) mod load;
 pub mod members;
@@ -156,6 +157,7 @@ struct TermState {
     fixed_sizes: exports::FixedSizes,
     waits: waits::Waits,
     errors: guest_errors::ErrorReports,
+    write_checks: late_writes::CheckResults,
     load: load::Load,
     /// Liveness information and reports on which healing bases its decisions.
     observations: Observations,

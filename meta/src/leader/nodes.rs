@@ -148,6 +148,7 @@ impl Leader {
             ..HeartbeatResponse::default()
         };
         self.exchange_marks(cx, access, request, &mut response);
+        response.write_checks = self.exchange_write_checks(cx, access, request);
         let may_list = self.listings.has_capacity(now);
         for device in &request.devices {
             let report = device_report(device)?;
@@ -383,7 +384,7 @@ pub fn check_node(cluster: &ClusterView<'_>, access: &Access, id: NodeId, run: [
 }
 
 /// Whether `device` belongs to `node` and to the caller's principal. A node may report only on its own devices.
-fn is_own(cluster: &ClusterView<'_>, access: &Access, node: NodeId, device: &DeviceId) -> bool {
+pub(super) fn is_own(cluster: &ClusterView<'_>, access: &Access, node: NodeId, device: &DeviceId) -> bool {
     let known = cluster.state.devices().get(device);
     known.is_some_and(|known| known.node == node && known.principal == access.name)
 }

@@ -99,7 +99,7 @@ fn describe(cluster: &ClusterView<'_>, id: GroupId, reported: &ReportedWait) -> 
     }
 }
 
-/// Returns the command that ends the waits which `request` names, and no others.
+/// Returns the command that ends the waits and discards the late writes which `request` names, and no others.
 ///
 /// # Errors
 /// The request is malformed or lacks `accept_loss`, or one of its waits is no longer reported.
@@ -108,7 +108,7 @@ pub fn accept_loss(cluster: &ClusterView<'_>, request: &AdoptVolumeRequest) -> R
     let (volume, record) = state.find(&VolumeRef::Id(VolumeId(request.volume_id)))?;
     if !request.accept_loss || request.end_waits.len() > usize::from(GROUPS_PER_VOLUME_MAX) {
         return Err(invalid(
-            "`end_waits` requires `accept_loss`, and may have one entry for each group",
+            "`end_waits` and `discard_late_writes` require `accept_loss`, and a group has only one wait",
         ));
     }
     let mut waits = Vec::new();
@@ -128,5 +128,9 @@ pub fn accept_loss(cluster: &ClusterView<'_>, request: &AdoptVolumeRequest) -> R
         };
         waits.push(reported.end(id, ending));
     }
-    Ok(AcceptLoss { volume, waits })
+    Ok(AcceptLoss {
+        volume,
+        waits,
+        late_writes: request.discard_late_writes.clone(),
+    })
 }

@@ -60,6 +60,7 @@ pub use crate::state::recovery::{
     AdoptVolume, ConfirmPrincipal, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal,
     RestoreRevoked,
 };
+pub use crate::state::replicas::late_writes::NoteWriteChecks;
 pub use crate::state::replicas::redundancy::{AddReplica, ConfirmQuorum};
 pub use crate::state::replicas::waits::{AcceptLoss, EndWaits};
 pub use crate::state::schedules::ChangeSchedules;
@@ -675,6 +676,8 @@ commands! {
         AddReplica = 492,
         /// Ends the waits of groups for devices that have been away for too long.
         EndWaits = 1200,
+        /// Records which writes devices have brought back after the wait for them had timed out.
+        NoteWriteChecks = 1202,
     }
     /// A command about storage nodes, their devices and their hosts.
     Node(NodeCommand) {

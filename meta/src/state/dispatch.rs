@@ -121,6 +121,7 @@ impl State {
             ReplicaCommand::ConfirmQuorum(command) => self.confirm_quorum(time_ms, command),
             ReplicaCommand::AddReplica(command) => self.add_replica(command),
             ReplicaCommand::EndWaits(command) => self.end_waits(time_ms, command),
+            ReplicaCommand::NoteWriteChecks(command) => self.note_write_checks(time_ms, command),
         }
     }
 

@@ -431,6 +431,7 @@ tables! {
         pub(crate) mirrors: super::mirrors::MirrorTables,
         pub(crate) groups: Groups,
         pub(crate) waits: super::replicas::waits::WaitState,
+        pub(crate) late_writes: super::replicas::late_writes::LateWriteState,
         pub(crate) devices: Map<DeviceId, Device>,
         pub(crate) nodes: Map<NodeId, Node>,
         pub(crate) exports: Map<String, super::cluster::exports::Export>,
@@ -569,7 +570,9 @@ impl State {
         let (Some(group), Some(volume)) = (self.groups.get(&id), self.volumes.get(&id.volume)) else {
             return false;
         };
-        let is_named = group.listed_devices().any(|named| named == device) || self.may_be_newer(id, device);
+        let is_named = group.listed_devices().any(|named| named == device)
+            || self.may_be_newer(id, device)
+            || self.awaits_write_check(id, device);
         let is_needed_for_lock = || {
             self.needs_admission(id.volume)
                 && self.is_device_admitted(device)

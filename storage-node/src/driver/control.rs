@@ -16,7 +16,7 @@ use cairn_proto::volume_report::VolumeReport;
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
-use crate::host::{BackgroundConfig, HeldReplica, HostStatus, PeerId, Usage};
+use crate::host::{BackgroundConfig, CheckOutcome, HeldReplica, HostStatus, PeerId, Usage, WriteCheck};
 use crate::store::MemoryShare;
 
 /// A command or query from the control thread to a device thread.
@@ -67,6 +67,8 @@ pub(super) enum ControlMessage {
     /// Passes the metadata leader's queries about snapshots to the device: whether a replica has all data of a
     /// snapshot, and a digest of that data. The device sends its responses back through the channel.
     Marks(Vec<Mark>, oneshot::Sender<Vec<Mark>>),
+    /// Passes the leader's checks for discarded writes to the device, and collects those that have finished.
+    CheckWrites(Vec<WriteCheck>, oneshot::Sender<Vec<CheckOutcome>>),
     /// Makes the thread panic, to simulate a bug.
     #[cfg(any(test, debug_assertions, feature = "testing"))]
     Panic,

@@ -325,6 +325,9 @@ impl DeviceLoop {
                 ControlMessage::Inventory(reply) => drop(reply.send(self.host.inventory())),
                 ControlMessage::Revoked(reply) => drop(reply.send(self.host.revoked_pages())),
                 ControlMessage::Marks(queries, reply) => drop(reply.send(self.host.marks(self.now, &queries))),
+                ControlMessage::CheckWrites(checks, reply) => {
+                    drop(reply.send(self.host.check_writes(self.now, &checks)))
+                }
                 ControlMessage::Load(reply) => {
                     let mut sample = self.host.take_load(self.now);
                     sample.cpu = Some(self.run_queue.take(Duration::from_millis(sample.span_ms.into())));

@@ -22,7 +22,7 @@ use super::open;
 use super::port::Port;
 use super::serve::DeviceLoop;
 use crate::host::limits::HostLimits;
-use crate::host::{BackgroundConfig, DeviceHost, HeldReplica, HostConfig, HostStatus, Usage};
+use crate::host::{BackgroundConfig, CheckOutcome, DeviceHost, HeldReplica, HostConfig, HostStatus, Usage, WriteCheck};
 use crate::store::{FormatParams, Identity, MemoryShare, OpenError, OpenExpectation, StoreLimits};
 
 /// Configuration for starting a device thread.
@@ -154,6 +154,16 @@ impl DeviceThread {
     pub async fn marks(&self, queries: Vec<Mark>) -> Option<Vec<Mark>> {
         let (reply, response) = oneshot::channel();
         self.control.push(ControlMessage::Marks(queries, reply)).then_some(())?;
+        response.await.ok()
+    }
+
+    /// Starts `checks`, and returns those that have finished (see [`DeviceHost::check_writes`]). Returns `None` if the
+    /// device thread has exited or is stuck.
+    pub async fn check_writes(&self, checks: Vec<WriteCheck>) -> Option<Vec<CheckOutcome>> {
+        let (reply, response) = oneshot::channel();
+        self.control
+            .push(ControlMessage::CheckWrites(checks, reply))
+            .then_some(())?;
         response.await.ok()
     }
 

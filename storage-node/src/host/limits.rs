@@ -96,6 +96,9 @@ pub const DAMAGED_VOLUMES_MAX: usize = cairn_api::limits::DAMAGED_VOLUMES_MAX;
 
 /// Maximum number of connections per peer key.
 pub const CONNECTIONS_PER_KEY_MAX: usize = 256;
+/// Maximum number of bytes that one check for discarded writes reads into memory: twice what its listed writes can
+/// have.
+pub const CHECK_BYTES_MAX: usize = 128 << 20;
 /// Number of connections that one client (identified by its TLS key) may keep when the device is at its total
 /// connection limit. This is more than a process that exports volumes to VMs needs.
 pub const CONNECTIONS_PER_KEY_KEPT: usize = 32;

@@ -14,6 +14,7 @@ mod doubts;
 mod fetch;
 mod frozen;
 mod homing;
+mod late_writes;
 pub mod limits;
 mod load;
 mod policy;
@@ -51,6 +52,7 @@ use cairn_proto::views::TableStamp;
 use compact_read::FragmentedRanges;
 pub use doubts::CommitVerdict;
 use fetch::Fetches;
+pub use late_writes::{CheckOutcome, FoundWrite, WriteCheck};
 use limits::{Medium, SCRUB_STEP_BLOCKS, SWEEP_INTERVAL};
 pub use policy::Policy;
 use schedule::{Job, Permit, Scheduler};
@@ -128,6 +130,8 @@ enum Task {
     },
     Collect,
     Walk(GroupId, DigestRange),
+    /// Lists or reads blocks for the running [`WriteCheck`].
+    Check(GroupId),
     Background(BackgroundTask),
 }
 
@@ -186,6 +190,7 @@ pub struct DeviceHost<S = Store> {
     seals: PendingSeals,
     tables: views::PendingTables,
     walks: walks::Walks,
+    checks: late_writes::Checks,
     queues: Scheduler<QueuedRequest>,
     load: Box<load::Load>,
     fetches: Fetches,
@@ -231,6 +236,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             seals: PendingSeals::default(),
             tables: views::PendingTables::default(),
             walks: walks::Walks::default(),
+            checks: late_writes::Checks::default(),
             fetches: Fetches::default(),
             in_flight: Map::default(),
             actions: VecDeque::new(),
@@ -711,7 +717,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                     || tables.holds_readers(request.holder.volume)
             };
             let is_blocked = |queued: &QueuedRequest| match queued.task {
-                Task::Walk(group, _) => tables.holds_readers(group.volume),
+                Task::Walk(group, _) | Task::Check(group) => tables.holds_readers(group.volume),
                 Task::Copy { .. } if queued.is_resync() && store.throttles_copies() => true,
                 _ => queued.request.as_ref().is_some_and(must_wait),
             };
@@ -781,6 +787,7 @@ impl Job for QueuedRequest {
             _ => match &self.work {
                 // Use the store request's size, since fetched data did not arrive with the client's request.
                 StoreRequest::Copy { bytes, .. } => bytes.len() as u64,
+                StoreRequest::Read { range, .. } => range.bytes() as u64,
                 _ => self.request.map_or(0, |request| request.bytes),
             },
         }
@@ -791,13 +798,13 @@ impl Job for QueuedRequest {
     }
 
     fn is_list(&self) -> bool {
-        matches!(self.task, Task::Collect | Task::Walk(..))
+        matches!(self.work, StoreRequest::Collect { .. })
     }
 }
 
 impl Task {
     fn walks(self, volume: VolumeId) -> bool {
-        matches!(self, Task::Walk(group, _) if group.volume == volume)
+        matches!(self, Task::Walk(group, _) | Task::Check(group) if group.volume == volume)
     }
 
     /// Whether this store request modifies the volume. If so, a newer writer's `Seal` request, which fences off older
@@ -814,6 +821,7 @@ impl Task {
             | Task::Read { .. }
             | Task::Collect
             | Task::Walk(..)
+            | Task::Check(_)
             | Task::Background(_) => false,
         }
     }

@@ -28,6 +28,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         match working.task {
             Task::Seal(holder) => return self.seal_stored(holder, reply),
             Task::Walk(group, walk) => return self.handle_walk_reply(group, walk, reply),
+            Task::Check(_) => return self.handle_check_reply(reply),
             Task::Card => return self.card_stored(&reply),
             Task::Verdict(verdict) => return self.verdict_stored(verdict, &reply),
             Task::Revoked | Task::Server => return,

@@ -63,6 +63,7 @@ fn credential(meta: &str) -> Credential {
 pub fn config(dir: &Path, meta: &str) -> NodeConfig {
     NodeConfig {
         smart_dir: "/nonexistent".into(),
+        salvage_dir: "/nonexistent".into(),
         name: "node-1".to_string(),
         devices: vec![DeviceConfig {
             create_size: Some(ByteSize(256 << 20)),

@@ -14,7 +14,7 @@ use cairn_api::Code;
 use cairn_api::admin::{AdoptVolumeRequest, ClusterStatus};
 use cairn_meta::health;
 use cairn_meta::leader::snapshot_jobs::JobRequest;
-use cairn_meta::leader::{Action, Context, Leader, LeaderConfig, MemberInfo, ProposalId, replica_waits};
+use cairn_meta::leader::{Action, Context, Leader, LeaderConfig, MemberInfo, ProposalId, late_writes, replica_waits};
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{MetaAction, MetaNode, NodeConfig, NodeError, RequestOutcome, Ticket};
 use cairn_meta::state::Refusal;
@@ -199,7 +199,7 @@ impl MetaActor {
         )
     }
 
-    /// Returns the commands that `cairn volume adopt --accept-loss` would cause now, for each volume that has a wait.
+    /// Returns the commands that `cairn volume adopt --accept-loss` would cause now, for each volume with a loss.
     pub fn acceptable_losses(&self, now: Time, unix_ms: u64) -> Vec<AcceptLoss> {
         let cx = Context::of(&self.node, now, unix_ms);
         let cluster = self.leader.view(&cx);
@@ -207,9 +207,10 @@ impl MetaActor {
             volume_id: id.0,
             accept_loss: true,
             end_waits: Vec::from_iter(replica_waits::of_volume(&cluster, *id).iter().filter_map(|it| it.id)),
+            discard_late_writes: Vec::from_iter(late_writes::of_volume(self.state(), *id).iter().map(|it| it.id)),
             ..AdoptVolumeRequest::default()
         });
-        let requests = requests.filter(|request| !request.end_waits.is_empty());
+        let requests = requests.filter(|it| !it.end_waits.is_empty() || !it.discard_late_writes.is_empty());
         requests
             .filter_map(|request| replica_waits::accept_loss(&cluster, &request).ok())
             .collect()

@@ -25,8 +25,8 @@ use cairn_proto::time::{Time, earliest};
 use cairn_proto::volume_report::VolumeReport;
 use cairn_storage_node::host::limits::HostLimits;
 use cairn_storage_node::host::{
-    BackgroundConfig, CommitVerdict, ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus,
-    PeerId, Policy, RemotePeer, ReplicaStore,
+    BackgroundConfig, CheckOutcome, CommitVerdict, ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent,
+    HostStatus, PeerId, Policy, RemotePeer, ReplicaStore, WriteCheck,
 };
 use cairn_storage_node::store::{NoteSubject, OpenError, OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 use cairn_testkit::rng::Rng;
@@ -108,6 +108,7 @@ trait Host: Any {
     fn inventory(&self) -> Vec<HeldReplica>;
     fn frozen(&self, group: GroupId) -> Version;
     fn marks(&mut self, now: Time, questions: &[Mark]) -> Vec<Mark>;
+    fn check_writes(&mut self, now: Time, checks: &[WriteCheck]) -> Vec<CheckOutcome>;
     fn listing(&self) -> Option<(ClusterIncarnation, Vec<VolumeReport>)>;
 }
 
@@ -141,6 +142,9 @@ impl<S: ReplicaStore + 'static> Host for DeviceHost<S> {
     fn marks(&mut self, now: Time, questions: &[Mark]) -> Vec<Mark> {
         DeviceHost::marks(self, now, questions)
     }
+    fn check_writes(&mut self, now: Time, checks: &[WriteCheck]) -> Vec<CheckOutcome> {
+        DeviceHost::check_writes(self, now, checks)
+    }
     fn listing(&self) -> Option<(ClusterIncarnation, Vec<VolumeReport>)> {
         Some((self.incarnation(), self.stored_volumes(self.incarnation())?))
     }
@@ -166,6 +170,7 @@ pub struct NodeActor {
     /// The call with its space usage that is in flight.
     usage_call: Option<u64>,
     asked_marks: Vec<Mark>,
+    write_checks: Vec<WriteCheck>,
     held: cairn_api::held::HeldSender,
     /// The call with a page of its listing, the listing's incarnation, and the volumes that are not sent yet.
     reporting: Option<(u64, ClusterIncarnation, Vec<VolumeReport>)>,
@@ -206,6 +211,7 @@ impl NodeActor {
             inventory: None,
             usage_call: None,
             asked_marks: Vec::new(),
+            write_checks: Vec::new(),
             held: Default::default(),
             reporting: None,
             thefts: 0,
@@ -757,6 +763,16 @@ impl NodeActor {
             Stage::Serving(host) => host.marks(ctx.now, &std::mem::take(&mut self.asked_marks)),
             _ => Vec::new(),
         };
+        let checked = match &mut self.stage {
+            Stage::Serving(host) => host.check_writes(ctx.now, &self.write_checks),
+            _ => Vec::new(),
+        };
+        // The simulator has no system disk, so the writes count as saved at once.
+        let checked = checked.into_iter().map(|(check, found)| match found.as_deref() {
+            Ok(found @ []) => check.result(Ok((found, String::new()))),
+            Ok(found) => check.result(Ok((found, "salvage".to_string()))),
+            Err(error) => check.result(Err(error.clone())),
+        });
         self.held.set(status.held.iter().copied());
         let heartbeat = Heartbeat {
             request: internal::HeartbeatRequest {
@@ -767,6 +783,7 @@ impl NodeActor {
                 instance_id: instance_id_of(ctx.me),
                 damaged: status.damaged_volumes.iter().map(|volume| volume.0).collect(),
                 marks: marks.iter().map(|mark| internal::Mark::new(id, mark)).collect(),
+                checked_writes: checked.collect(),
                 pinging_clients: status.pinging_clients.iter().map(|client| client.0.to_vec()).collect(),
                 ..Default::default()
             },
@@ -816,6 +833,7 @@ impl NodeActor {
         self.registered.take_if(|_| response.register_again);
         self.follow_level(ctx);
         self.follow_policy(ctx);
+        self.write_checks = Vec::from_iter(response.write_checks.iter().filter_map(WriteCheck::from_message));
         self.asked_marks = response
             .send_marks
             .iter()

@@ -773,6 +773,9 @@ fn facts(volume: &Volume) -> Table {
         for wait in &health.replica_waits {
             table.row(["waits", &format!("{}. {}", wait.message, wait.remedy)]);
         }
+        for late in &health.late_writes {
+            table.row(["late writes", &format!("{}. {}", late.message, late.remedy)]);
+        }
     }
     table
 }

@@ -195,6 +195,7 @@ impl Config {
         if let Some(node) = &mut self.node {
             node.devices.iter_mut().map(|device| &mut device.path).for_each(resolve);
             node.smart_dir.as_mut().map(resolve);
+            node.salvage_dir.as_mut().map(resolve);
         }
         if let Some(export) = &mut self.export {
             export.dir.as_mut().map(resolve);

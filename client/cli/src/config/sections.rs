@@ -86,6 +86,10 @@ pub struct NodeSection {
     /// Directory in which `cairn serve smart` stores the disks' health reports; by default `"/run/cairn-smart"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub smart_dir: Option<PathBuf>,
+    /// Directory for writes that a device brings back too late, up to 1 GiB; by default
+    /// `"/var/lib/cairn/node/salvage"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub salvage_dir: Option<PathBuf>,
     /// Maximum scrub rate per device, in bytes per second; by default `"256MiB"`. `"0"` disables scrubbing.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub scrub_rate: Option<ByteSize>,

@@ -113,6 +113,7 @@ pub(crate) fn write_configs(
                     devices: vec![data.join(DEVICE_FILE).into()],
                     device_size: Some(settings.device_size),
                     memory: Some(settings.node_memory),
+                    salvage_dir: Some(data.join("salvage")),
                     ..NodeSection::default()
                 });
             }

@@ -172,6 +172,9 @@ fn node_config(
         smart_dir: section
             .smart_dir
             .unwrap_or_else(|| cairn_storage_node::smart::DEFAULT_DIR.into()),
+        salvage_dir: section
+            .salvage_dir
+            .unwrap_or_else(|| cairn_storage_node::config::SALVAGE_DIR.into()),
         memory: section.memory.unwrap_or_else(|| memory::default_budget(devices.len())),
         devices: devices.into_iter().map(device).collect(),
         listen,

@@ -68,7 +68,7 @@ impl Cluster {
     /// Starts a cluster whose volume has `old` on all three replicas. Returns it with the guest that has written that.
     fn start(args: &[&str], old: &[u8]) -> (Cluster, Connection) {
         let options = DevOptions::new(cairn()).volumes(&["demo:8M"]).device_size("64M");
-        let dev = start_with(options.args(&[&["--metas", "1"], args].concat()));
+        let dev = start_with(options.args(&[args, &["--metas", "1"]].concat()));
         let parts = [FAULTY, LATE, BEHIND, "export", "meta-1"];
         let lines = BTreeMap::from(parts.map(|part| (part, CommandLine::of(dev.pid(part)).unwrap())));
         let cluster = Cluster { dev, lines };
@@ -94,7 +94,7 @@ impl Cluster {
 
     fn restart(&mut self, parts: &[&str]) {
         for part in parts {
-            self.dev.restart(part, &self.lines[part]);
+            self.dev.restart(part, &self.lines[*part]);
         }
     }
 
@@ -254,7 +254,7 @@ fn a_flipped_bit_in_the_last_commit_does_not_undo_the_write() {
 }
 
 #[test]
-fn the_wait_for_a_write_in_doubt_times_out_with_an_event() {
+fn a_write_in_doubt_is_discarded_after_the_timeout_and_saved_when_it_returns() {
     let (old, new) = (content(1, 1), content(2, 1));
     let mut cluster = with_damaged_last_commit(&["--rebuild-after", "20s"], &old, &new);
     cluster.read(BLOCK).expect(&old);
@@ -284,6 +284,25 @@ fn the_wait_for_a_write_in_doubt_times_out_with_an_event() {
     cluster.restart(&[LATE]);
     cluster.wait_for_three_replicas();
     cluster.read(BLOCK).expect(&old);
+
+    // The device has brought the write back, and its node has saved it before the resync.
+    let problem = Runbook::of(&cluster.dev).sees("newer-replica").problem;
+    assert!(problem["message"].as_str().is_some_and(names_all), "{problem}");
+    let directory = cluster.volume()["health"]["late_writes"][0]["directory"].clone();
+    let file = std::fs::read_dir(directory.as_str().unwrap())
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap();
+    assert!(file.file_name().to_string_lossy().starts_with(&format!("{AT}-")));
+    assert!(std::fs::read(file.path()).unwrap() == new);
+    says(
+        &cluster.dev,
+        0,
+        "volume adopt demo --accept-loss --yes",
+        "until you delete them",
+    );
+    wait_healthy(&cluster.dev);
 }
 
 #[test]

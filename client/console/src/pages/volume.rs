@@ -61,6 +61,9 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
                 @for wait in &it.replica_waits {
                     div.banner.bad { (cause(&format!("{}. {}", wait.message, wait.remedy))) }
                 }
+                @for late in &it.late_writes {
+                    div.banner.warn { (cause(&format!("{}. {}", late.message, late.remedy))) }
+                }
                 @for error in &it.errors { div.banner.bad { (cause(&error.message)) } }
                 @if !it.errors.is_empty() { p { (button(visit, "acknowledge", &it.volume)) } }
                 @if it.device_full {

@@ -61,7 +61,7 @@ pub(crate) async fn finish_recovery(call: Call, request: FinishRecoveryRequest) 
 }
 
 pub(crate) async fn adopt_volume(call: Call, request: AdoptVolumeRequest) -> Result<admin::Volume, Status> {
-    if !request.end_waits.is_empty() {
+    if !request.end_waits.is_empty() || !request.discard_late_writes.is_empty() {
         let accepted = call.propose(
             move |cluster, _| Ok(replica_waits::accept_loss(cluster, &request)?.into()),
             |outcome, _| volume_of(outcome),

@@ -7,7 +7,7 @@ use cairn_api::admin::{AdoptVolumeRequest, GroupPhase, Health, ReplicaWaitId, Wa
 use cairn_api::internal::{self, AttachmentAdvice, ReportAttachmentsRequest};
 use cairn_api::{Code, ProblemCode};
 use cairn_proto::doubt::Doubt;
-use cairn_proto::ids::{ChunkIndex, Generation, NodeId, Seq, Version};
+use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, GroupIndex, NodeId, Seq, Version};
 use cairn_proto::replication::{GroupWait, WaitCause};
 use cairn_proto::units::BlockRange;
 use cairn_trust::Role;
@@ -17,9 +17,9 @@ use super::guests::report_wait_for;
 use super::{Case, Cured, DEVICE_1, problems, start_nodes, stop_nodes, with_volume};
 use crate::health::volumes;
 use crate::leader::heal::HealSettings;
-use crate::leader::replica_waits;
 use crate::leader::testing::{OWN_ID, Rig};
-use crate::limits::{DEFERRED_ACCEPTANCE_MS, REPAIR_STUCK_MS, TENANT_WAIT_MIN_MS};
+use crate::leader::{late_writes, replica_waits};
+use crate::limits::{DEFERRED_ACCEPTANCE_MS, REPAIR_STUCK_MS, TENANT_WAIT_MIN_MS, WAIT_OMITTED_MS};
 use crate::state::Refusal;
 use crate::state::access::Caller;
 use crate::state::access::tests::caller;
@@ -27,7 +27,7 @@ use crate::state::command::{AcceptLoss, Attach, Detach};
 use crate::state::events::EventKind;
 use crate::state::history::tests::V;
 use crate::state::protection::tests::{key_owner, lock};
-use crate::state::tests::{attach, by_name, device};
+use crate::state::tests::{Fixture, attach, by_name, device};
 
 /// Returns a cluster whose node 1 is down, and in which the returned hypervisor has attached volume `v`.
 fn with_holder() -> (Rig, Caller) {
@@ -110,6 +110,14 @@ fn keep_waiting(rig: &mut Rig, holder: &Caller, wait: &GroupWait, seconds: u64) 
 fn shown_waits(rig: &mut Rig) -> Vec<ReplicaWaitId> {
     let waits = rig.call(|leader, cx| replica_waits::of_volume(&leader.view(cx), V));
     waits.iter().filter_map(|wait| wait.id).collect()
+}
+
+fn requested_checks(rig: &mut Rig, number: u8) -> Vec<internal::WriteCheck> {
+    let (node, request) = (rig.node(number).caller.clone(), rig.node(number).heartbeat.clone());
+    let response = rig.call_as(&node, |leader, cx, access| {
+        leader.handle_heartbeat(cx, access, &request, Vec::new())
+    });
+    response.unwrap().write_checks
 }
 
 fn acceptance(rig: &mut Rig, end_waits: &[ReplicaWaitId]) -> Result<AcceptLoss, Code> {
@@ -371,6 +379,17 @@ fn a_repair_worker_checks_an_abandoned_wait_when_the_device_returns() {
 }
 
 #[test]
+fn the_problem_outlasts_the_first_reports_of_a_new_holder() {
+    let (mut rig, holder) = with_holder();
+    report(&mut rig, &holder, &wait(WaitCause::NewerReplica));
+    rig.apply_as(&holder, attach("v", 2, true));
+    for (seconds, count) in [(WAIT_OMITTED_MS / 1000 - 1, 1), (3, 0)] {
+        rig.pass_with(seconds, |rig| drop(try_report(rig, &holder, None)));
+        assert_eq!(problems(&mut rig, ProblemCode::WritesMissing).len(), count);
+    }
+}
+
+#[test]
 fn a_repair_worker_stays_until_its_wait_times_out() {
     let (mut rig, holder) = with_holder();
     start_nodes(&mut rig, &[1]);
@@ -431,4 +450,139 @@ fn a_malformed_wait_is_refused_and_that_of_another_client_is_ignored() {
     let other = rig.add_principal("other", 101, Role::Hypervisor);
     try_report(&mut rig, &other, Some(good)).unwrap();
     assert_eq!(shown_waits(&mut rig), []);
+}
+
+const GROUP: GroupId = GroupId {
+    volume: V,
+    index: GroupIndex(0),
+};
+
+/// Returns a cluster in which `wait` has timed out, and device 1 was ejected and has returned. Also returns the result
+/// with which its node would say that it has none of the writes.
+fn with_late_device(wait: &GroupWait) -> (Rig, internal::WriteCheckResult) {
+    let (mut rig, holder) = with_holder();
+    let seconds = timeout_s(&rig);
+    assert!(keep_waiting(&mut rig, &holder, wait, seconds));
+    assert_eq!(rig.fixture.configure(1, 1, &[2, 3], &[]), Ok(None));
+    try_report(&mut rig, &holder, None).unwrap();
+    start_nodes(&mut rig, &[1]);
+    let result = internal::WriteCheckResult {
+        id: requested_checks(&mut rig, 1)[0].id,
+        device: Some(device(1).into()),
+        volume_id: V.0,
+        ..Default::default()
+    };
+    (rig, result)
+}
+
+fn report_check(rig: &mut Rig, node: u8, result: &internal::WriteCheckResult) {
+    rig.node(node).heartbeat.checked_writes = vec![result.clone()];
+    rig.pass(2);
+}
+
+fn may_rejoin(rig: &Rig) -> bool {
+    let epoch = rig.state().groups()[&GROUP].epoch.0;
+    Fixture(rig.state().clone()).configure(1, epoch, &[2, 3], &[1]) == Ok(None)
+}
+
+fn discard_shown_late_writes(rig: &mut Rig) {
+    let late_writes = late_writes::of_volume(rig.state(), V).iter().map(|it| it.id).collect();
+    rig.apply(AcceptLoss {
+        volume: V,
+        waits: Vec::new(),
+        late_writes,
+    });
+}
+
+#[test]
+fn a_late_device_without_the_writes_rejoins_silently_after_its_own_check() {
+    let (mut rig, nothing) = with_late_device(&wait(WaitCause::UndecidedWrites));
+    assert_eq!(requested_checks(&mut rig, 1)[0].unlisted_from, None);
+    assert_eq!(requested_checks(&mut rig, 2), []);
+    report_check(&mut rig, 2, &nothing);
+    report_check(
+        &mut rig,
+        1,
+        &internal::WriteCheckResult {
+            id: nothing.id + 1,
+            ..nothing.clone()
+        },
+    );
+    assert!(!may_rejoin(&rig));
+
+    report_check(&mut rig, 1, &nothing);
+    assert!(may_rejoin(&rig));
+    assert_eq!(problems(&mut rig, ProblemCode::NewerReplica), []);
+}
+
+#[test]
+fn a_late_device_with_the_writes_rejoins_once_they_are_saved_and_reported() {
+    let wait = wait(WaitCause::UndecidedWrites);
+    let (mut rig, nothing) = with_late_device(&wait);
+    report_check(
+        &mut rig,
+        1,
+        &internal::WriteCheckResult {
+            error: "the disk is full".into(),
+            ..nothing.clone()
+        },
+    );
+    assert!(!may_rejoin(&rig));
+    assert!(
+        problems(&mut rig, ProblemCode::NewerReplica)[0]
+            .message
+            .contains("the disk is full")
+    );
+
+    let saved = internal::WriteCheckResult {
+        found: vec![(&wait.writes[0]).into()],
+        blocks: 2,
+        directory: "/salvage/one".into(),
+        ..nothing
+    };
+    report_check(&mut rig, 1, &saved);
+    assert!(may_rejoin(&rig));
+    let message = problems(&mut rig, ProblemCode::NewerReplica).remove(0).message;
+    for part in ["`v`", DEVICE_1, "8 KiB at offset 8192", "/salvage/one"] {
+        assert!(message.contains(part), "{message}");
+    }
+    assert_eq!(messages(&rig, EventKind::WritesSalvaged).len(), 1);
+    discard_shown_late_writes(&mut rig);
+    assert_eq!(problems(&mut rig, ProblemCode::NewerReplica), []);
+}
+
+#[test]
+fn a_replaced_device_keeps_its_replica_while_its_check_fails() {
+    let (mut rig, nothing) = with_late_device(&wait(WaitCause::UndecidedWrites));
+    rig.add_node(4);
+    report_check(
+        &mut rig,
+        1,
+        &internal::WriteCheckResult {
+            error: "the disk is full".into(),
+            ..nothing
+        },
+    );
+    rig.pass(10);
+    let group = rig.state().groups()[&GROUP].clone();
+    assert_eq!(group.stale, [device(4)], "a spare takes its place");
+    assert_eq!(rig.fixture.configure(1, group.epoch.0, &[2, 3], &[4]), Ok(None));
+    assert_eq!(rig.fixture.configure(1, group.epoch.0 + 1, &[2, 3, 4], &[]), Ok(None));
+    assert!(!rig.state().may_drop_replica(GROUP, &device(1), Epoch(1)));
+
+    discard_shown_late_writes(&mut rig);
+    assert!(rig.state().may_drop_replica(GROUP, &device(1), Epoch(1)));
+}
+
+#[test]
+fn a_truncated_list_of_writes_extends_the_check_to_all_later_versions() {
+    let wait = GroupWait {
+        blocks: 1000,
+        ..wait(WaitCause::UndecidedWrites)
+    };
+    let (mut rig, _) = with_late_device(&wait);
+    assert_eq!(
+        requested_checks(&mut rig, 1)[0].unlisted_from,
+        Some(wait.writes[0].version.to_bits())
+    );
 }

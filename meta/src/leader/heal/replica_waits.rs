@@ -14,7 +14,7 @@ use cairn_proto::time::Time;
 
 use super::decide::{AvailabilityMap, HealSettings};
 use super::observations::{AttachmentReport, Observations};
-use crate::limits::{TENANT_WAIT_MIN_MS, WAIT_ENDS_MAX, WAIT_SILENCE_MS};
+use crate::limits::{TENANT_WAIT_MIN_MS, WAIT_ENDS_MAX, WAIT_OMITTED_MS, WAIT_SILENCE_MS};
 use crate::state::State;
 use crate::state::command::EndWaits;
 use crate::state::replicas::waits::{WaitEnd, WaitEnding, groups_of};
@@ -27,6 +27,9 @@ pub(crate) struct ReportedWait {
     pub(crate) wait: GroupWait,
     first_seen: Time,
     last_seen: Time,
+    /// Time of the first later report without this wait. A holder reports a wait only once it has lasted for a moment,
+    /// so one that needs an operator is kept a little longer. Its problem would otherwise end with each new holder.
+    omitted_since: Option<Time>,
     /// Whether all awaited devices were up at the last report.
     were_awaited_up: bool,
     /// Whether the next holder could end the wait, so that a repair worker should attach the volume.
@@ -38,6 +41,7 @@ impl ReportedWait {
     pub(crate) fn is_live(&self, id: GroupId, state: &State, now: Time) -> bool {
         let volume = state.volumes().get(&id.volume);
         volume.is_some_and(|it| it.generation == self.generation && it.holder.is_some())
+            && self.omitted_since.is_none()
             && now.saturating_since(self.last_seen) < Duration::from_millis(WAIT_SILENCE_MS)
     }
 
@@ -86,15 +90,18 @@ impl Observations {
         if state.generation_of(volume) != Some(report.generation) {
             return;
         }
-        // A new holder does not know whether a group must wait until it has reached the members.
-        let is_sealing = |id: &GroupId| {
-            report
-                .groups
-                .get(&id.index)
-                .is_some_and(|it| it.phase == GroupPhase::Sealing)
-        };
-        let known = self.waits.range(groups_of(volume)).map(|(id, _)| *id);
-        for id in Vec::from_iter(known.filter(|id| !waits.contains_key(&id.index) && !is_sealing(id))) {
+        let mut over = Vec::new();
+        let known = self.waits.range_mut(groups_of(volume));
+        for (id, it) in known.filter(|(id, _)| !waits.contains_key(&id.index)) {
+            match (it.wait.cause, report.groups.get(&id.index).map(|group| group.phase)) {
+                (WaitCause::DamagedBlocks | WaitCause::UndecidedWrites, _)
+                | (WaitCause::LostCommits, None | Some(GroupPhase::Serving)) => over.push(*id),
+                // A new holder can't know whether the group must wait until it has reached the members.
+                (_, Some(GroupPhase::Sealing)) => {}
+                _ => it.omitted_since = it.omitted_since.or(Some(now)),
+            }
+        }
+        for id in over {
             self.waits.remove(&id);
         }
         for (&index, wait) in waits {
@@ -108,6 +115,7 @@ impl Observations {
                 wait: wait.clone(),
                 first_seen: self.waits.get(&id).filter(is_same).map_or(now, |it| it.first_seen),
                 last_seen: now,
+                omitted_since: None,
                 were_awaited_up: wait.awaited.iter().all(|device| self.is_served(device, now)),
                 wants_holder: false,
             };
@@ -151,7 +159,10 @@ impl Observations {
         let availability = AvailabilityMap::new(state, self, now, &HealSettings::of(state));
         let mut ends = Vec::new();
         self.waits.retain(|&id, it| {
-            if !state.groups().contains_key(&id) {
+            let is_over = it
+                .omitted_since
+                .is_some_and(|since| now >= since + Duration::from_millis(WAIT_OMITTED_MS));
+            if is_over || !state.groups().contains_key(&id) {
                 return false;
             }
             let is_accepted = state.has_deferred_acceptance(id, &(&it.wait).into(), unix_ms);

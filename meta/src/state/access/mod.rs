@@ -756,6 +756,7 @@ impl State {
             | Command::Replica(ReplicaCommand::ReplaceMember(_))
             | Command::Replica(ReplicaCommand::AddReplica(_))
             | Command::Replica(ReplicaCommand::EndWaits(_))
+            | Command::Replica(ReplicaCommand::NoteWriteChecks(_))
             | Command::Node(NodeCommand::NoteDevices(_))
             | Command::Node(NodeCommand::NoteHardware(_))
             | Command::Policy(PolicyCommand::InheritLimits(_))

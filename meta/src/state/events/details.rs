@@ -181,6 +181,11 @@ events! {
     /// An operator has given up the data that a volume was waiting for, with `cairn volume adopt --accept-loss`.
     LossAccepted: "loss-accepted", Warning, Deletions {
         LossAccepted { group: GroupIndex, device: DeviceName, ranges: AffectedRanges } = 181,
+        LateWritesDismissed = 182,
+    }
+    /// A device has returned with writes that its group had discarded after a timeout, and its node has saved them.
+    WritesSalvaged: "writes-salvaged", Warning, Other {
+        WritesSalvaged { device: DeviceName, ranges: AffectedRanges, directory: String } = 183,
     }
     /// A device was added to the cluster.
     DeviceAdded: "device-added", Notice, Other {

@@ -240,6 +240,19 @@ impl fmt::Display for Message<'_> {
                 "group {group} of volume `{volume}` continues without the data on {device}: a loss was accepted in \
                  {ranges}"
             ),
+            LateWritesDismissed => write!(
+                f,
+                "the writes that returned too late for volume `{volume}` were given up"
+            ),
+            WritesSalvaged {
+                device,
+                ranges,
+                directory,
+            } => write!(
+                f,
+                "{device} has returned with writes that volume `{volume}` had discarded. They are saved in \
+                 {directory}: {ranges}"
+            ),
             DeviceAdded { device } => write!(f, "{device} added to the cluster"),
             DeviceReformatted { device } => write!(f, "{device} was reformatted: its previous data is lost"),
             DeviceMoved { device } => write!(f, "{device} was moved here from another node"),

@@ -22,7 +22,7 @@ const CLUSTER_LOSSES: &[&str] = &[
     "cluster settings, profiles and quotas",
     "notification receivers",
     "labels, weights, media, IOPS and drains of nodes and devices",
-    "warnings that a device has lost writes",
+    "warnings that a device has lost writes, and checks of absent devices for discarded writes",
     "names and expiry times of snapshots",
     "warnings that the cluster key was exposed: rotate it if that was due",
     "former keys of volumes, with which a rekey is undone",
@@ -150,6 +150,7 @@ impl State {
             targets,
             mirrors,
             waits,
+            late_writes,
             events,
             guest_errors,
             compression,
@@ -170,6 +171,7 @@ impl State {
         targets.reset_for_recovery();
         mirrors.reset_for_recovery();
         waits.reset_for_recovery();
+        late_writes.reset_for_recovery();
         events.reset_for_recovery();
         guest_errors.reset_for_recovery();
         compression.reset_for_recovery();

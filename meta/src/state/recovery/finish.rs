@@ -205,6 +205,7 @@ impl State {
         };
         if !self.volumes.contains_key(&id) {
             self.protection.forget_volume(id);
+            self.late_writes.forget(id, |_| true);
             self.targets.forget_volume(id);
         }
         self.deletions += 1;

@@ -208,6 +208,12 @@ impl State {
                         self.describe_device(device)
                     ));
                 }
+                Some(_) if self.awaits_write_check(id, device) => {
+                    return refuse(format!(
+                        "{} has not been checked yet for writes that the group has discarded",
+                        self.describe_device(device)
+                    ));
+                }
                 Some(DeviceState::Active) => {}
                 Some(state) => {
                     let name = self.describe_device(device);

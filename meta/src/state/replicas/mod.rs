@@ -4,6 +4,7 @@ mod groups;
 mod healing;
 #[cfg(test)]
 mod healing_tests;
+pub mod late_writes;
 pub mod outage;
 pub mod redundancy;
 pub mod waits;

@@ -102,12 +102,12 @@ record! {
     /// The record of a wait that is over.
     pub struct EndedWait {
         /// The attachment that has reported the wait.
-        generation: Generation,
+        pub generation: Generation,
         /// The number of the wait within that attachment.
-        number: u32,
+        pub number: u32,
         /// Set if an operator has accepted the loss while no holder was reporting the wait: what was accepted, and the
         /// Unix time in milliseconds until which that applies to the next holder.
-        deferred: Option<(WaitSubject, u64)>,
+        pub deferred: Option<(WaitSubject, u64)>,
     }
 }
 
@@ -155,6 +155,8 @@ record! {
         pub volume: VolumeId,
         /// The waits that the operator was shown. The leader fills in their details.
         pub waits: Vec<WaitEnd>,
+        /// The ids of the records of late writes that the operator was shown (rule FD11).
+        pub late_writes: Vec<u64>,
     }
 }
 
@@ -228,6 +230,7 @@ impl State {
             return Err(changed_waits(&volume.name));
         }
         pending.into_iter().for_each(|end| self.end_wait(time_ms, end));
+        self.discard_late_writes(time_ms, id, &command.late_writes);
         Ok(self.outcome_of(id))
     }
 
@@ -247,6 +250,9 @@ impl State {
             deferred: (end.ending == WaitEnding::Deferred).then(|| (end.subject.clone(), until_ms)),
         };
         self.waits.ended.insert(end.group, ended);
+        if (end.subject.kind, end.ending) == (WaitKind::UndecidedWrites, WaitEnding::TimedOut) {
+            self.require_write_checks(end);
+        }
         let volume = self.volumes.get_mut(&end.group.volume).expect("the group exists");
         // An awaited device may have writes below its watermark that the others will never get (rule 72).
         volume.note_rewritten();

@@ -285,6 +285,7 @@ impl State {
         self.compression.forget_volume(id);
         self.protection.forget_volume(id);
         self.waits.forget_volume(id);
+        self.late_writes.forget(id, |_| true);
         if volume.trash.is_none() {
             self.names.remove(&volume.name);
         }

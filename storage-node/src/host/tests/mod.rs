@@ -6,6 +6,7 @@ mod damage;
 mod doubts;
 mod fencing;
 mod fetch;
+mod late_writes;
 mod recovery;
 mod sessions;
 mod support;

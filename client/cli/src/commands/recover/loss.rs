@@ -1,5 +1,5 @@
 //! `cairn volume adopt --accept-loss` for a volume that is online, and waits for a device that may have the only good
-//! copy of some data.
+//! copy of some data. It also dismisses the writes that a device has brought back too late.
 
 use cairn_api::admin::{AdoptVolumeRequest, GetVolumeRequest, Volume, VolumeSelector};
 use cairn_api::{Code, Json, MetaClient};
@@ -25,7 +25,8 @@ pub(super) async fn find_online(meta: &MetaClient, text: &str) -> Result<Option<
 pub(super) async fn accept(global: &Global, meta: &MetaClient, volume: &Volume, yes: bool) -> Result<(), Failure> {
     let name = &volume.name;
     let health = volume.health.clone().unwrap_or_default();
-    let stakes = Vec::from_iter(health.replica_waits.iter().map(|wait| &wait.at_stake));
+    let stakes = health.replica_waits.iter().map(|wait| &wait.at_stake);
+    let stakes = Vec::from_iter(stakes.chain(health.late_writes.iter().map(|late| &late.at_stake)));
     if stakes.is_empty() {
         let text = format!("volume `{name}` is online and waits for no device, so there is no loss to accept");
         let hint = format!("`cairn volume show {name}` shows its state.");
@@ -41,6 +42,7 @@ pub(super) async fn accept(global: &Global, meta: &MetaClient, volume: &Volume, 
         volume_id: volume.id,
         accept_loss: true,
         end_waits: health.replica_waits.iter().filter_map(|wait| wait.id).collect(),
+        discard_late_writes: health.late_writes.iter().map(|late| late.id).collect(),
         ..AdoptVolumeRequest::default()
     };
     let response = meta.adopt_volume(request).await;

@@ -94,6 +94,7 @@ impl Cluster {
         let name = format!("node-{number}");
         let config = NodeConfig {
             smart_dir: "/nonexistent".into(),
+            salvage_dir: "/nonexistent".into(),
             memory: cairn_proto::units::ByteSize(64 << 20),
             devices: vec![DeviceConfig {
                 create_size: Some(ByteSize(512 << 20)),

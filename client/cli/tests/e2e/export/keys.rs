@@ -81,6 +81,7 @@ impl Operator {
         let proxy = Tamperer::start().await;
         let config = NodeConfig {
             smart_dir: "/nonexistent".into(),
+            salvage_dir: "/nonexistent".into(),
             memory: cairn_proto::units::ByteSize(64 << 20),
             name: name.to_string(),
             devices: vec![DeviceConfig {

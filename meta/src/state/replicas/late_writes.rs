@@ -1,0 +1,218 @@
+//! Keeps the writes of a device that returns after the wait for it has timed out (rule FD11 in `proto/RULES.md`).
+//!
+//! The device neither rejoins the group nor drops its replica until its node has looked for the writes that the group
+//! has discarded, and has saved those that it found. Otherwise:
+//!
+//! 1. `v` is acknowledged by a and b. The power fails, and a's disk corrupts `v`, which looks like a torn write.
+//! 2. b stays away for longer than `rebuild-after`, so the group discards `v`.
+//! 3. b returns, and its resync erases the only copy of `v` without a word.
+
+use cairn_proto::doubt::Doubt;
+use cairn_proto::ids::{DeviceId, Generation, GroupId, Version, VolumeId};
+use cairn_proto::replication::WAIT_WRITES_MAX;
+
+use super::waits::{AffectedRanges, WaitEnd, groups_of};
+use crate::limits::SALVAGES_PER_GROUP_MAX;
+use crate::state::codec::parts::tables;
+use crate::state::codec::record;
+use crate::state::collections::map::Map;
+use crate::state::events::{Event, EventDetails};
+use crate::state::{Outcome, Refusal, State};
+
+tables! {
+    /// The replicated records about writes that groups have discarded after a timeout.
+    pub(crate) struct LateWriteState {
+        /// The id of the newest check.
+        last_id: u64,
+        /// The replicas that have yet to be checked for discarded writes.
+        checks: Map<(DeviceId, GroupId), PendingCheck>,
+        /// The last few checks of each group that have found and saved writes, oldest first. No list is empty.
+        salvaged: Map<GroupId, Vec<Salvage>>,
+    }
+}
+
+impl LateWriteState {
+    /// Decides for each table what a metadata recovery keeps of it (rule M11).
+    pub(in crate::state) fn reset_for_recovery(&mut self) {
+        let LateWriteState {
+            // From the backup, or lost: see `CLUSTER_LOSSES`. Files that were saved stay on their hosts.
+            last_id: _,
+            checks: _,
+            salvaged: _,
+        } = self;
+    }
+
+    /// Removes the records of `volume` whose ids `is_selected` accepts. Returns whether there were any.
+    pub(in crate::state) fn forget(&mut self, volume: VolumeId, is_selected: impl Fn(u64) -> bool) -> bool {
+        let checks = self.checks.iter();
+        let checks = checks.filter(|((_, id), check)| id.volume == volume && is_selected(check.id));
+        let checks = Vec::from_iter(checks.map(|(key, _)| *key));
+        let mut has_found = !checks.is_empty();
+        for key in checks {
+            self.checks.remove(&key);
+        }
+        for id in Vec::from_iter(self.salvaged.range(groups_of(volume)).map(|(id, _)| *id)) {
+            let mut salvages = self.salvaged.remove(&id).unwrap_or_default();
+            has_found |= salvages.iter().any(|it| is_selected(it.id));
+            salvages.retain(|it| !is_selected(it.id));
+            if !salvages.is_empty() {
+                self.salvaged.insert(id, salvages);
+            }
+        }
+        has_found
+    }
+}
+
+record! {
+    /// The discarded writes for which one replica has yet to be checked.
+    pub struct PendingCheck {
+        /// Changes whenever writes are added, so that the result of an earlier check does not count.
+        pub id: u64,
+        /// The oldest discarded writes, at most `WAIT_WRITES_MAX`.
+        pub writes: Vec<Doubt>,
+        /// Set if `writes` is incomplete: any write with this version or a higher one may have been discarded too.
+        pub unlisted_from: Option<Version>,
+        /// The attachment that has discarded the last of these writes.
+        pub generation: Generation,
+        /// The reason why the check has failed so far. Empty if it has not run yet.
+        pub error: String,
+    }
+}
+
+record! {
+    /// Discarded writes that a node has saved.
+    pub struct Salvage {
+        /// The id of the check that has found them.
+        pub id: u64,
+        pub device: DeviceId,
+        pub ranges: AffectedRanges,
+        /// The directory of the files, on the device's host.
+        pub directory: String,
+    }
+}
+
+record! {
+    /// The result of one check. Without `directory` and `error`, it means that the device has none of the writes.
+    #[derive(Default)]
+    pub struct CheckResult {
+        pub id: u64,
+        /// The blocks that were found.
+        pub ranges: AffectedRanges,
+        /// The directory in which they were saved.
+        pub directory: String,
+        /// The reason why the check has failed. The node keeps trying.
+        pub error: String,
+    }
+}
+
+record! {
+    /// Command with which the leader records the results of checks.
+    pub struct NoteWriteChecks {
+        pub results: Vec<((DeviceId, GroupId), CheckResult)>,
+    }
+}
+
+impl State {
+    /// Returns the replicas that must be neither overwritten nor dropped, because they have yet to be checked.
+    pub(crate) fn write_checks(&self) -> &Map<(DeviceId, GroupId), PendingCheck> {
+        &self.late_writes.checks
+    }
+
+    /// Returns the discarded writes that nodes have saved, and that no operator has dismissed.
+    pub(crate) fn salvaged_writes(&self) -> &Map<GroupId, Vec<Salvage>> {
+        &self.late_writes.salvaged
+    }
+
+    /// Whether the replica of group `id` on `device` has yet to be checked for discarded writes.
+    pub(crate) fn awaits_write_check(&self, id: GroupId, device: &DeviceId) -> bool {
+        self.late_writes.checks.contains_key(&(*device, id))
+    }
+
+    /// Whether the check of the replica of group `id` on `device` has failed so far, so that it may take long.
+    pub(crate) fn has_failed_write_check(&self, id: GroupId, device: &DeviceId) -> bool {
+        self.late_writes
+            .checks
+            .get(&(*device, id))
+            .is_some_and(|it| !it.error.is_empty())
+    }
+
+    /// Adds the writes that `end` discards to the checks of its awaited devices.
+    pub(super) fn require_write_checks(&mut self, end: &WaitEnd) {
+        let listed: u64 = end.writes.iter().map(|write| u64::from(write.range.count())).sum();
+        let newest = end.writes.iter().map(|write| write.version).max();
+        let unlisted_from = (listed < end.blocks || newest.is_none()).then(|| newest.unwrap_or(Version::ZERO));
+        let group = &self.groups[&end.group];
+        // A holder could otherwise create a record for every device of the cluster.
+        let members = end
+            .subject
+            .awaited
+            .iter()
+            .filter(|device| group.listed_devices().any(|it| it == *device));
+        let late = &mut self.late_writes;
+        for device in members {
+            let earlier = late.checks.remove(&(*device, end.group));
+            let (mut writes, earlier_from) = earlier.map(|it| (it.writes, it.unlisted_from)).unwrap_or_default();
+            writes.extend(&end.writes);
+            writes.sort_by_key(|write| write.version);
+            writes.dedup();
+            let cut_from = writes.get(WAIT_WRITES_MAX).map(|write| write.version);
+            writes.truncate(WAIT_WRITES_MAX);
+            late.last_id += 1;
+            let check = PendingCheck {
+                id: late.last_id,
+                writes,
+                unlisted_from: [unlisted_from, earlier_from, cut_from].into_iter().flatten().min(),
+                generation: end.generation,
+                error: String::new(),
+            };
+            late.checks.insert((*device, end.group), check);
+        }
+    }
+
+    pub(in crate::state) fn note_write_checks(
+        &mut self,
+        time_ms: u64,
+        command: &NoteWriteChecks,
+    ) -> Result<Outcome, Refusal> {
+        for (key @ (device, id), result) in &command.results {
+            let Some(check) = self.late_writes.checks.get_mut(key).filter(|it| it.id == result.id) else {
+                continue;
+            };
+            if !result.error.is_empty() {
+                check.error.clone_from(&result.error);
+                continue;
+            }
+            self.late_writes.checks.remove(key);
+            self.releases += 1;
+            if result.directory.is_empty() {
+                continue;
+            }
+            let salvages = self.late_writes.salvaged.get_or_insert_with(*id, Vec::new);
+            salvages.push(Salvage {
+                id: result.id,
+                device: *device,
+                ranges: result.ranges.clone(),
+                directory: result.directory.clone(),
+            });
+            salvages.drain(..salvages.len().saturating_sub(SALVAGES_PER_GROUP_MAX));
+            let details = EventDetails::WritesSalvaged {
+                device: self.device_name(device),
+                ranges: result.ranges.clone(),
+                directory: result.directory.clone(),
+            };
+            let name = self.volumes.get(&id.volume).map_or("", |volume| &volume.name);
+            let mut event = Event::new(time_ms, details).of_volume(id.volume, name);
+            event.group = Some(id.index);
+            self.log_device_event(event, *device);
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Removes the records `ids` of `volume`. A replica whose check has failed may then be overwritten.
+    pub(super) fn discard_late_writes(&mut self, time_ms: u64, volume: VolumeId, ids: &[u64]) {
+        if self.late_writes.forget(volume, |id| ids.contains(&id)) {
+            self.releases += 1;
+            self.log_volume_event(volume, time_ms, EventDetails::LateWritesDismissed);
+        }
+    }
+}

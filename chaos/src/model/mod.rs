@@ -20,6 +20,7 @@
 pub mod canary;
 pub mod coordinator;
 pub mod device;
+pub mod disks;
 pub mod fingerprint;
 pub mod guests;
 pub mod initiators;

@@ -17,7 +17,7 @@ pub const WRITE_QUORUM: usize = 2;
 pub const WRITES: u8 = 3;
 
 /// A bit set of devices.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Set(pub u8);
 
 impl Set {

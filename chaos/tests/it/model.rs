@@ -2,13 +2,14 @@
 
 use std::ops::ControlFlow;
 
+use cairn_chaos::model::disks::search::Harm;
 use cairn_chaos::model::message::{End, Message};
 use cairn_chaos::model::rules::{Rule, Rules};
 use cairn_chaos::model::scope::{DEEP, Reads, SCOPES, Scope};
 use cairn_chaos::model::search::{self, Bounds, Found, search};
 use cairn_chaos::model::state::State;
 use cairn_chaos::model::step::{Action, Fate, Model};
-use cairn_chaos::model::{canary, story, walk};
+use cairn_chaos::model::{canary, disks, story, walk};
 
 /// One thread, so that the same is found each time.
 const BOUNDS: Bounds = Bounds {
@@ -205,7 +206,9 @@ fn a_search_ends_at_its_bounds() {
 #[test]
 fn scopes_and_rules_have_names_of_their_own() {
     let scopes = SCOPES.iter().chain(DEEP).map(|(scope, _)| scope.name);
-    let names: Vec<&str> = scopes.chain(Rule::ALL.iter().map(|rule| rule.name())).collect();
+    let rules = Rule::ALL.iter().map(|rule| rule.name());
+    let of_disks = disks::rules::RULES.iter().map(|about| about.name);
+    let names: Vec<&str> = scopes.chain(rules).chain(of_disks).collect();
     let mut once = names.clone();
     once.sort_unstable();
     once.dedup();
@@ -213,4 +216,70 @@ fn scopes_and_rules_have_names_of_their_own() {
     for rule in Rule::ALL {
         assert_eq!(Rule::named(rule.name()), Some(*rule));
     }
+}
+
+#[test]
+fn power_cuts_lose_no_write_and_need_no_operator() {
+    let (states, found) = disks::search::search(disks::search::POWER_CUTS, None);
+    assert_eq!(found, None);
+    assert!(states > 10_000, "{states}");
+}
+
+#[test]
+fn random_walks_with_a_faulty_disk_keep_the_promises() {
+    assert_eq!(disks::search::walk(0..2000, None), None);
+}
+
+#[test]
+fn random_walks_with_a_faulty_disk_find_a_missing_rule() {
+    let without = Some(disks::rules::Rule::NoWitness);
+    let (_, found) = disks::search::walk(0..2000, without).expect("some walk trusts the reverted disk");
+    assert!(found.story.len() < 40, "needless steps are left out: {found:?}");
+}
+
+#[test]
+fn each_rule_for_faulty_disks_is_needed() {
+    if !cairn_testkit::runs_long_tests() {
+        return;
+    }
+    for about in disks::rules::RULES {
+        let (_, found) = disks::search::search(about.scope, Some(about.rule));
+        assert!(found.is_some(), "rule {} can be left out", about.name);
+    }
+}
+
+/// Asserts that the counterexample without the rule `name` has `steps` in this order, and ends with `harm`.
+#[track_caller]
+fn assert_counterexample(name: &str, steps: &[&str], harm: Harm) {
+    let about = disks::rules::RULES.iter().find(|about| about.name == name).unwrap();
+    let found = disks::search::search(about.scope, Some(about.rule)).1.unwrap();
+    let mut story = found.story.iter();
+    for step in steps {
+        assert!(story.any(|told| told.contains(step)), "`{step}` is missing: {found:?}");
+    }
+    assert_eq!(found.harm, harm);
+}
+
+#[test]
+fn counterexamples_for_faulty_disks_are_the_sequences_of_the_rules() {
+    let crash = [
+        "v2 reaches b",
+        "v2 is corrupted",
+        "a crashes",
+        "b is ejected",
+        "v1 is read",
+    ];
+    assert_counterexample("FD1", &crash, Harm::WrongData);
+    let revert = ["v2 reaches b", "below meta's count", "b is ejected", "v1 is read"];
+    assert_counterexample("FD2", &revert, Harm::WrongData);
+    assert_counterexample("FD4", &revert, Harm::WrongData);
+    let unacknowledged = [
+        "the guest writes v2",
+        "v2 is corrupted",
+        "marker of v2 reaches b",
+        "v2 reaches c",
+    ];
+    assert_counterexample("FD6", &unacknowledged, Harm::Destroyed);
+    let reboot = ["c is ejected", "b goes away", "a read fails"];
+    assert_counterexample("FD7", &reboot, Harm::NeedlessError);
 }

@@ -6,6 +6,7 @@
     reason = "how long a search takes is shown to people, and nothing depends on it"
 )]
 
+mod disks;
 mod guests;
 mod recovery;
 mod snapshots;
@@ -62,6 +63,7 @@ pub(crate) struct ModelArgs {
 pub(crate) fn run(args: &ModelArgs) -> ExitCode {
     if args.list {
         list();
+        disks::list();
         guests::list();
         recovery::list();
         walked::RINGS.list();
@@ -75,6 +77,7 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
     if let Some(name) = &args.without {
         let models = [
             recovery::without,
+            disks::without,
             guests::without,
             snapshots::without,
             |args: &_, name: &_| walked::RINGS.without(args, name),
@@ -98,6 +101,7 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
         None if args.deep => DEEP.iter().collect(),
         None => SCOPES.iter().collect(),
     };
+    let has_disks = args.scope.as_ref().is_none_or(|name| name == disks::SCOPE);
     let has_guests = args.scope.as_ref().is_none_or(|name| name == guests::SCOPE);
     let has_recovery = args.scope.as_ref().is_none_or(|name| name == recovery::SCOPE);
     let has_snapshots = args.scope.as_ref().is_none_or(|name| name == snapshots::SCOPE);
@@ -113,6 +117,7 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
         || has_quorums
         || has_snapshots
         || has_recovery
+        || has_disks
         || has_guests;
     if chosen.is_empty() && !has_small_model {
         eprintln!("there is no such scope: `chaos model --list` names them");
@@ -137,6 +142,8 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
         good &= kept;
         canaries = found;
     }
+    let (is_kept, disks) = has_disks.then(|| disks::check(args)).unzip();
+    good &= is_kept != Some(false);
     let (is_kept, guests) = has_guests.then(|| guests::check(args)).unzip();
     good &= is_kept != Some(false);
     let (is_kept, rings) = has_rings.then(|| walked::RINGS.check(args)).unzip();
@@ -159,7 +166,7 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
             "{}",
             json!({
                 "kept": good, "scopes": result, "walks": walks, "canaries": canaries,
-                "recovery": recovery, "guests": guests, "rings": rings, "snapshots": snapshots,
+                "recovery": recovery, "guests": guests, "rings": rings, "snapshots": snapshots, "disks": disks,
                 "watermark": watermark, "quorums": quorums, "initiators": initiators, "mirrors": mirrors,
             })
         );

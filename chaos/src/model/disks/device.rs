@@ -1,0 +1,229 @@
+//! What a device stores, how it recovers from a crash (rule FD1), and the faults of the disk of `a` (rule FD2).
+
+use super::rules::Rule;
+use super::search::Scope;
+use super::world::{A, FIRST, Power, Step, Version, World};
+use crate::model::state::Set;
+
+/// The block on one device. A loss marker (rule 37) is a damaged block.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub(super) struct Block {
+    pub(super) version: Version,
+    pub(super) is_damaged: bool,
+}
+
+impl Block {
+    pub(super) fn intact(version: Version) -> Block {
+        let is_damaged = false;
+        Block { version, is_damaged }
+    }
+
+    pub(super) fn damaged(version: Version) -> Block {
+        let is_damaged = true;
+        Block { version, is_damaged }
+    }
+
+    /// Returns true if a device that has `other` applies a write or repair copy of this block (rules 13 and 36).
+    pub(super) fn supersedes(self, other: Block) -> bool {
+        (self.version, !self.is_damaged) > (other.version, !other.is_damaged)
+    }
+}
+
+/// The durable state of a device. The default is a spare.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub(super) struct Disk {
+    pub(super) has_replica: bool,
+    pub(super) block: Block,
+    pub(super) watermark: Version,
+    /// The highest version in doubt, or zero. With one block, lower ones decide nothing.
+    pub(super) doubt: Version,
+    /// The replica is marked as having lost commits.
+    pub(super) is_marked: bool,
+    /// The device has lost commits at some time.
+    pub(super) has_lost_commits: bool,
+}
+
+impl Disk {
+    pub(super) fn filled() -> Disk {
+        Disk {
+            has_replica: true,
+            block: Block::intact(FIRST),
+            watermark: FIRST,
+            ..Disk::default()
+        }
+    }
+}
+
+/// The state that only the faulty device needs.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Faulty {
+    corruptions_left: u8,
+    reverts_left: u8,
+    /// The block before the last batch, if that batch has written data.
+    before_last_batch: Option<Block>,
+    /// The state to which the disk may revert.
+    earlier: Option<Disk>,
+    /// The lowest count of commits with which the device has started since its last check is below meta's count. The
+    /// holder's grant has the same count: a count that meta has learnt later is treated as unknown.
+    pub(super) is_below_meta: bool,
+}
+
+impl Faulty {
+    pub(super) fn new(scope: Scope) -> Faulty {
+        Faulty {
+            corruptions_left: scope.corruptions,
+            reverts_left: scope.reverts,
+            before_last_batch: None,
+            earlier: None,
+            is_below_meta: false,
+        }
+    }
+}
+
+impl World {
+    pub(super) fn fault_steps(&self, steps: &mut Vec<Step>) {
+        let (faulty, disk) = (&self.faulty, self.disk(A));
+        if faulty.corruptions_left > 0 && disk.block.version > 0 && !disk.block.is_damaged {
+            steps.push(Step::Corrupt);
+            steps.extend(faulty.before_last_batch.map(|_| Step::CorruptPage));
+        }
+        match faulty.earlier {
+            None if faulty.reverts_left > 0 => steps.push(Step::Remember),
+            None => {}
+            Some(_) => steps.extend([true, false].map(|is_below_meta| Step::Revert { is_below_meta })),
+        }
+        if faulty.is_below_meta {
+            steps.extend([false, true].map(|is_interrupted| Step::Register { is_interrupted }));
+        }
+        steps.push(Step::Restart);
+    }
+
+    /// Writes `block` to a device, and returns true if the device responds. A resync copy also replaces a higher
+    /// version of an earlier generation (rule 21).
+    pub(super) fn store(&mut self, device: u8, block: Block, is_resync: bool, power: Power) -> bool {
+        let old = self.disk(device).block;
+        let is_undone = is_resync && old.version > block.version && !self.holder.has_issued(old.version);
+        if block.supersedes(old) || is_undone {
+            self.note_commit(device, (!block.is_damaged).then_some(old));
+            let disk = self.disk_mut(device);
+            disk.block = block;
+            if power == Power::Fails && !block.is_damaged {
+                self.skip_last_write(device, old);
+            } else if disk.doubt <= block.version {
+                disk.doubt = 0;
+            }
+        }
+        if power == Power::Fails {
+            self.leave(device);
+        }
+        power == Power::Stays
+    }
+
+    /// Recovers from a last batch whose data does not match its checksums (rule FD1).
+    fn skip_last_write(&mut self, device: u8, old: Block) {
+        let version = self.disk(device).block.version;
+        let keeps_old = self.obeys(Rule::KeepOld) && (old.version <= version || !self.obeys(Rule::SkippedResync));
+        let records_doubt = self.obeys(Rule::RecordDoubt);
+        self.note_commit(device, None);
+        let disk = self.disk_mut(device);
+        disk.block = if keeps_old { old } else { Block::damaged(version) };
+        if records_doubt && keeps_old {
+            disk.doubt = disk.doubt.max(version);
+        }
+    }
+
+    /// Records that a device has committed a batch. `replaced` is the block that the batch's data has replaced.
+    fn note_commit(&mut self, device: u8, replaced: Option<Block>) {
+        if device == A {
+            self.faulty.before_last_batch = replaced;
+            self.note_response(A);
+        }
+    }
+
+    /// Records that the holder has seen a count of commits that a revert would fall below (rule 27).
+    pub(super) fn note_response(&mut self, device: u8) {
+        self.holder.has_seen_commits |= device == A && self.faulty.earlier.is_some();
+    }
+
+    /// Commits a batch without data on `a`, after which a crash puts no earlier write in doubt.
+    pub(super) fn confirm_last_batch(&mut self) {
+        self.faulty.before_last_batch = None;
+    }
+
+    pub(super) fn store_watermark(&mut self, devices: Set) {
+        for device in devices.iter() {
+            self.disk_mut(device).watermark = self.issued;
+            self.rewritten = self.rewritten.without(device);
+            self.note_commit(device, None);
+        }
+    }
+
+    pub(super) fn corrupt(&mut self) {
+        self.faulty.corruptions_left -= 1;
+        self.disk_mut(A).block.is_damaged = true;
+        self.watch.has_fault = true;
+        self.holder.ended = 0;
+    }
+
+    pub(super) fn corrupt_page(&mut self) {
+        self.faulty.corruptions_left -= 1;
+        self.watch.has_fault = true;
+        self.disk_mut(A).block = self.faulty.before_last_batch.take().expect("the last batch is a write");
+        if self.obeys(Rule::CorruptPage) {
+            self.mark_lost_commits();
+        }
+        self.leave(A);
+    }
+
+    pub(super) fn remember(&mut self) {
+        self.faulty.earlier = Some(*self.disk(A));
+    }
+
+    pub(super) fn revert(&mut self, is_below_meta: bool) {
+        self.faulty.reverts_left -= 1;
+        *self.disk_mut(A) = self.faulty.earlier.take().expect("a state is remembered");
+        self.faulty.before_last_batch = None;
+        self.faulty.is_below_meta |= is_below_meta;
+        self.holder.sees_loss |= std::mem::take(&mut self.holder.has_seen_commits);
+        self.watch.reverted(self.faulty.is_below_meta, self.holder.sees_loss);
+        self.leave(A);
+    }
+
+    pub(super) fn restart(&mut self) {
+        if !self.obeys(Rule::DurableDoubt) {
+            self.disk_mut(A).doubt = 0;
+        }
+        if let Some(old) = self.faulty.before_last_batch.take()
+            && self.disk(A).block.is_damaged
+        {
+            self.skip_last_write(A, old);
+        }
+        // The commits of other volumes have raised the count above meta's since the last start.
+        self.faulty.is_below_meta &= self.obeys(Rule::LowestCount);
+        self.leave(A);
+    }
+
+    /// The node marks the replicas, and then confirms, so that meta resets its count (rule FD2).
+    pub(super) fn register(&mut self, is_interrupted: bool) {
+        let marks_first = self.obeys(Rule::MarkFirst);
+        if self.obeys(Rule::MarkReplicas) && (marks_first || !is_interrupted) {
+            self.mark_lost_commits();
+        }
+        self.faulty.is_below_meta = marks_first && is_interrupted;
+        self.leave(A);
+    }
+
+    fn mark_lost_commits(&mut self) {
+        let disk = self.disk_mut(A);
+        (disk.has_lost_commits, disk.is_marked) = (true, disk.has_replica);
+    }
+
+    /// Clears state that no later step can use, so that the search finds more states equal.
+    pub(super) fn forget_unusable(&mut self) {
+        if self.faulty.corruptions_left == 0 && !self.disk(A).block.is_damaged {
+            self.faulty.before_last_batch = None;
+        }
+        let disk = self.disk_mut(A);
+        disk.has_lost_commits &= !disk.has_replica;
+    }
+}

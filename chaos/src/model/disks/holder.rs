@@ -1,0 +1,523 @@
+//! The holder's decisions (rules FD3 to FD9), and the end of a wait in meta.
+//!
+//! Until the group is served, the holder decides from what the connected devices have at that moment. That hides no
+//! failure: a device that crashes is disconnected, and damage that a list has missed is the same as damage after it.
+
+use super::device::Block;
+use super::promises::Harm;
+use super::rules::Rule;
+use super::world::{A, ALL, Power, Step, Version, World};
+use crate::model::state::{Set, WRITE_QUORUM};
+
+/// The reason for a wait.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Cause {
+    DamagedBlocks,
+    UndecidedWrites,
+    LostCommits,
+    NewerReplica,
+}
+
+/// Why the holder writes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Purpose {
+    Guest,
+    /// An early read returns when its write-back is acknowledged (rule 70).
+    EarlyRead,
+    /// Intact content replaces a damaged version that was never acknowledged (rule FD6).
+    Repair,
+}
+
+/// The memory of the current holder.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub(super) struct Holder {
+    /// The last version of earlier generations.
+    inherited: Version,
+    pub(super) joined: Set,
+    pub(super) is_served: bool,
+    /// The members of a served group that have the newest acknowledged version, or that of the open write.
+    pub(super) complete: Set,
+    /// The lowest watermark in the comparison after which the group was served, if a device was outside it.
+    compared_above: Version,
+    /// The open write, whose version is the last one issued, and the devices that have responded to it.
+    pub(super) open: Option<Purpose>,
+    pub(super) durable: Set,
+    /// A bit for each [`Cause`] whose wait has ended. A wait for other devices or other writes is a new one.
+    pub(super) ended: u8,
+    /// A wait may have given up writes of this generation, which a resync copy can't replace (rule 21).
+    has_dropped_writes: bool,
+    /// The group has continued without such writes, so the holder waits for a new generation.
+    pub(super) must_renew: bool,
+    /// `a` has responded since the state to which it may revert.
+    pub(super) has_seen_commits: bool,
+    /// `a` will come back, or has come back, with fewer commits than this holder has seen, and is not marked yet.
+    pub(super) sees_loss: bool,
+}
+
+impl Holder {
+    pub(super) fn after(inherited: Version) -> Holder {
+        Holder {
+            inherited,
+            ..Holder::default()
+        }
+    }
+
+    pub(super) fn has_issued(&self, version: Version) -> bool {
+        version > self.inherited
+    }
+}
+
+/// The result of comparing the members of a group that is not served.
+#[derive(Clone, Copy)]
+enum Comparison {
+    /// More members or responses are needed.
+    Incomplete,
+    /// Nothing is copied, admitted, ejected or read.
+    Waits(Cause),
+    /// The newest version is damaged and was never acknowledged. The content of this one replaces it.
+    WriteBack(Version),
+    /// The `compared` members must all get `base`, which is a loss marker if it is damaged.
+    Base {
+        compared: Set,
+        base: Block,
+        is_undecided: bool,
+    },
+}
+
+impl World {
+    fn present(&self) -> Set {
+        self.holder.joined.and(self.in_sync)
+    }
+
+    fn is_member_missing(&self) -> bool {
+        self.present() != self.in_sync
+    }
+
+    /// Returns `S(I)`.
+    fn seal_quorum(&self) -> usize {
+        self.in_sync.len() + 1 - WRITE_QUORUM
+    }
+
+    fn has_ended(&self, cause: Cause) -> bool {
+        self.holder.ended & 1 << cause as u8 != 0
+    }
+
+    fn is_distrusted(&self, device: u8) -> bool {
+        self.disk(device).is_marked || (device == A && self.holder.sees_loss)
+    }
+
+    fn is_open(&self, version: Version) -> bool {
+        self.holder.open.is_some() && version == self.issued
+    }
+
+    fn blocks(&self, devices: Set) -> impl Iterator<Item = Block> {
+        devices.iter().map(|device| self.disk(device).block)
+    }
+
+    fn watermarks(&self, devices: Set) -> impl Iterator<Item = Version> {
+        devices.iter().map(|device| self.disk(device).watermark)
+    }
+
+    /// Chooses the members that count (rule FD4), and finds their base and any undecided write (rule FD5).
+    fn compare(&self) -> Comparison {
+        let present = self.present();
+        if present.len() < self.seal_quorum() {
+            return Comparison::Incomplete;
+        }
+        let witnesses = present.filter(|device| !self.is_distrusted(device) || !self.obeys(Rule::NoWitness));
+        let is_enough = witnesses.len() >= self.seal_quorum();
+        if !is_enough && self.is_member_missing() && !self.has_ended(Cause::LostCommits) {
+            return Comparison::Waits(Cause::LostCommits);
+        }
+        let compared = match is_enough && self.obeys(Rule::Refill) {
+            true => witnesses,
+            false => present,
+        };
+        let base = self
+            .blocks(compared)
+            .reduce(|best, block| if block.supersedes(best) { block } else { best });
+        let base = base.expect("some member is compared");
+        let may_wait = self.is_member_missing() && !self.has_ended(Cause::UndecidedWrites);
+        if base.is_damaged
+            && let Some(result) = self.judge_damaged(compared, base.version, may_wait)
+        {
+            return result;
+        }
+        let certain = compared.filter(|device| self.disk(device).doubt <= base.version);
+        let is_undecided = may_wait && certain.len() < self.seal_quorum();
+        Comparison::Base {
+            compared,
+            base,
+            is_undecided,
+        }
+    }
+
+    /// Decides about a `newest` version that no compared member can read (rule FD6). Returns `None` if it is lost.
+    fn judge_damaged(&self, compared: Set, newest: Version, may_wait: bool) -> Option<Comparison> {
+        if self.is_open(newest) {
+            return Some(Comparison::Incomplete);
+        }
+        let is_stable = self.watermarks(compared).any(|watermark| newest <= watermark);
+        if is_stable || self.holder.has_issued(newest) || !self.obeys(Rule::WriteBack) {
+            return None;
+        }
+        if self.is_member_missing() {
+            return (may_wait && self.obeys(Rule::AwaitDamaged)).then_some(Comparison::Waits(Cause::UndecidedWrites));
+        }
+        let older = compared.filter(|device| {
+            let disk = self.disk(device);
+            disk.block.version < newest && (disk.doubt < newest || self.obeys(Rule::TornWitness))
+        });
+        let intact = self.blocks(older).filter(|block| !block.is_damaged).max()?;
+        (older.len() >= self.seal_quorum()).then_some(Comparison::WriteBack(intact.version))
+    }
+
+    /// Returns what is copied to a device that lacks the block, if that is known.
+    pub(super) fn base(&self) -> Option<Block> {
+        if !self.holder.is_served {
+            return match self.compare() {
+                Comparison::Base { base, .. } => Some(base),
+                _ => None,
+            };
+        }
+        let sources = self.holder.complete.and(self.holder.joined);
+        // Any source will do. One that has not received the open write yet is the worst case.
+        let intact = self.blocks(sources).filter(|block| !block.is_damaged).min();
+        let uncompared = self
+            .present()
+            .minus(sources)
+            .filter(|device| !self.is_distrusted(device));
+        let are_all = sources.len() >= self.seal_quorum() && uncompared.is_empty();
+        let is_lost = |block: &Block| are_all && !self.is_open(block.version);
+        intact.or_else(|| self.blocks(sources).max().filter(is_lost))
+    }
+
+    /// Returns the lowest watermark of the members that are, or were, compared.
+    fn compared_above(&self) -> Version {
+        match self.holder.is_served {
+            true => self.holder.compared_above,
+            false => self.watermarks(self.present()).min().unwrap_or_default(),
+        }
+    }
+
+    pub(super) fn holder_steps(&self, steps: &mut Vec<Step>) {
+        let holder = &self.holder;
+        if holder.must_renew {
+            return;
+        }
+        if holder.open.is_some() {
+            for device in holder.joined.minus(holder.durable).iter() {
+                steps.extend([Power::Stays, Power::Fails].map(|power| Step::Store(device, power)));
+            }
+        } else if self.issued < self.issued_max && (holder.is_served || self.present().len() >= WRITE_QUORUM) {
+            steps.push(Step::Write);
+        }
+        match holder.is_served {
+            true => self.served_steps(steps),
+            false => self.early_steps(steps),
+        }
+        steps.extend(ALL.minus(holder.joined).iter().map(Step::Join));
+        steps.extend(holder.joined.iter().map(Step::Leave));
+    }
+
+    fn early_steps(&self, steps: &mut Vec<Step>) {
+        let is_idle = self.holder.open.is_none();
+        let may_write = is_idle && self.issued < self.issued_max;
+        let (compared, base, is_undecided) = match self.compare() {
+            Comparison::Incomplete => return,
+            Comparison::Waits(cause) => return steps.push(self.end_of(cause)),
+            Comparison::WriteBack(_) => {
+                return steps.extend((is_idle && self.issued <= self.issued_max).then_some(Step::WriteBack));
+            }
+            Comparison::Base {
+                compared,
+                base,
+                is_undecided,
+            } => (compared, base, is_undecided),
+        };
+        steps.extend(is_undecided.then(|| self.end_of(Cause::UndecidedWrites)));
+        let has_quorum = self.present().len() >= WRITE_QUORUM;
+        let is_readable = !base.is_damaged && (!is_undecided || !self.obeys(Rule::UndecidedRead));
+        if has_quorum && is_readable && is_idle && (may_write || self.is_agreed(compared, base)) {
+            steps.push(Step::ReadEarly);
+        }
+        let lacking = compared.filter(|device| self.disk(device).block != base);
+        if !lacking.is_empty() {
+            push_copies(steps, lacking);
+        } else if !self.is_member_missing() {
+            steps.extend(is_idle.then_some(Step::Serve));
+        } else if !has_quorum {
+            self.joiner_steps(base, is_undecided, steps);
+        } else if !is_undecided || !self.obeys(Rule::UndecidedEjection) {
+            steps.extend(self.in_sync.minus(self.present()).iter().map(Step::Eject));
+        }
+    }
+
+    fn served_steps(&self, steps: &mut Vec<Step>) {
+        let holder = &self.holder;
+        let Some(base) = self.base() else {
+            return steps.extend((holder.open.is_none() && self.obeys(Rule::ServedWaits)).then_some(Step::Compare));
+        };
+        let complete = holder.complete.and(holder.joined);
+        let good = complete.filter(|device| base.is_damaged || !self.disk(device).block.is_damaged);
+        push_copies(steps, self.present().minus(good));
+        self.joiner_steps(base, false, steps);
+        if good.len() >= WRITE_QUORUM {
+            steps.extend(self.in_sync.minus(holder.joined).iter().map(Step::Eject));
+        }
+        let settled = if self.obeys(Rule::SettleComplete) {
+            good
+        } else {
+            self.present()
+        };
+        let has_doubts = |device| self.disk(device).doubt > 0 || self.is_distrusted(device);
+        steps.extend(settled.filter(has_doubts).iter().map(Step::Settle));
+        if holder.open.is_some() {
+            return;
+        }
+        let behind = good.filter(|device| self.disk(device).watermark < self.issued);
+        if holder.complete == self.in_sync && !behind.is_empty() && (good == self.in_sync || self.splits_watermarks) {
+            steps.push(Step::Watermark(behind));
+        }
+        if !base.is_damaged {
+            return steps.extend(good.iter().map(Step::Read));
+        }
+        // Rule FD7. A joining member that has the block is admitted, and then read.
+        if !self.blocks(holder.joined).any(|block| block.supersedes(base)) {
+            let awaited = ALL.minus(holder.joined).filter(|device| self.disk(device).has_replica);
+            let waits = !awaited.is_empty() && !self.has_ended(Cause::DamagedBlocks) && self.obeys(Rule::AwaitCopy);
+            steps.push(if waits {
+                self.end_of(Cause::DamagedBlocks)
+            } else {
+                Step::FailRead
+            });
+        }
+    }
+
+    /// Adds the next step for the joining member, if there is one (rules 21, 22, 38, 72 and FD9).
+    fn joiner_steps(&self, base: Block, is_undecided: bool, steps: &mut Vec<Step>) {
+        let Some(device) = self.holder.joined.minus(self.in_sync).iter().next() else {
+            return;
+        };
+        let (own, watermark) = (self.disk(device).block, self.disk(device).watermark);
+        let above = match self.is_distrusted(device) || self.rewritten.has(device) {
+            true => 0,
+            false => watermark.min(self.compared_above()),
+        };
+        let is_listed = own.version.max(base.version) > above || own.is_damaged || base.is_damaged;
+        let is_higher = own.version > base.version && !self.holder.has_issued(own.version);
+        let proves_loss = is_listed && is_higher && own.version <= watermark && !self.rewritten.has(device);
+        if proves_loss && self.obeys(Rule::Park) && !self.has_ended(Cause::NewerReplica) {
+            return steps.extend([Step::Park(device), self.end_of(Cause::NewerReplica)]);
+        }
+        if is_higher && is_undecided && self.obeys(Rule::UndecidedResync) {
+            return;
+        }
+        // A higher version of a lost block may be its last copy, or a write that was discarded long ago.
+        let is_kept = is_higher && base.is_damaged && !own.is_damaged;
+        let may_wait = self.is_member_missing() && !self.has_ended(Cause::UndecidedWrites);
+        if is_kept && may_wait && self.obeys(Rule::HigherStandIn) {
+            return steps.push(self.end_of(Cause::UndecidedWrites));
+        }
+        let is_undone = is_higher && !is_kept;
+        match is_listed && (base.supersedes(own) || is_undone) {
+            true => push_copies(steps, Set::one(device)),
+            false => steps.push(Step::Admit(device)),
+        }
+    }
+
+    /// Returns the step by which meta ends a wait (rule FD8).
+    fn end_of(&self, cause: Cause) -> Step {
+        match cause {
+            Cause::DamagedBlocks | Cause::UndecidedWrites if self.obeys(Rule::TimeoutEnds) => Step::TimeOut(cause),
+            Cause::LostCommits if !self.obeys(Rule::OperatorEnds) => Step::TimeOut(cause),
+            _ => Step::AcceptLoss(cause),
+        }
+    }
+
+    pub(super) fn time_out(&mut self, cause: Cause) {
+        self.end_wait(cause);
+        if self.obeys(Rule::RecordEnd) {
+            self.watch.timed_out(cause);
+        }
+    }
+
+    pub(super) fn accept_loss(&mut self, cause: Cause) -> Result<(), Harm> {
+        self.end_wait(cause);
+        self.watch.accepted_loss()
+    }
+
+    fn end_wait(&mut self, cause: Cause) {
+        self.holder.ended |= 1 << cause as u8;
+        let has_written = self.holder.has_issued(self.issued);
+        self.holder.has_dropped_writes |= has_written && cause != Cause::DamagedBlocks && self.obeys(Rule::Renew);
+        if self.obeys(Rule::Rewritten) {
+            self.rewritten = ALL;
+        }
+    }
+
+    pub(super) fn attach(&mut self) {
+        self.holder = Holder::after(self.issued);
+        self.watch.holder_died();
+    }
+
+    pub(super) fn join(&mut self, device: u8) {
+        let is_recreated = !self.disk(device).has_replica && self.in_sync.has(device);
+        let mut marks = is_recreated && self.disk(device).has_lost_commits && self.obeys(Rule::MarkCreated);
+        if device == A {
+            marks |= self.faulty.is_below_meta && self.obeys(Rule::CheckAtJoin);
+            marks |= self.obeys(Rule::HolderMarks) && std::mem::take(&mut self.holder.sees_loss);
+            self.watch.faulty_device_joined();
+        }
+        let disk = self.disk_mut(device);
+        disk.has_replica = true;
+        disk.is_marked |= marks;
+        let has_doubt = disk.doubt > 0;
+        self.note_response(device);
+        if self.is_distrusted(device) || (has_doubt && self.obeys(Rule::DirtyDoubt)) {
+            self.holder.complete = self.holder.complete.without(device);
+        }
+        if self.is_distrusted(device) || (has_doubt && self.obeys(Rule::OpenDoubt)) {
+            self.holder.durable = self.holder.durable.without(device);
+        }
+        self.holder.joined = self.holder.joined.with(device);
+        self.holder.ended = 0;
+    }
+
+    pub(super) fn leave(&mut self, device: u8) {
+        self.holder.joined = self.holder.joined.without(device);
+        self.holder.ended = 0;
+        if !self.in_sync.has(device) {
+            self.holder.durable = self.holder.durable.without(device);
+        }
+    }
+
+    pub(super) fn write(&mut self) {
+        self.issue(Purpose::Guest);
+        self.watch.started_write(self.issued);
+    }
+
+    pub(super) fn write_back(&mut self) {
+        let Comparison::WriteBack(version) = self.compare() else {
+            unreachable!("a write-back follows such a comparison");
+        };
+        self.issue(Purpose::Repair);
+        self.watch.rewrote(version, self.issued);
+    }
+
+    fn issue(&mut self, purpose: Purpose) {
+        self.issued += 1;
+        self.holder.open = Some(purpose);
+    }
+
+    /// Returns true if an early read needs no write-back (rule 70).
+    fn is_agreed(&self, compared: Set, base: Block) -> bool {
+        let are_equal = compared == self.in_sync && self.blocks(compared).all(|block| block == base);
+        are_equal || (self.holder.has_issued(base.version) && !self.holder.has_dropped_writes)
+    }
+
+    pub(super) fn read_early(&mut self) -> Result<(), Harm> {
+        let Comparison::Base { compared, base, .. } = self.compare() else {
+            unreachable!("an early read has a base");
+        };
+        if self.is_agreed(compared, base) {
+            return self.watch.returned(base.version);
+        }
+        self.issue(Purpose::EarlyRead);
+        self.watch.rewrote(base.version, self.issued);
+        Ok(())
+    }
+
+    pub(super) fn store_open_write(&mut self, device: u8, power: Power) {
+        if self.store(device, Block::intact(self.issued), false, power) {
+            self.holder.durable = self.holder.durable.with(device);
+            self.note_complete(device);
+        }
+    }
+
+    /// Acknowledges the open write if it has a quorum (rule 12).
+    pub(super) fn acknowledge(&mut self) -> Result<(), Harm> {
+        if self.holder.durable.and(self.in_sync).len() < WRITE_QUORUM {
+            return Ok(());
+        }
+        self.holder.complete = self.holder.complete.and(std::mem::take(&mut self.holder.durable));
+        match self.holder.open.take() {
+            Some(Purpose::Guest) => self.watch.acknowledged(self.issued),
+            Some(Purpose::EarlyRead) => self.watch.returned(self.issued)?,
+            Some(Purpose::Repair) | None => {}
+        }
+        Ok(())
+    }
+
+    pub(super) fn copy(&mut self, device: u8, power: Power) {
+        let base = self.base().expect("a copy has a source");
+        let is_resync = !self.in_sync.has(device) || self.is_distrusted(device);
+        if self.store(device, base, is_resync, power) {
+            self.note_complete(device);
+        }
+    }
+
+    fn note_complete(&mut self, device: u8) {
+        if self.holder.is_served && self.in_sync.has(device) {
+            self.holder.complete = self.holder.complete.with(device);
+        }
+    }
+
+    pub(super) fn serve(&mut self) {
+        let Comparison::Base { compared, .. } = self.compare() else {
+            unreachable!("a served group has a base");
+        };
+        if self.in_sync != ALL {
+            self.holder.compared_above = self.compared_above();
+        }
+        (self.holder.is_served, self.holder.complete, self.holder.ended) = (true, compared, 0);
+        self.holder.must_renew = self.holder.has_dropped_writes;
+    }
+
+    pub(super) fn compare_again(&mut self) {
+        let holder = &mut self.holder;
+        (holder.is_served, holder.complete, holder.compared_above) = (false, Set::NONE, 0);
+    }
+
+    pub(super) fn eject(&mut self, device: u8) {
+        self.in_sync = self.in_sync.without(device);
+        self.holder.must_renew = self.holder.has_dropped_writes;
+        self.holder.complete = self.holder.complete.without(device);
+        self.holder.durable = self.holder.durable.without(device);
+    }
+
+    pub(super) fn admit(&mut self, device: u8) -> Result<(), Harm> {
+        let (base, own) = (self.base().expect("the member was compared"), self.disk(device).block);
+        let is_other = own.version != base.version && !self.holder.has_issued(own.version);
+        if device == A && self.is_open(own.version) && self.obeys(Rule::AdmitConfirmed) {
+            self.confirm_last_batch();
+        }
+        self.in_sync = self.in_sync.with(device);
+        self.note_complete(device);
+        if is_other && base.is_damaged {
+            // The member has a higher version of a lost block, so all are compared again (rule 38).
+            self.compare_again();
+        } else if is_other {
+            self.watch.admitted_unequal()?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn park(&mut self, device: u8) {
+        let marks = self.obeys(Rule::MarkParked);
+        self.disk_mut(device).is_marked |= marks;
+        self.watch.is_loss_reported = true;
+    }
+
+    pub(super) fn settle(&mut self, device: u8) {
+        let disk = self.disk_mut(device);
+        (disk.doubt, disk.is_marked) = (0, false);
+        self.holder.sees_loss &= device != A;
+    }
+}
+
+fn push_copies(steps: &mut Vec<Step>, targets: Set) {
+    for device in targets.iter() {
+        steps.extend([Power::Stays, Power::Fails].map(|power| Step::Copy(device, power)));
+    }
+}

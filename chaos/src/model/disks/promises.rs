@@ -1,0 +1,228 @@
+//! The observer of the model of faulty disks: the promises, and their exceptions. No rule reads its state.
+
+use std::fmt;
+
+use super::holder::Cause;
+use super::world::{ALL, FIRST, Power, Step, VERSIONS, Version, World};
+use crate::model::promises::device_name;
+
+/// Steps within which a holder must complete a read, if nothing else goes wrong.
+const RECOVERY_STEPS_MAX: usize = 24;
+
+/// A broken promise.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Harm {
+    /// A read has returned data from before an acknowledged write, or other data than an earlier read.
+    WrongData,
+    /// A read has failed although a device has the block.
+    NeedlessError,
+    /// The last intact copy of the block was overwritten.
+    Destroyed,
+    /// A member was admitted with other data than the group has.
+    Unequal,
+    /// Only an operator can end a wait, although no disk is faulty.
+    NeedsOperator,
+    /// A holder completes no read, although at most one device is away.
+    Stuck {
+        /// The device that never returns.
+        away: Option<u8>,
+    },
+}
+
+impl fmt::Display for Harm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Harm::WrongData => "the read takes back what was acknowledged or read before",
+            Harm::NeedlessError => "the read fails although a device has the block",
+            Harm::Destroyed => "the last intact copy is destroyed",
+            Harm::Unequal => "the members are in sync, but have different data",
+            Harm::NeedsOperator => "an operator is needed although no disk is faulty",
+            Harm::Stuck { away: None } => "no read completes although all devices are back",
+            Harm::Stuck { away: Some(device) } => {
+                return write!(f, "no read ever completes without {}", device_name(*device));
+            }
+        })
+    }
+}
+
+/// What the guest may expect.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Watch {
+    /// The content of each version, named by the version of the guest's write. A write-back repeats earlier content.
+    contents: [Version; VERSIONS],
+    /// A bit for each content that a read may return: what was last acknowledged or read, and the writes since.
+    allowed: u8,
+    /// A wait has ended, so a read may fail.
+    may_fail: bool,
+    pub(super) has_fault: bool,
+    /// Only the current holder can notice a revert, and it has not reached the device yet.
+    depends_on_holder: bool,
+    /// Neither meta nor a holder could notice a revert. From then on only rule FD9 protects data.
+    is_revert_unnoticed: bool,
+    /// A holder has reported that the group has lost writes.
+    pub(super) is_loss_reported: bool,
+}
+
+/// The value of [`Watch::allowed`] after a loss that is an exception, until the next read or acknowledged write.
+const ANYTHING: u8 = u8::MAX;
+
+impl Watch {
+    pub(super) fn new() -> Watch {
+        let mut contents = [0; VERSIONS];
+        contents[usize::from(FIRST)] = FIRST;
+        Watch {
+            contents,
+            allowed: 1 << FIRST,
+            may_fail: false,
+            has_fault: false,
+            depends_on_holder: false,
+            is_revert_unnoticed: false,
+            is_loss_reported: false,
+        }
+    }
+
+    fn allows(&self, version: Version) -> bool {
+        self.allowed & 1 << self.contents[usize::from(version)] != 0
+    }
+
+    pub(super) fn started_write(&mut self, version: Version) {
+        self.contents[usize::from(version)] = version;
+        self.allowed |= 1 << version;
+    }
+
+    pub(super) fn rewrote(&mut self, old: Version, new: Version) {
+        self.contents[usize::from(new)] = self.contents[usize::from(old)];
+    }
+
+    pub(super) fn acknowledged(&mut self, version: Version) {
+        (self.allowed, self.may_fail) = (1 << self.contents[usize::from(version)], false);
+    }
+
+    pub(super) fn returned(&mut self, version: Version) -> Result<(), Harm> {
+        if !self.is_revert_unnoticed {
+            ensure(self.allows(version), Harm::WrongData)?;
+            self.acknowledged(version);
+        }
+        Ok(())
+    }
+
+    /// The first exception. It does not apply without a faulty disk, and a wait for damaged blocks excuses only errors.
+    pub(super) fn timed_out(&mut self, cause: Cause) {
+        match cause {
+            Cause::DamagedBlocks if self.has_fault => self.may_fail = true,
+            Cause::UndecidedWrites if self.has_fault => (self.allowed, self.may_fail) = (ANYTHING, true),
+            _ => {}
+        }
+    }
+
+    /// The second exception.
+    pub(super) fn accepted_loss(&mut self) -> Result<(), Harm> {
+        (self.allowed, self.may_fail) = (ANYTHING, true);
+        ensure(self.has_fault, Harm::NeedsOperator)
+    }
+
+    /// The third exception, unless meta or the holder has seen a higher count of commits.
+    pub(super) fn reverted(&mut self, is_below_meta: bool, is_below_holder: bool) {
+        self.has_fault = true;
+        self.depends_on_holder = !is_below_meta && is_below_holder;
+        self.is_revert_unnoticed |= !is_below_meta && !is_below_holder;
+    }
+
+    pub(super) fn faulty_device_joined(&mut self) {
+        self.depends_on_holder = false;
+    }
+
+    pub(super) fn holder_died(&mut self) {
+        self.is_revert_unnoticed |= std::mem::take(&mut self.depends_on_holder);
+    }
+
+    /// Only the limit of rule 72 excuses a difference: the watermarks have passed an unnoticed loss before any holder
+    /// has compared the returning member.
+    pub(super) fn admitted_unequal(&self) -> Result<(), Harm> {
+        ensure(self.is_revert_unnoticed && !self.is_loss_reported, Harm::Unequal)
+    }
+}
+
+fn ensure(is_kept: bool, harm: Harm) -> Result<(), Harm> {
+    if is_kept { Ok(()) } else { Err(harm) }
+}
+
+impl World {
+    fn has_intact_copy(&self) -> bool {
+        let mut blocks = self.disks.iter().map(|disk| disk.block);
+        blocks.any(|block| !block.is_damaged && self.watch.allows(block.version))
+    }
+
+    pub(super) fn check_failed_read(&self) -> Result<(), Harm> {
+        let is_excused = self.watch.may_fail || self.watch.is_revert_unnoticed;
+        ensure(is_excused || !self.has_intact_copy(), Harm::NeedlessError)
+    }
+
+    /// Checks a write or copy to `device` that has led to the state `next`.
+    pub(super) fn check_overwrite(&self, next: &World, device: u8) -> Result<(), Harm> {
+        let old = self.disk(device);
+        let is_stable = old.block.version <= old.watermark && !self.rewritten.has(device);
+        let is_proven = is_stable && next.disk(device).block.version < old.block.version;
+        let is_excused = self.watch.allowed == ANYTHING || (self.watch.is_revert_unnoticed && !is_proven);
+        ensure(
+            is_excused || next.has_intact_copy() || !self.has_intact_copy(),
+            Harm::Destroyed,
+        )
+    }
+
+    /// Checks that the holder serves the group and completes a read, whichever device stays away. If none does, no wait
+    /// may have to be ended, unless a revert was unnoticed. An error has the steps that were taken, each with the state
+    /// before it.
+    ///
+    /// To save time, this is checked only if `last` has started a holder, or has brought an incomplete member back to
+    /// an idle served group. A holder may start after any step, so that covers all durable states.
+    pub(super) fn check_progress(&self, last: Step) -> Result<(), (Harm, Vec<(World, Step)>)> {
+        let holder = &self.holder;
+        let is_idle = holder.is_served && holder.open.is_none();
+        match last {
+            Step::Attach => {}
+            Step::Join(device) if is_idle && self.in_sync.minus(holder.complete).has(device) => {}
+            _ => return Ok(()),
+        }
+        let mut taken = Vec::new();
+        for away in [None].into_iter().chain(ALL.iter().map(Some)) {
+            taken.clear();
+            if let Err(harm) = self.complete_read(away, &mut taken) {
+                return Err((harm, taken));
+            }
+        }
+        Ok(())
+    }
+
+    fn complete_read(&self, away: Option<u8>, taken: &mut Vec<(World, Step)>) -> Result<(), Harm> {
+        let mut world = *self;
+        world.issued_max = self.issued;
+        let may_end_waits = away.is_some() || self.watch.is_revert_unnoticed;
+        let rank = |step: Step, must_renew: bool| match step {
+            Step::Join(device) if Some(device) != away => Some(0),
+            Step::Leave(device) if Some(device) == away => Some(0),
+            Step::Read(_) | Step::FailRead => Some(1),
+            Step::Store(_, Power::Stays) | Step::Copy(_, Power::Stays) => Some(2),
+            Step::WriteBack | Step::Admit(_) | Step::Eject(_) | Step::Serve | Step::Compare => Some(3),
+            Step::Attach if must_renew => Some(3),
+            Step::TimeOut(_) | Step::AcceptLoss(_) if may_end_waits => Some(4),
+            _ => None,
+        };
+        let mut steps = Vec::new();
+        for _ in 0..RECOVERY_STEPS_MAX {
+            world.steps(&mut steps);
+            let ranked = steps
+                .iter()
+                .filter_map(|step| Some((rank(*step, world.holder.must_renew)?, *step)));
+            let Some((_, step)) = ranked.min_by_key(|(rank, _)| *rank) else {
+                break;
+            };
+            taken.push((world, step));
+            world = world.after(step)?;
+            if matches!(step, Step::Read(_) | Step::FailRead) {
+                return Ok(());
+            }
+        }
+        Err(Harm::Stuck { away })
+    }
+}

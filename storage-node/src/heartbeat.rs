@@ -27,7 +27,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::config::NodeConfig;
 use crate::driver::WriteCache;
 use crate::hardware::DiskHardware;
-use crate::host::{CommitVerdict, HeldReplica, HostStatus, ScrubStatus};
+use crate::host::{CommitVerdict, HeldReplica, HostStatus, ScrubStatus, VerificationTask};
 use crate::process::RepairTasks;
 use crate::process::device::{Device, Phase, random};
 use crate::smart::SmartMonitor;
@@ -323,6 +323,7 @@ impl Reporter {
         self.disks.set_leds(&response.locate);
         self.load.tick(&self.meta, devices);
         self.salvage.follow(&response.write_checks, devices).await;
+        pass_verifications(devices, &response);
         self.follow_policy(node_id, &response, devices).await?;
         for wanted in &response.scrub {
             let is_wanted = |device: &&Device| id_of(device).map(internal::DeviceId::from).as_ref() == Some(wanted);
@@ -475,6 +476,18 @@ async fn refresh_statuses(devices: &mut [Device]) {
     }
 }
 
+/// Passes each device its verification tasks from `response`. If its thread is stuck, the next heartbeat retries.
+fn pass_verifications(devices: &[Device], response: &internal::HeartbeatResponse) {
+    for device in devices {
+        if let (Phase::Running(thread), Some(id), Some(status)) = (&device.phase, id_of(device), &device.last_status) {
+            let tasks = VerificationTask::of_device(response, id);
+            if !tasks.is_empty() || !status.verifications.is_empty() {
+                thread.verify(tasks);
+            }
+        }
+    }
+}
+
 /// Collects the devices' responses to the metadata leader's `pending` queries. Each query asks whether a replica has
 /// all data of a snapshot, or for a digest of that data.
 async fn marks(devices: &[Device], pending: &[internal::Mark]) -> Vec<internal::Mark> {
@@ -531,6 +544,7 @@ fn report_of(device: &Device, disks: &DiskHardware, smart: &SmartMonitor) -> Opt
         write_cache: write_cache(device.write_cache).into(),
         io_engine: device.opened.map_or("", |opened| opened.io_engine.as_str()).to_string(),
         scrub: Some(wire_scrub(&status.scrub)),
+        verifications: status.verifications.clone(),
         performance: Some(wire_performance(&status.profile)),
         compression: Some(wire_compression(status)),
         memory: Some(admin::DeviceMemory {
@@ -721,6 +735,7 @@ mod tests {
             pinging_clients: Vec::new(),
             damaged_volumes: vec![volume],
             scrub: ScrubStatus::default(),
+            verifications: Vec::new(),
             memory: Default::default(),
             profile: Default::default(),
         }

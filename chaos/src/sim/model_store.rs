@@ -530,6 +530,16 @@ impl ReplicaStore for ModelStore {
                 };
                 self.actions.push_back(StoreAction::Disk(op));
             }
+            // The blocks of this store are never corrupted.
+            StoreRequest::Scrub { .. } => {
+                let reply = StoreReply::Scrubbed {
+                    checked: 0,
+                    damaged: Vec::new(),
+                    metadata: Vec::new(),
+                    next: None,
+                };
+                self.reply(ticket, reply);
+            }
             StoreRequest::Write { group, .. }
             | StoreRequest::Copy { group, .. }
             | StoreRequest::CopyHole { group, .. }

@@ -4,6 +4,8 @@
 pub const VOLUMES_MAX: usize = 1_000_000;
 /// Maximum number of damaged volumes reported in one node heartbeat.
 pub const DAMAGED_VOLUMES_MAX: usize = 64;
+/// Maximum number of replicas in the cluster that are being verified before their volumes get fewer replicas.
+pub const VERIFICATIONS_MAX: usize = 4096;
 /// Maximum number of changes to a storage node's list of attached volumes that one heartbeat reports.
 pub const HELD_VOLUMES_MAX: usize = 4096;
 /// Maximum size in bytes of a node heartbeat that another metadata server may forward to the leader. Larger ones go

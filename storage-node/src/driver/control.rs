@@ -41,6 +41,8 @@ pub(super) enum ControlMessage {
     Verdict(crate::host::CommitVerdict),
     /// Starts a scrub of all data on the device.
     Scrub,
+    /// Replaces the replicas that the device verifies for the metadata leader.
+    Verify(Vec<crate::host::VerificationTask>),
     /// Changes the settings for background work, such as the scrub and compaction rates.
     Background(BackgroundConfig),
     /// Changes the device's share of the node's memory.

@@ -320,6 +320,7 @@ impl DeviceLoop {
                 }
                 ControlMessage::Verdict(verdict) => self.host.handle(self.now, HostEvent::Verdict(verdict)),
                 ControlMessage::Scrub => self.host.handle(self.now, HostEvent::Scrub),
+                ControlMessage::Verify(tasks) => self.host.handle(self.now, HostEvent::Verify(tasks)),
                 // Send errors are ignored, because the requester may have stopped waiting.
                 ControlMessage::Status(reply) => drop(reply.send(self.status())),
                 ControlMessage::Inventory(reply) => drop(reply.send(self.host.inventory())),

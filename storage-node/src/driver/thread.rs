@@ -214,6 +214,11 @@ impl DeviceThread {
         self.control.push(ControlMessage::Scrub)
     }
 
+    /// Replaces the replicas that the device verifies. Returns `false` if the thread is stuck.
+    pub fn verify(&self, tasks: Vec<crate::host::VerificationTask>) -> bool {
+        self.control.push(ControlMessage::Verify(tasks))
+    }
+
     /// Changes the rates of scrub and compaction, and the time between two scrubs.
     pub fn set_background(&self, config: BackgroundConfig) {
         self.control.push_always(ControlMessage::Background(config));

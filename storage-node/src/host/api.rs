@@ -125,6 +125,8 @@ pub enum HostEvent {
     Verdict(super::CommitVerdict),
     /// An operator has requested a scrub of the whole device. A pass starts unless one is in progress.
     Scrub,
+    /// The replicas that the metadata leader wants verified now. They replace the previous ones.
+    Verify(Vec<super::VerificationTask>),
     /// The operator has changed the settings for background work. The wall-clock time in the new settings is ignored.
     Background(super::BackgroundConfig),
 }
@@ -285,6 +287,8 @@ pub struct HostStatus {
     pub damaged_volumes: Vec<VolumeId>,
     /// Progress of the scrub and of compaction.
     pub scrub: ScrubStatus,
+    /// Progress of the verifications that the metadata leader has requested.
+    pub verifications: Vec<cairn_api::internal::VerificationProgress>,
     /// Time for which the oldest cold data has been waiting for compression. Zero if none is waiting.
     pub compression_lag: Duration,
     /// Memory use and cache statistics of the store's index.

@@ -6,7 +6,8 @@
 //!
 //! The scrub's position is stored on the device, so a pass resumes after a restart. The next pass is scheduled from the
 //! start of the previous one, using the wall-clock time passed in at startup; without one, it is scheduled from
-//! startup. A pass paces itself to finish within the scrub interval.
+//! startup. A pass paces itself to finish within the scrub interval. It yields to the verification of single
+//! replicas; see `verification.rs`.
 
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use super::limits::{
     DAMAGE_MAX, Medium, RETRY_PAUSE, SCRUB_INTERVAL_DEFAULT, SCRUB_PLANNED_PERCENT, SCRUB_RATE_DEFAULT, SCRUB_RATE_LOW,
     SCRUB_SAVE_BLOCKS, SCRUB_START_DELAY, SCRUB_STEP_BLOCKS, STEP_BLOCKS_MIN,
 };
+use super::verification::Verifications;
 use crate::store::api::{DamagedBlock, DamagedMetadata, ScrubCursor, ScrubState, StoreError, StoreReply, StoreRequest};
 use crate::store::limits::COMPACT_READS_MAX;
 
@@ -98,6 +100,7 @@ impl ScrubStatus {
 pub(super) enum BackgroundTask {
     Scrub,
     SaveScrub,
+    Verify,
     Compact,
     CompactRead,
     ClearRegions,
@@ -108,7 +111,7 @@ pub(super) enum BackgroundTask {
 /// Returns the reserved pseudo volume id of the scheduler queue that `task` uses.
 pub(super) fn queue_of(task: BackgroundTask) -> VolumeId {
     match task {
-        BackgroundTask::Scrub | BackgroundTask::SaveScrub => VolumeId(u64::MAX),
+        BackgroundTask::Scrub | BackgroundTask::SaveScrub | BackgroundTask::Verify => VolumeId(u64::MAX),
         BackgroundTask::Compact
         | BackgroundTask::CompactRead
         | BackgroundTask::ClearRegions
@@ -182,6 +185,8 @@ pub(super) struct BackgroundScheduler {
     is_expedited: bool,
     /// Start time of the last scrub pass, or the time of startup if that is later.
     pass_began: Time,
+    /// The store serves one scrub request at a time, so their steps alternate with those of the pass.
+    pub(super) verifications: Verifications,
     damage: Vec<DamagedBlock>,
     metadata: Vec<DamagedMetadata>,
     compaction: Pacer,
@@ -229,6 +234,7 @@ impl BackgroundScheduler {
             scrub_requested: false,
             is_expedited: false,
             pass_began: now,
+            verifications: Verifications::default(),
             damage: Vec::new(),
             metadata: Vec::new(),
             compaction: Pacer::new(config.compaction_rate, now + COMPACT_PAUSE),
@@ -342,10 +348,15 @@ impl BackgroundScheduler {
             self.scrub.since = Some(now);
             return Some((BackgroundTask::SaveScrub, StoreRequest::SaveScrub { state: self.state }));
         }
-        if self.scrub.is_due(now) {
+        let blocks_max = SCRUB_STEP_BLOCKS;
+        if self.scrub.since.is_none()
+            && let Some(from) = self.verifications.begin_step(now)
+        {
+            return Some((BackgroundTask::Verify, StoreRequest::Scrub { from, blocks_max }));
+        }
+        if self.scrub.is_due(now) && !self.verifications.is_in_flight() {
             self.scrub.since = Some(now);
             let from = self.state.cursor.unwrap_or_else(|| self.begin_pass(now));
-            let blocks_max = SCRUB_STEP_BLOCKS;
             return Some((BackgroundTask::Scrub, StoreRequest::Scrub { from, blocks_max }));
         }
         if self.begin_clearing(now, is_quiet) {
@@ -440,7 +451,8 @@ impl BackgroundScheduler {
         let save = (self.save && self.scrub.since.is_none()).then_some(self.started);
         [
             save,
-            self.scrub.next_wake(),
+            self.scrub.next_wake().filter(|_| !self.verifications.is_in_flight()),
+            self.verifications.next_wake().filter(|_| self.scrub.since.is_none()),
             self.compaction.next_wake(),
             self.homing.next_wake(),
             self.compression.next_wake(),
@@ -469,8 +481,7 @@ impl BackgroundScheduler {
                 self.state.damaged += damaged.len() as u64;
                 self.state.cursor = next;
                 self.note_damage(damaged);
-                let room = DAMAGE_MAX.saturating_sub(self.metadata.len());
-                self.metadata.extend(metadata.into_iter().take(room));
+                self.note_damaged_metadata(metadata);
                 match next {
                     None => self.end_pass(now),
                     Some(_) => self.save |= self.state.checked - self.saved_checked >= SCRUB_SAVE_BLOCKS,
@@ -503,6 +514,7 @@ impl BackgroundScheduler {
                     self.compaction.next = now + COMPACT_PAUSE;
                 }
             }
+            (BackgroundTask::Verify, reply) => self.handle_verified(now, reply),
             (BackgroundTask::ClearRegions, reply) => self.handle_cleared(now, reply),
             (BackgroundTask::ReturnHome, reply) => self.handle_returned(now, reply),
             (BackgroundTask::Compress, reply) => self.handle_compressed(now, reply),
@@ -522,6 +534,19 @@ impl BackgroundScheduler {
                     self.compaction.rate = 0;
                 }
             }
+        }
+    }
+
+    fn handle_verified(&mut self, now: Time, reply: StoreReply) {
+        // A disabled scrub must not block a change of the replicas.
+        let rate = match self.config.scrub_rate {
+            0 => SCRUB_RATE_LOW,
+            rate => rate,
+        };
+        self.verifications.finish_step(now, &reply, rate);
+        if let StoreReply::Scrubbed { damaged, metadata, .. } = reply {
+            self.note_damage(damaged);
+            self.note_damaged_metadata(metadata);
         }
     }
 
@@ -598,6 +623,15 @@ impl BackgroundScheduler {
         }
     }
 
+    /// Records damaged metadata, up to `DAMAGE_MAX`. A verification may find the same piece repeatedly.
+    fn note_damaged_metadata(&mut self, metadata: Vec<DamagedMetadata>) {
+        for found in metadata {
+            if self.metadata.len() < DAMAGE_MAX && !self.metadata.contains(&found) {
+                self.metadata.push(found);
+            }
+        }
+    }
+
     /// Removes the blocks that are no longer damaged from the list of damage.
     pub(super) fn forget_repaired(&mut self, is_damaged: impl Fn(&DamagedBlock) -> bool) {
         self.damage.retain(is_damaged);
@@ -609,6 +643,7 @@ impl BackgroundScheduler {
         let paced = steps.iter().filter(|pace| pace.since.is_some()).count();
         paced
             + self.compacting_reads
+            + usize::from(self.verifications.is_in_flight())
             + usize::from(self.homing.is_in_flight())
             + usize::from(self.compression.is_in_flight())
     }

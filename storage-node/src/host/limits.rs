@@ -258,6 +258,12 @@ pub const COMPRESSION_TIGHT_PART: u64 = 4;
 pub const COMPRESSION_PAUSE_MIN: Duration = Duration::from_micros(100);
 /// Maximum pause that the load of guests imposes between two steps of compression.
 pub const COMPRESSION_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Maximum number of replicas that a device verifies for the leader.
+pub const VERIFICATIONS_MAX: usize = cairn_api::limits::VERIFICATIONS_MAX;
+/// Number of scrub steps with damage at which the verification of a replica waits for their repair.
+pub const VERIFY_DAMAGED_SPANS_MAX: usize = 256;
+/// Shortest and longest pause before a verification reads damaged blocks again. It doubles while none is repaired.
+pub const VERIFY_REPEAT_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// Delay before a failed background step is retried.
 pub const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Maximum number of entries in each of a device's two in-memory lists of damage found: damaged blocks and damaged

@@ -26,6 +26,7 @@ mod seals;
 mod session;
 mod signed;
 mod store;
+mod verification;
 mod views;
 mod walks;
 
@@ -60,6 +61,7 @@ use seals::PendingSeals;
 use session::Connection;
 pub use session::Peer;
 pub use store::{Membership, ReplicaStore};
+pub use verification::VerificationTask;
 pub use views::{ReplicaUsage, Usage};
 
 use crate::store::api::{ApplyMode, DamagedBlock, DamagedMetadata};
@@ -276,6 +278,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
             HostEvent::Incarnation(card) => drop(self.adopt_card(card)),
             HostEvent::Scrub => self.background.request_scrub(now),
             HostEvent::Verdict(verdict) => self.handle_verdict(verdict),
+            HostEvent::Verify(tasks) => {
+                let blocks_of = |group| self.store.usage(group).iter().map(|view| view.new).sum();
+                self.background.verifications.set_tasks(&tasks, blocks_of);
+            }
         }
     }
 
@@ -388,6 +394,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             memory: self.store.memory(),
             profile: self.store.profile(),
             compression_lag: self.store.compression_lag(self.now),
+            verifications: self.background.verifications.progress(),
             scrub: ScrubStatus {
                 blocks: self.store.data_blocks(),
                 damaged_blocks: self.store.damaged_blocks(),

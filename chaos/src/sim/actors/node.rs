@@ -26,7 +26,7 @@ use cairn_proto::volume_report::VolumeReport;
 use cairn_storage_node::host::limits::HostLimits;
 use cairn_storage_node::host::{
     BackgroundConfig, CheckOutcome, CommitVerdict, ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent,
-    HostStatus, PeerId, Policy, RemotePeer, ReplicaStore, WriteCheck,
+    HostStatus, PeerId, Policy, RemotePeer, ReplicaStore, VerificationTask, WriteCheck,
 };
 use cairn_storage_node::store::{NoteSubject, OpenError, OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 use cairn_testkit::rng::Rng;
@@ -757,6 +757,7 @@ impl NodeActor {
             inventory_digest: status.inventory_digest,
             failed: status.failed.is_some(),
             error: status.failed.unwrap_or_default(),
+            verifications: status.verifications,
             ..Default::default()
         };
         let marks = match &mut self.stage {
@@ -834,6 +835,10 @@ impl NodeActor {
         self.follow_level(ctx);
         self.follow_policy(ctx);
         self.write_checks = Vec::from_iter(response.write_checks.iter().filter_map(WriteCheck::from_message));
+        if let Stage::Serving(host) = &mut self.stage {
+            let tasks = VerificationTask::of_device(response, self.setup.device);
+            host.handle(ctx.now, HostEvent::Verify(tasks));
+        }
         self.asked_marks = response
             .send_marks
             .iter()

@@ -462,3 +462,125 @@ fn a_background_step_counts_as_load_but_not_as_congestion() {
     assert_eq!(sample.scrub_percent, 100);
     assert_eq!(sample.backlog, 0);
 }
+
+/// Requests the verification of the replica in which `cursor` lies.
+fn request_verification(world: &mut World, revision: u32) {
+    let task = VerificationTask {
+        group: cursor(0).group,
+        revision: cairn_proto::ids::Revision(revision),
+    };
+    world.host.handle(world.now, HostEvent::Verify(vec![task]));
+    world.pass(1);
+}
+
+/// Answers the next scrub request, which must start at `from`.
+#[track_caller]
+fn answer_step(world: &mut World, from: ScrubCursor, reply: StoreReply) {
+    let (_, (ticket, asked)) = wait_for(world, Duration::from_secs(60), scrub).expect("a step follows");
+    assert_eq!(asked, from);
+    world.store_answers(ticket, reply);
+}
+
+/// Returns whether the only verification has damage, and whether it has finished.
+fn verdict(world: &World) -> (bool, bool) {
+    let progress = world.host.status().verifications[0];
+    (progress.damaged, progress.intact)
+}
+
+fn with_damage(group: cairn_proto::ids::GroupId, next: Option<ScrubCursor>) -> StoreReply {
+    let block = DamagedBlock {
+        group,
+        layer: Layer(0),
+        chunk: ChunkIndex(0),
+        block: 300,
+        version: Version::ZERO,
+        cause: DamageCause::Mismatch,
+    };
+    StoreReply::Scrubbed {
+        checked: 256,
+        damaged: vec![block],
+        metadata: Vec::new(),
+        next,
+    }
+}
+
+#[test]
+fn a_verification_reads_damaged_blocks_again_until_they_are_intact() {
+    let mut world = world(background(0, 0), ScrubState::default());
+    let group = cursor(0).group;
+    request_verification(&mut world, 1);
+    answer_step(&mut world, cursor(0), scrubbed(256, Some(cursor(256))));
+    answer_step(&mut world, cursor(256), with_damage(group, Some(cursor(512))));
+    answer_step(&mut world, cursor(512), scrubbed(256, None));
+    request_verification(&mut world, 1);
+    answer_step(&mut world, cursor(256), with_damage(group, Some(cursor(512))));
+    assert_eq!(verdict(&world), (true, false));
+    answer_step(&mut world, cursor(256), scrubbed(256, Some(cursor(512))));
+    assert_eq!(verdict(&world), (false, true));
+    assert!(wait_for(&mut world, DAY, scrub).is_none());
+}
+
+#[test]
+fn a_verification_ends_with_its_replica() {
+    let mut world = world(background(0, 0), ScrubState::default());
+    let mut beyond = cursor(256);
+    beyond.group.index.0 += 1;
+    request_verification(&mut world, 1);
+    answer_step(&mut world, cursor(0), with_damage(beyond.group, Some(beyond)));
+    assert_eq!(verdict(&world), (false, true));
+}
+
+#[test]
+fn a_lost_index_page_fails_a_verification() {
+    use crate::store::api::{DamagedMetadata, MetadataKind};
+    let mut world = world(background(0, 0), ScrubState::default());
+    let page = DamagedMetadata {
+        kind: MetadataKind::IndexPage {
+            group: cursor(0).group,
+            layer: Layer(0),
+            chunk: ChunkIndex(0),
+            block: 0,
+        },
+        place: cairn_proto::disk::DeviceBlock(0),
+        cause: DamageCause::Lost,
+        is_repaired: false,
+    };
+    request_verification(&mut world, 1);
+    for _ in 0..2 {
+        let reply = StoreReply::Scrubbed {
+            checked: 0,
+            damaged: Vec::new(),
+            metadata: vec![page],
+            next: None,
+        };
+        answer_step(&mut world, cursor(0), reply);
+    }
+    assert_eq!(verdict(&world), (true, false));
+    assert_eq!(world.host.damaged_metadata(), [page]);
+}
+
+#[test]
+fn a_step_that_began_before_a_request_does_not_count_for_it() {
+    let running = ScrubState {
+        pass: 1,
+        cursor: Some(cursor(0)),
+        ..ScrubState::default()
+    };
+    let mut world = world(background(RATE, 0), running);
+    wait_for(&mut world, DAY, scrub).expect("the pass continues");
+    request_verification(&mut world, 1);
+    answer_step(&mut world, cursor(0), scrubbed(256, None));
+    world.store_ends_if(|request| matches!(request, StoreRequest::SaveScrub { .. }));
+    assert_eq!(verdict(&world), (false, false), "that was the step of the pass");
+
+    wait_for(&mut world, DAY, scrub).expect("the verification starts");
+    request_verification(&mut world, 2);
+    answer_step(&mut world, cursor(0), scrubbed(256, None));
+    assert_eq!(
+        verdict(&world),
+        (false, false),
+        "that was the step of the first request"
+    );
+    answer_step(&mut world, cursor(0), scrubbed(256, None));
+    assert_eq!(verdict(&world), (false, true));
+}

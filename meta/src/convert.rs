@@ -353,7 +353,8 @@ pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
         replica_change: volume.replica_change.map(|change| admin::ReplicaChange {
             replicas: change.target.replicas.into(),
             write_quorum: change.target.write_quorum.into(),
-            confirmed: change.announced.is_none(),
+            confirmed: change.is_confirmed(),
+            verified_percent: change.verification.map(|_| 0),
             desired_replicas: change.desired_replicas.into(),
             guaranteed_write_quorum: change.guaranteed_quorum.into(),
         }),

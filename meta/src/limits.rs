@@ -5,6 +5,11 @@ use std::time::Duration;
 pub use cairn_api::limits::*;
 use cairn_proto::limits::{GROUPS_PER_VOLUME_MAX, MEMBERS_MAX, REPLICAS_MAX};
 
+const _: () = assert!(
+    VERIFICATIONS_MAX >= GROUPS_PER_VOLUME_MAX as usize * MEMBERS_MAX,
+    "all replicas of a volume are verified together"
+);
+
 /// Maximum number of storage nodes in a cluster.
 pub const NODES_MAX: usize = 5000;
 /// Maximum number of devices in a cluster, including replaced and removed ones.

@@ -114,6 +114,7 @@ const HIDDEN: &[Planted] = &[
     Planted::OldWatermarkTrusted,
     Planted::ConfirmedUncopied,
     Planted::ConfirmedUndescribed,
+    Planted::LowerUnverified,
     Planted::ProbeKeepsQuorum,
     Planted::ImportNotRecovered,
     Planted::LossesNotReported,

@@ -179,6 +179,10 @@ impl Leader {
             self.term.disks.record_health(id, &device.disks);
             self.term.evidence.record_last_volume(state, id, device.last_volume_id);
             self.record_details(&id, device);
+            let verifications = &mut self.term.observations.verifications;
+            response
+                .verify
+                .extend(verifications.exchange(state, id, &device.verifications));
             response
                 .send_found
                 .extend(state.awaits_replica_report(&id).then(|| id.into()));

@@ -24,6 +24,14 @@ pub fn with_usage(cluster: &ClusterView<'_>, id: VolumeId) -> Volume {
         .state
         .round_writing(&cluster.state.volumes()[&id])
         .map(|(client, _)| client.to_string());
+    if let Some(percent) = volume
+        .replica_change
+        .as_mut()
+        .and_then(|it| it.verified_percent.as_mut())
+    {
+        let verifications = &cluster.leader.observations().verifications;
+        *percent = verifications.percent(cluster.state, id).into();
+    }
     if let Some(guest) = &mut volume.guest {
         guest.set_state(cluster.guest_state(id));
     }

@@ -61,7 +61,7 @@ pub use crate::state::recovery::{
     RestoreRevoked,
 };
 pub use crate::state::replicas::late_writes::NoteWriteChecks;
-pub use crate::state::replicas::redundancy::{AddReplica, ConfirmQuorum};
+pub use crate::state::replicas::redundancy::{AddReplica, ConfirmQuorum, FinishVerification};
 pub use crate::state::replicas::waits::{AcceptLoss, EndWaits};
 pub use crate::state::schedules::ChangeSchedules;
 pub use crate::state::schedules::upkeep::CancelExpiry;
@@ -678,6 +678,8 @@ commands! {
         EndWaits = 1200,
         /// Records which writes devices have brought back after the wait for them had timed out.
         NoteWriteChecks = 1202,
+        /// Announces fewer replicas for a volume, because its devices have verified all in-sync replicas.
+        FinishVerification = 493,
     }
     /// A command about storage nodes, their devices and their hosts.
     Node(NodeCommand) {

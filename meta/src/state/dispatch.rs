@@ -122,6 +122,7 @@ impl State {
             ReplicaCommand::AddReplica(command) => self.add_replica(command),
             ReplicaCommand::EndWaits(command) => self.end_waits(time_ms, command),
             ReplicaCommand::NoteWriteChecks(command) => self.note_write_checks(time_ms, command),
+            ReplicaCommand::FinishVerification(command) => self.finish_verification(time_ms, command),
         }
     }
 

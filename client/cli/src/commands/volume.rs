@@ -713,8 +713,12 @@ fn facts(volume: &Volume) -> Table {
         &format!("{} (write quorum {}{single})", volume.replicas, volume.write_quorum),
     ]);
     if let Some(change) = &volume.replica_change {
+        let step = match change.verified_percent {
+            Some(percent) => format!("once the replicas are verified ({percent} % done)"),
+            None => "in the background".to_string(),
+        };
         let text = format!(
-            "to {} (write quorum {}), in the background: `cairn explain heal` shows the progress",
+            "to {} (write quorum {}), {step}: `cairn explain heal` shows the progress",
             count(change.replicas.into(), "replica"),
             change.write_quorum
         );

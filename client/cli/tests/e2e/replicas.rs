@@ -5,10 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::run;
+use cairn_testkit::rng::Rng;
 use cairn_testkit::stamped::Stamped;
 use cairn_testkit::wait::wait_until;
 
-use crate::support::cluster::{WHOLE_BOUND, assert_on_device, ends, json, leader, says, settled_hosts, wait_healthy};
+use crate::damage::rot;
+use crate::support::cluster::{
+    WHOLE_BOUND, assert_on_device, device_file, ends, is_held, json, leader, says, settled_hosts, wait_healthy,
+};
 use crate::support::runbook::Runbook;
 use crate::support::{cairn, start, start_with};
 
@@ -139,4 +143,46 @@ fn a_change_that_the_cluster_cannot_bear_or_that_a_lock_forbids_is_refused() {
     says(&dev, 6, "volume set demo --replicas 1", "can't spare a replica");
     let shown = json(&dev, &["volume", "show", "demo"]);
     assert!(shown["replicas"] == 3 && shown["replica_change"].is_null(), "{shown}");
+}
+
+#[test]
+fn fewer_replicas_lose_no_block_that_was_corrupt_on_one_of_them() {
+    const BLOCK: usize = 4096;
+    const BYTES: usize = 64 * BLOCK;
+    let mut dev = start_with(DevOptions::new(cairn()).volumes(&["demo:8M"]).args(&["--metas", "3"]));
+    let mut rng = Rng::new(5);
+    let mut write = |nbd: &mut Connection| {
+        let mut content = vec![0; BYTES];
+        rng.fill(&mut content);
+        nbd.write(0, &content);
+        content
+    };
+    // With this quorum, each device has a write when it is acknowledged.
+    ends(&dev, 0, "volume create used 8MiB --replicas 3 --write-quorum 3");
+    ends(&dev, 0, "volume create idle 8MiB --replicas 3 --write-quorum 3");
+    let mut guest = Connection::open(&dev.socket(), "used").unwrap();
+    let snapshot = write(&mut guest);
+    ends(&dev, 0, "snapshot create used@s");
+    let used = write(&mut guest);
+    let idle = write(&mut Connection::open(&dev.socket(), "idle").unwrap());
+    assert!(wait_until(WHOLE_BOUND, || !is_held(&dev, "idle")));
+    // Damage in a device's last commit would look like a torn write after the restart.
+    guest.write(BYTES as u64, &[1; BLOCK]);
+    for (i, node) in ["node-1", "node-2", "node-3"].into_iter().enumerate() {
+        let blocks = [&snapshot, &used, &idle].map(|content| &content[i * BLOCK..][..BLOCK]);
+        rot(&device_file(&dev, node), &blocks);
+    }
+
+    set_replicas(&dev, "used", 1);
+    set_replicas(&dev, "idle", 1);
+    let leader = leader(&dev);
+    restart(&mut dev, &leader);
+    restart(&mut dev, "node-2");
+    wait_replicas(&dev, "used", 1);
+    wait_replicas(&dev, "idle", 1);
+    assert!(guest.read(0, BYTES as u32) == used);
+    for (name, content) in [("used@s", snapshot), ("idle", idle)] {
+        let mut nbd = Connection::open(&dev.socket(), name).unwrap();
+        assert!(nbd.read(0, BYTES as u32) == content, "{name}");
+    }
 }

@@ -149,6 +149,7 @@ fn details(volume: &Volume) -> Markup {
         (fact("Replicas", format!("{}, write quorum {}", volume.replicas, volume.write_quorum)))
         @if let Some(it) = &volume.replica_change {
             (fact("Changing to", format!("{}, write quorum {}", it.replicas, it.write_quorum)))
+            @if let Some(percent) = it.verified_percent { (fact("Replicas verified", format!("{percent} %"))) }
         }
         (fact("Failure domain", word(volume.failure_domain())))
         (fact("Medium", volume.medium()))

@@ -134,7 +134,7 @@ fn policy(volume: &admin::Volume, revision: Revision) -> Result<ReplicaPolicy, M
         revision,
         replicas: replica_count(change.map_or(volume.replicas, |it| it.desired_replicas))?,
         quorums: quorums(volume)?,
-        needs_confirmation: change.is_some_and(|it| !it.confirmed),
+        needs_confirmation: change.is_some_and(|it| !it.confirmed && it.verified_percent.is_none()),
     })
 }
 

@@ -176,6 +176,7 @@ pub fn decide(state: &State, view: &mut Observations, now: Time, settings: &Heal
         commands.extend(moves(state, view, &standings, now));
     }
     commands.extend(balance(state, view, &standings, now, &commands));
+    commands.extend(view.finish_verifications(state, now));
     commands
 }
 

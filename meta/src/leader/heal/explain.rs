@@ -13,6 +13,7 @@ use super::condition::{GroupCondition, HealthEvaluator, Repair, RepairState};
 use super::decide::{AvailabilityMap, ChangeQueue, HealSettings, MembershipChange, loss_reason, reachable_replicas};
 use super::moves::{healthy_groups, usable};
 use super::observations::Observations;
+use super::verifications::VerificationState;
 use crate::limits::{DRAINS_MAX, EXPLAIN_LOOKS_MAX, REBUILDS_MAX, REPAIRS_PER_NODE_MAX, UNHEALTHY_MAX};
 use crate::state::model::State;
 use crate::state::nodes::space::Fullness;
@@ -65,6 +66,8 @@ enum ReplicaProblem {
     Damaged,
     /// The group does not have the volume's new number of replicas yet.
     Changing,
+    /// The volume gets fewer replicas once this one and its others are verified.
+    Unverified(VerificationState),
 }
 
 struct Explainer<'a> {
@@ -112,7 +115,10 @@ pub(crate) fn explain(
                 volume: *id,
                 index: group.index,
             };
-            let found = cases_of(state, id, group, &volume.repairs);
+            let mut found = cases_of(state, id, group, &volume.repairs);
+            for (device, case) in unverified_replicas(state, view, id, now) {
+                found.entry(device).or_insert(case);
+            }
             cases.extend(
                 found
                     .into_iter()
@@ -186,10 +192,23 @@ fn cases_of(
     cases.retain(|device, _| group.moving.as_ref().is_none_or(|moving| moving.from != *device));
     let volume = &state.volumes()[&id.volume];
     let is_unfinished = volume.replica_policy().needs_confirmation || !volume.has_target_members(group);
-    if volume.replica_change.is_some() && is_unfinished && cases.is_empty() {
+    if volume.replica_change.is_some() && volume.verification().is_none() && is_unfinished && cases.is_empty() {
         cases.insert(group.in_sync[0], ReplicaProblem::Changing);
     }
     cases
+}
+
+/// Returns the replicas of group `id` for whose verification a lowering of the volume's replicas waits.
+fn unverified_replicas(state: &State, view: &Observations, id: GroupId, now: Time) -> Vec<(DeviceId, ReplicaProblem)> {
+    if state.volumes()[&id.volume].verification().is_none() {
+        return Vec::new();
+    }
+    let members = state.groups()[&id].in_sync.iter();
+    members
+        .map(|device| (*device, view.verification_state(state, (*device, id), now)))
+        .filter(|(_, step)| *step != VerificationState::Intact)
+        .map(|(device, step)| (device, ReplicaProblem::Unverified(step)))
+        .collect()
 }
 
 /// Returns a replica of `volume` on a node that has reported damage in it. Nodes do not report the group, so this picks
@@ -243,6 +262,7 @@ impl<'a> Explainer<'a> {
                 format!("the volume's client is comparing the replicas ({percent} % done)"),
             ),
             ReplicaProblem::Changing => self.explain_change(id),
+            ReplicaProblem::Unverified(step) => self.explain_verification(id, *step),
             ReplicaProblem::Damaged => self.explain_no_client(id.volume).unwrap_or_else(|| {
                 diagnosis(
                     "damaged",
@@ -305,6 +325,26 @@ impl<'a> Explainer<'a> {
         };
         let waiting = self.explain_no_client(id.volume);
         waiting.unwrap_or_else(|| diagnosis("awaits-client", format!("{cause}; {step}")))
+    }
+
+    /// Explains what the verification of a replica of group `id` waits for.
+    fn explain_verification(&self, id: GroupId, step: VerificationState) -> Diagnosis {
+        let replicas = self.state.volumes()[&id.volume].target_redundancy().replicas;
+        let cause = format!("the volume's replicas are changing to {replicas} once all are verified");
+        match step {
+            VerificationState::Queued => diagnosis("queued", format!("{cause}; other volumes come first")),
+            VerificationState::DeviceDown => diagnosis("device-down", format!("{cause}; this one's device is down")),
+            VerificationState::Reading(percent) => diagnosis(
+                "verifying",
+                format!("{cause}; this one is being read ({percent} % done)"),
+            ),
+            VerificationState::Intact => diagnosis("verifying", cause),
+            VerificationState::Damaged => diagnosis(
+                "damaged",
+                format!("{cause}; this one is corrupt in places, and must be repaired first"),
+            )
+            .advise("If this lasts, resolve the damage that `cairn status` reports, or set the former number again"),
+        }
     }
 
     fn explain_move(&mut self, id: GroupId, device: DeviceId, cause: &str, turn: Diagnosis) -> Diagnosis {

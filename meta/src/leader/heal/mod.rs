@@ -22,6 +22,7 @@ pub(crate) mod replica_waits;
 mod stalls;
 #[cfg(test)]
 mod tests;
+mod verifications;
 
 pub use decide::{HealSettings, decide};
 pub use observations::{AttachmentReport, GroupReport, Observations, Progress};

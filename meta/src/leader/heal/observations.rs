@@ -213,6 +213,7 @@ pub struct Observations {
     /// For each volume with damaged blocks, the nodes that report the damage. The inverse of `damaged`.
     pub(super) damage: BTreeMap<VolumeId, BTreeSet<NodeId>>,
     pub(super) backlog: Backlog,
+    pub(crate) verifications: super::verifications::Verifications,
     /// Total number of volumes and groups that healing has inspected, as a measure of its work.
     pub(crate) visits: u64,
     /// The assigned repair tasks as pairs of storage node and volume, for looking up the tasks of one node. An index of

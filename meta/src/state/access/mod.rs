@@ -757,6 +757,7 @@ impl State {
             | Command::Replica(ReplicaCommand::AddReplica(_))
             | Command::Replica(ReplicaCommand::EndWaits(_))
             | Command::Replica(ReplicaCommand::NoteWriteChecks(_))
+            | Command::Replica(ReplicaCommand::FinishVerification(_))
             | Command::Node(NodeCommand::NoteDevices(_))
             | Command::Node(NodeCommand::NoteHardware(_))
             | Command::Policy(PolicyCommand::InheritLimits(_))

@@ -65,6 +65,9 @@ impl State {
             (change.index, group, refusal)
         });
         let outcomes = outcomes.collect();
+        if moves.keys().any(|(kind, ..)| *kind == EventKind::Admitted) {
+            self.verify_admitted(id);
+        }
         self.log_member_changes(time_ms, id, &volume.name, moves);
         self.advance_redundancy(time_ms, id);
         Ok(Outcome::Configured(outcomes))

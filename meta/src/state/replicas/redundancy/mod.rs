@@ -1,6 +1,7 @@
-//! Changes a volume's number of replicas and write quorum while it is in use (rules RC1 to RC5 in `proto/RULES.md`).
+//! Changes a volume's number of replicas and write quorum while it is in use (rules RC1 to RC6 in `proto/RULES.md`).
 //!
-//! A change has three steps:
+//! A change that removes replicas is *verified* first: the devices read all in-sync replicas, and the holder repairs
+//! what is damaged. Then every change has three steps:
 //!
 //! 1. It is *announced*. The holder acknowledges writes under the higher of the two write quorums, and stores a
 //!    descriptor with the lower values on the devices. Everybody else still relies on the old quorum.
@@ -17,6 +18,7 @@ use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, Epoch, Generation, GroupId, Revision, VolumeId};
 use cairn_proto::replication::ReplicaPolicy;
 
+pub use self::verification::FinishVerification;
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
 use crate::state::events::{Event, EventDetails};
@@ -28,6 +30,7 @@ use crate::state::{Outcome, Refusal};
 
 #[cfg(test)]
 pub(crate) mod tests;
+mod verification;
 
 record! {
     /// A number of replicas with its write quorum.
@@ -50,8 +53,10 @@ record! {
         pub desired_replicas: u8,
         /// Every acknowledged write is on this many in-sync members of its group, or on all if they are fewer.
         pub guaranteed_quorum: u8,
-        /// The volume's revision that has announced the target. `None` once the change is confirmed.
+        /// The volume's revision that has announced the target. `None` before that, and once it is confirmed.
         pub announced: Option<Revision>,
+        /// The volume's revision that has requested a verification of the replicas, while that is in progress.
+        pub verification: Option<Revision>,
     }
 }
 
@@ -103,6 +108,17 @@ impl Redundancy {
     }
 }
 
+impl ReplicaChange {
+    /// Returns true if replicas may be added or removed for the target.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.verification.is_none() && self.announced.is_none()
+    }
+
+    fn lowers_members(&self) -> bool {
+        self.target.replicas < self.desired_replicas
+    }
+}
+
 impl Profile {
     /// Returns the redundancy of the profile's volumes.
     pub fn redundancy(&self) -> Redundancy {
@@ -127,6 +143,11 @@ impl Volume {
         self.replica_change.map_or(self.redundancy(), |change| change.target)
     }
 
+    /// Returns the revision that has requested a verification of the replicas, while a change waits for it.
+    pub fn verification(&self) -> Option<Revision> {
+        self.replica_change?.verification
+    }
+
     /// Returns the number of members that each group should have now.
     pub fn desired_replicas(&self) -> u8 {
         self.replica_change
@@ -146,7 +167,9 @@ impl Volume {
     /// Returns this record as a recovery of the metadata may rely on it: without a change in progress, and with the
     /// lower of the old and the new values (rule RC4). A pending eviction becomes a revocation of the holder.
     pub(in crate::state) fn for_recovery(&self) -> Volume {
-        let lower = self.redundancy().lower_bound(self.target_redundancy());
+        let certain = self.redundancy();
+        let announced = self.verification().map_or(self.target_redundancy(), |_| certain);
+        let lower = certain.lower_bound(announced);
         Volume {
             replicas: lower.replicas,
             write_quorum: lower.write_quorum,
@@ -154,7 +177,7 @@ impl Volume {
             // A recovery starts a new turn, which would cancel the eviction.
             holder_revoked: self.holder_revoked || self.is_evicted(),
             losses: crate::state::recovery::Losses {
-                redundancy: self.losses.redundancy || lower != self.target_redundancy(),
+                redundancy: self.losses.redundancy || !certain.is_at_least(self.target_redundancy()),
                 ..self.losses
             },
             ..self.clone()
@@ -275,30 +298,41 @@ impl State {
         Ok(ids)
     }
 
-    /// Announces `target` as the redundancy of volume `id`. The caller has checked it.
+    /// Starts to change the redundancy of volume `id` to `target`. The caller has checked it.
     pub(in crate::state) fn change_redundancy(&mut self, time_ms: u64, id: VolumeId, target: Redundancy) {
-        let volume = self.volumes.get_mut(&id).expect("the caller has found it");
-        if target == volume.target_redundancy() {
+        if target == self.volumes[&id].target_redundancy() {
             return;
         }
-        volume.revise_urgently();
-        let guaranteed_quorum = volume.quorums().write_quorum;
-        let change = ReplicaChange {
-            target,
-            desired_replicas: volume.desired_replicas(),
-            guaranteed_quorum,
-            announced: Some(volume.revision),
-        };
-        // A target within the confirmed bounds needs no holder, so a change that is stuck can always be taken back.
-        let is_covered = target.is_at_least(volume.redundancy()) && target.write_quorum <= guaranteed_quorum;
         let details = EventDetails::VolumeReplicasSet {
             replicas: target.replicas,
             write_quorum: target.write_quorum,
         };
-        let event = Event::new(time_ms, details).of_volume(id, &volume.name);
-        self.log_event(event);
-        self.put_replica_change(id, Some(change));
-        if is_covered {
+        self.log_volume_event(id, time_ms, details);
+        self.set_target(time_ms, id, target);
+    }
+
+    fn set_target(&mut self, time_ms: u64, id: VolumeId, target: Redundancy) {
+        let volume = &self.volumes[&id];
+        let change = ReplicaChange {
+            target,
+            desired_replicas: volume.desired_replicas(),
+            guaranteed_quorum: volume.quorums().write_quorum,
+            announced: None,
+            verification: None,
+        };
+        match self.needs_verification(id, change) {
+            true => self.request_verification(id, change),
+            false => self.announce(time_ms, id, change),
+        }
+    }
+
+    fn announce(&mut self, time_ms: u64, id: VolumeId, mut change: ReplicaChange) {
+        let volume = self.volumes.get_mut(&id).expect("the caller has found it");
+        volume.revise_urgently();
+        (change.announced, change.verification) = (Some(volume.revision), None);
+        volume.replica_change = Some(change);
+        // A target within the confirmed bounds needs no holder, so a change that is stuck can always be taken back.
+        if change.target.is_at_least(volume.redundancy()) && change.target.write_quorum <= change.guaranteed_quorum {
             self.confirm_change(id, change);
         }
         self.advance_redundancy(time_ms, id);
@@ -322,7 +356,9 @@ impl State {
     /// Takes the steps of the change of volume `id` that have become possible.
     pub(in crate::state) fn advance_redundancy(&mut self, time_ms: u64, id: VolumeId) {
         let volume = &self.volumes[&id];
-        let Some(change) = volume.replica_change else { return };
+        let Some(change) = volume.replica_change.filter(|it| it.verification.is_none()) else {
+            return;
+        };
         if change.announced.is_some() {
             // The announcement has cleared this flag, unless the volume was never attached.
             if !volume.replicas_equal {
@@ -357,6 +393,7 @@ impl State {
     fn take_step(&mut self, id: VolumeId, certain: Redundancy, change: Option<ReplicaChange>) {
         let volume = self.volumes.get_mut(&id).expect("the caller has found it");
         let former_quorum = volume.quorums().write_quorum;
+        let lowers_members = volume.replica_change.is_some_and(|it| it.lowers_members());
         let is_raised = !volume.redundancy().is_at_least(certain);
         volume.replicas = certain.replicas;
         volume.write_quorum = certain.write_quorum;
@@ -365,10 +402,10 @@ impl State {
             true => volume.revise_urgently(),
             false => volume.revise(),
         }
-        self.put_replica_change(id, change);
+        volume.replica_change = change;
         let has_other_quorum = self.volumes[&id].quorums().write_quorum != former_quorum;
         for (group_id, old) in self.remove_groups(id) {
-            let mut group = adjusted(&old, &self.volumes[&id]);
+            let mut group = adjusted(&old, &self.volumes[&id], lowers_members);
             // A new epoch makes probes start over with the new quorum (rule RC5).
             if has_other_quorum || group != old {
                 group.epoch = Epoch(old.epoch.0 + 1);
@@ -376,13 +413,6 @@ impl State {
             self.put_group(group_id, group);
         }
         self.releases += 1;
-    }
-
-    fn put_replica_change(&mut self, id: VolumeId, change: Option<ReplicaChange>) {
-        self.volumes
-            .get_mut(&id)
-            .expect("the caller has found it")
-            .replica_change = change;
     }
 
     pub(in crate::state) fn add_replica(&mut self, command: &AddReplica) -> Result<Outcome, Refusal> {
@@ -412,7 +442,8 @@ impl Group {
 }
 
 /// Returns `group` without the entries that the redundancy of `volume` has made pointless. Keeps the in-sync set.
-fn adjusted(group: &Group, volume: &Volume) -> Group {
+/// `is_lowered` says that this step has lowered the number of members.
+fn adjusted(group: &Group, volume: &Volume, is_lowered: bool) -> Group {
     let mut next = group.clone();
     let desired = usize::from(volume.desired_replicas());
     if next.in_sync.len() >= usize::from(volume.write_quorum) {
@@ -423,8 +454,10 @@ fn adjusted(group: &Group, volume: &Volume) -> Group {
     next.moving.take_if(|it| group.in_sync.contains(&it.to) && !has_surplus);
     if next.in_sync.len() >= desired && next.moving.is_none() {
         let unneeded = std::mem::take(&mut next.rebuilding);
-        next.joining.retain(|device| !unneeded.contains(device));
-        next.stale.retain(|device| !unneeded.contains(device));
+        // Only in-sync members were verified, so no other may be admitted and then stay in their place (rule RC6).
+        let stays = |device: &DeviceId| !is_lowered && !unneeded.contains(device);
+        next.joining.retain(stays);
+        next.stale.retain(stays);
     }
     next
 }

@@ -1,9 +1,12 @@
 //! Changes of the number of replicas, in the state machine and with the leader.
 
+use cairn_api::internal::{HeartbeatResponse, VerificationProgress};
 use cairn_proto::keys::ClusterKey;
+use cairn_proto::planted::Planted;
 
 use super::*;
-use crate::leader::testing::Rig;
+use crate::leader::heal::explain::explain;
+use crate::leader::testing::{OWN_ID, Rig};
 use crate::state::command::{CreateVolume, SetProfile, SettingsPatch, UpdateVolume, VolumeSettings};
 use crate::state::history::tests::V;
 use crate::state::model::Spread;
@@ -80,6 +83,18 @@ fn confirm(fixture: &mut Fixture) {
     fixture.apply(confirmation(fixture)).unwrap();
 }
 
+fn verification(fixture: &Fixture) -> FinishVerification {
+    FinishVerification {
+        volume: V,
+        revision: volume(fixture).verification().unwrap(),
+        epochs: vec![group(fixture).epoch],
+    }
+}
+
+fn verify(fixture: &mut Fixture) {
+    fixture.apply(verification(fixture)).unwrap();
+}
+
 /// Lets the holder change the members of the only group.
 fn configure(fixture: &mut Fixture, in_sync: &[DeviceId], joining: &[DeviceId]) {
     let numbers = |devices: &[DeviceId]| Vec::from_iter(devices.iter().map(|it| it.uuid.0[0]));
@@ -154,6 +169,7 @@ fn a_release_confirms_only_with_equal_replicas() {
     for are_equal in [false, true] {
         let mut fixture = attached(3);
         fixture.apply(set(1)).unwrap();
+        verify(&mut fixture);
         fixture.release(V, are_equal);
         assert_eq!(volume(&fixture).replica_policy().needs_confirmation, !are_equal);
     }
@@ -163,6 +179,7 @@ fn a_release_confirms_only_with_equal_replicas() {
 fn a_lower_quorum_is_described_first_and_used_last() {
     let mut fixture = attached(3);
     fixture.apply(set(1)).unwrap();
+    verify(&mut fixture);
     let before = fixture.0.clone();
     fixture.apply(set(1)).unwrap();
     assert_eq!(fixture.0, before, "the command can be repeated");
@@ -230,4 +247,136 @@ fn a_volume_follows_its_profile() {
     assert_eq!(volume(&fixture).target_redundancy(), Redundancy::majority(2));
     fixture.apply(profile(3)).unwrap();
     assert_eq!(volume(&fixture).target_redundancy(), Redundancy::majority(3));
+}
+
+#[test]
+fn nothing_is_lowered_before_the_replicas_are_verified() {
+    for planted in [Planted::Nothing, Planted::LowerUnverified] {
+        let mut fixture = attached(3);
+        fixture.0.planted = planted;
+        fixture.apply(set(1)).unwrap();
+        confirm(&mut fixture);
+        fixture.release(V, true);
+        let volume = volume(&fixture);
+        let is_kept = [
+            volume.replicas,
+            volume.desired_replicas(),
+            volume.for_recovery().replicas,
+        ] == [3; 3];
+        assert_eq!(is_kept, !planted.is(Planted::LowerUnverified), "{planted}");
+    }
+}
+
+#[test]
+fn a_verification_counts_only_for_its_request_and_its_members() {
+    let mut fixture = attached(3);
+    fixture.apply(set(2)).unwrap();
+    let earlier = verification(&fixture);
+    fixture.apply(set(1)).unwrap();
+    assert_eq!(fixture.refused(earlier), Code::StaleEpoch);
+    configure(&mut fixture, &[device(2), device(3)], &[]);
+    let without_first = verification(&fixture);
+    admit(&mut fixture, device(1));
+    assert_eq!(fixture.refused(without_first), Code::StaleEpoch);
+    verify(&mut fixture);
+    assert!(volume(&fixture).replica_policy().needs_confirmation);
+}
+
+/// Returns a volume whose lowering to one replica is announced, and whose first device was not verified.
+fn announced_without_first() -> Fixture {
+    let mut fixture = attached(3);
+    configure(&mut fixture, &[device(2), device(3)], &[]);
+    fixture.apply(set(1)).unwrap();
+    verify(&mut fixture);
+    fixture
+}
+
+#[test]
+fn a_member_that_is_admitted_after_the_verification_withdraws_the_announcement() {
+    let mut fixture = announced_without_first();
+    admit(&mut fixture, device(1));
+    confirm(&mut fixture);
+    assert_eq!(volume(&fixture).desired_replicas(), 3);
+    verify(&mut fixture);
+    confirm(&mut fixture);
+    assert_eq!(volume(&fixture).desired_replicas(), 1);
+}
+
+#[test]
+fn the_confirmation_of_a_lowering_removes_an_unverified_joiner() {
+    let mut fixture = announced_without_first();
+    configure(&mut fixture, &[device(2), device(3)], &[device(1)]);
+    confirm(&mut fixture);
+    assert!(group(&fixture).listed_devices().all(|it| *it != device(1)));
+}
+
+#[test]
+fn taking_back_a_raise_verifies_the_replicas_once_one_was_added() {
+    let mut fixture = being_raised().fixture;
+    let spare = group(&fixture).rebuilding[0];
+    admit(&mut fixture, spare);
+    fixture.apply(set(1)).unwrap();
+    assert_eq!(volume(&fixture).desired_replicas(), 3);
+    verify(&mut fixture);
+    assert_eq!(volume(&fixture).desired_replicas(), 1);
+}
+
+/// Lets node `number` send a heartbeat, and then report `progress` for the task in the response.
+fn report_verification(rig: &mut Rig, number: u8, progress: VerificationProgress) {
+    let node = rig.node(number);
+    let (caller, request) = (node.caller.clone(), node.heartbeat.clone());
+    let response: HeartbeatResponse = rig.call_as(&caller, |leader, cx, access| {
+        leader.handle_heartbeat(cx, access, &request, Vec::new()).unwrap()
+    });
+    let [task] = &response.verify[..] else {
+        panic!("{response:?}")
+    };
+    rig.disk(number).verifications = vec![VerificationProgress {
+        volume_id: task.volume_id,
+        index: task.index,
+        revision: task.revision,
+        total_blocks: 100,
+        ..progress
+    }];
+}
+
+fn reasons(rig: &Rig) -> Vec<&'static str> {
+    let (found, _) = explain(rig.state(), rig.leader.observations(), rig.now, Some(V), |_| true);
+    found.iter().map(|it| it.diagnosis.reason).collect()
+}
+
+#[test]
+fn the_leader_announces_a_lowering_when_each_device_reports_its_replica_intact() {
+    let read = |checked_blocks, damaged, intact| VerificationProgress {
+        checked_blocks,
+        damaged,
+        intact,
+        ..Default::default()
+    };
+    let mut rig = Rig::new(3);
+    rig.apply(create_with(3));
+    rig.apply(attach("v", 1, false));
+    rig.apply(set(2));
+    rig.pass(2);
+    // These reports answer an earlier request.
+    (1..=3).for_each(|number| report_verification(&mut rig, number, read(100, false, true)));
+    rig.apply(set(1));
+    rig.pass(3);
+    assert_eq!(reasons(&rig), ["verifying"; 3]);
+
+    report_verification(&mut rig, 1, read(100, false, true));
+    report_verification(&mut rig, 2, read(100, true, false));
+    report_verification(&mut rig, 3, read(40, false, false));
+    rig.pass(3);
+    assert_eq!(reasons(&rig), ["damaged", "verifying"]);
+    assert_eq!(rig.leader.observations().verifications.percent(rig.state(), V), 80);
+
+    // The first response of a new leader repeats the tasks.
+    rig.elect(OWN_ID);
+    report_verification(&mut rig, 3, read(100, false, true));
+    rig.pass(3);
+    assert!(volume(&rig.fixture).verification().is_some());
+    report_verification(&mut rig, 2, read(100, false, true));
+    rig.pass(3);
+    assert!(volume(&rig.fixture).replica_policy().needs_confirmation);
 }

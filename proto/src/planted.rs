@@ -398,6 +398,8 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     ConfirmedUndescribed = ("confirmed-undescribed", "coordinator"),
     /// Planted bug: a volume gets fewer replicas without a verification of those that stay (rule RC6).
     LowerUnverified = ("lower-unverified", "meta"),
+    /// Planted bug: a lowering of the replicas continues although a locked snapshot now needs the volume (rule RC7).
+    LowerDespiteLock = ("lower-despite-lock", "meta"),
     /// Planted bug: a probe uses the write quorum from the time at which the volume was opened (rule RC5).
     ProbeKeepsQuorum = ("probe-keeps-quorum", "client"),
     /// Planted bug: a client reports a snapshot as ready to commit while writes that belong to it are in flight (rule

@@ -115,6 +115,7 @@ const HIDDEN: &[Planted] = &[
     Planted::ConfirmedUncopied,
     Planted::ConfirmedUndescribed,
     Planted::LowerUnverified,
+    Planted::LowerDespiteLock,
     Planted::ProbeKeepsQuorum,
     Planted::ImportNotRecovered,
     Planted::LossesNotReported,

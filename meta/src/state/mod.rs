@@ -174,6 +174,7 @@ impl State {
     fn follow_up(&mut self, logged: &Logged, before: &BeforeChange, mut outcome: Option<&mut Outcome>) {
         if outcome.is_some() {
             self.follow_joining_level(&logged.command);
+            self.follow_locks(logged, &before.volumes);
         }
         self.follow_identities(logged.time_ms, &before.volumes, &before.targets, outcome.as_deref_mut());
         self.follow_admissions(&before.principals, logged);

@@ -578,7 +578,10 @@ impl State {
                 && self.is_device_admitted(device)
                 && self.lacks_admitted_replicas(id.volume, group)
         };
-        !is_named && group.epoch > last && group.in_sync.len() >= usize::from(volume.replicas) && !is_needed_for_lock()
+        // A lowering that was cancelled half-way needs its former replicas again (rule RC7).
+        let wanted = volume.former_redundancy().lower_bound(volume.target_redundancy());
+        let has_all = group.in_sync.len() >= usize::from(volume.replicas.max(wanted.replicas));
+        !is_named && group.epoch > last && has_all && !is_needed_for_lock()
     }
 
     /// Returns whether `volume` has been deleted. This is permanent, because ids are never reused. An id that this

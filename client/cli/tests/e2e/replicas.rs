@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::nbd::Connection;
-use cairn_testkit::process::run;
+use cairn_testkit::process::{freeze, resume, run};
 use cairn_testkit::rng::Rng;
 use cairn_testkit::stamped::Stamped;
 use cairn_testkit::wait::wait_until;
@@ -185,4 +185,24 @@ fn fewer_replicas_lose_no_block_that_was_corrupt_on_one_of_them() {
         let mut nbd = Connection::open(&dev.socket(), name).unwrap();
         assert!(nbd.read(0, BYTES as u32) == content, "{name}");
     }
+}
+
+#[test]
+fn a_lock_cancels_a_pending_lowering() {
+    let dev = start(&["kept:8M"]);
+    let mut nbd = Connection::open(&dev.socket(), "kept").unwrap();
+    let mut region = Stamped::new(0, BLOCKS, 3);
+    region.write_all(&mut nbd).unwrap();
+    ends(&dev, 0, "snapshot create kept@s");
+
+    freeze(dev.pid("export"));
+    set_replicas(&dev, "kept", 1);
+    ends(&dev, 0, "snapshot lock kept@s --until 1d");
+    resume(dev.pid("export"));
+    let show = || json(&dev, &["volume", "show", "kept"]);
+    assert!(wait_until(WHOLE_BOUND, || show()["replica_change"].is_null()));
+    assert_eq!(show()["replicas"], 3);
+    says(&dev, 0, "events --all", "was cancelled, because a locked snapshot");
+    region.write_all(&mut nbd).unwrap();
+    wait_replicas(&dev, "kept", 3);
 }

@@ -80,6 +80,7 @@ events! {
         VolumeSerialSet { old: String, new: String } = 165,
         VolumeReplicasSet { replicas: u8, write_quorum: u8 } = 7,
         VolumeReplicasChanged { replicas: u8, write_quorum: u8 } = 8,
+        LoweringCancelledByLock { replicas: u8, write_quorum: u8 } = 170,
         VolumeLabelsSet = 9,
         VolumeDescriptionSet = 10,
         VolumeSchedulesSet = 11,

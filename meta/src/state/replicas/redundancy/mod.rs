@@ -1,4 +1,4 @@
-//! Changes a volume's number of replicas and write quorum while it is in use (rules RC1 to RC6 in `proto/RULES.md`).
+//! Changes a volume's number of replicas and write quorum while it is in use (rules RC1 to RC7 in `proto/RULES.md`).
 //!
 //! A change that removes replicas is *verified* first: the devices read all in-sync replicas, and the holder repairs
 //! what is damaged. Then every change has three steps:
@@ -28,6 +28,7 @@ use crate::state::policy::profiles::Profile;
 use crate::state::volumes::check_copies;
 use crate::state::{Outcome, Refusal};
 
+mod cancel;
 #[cfg(test)]
 pub(crate) mod tests;
 mod verification;
@@ -49,6 +50,9 @@ record! {
     pub struct ReplicaChange {
         /// The redundancy that the volume has when the change is finished.
         pub target: Redundancy,
+        /// The redundancy that the volume had when no change was in progress. A lock keeps the volume from ending below
+        /// it.
+        pub former: Redundancy,
         /// Number of members that each group should have now. It becomes the target's with the confirmation.
         pub desired_replicas: u8,
         /// Every acknowledged write is on this many in-sync members of its group, or on all if they are fewer.
@@ -143,6 +147,11 @@ impl Volume {
         self.replica_change.map_or(self.redundancy(), |change| change.target)
     }
 
+    /// Returns the redundancy that the volume had before the change in progress, if any.
+    pub(in crate::state) fn former_redundancy(&self) -> Redundancy {
+        self.replica_change.map_or(self.redundancy(), |change| change.former)
+    }
+
     /// Returns the revision that has requested a verification of the replicas, while a change waits for it.
     pub fn verification(&self) -> Option<Revision> {
         self.replica_change?.verification
@@ -232,13 +241,18 @@ impl State {
     /// Checks that volume `id` can spare the replicas, or the part of its write quorum, that `target` takes from it.
     fn check_may_lower(&self, id: VolumeId, target: Redundancy, unresponsive: &[DeviceId]) -> Result<(), Refusal> {
         let volume = &self.volumes[&id];
-        if target == volume.target_redundancy() || target.is_at_least(volume.redundancy()) {
+        if target == volume.target_redundancy() {
             return Ok(());
         }
-        self.check_unprotected(
-            id,
-            "its number of replicas and its write quorum can't be lowered until the lock ends",
-        )?;
+        if !target.is_at_least(volume.former_redundancy()) {
+            self.check_unprotected(
+                id,
+                "its number of replicas and its write quorum can't be lowered until the lock ends",
+            )?;
+        }
+        if target.is_at_least(volume.redundancy()) {
+            return Ok(());
+        }
         let works = |member: &&DeviceId| {
             let device = &self.devices[*member];
             device.state == DeviceState::Active && !device.unresponsive && !unresponsive.contains(member)
@@ -315,6 +329,7 @@ impl State {
         let volume = &self.volumes[&id];
         let change = ReplicaChange {
             target,
+            former: volume.former_redundancy(),
             desired_replicas: volume.desired_replicas(),
             guaranteed_quorum: volume.quorums().write_quorum,
             announced: None,

@@ -7,8 +7,8 @@ use cairn_proto::planted::Planted;
 use super::*;
 use crate::leader::heal::explain::explain;
 use crate::leader::testing::{OWN_ID, Rig};
-use crate::state::command::{CreateVolume, SetProfile, SettingsPatch, UpdateVolume, VolumeSettings};
-use crate::state::history::tests::V;
+use crate::state::command::{CreateVolume, ReplaceMember, SetProfile, SettingsPatch, UpdateVolume, VolumeSettings};
+use crate::state::history::tests::{V, W, clone};
 use crate::state::model::Spread;
 use crate::state::protection::tests::lock;
 use crate::state::recovery::tests::restart;
@@ -93,6 +93,10 @@ fn verification(fixture: &Fixture) -> FinishVerification {
 
 fn verify(fixture: &mut Fixture) {
     fixture.apply(verification(fixture)).unwrap();
+}
+
+fn has_event(fixture: &Fixture, details: &EventDetails) -> bool {
+    fixture.0.events().any(|(_, event)| event.details == *details)
 }
 
 /// Lets the holder change the members of the only group.
@@ -379,4 +383,73 @@ fn the_leader_announces_a_lowering_when_each_device_reports_its_replica_intact()
     report_verification(&mut rig, 2, read(100, false, true));
     rig.pass(3);
     assert!(volume(&rig.fixture).replica_policy().needs_confirmation);
+}
+
+#[test]
+fn a_lock_cancels_a_lowering_at_each_step() {
+    let steps: [fn(&mut Fixture); 4] = [
+        |it| drop(it.apply(set(1)).unwrap()),
+        verify,
+        confirm,
+        |it| configure(it, &[device(1), device(2)], &[]),
+    ];
+    let cancelled = EventDetails::LoweringCancelledByLock {
+        replicas: 3,
+        write_quorum: 2,
+    };
+    for planted in [Planted::Nothing, Planted::LowerDespiteLock] {
+        for taken in 1..=steps.len() {
+            let mut fixture = attached(3);
+            fixture.0.planted = planted;
+            let layer = fixture.take(V, "kept");
+            steps[..taken].iter().for_each(|step| step(&mut fixture));
+            fixture.apply(lock(V, layer, 1)).unwrap();
+            let is_cancelled = volume(&fixture).target_redundancy() == Redundancy::majority(3);
+            assert_eq!(is_cancelled, !planted.is(Planted::LowerDespiteLock), "{taken}");
+            if is_cancelled {
+                assert!(has_event(&fixture, &cancelled));
+                assert_eq!(volume(&fixture).desired_replicas(), 3);
+                assert_eq!(fixture.refused(set(1)), Code::SnapshotLocked, "{taken}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_lock_of_a_clone_cancels_the_lowering_of_its_origin() {
+    let mut fixture = attached(3);
+    let base = fixture.take(V, "base");
+    fixture.apply(clone(V, base, "w")).unwrap();
+    fixture.apply(attach("w", 2, false)).unwrap();
+    let layer = fixture.take(W, "kept");
+    fixture.apply(set(1)).unwrap();
+    fixture.apply(lock(W, layer, 1)).unwrap();
+    assert_eq!(volume(&fixture).target_redundancy(), Redundancy::majority(3));
+}
+
+#[test]
+fn a_lock_keeps_a_replica_that_was_removed_but_not_dropped_yet() {
+    let mut fixture = attached(3);
+    let layer = fixture.take(V, "kept");
+    fixture.apply(set(1)).unwrap();
+    verify(&mut fixture);
+    confirm(&mut fixture);
+    let last = group(&fixture).epoch;
+    configure(&mut fixture, &[device(1), device(2)], &[]);
+    let id = GroupId {
+        volume: V,
+        index: Default::default(),
+    };
+    let removal = ReplaceMember {
+        volume: V,
+        index: id.index,
+        epoch: group(&fixture).epoch,
+        lost: device(3),
+        spare: None,
+        cause: String::new(),
+    };
+    fixture.apply(removal).unwrap();
+    assert!(fixture.0.may_drop_replica(id, &device(3), last));
+    fixture.apply(lock(V, layer, 1)).unwrap();
+    assert!(!fixture.0.may_drop_replica(id, &device(3), last));
 }

@@ -396,6 +396,8 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     ConfirmedUncopied = ("confirmed-uncopied", "coordinator"),
     /// Planted bug: the holder confirms a lower write quorum before the devices have its descriptor (rule RC4).
     ConfirmedUndescribed = ("confirmed-undescribed", "coordinator"),
+    /// Planted bug: a metadata recovery puts a lower write quorum into effect that no holder has confirmed (rule RC4).
+    RecoveryLowersQuorum = ("recovery-lowers-quorum", "meta"),
     /// Planted bug: a volume gets fewer replicas without a verification of those that stay (rule RC6).
     LowerUnverified = ("lower-unverified", "meta"),
     /// Planted bug: a lowering of the replicas continues although a locked snapshot now needs the volume (rule RC7).

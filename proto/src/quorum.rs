@@ -27,12 +27,13 @@ pub struct QuorumChange {
 
 impl Quorums {
     /// Returns these quorums during a change to the write quorum `target`, in which a group may acknowledge writes
-    /// with as few as `lowest` members.
+    /// with as few as `lowest` members. That exceeds `write_quorum` after a metadata recovery that has cancelled a
+    /// lowering (rule RC4).
     #[must_use]
     pub fn changing(self, lowest: u8, target: u8) -> Quorums {
-        let highest = self.write_quorum.max(target);
+        let highest = self.write_quorum.max(target).max(lowest);
         Quorums {
-            change: (lowest != highest).then_some(QuorumChange { lowest, highest }),
+            change: (lowest.min(self.write_quorum) != highest).then_some(QuorumChange { lowest, highest }),
             ..self
         }
     }
@@ -109,5 +110,18 @@ mod tests {
         assert_eq!([1, 2, 3, 4].map(|in_sync| quorums.write(in_sync)), [2, 2, 3, 3]);
         assert_eq!([2, 3, 4, 5].map(|in_sync| quorums.seal(in_sync)), [1, 1, 2, 3]);
         assert_eq!(guaranteed.changing(3, 3), guaranteed);
+    }
+
+    #[test]
+    fn writes_need_the_lowest_quorum_even_if_less_is_guaranteed() {
+        let guaranteed = Quorums {
+            write_quorum: 2,
+            allow_single_replica: false,
+            change: None,
+        };
+        for target in [1, 3] {
+            let quorums = guaranteed.changing(3, target);
+            assert_eq!((quorums.write(3), quorums.in_sync_min(), quorums.seal(3)), (3, 3, 2));
+        }
     }
 }

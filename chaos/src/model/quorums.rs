@@ -31,6 +31,8 @@ pub enum Rule {
     SameAnnouncement,
     /// Rule RC4: the devices have the lower quorum before the holder confirms.
     Described,
+    /// Rule RC4: a recovery of the metadata cancels an unconfirmed lowering.
+    RecoveryCancels,
     /// Rule RC5: a probe starts over when the quorum has changed.
     ProbeRestarts,
 }
@@ -71,6 +73,11 @@ pub const RULES: &[(Rule, &str, &str)] = &[
         Rule::Described,
         "RC4",
         "a holder confirms before the devices have the lower quorum",
+    ),
+    (
+        Rule::RecoveryCancels,
+        "RC4-recovery",
+        "a recovery of the metadata puts an unconfirmed lower quorum into effect",
     ),
     (
         Rule::ProbeRestarts,
@@ -190,11 +197,15 @@ impl World {
         self.policies.last().expect("a volume has a policy").0
     }
 
+    fn described_quorum(&self) -> u8 {
+        self.lowest.min(self.target.1).min(self.guaranteed)
+    }
+
     fn revise(&mut self) {
         let policy = Policy {
             revision: self.policies.last().map_or(0, |(last, _)| last.revision + 1),
             quorums: fixed_quorum(self.guaranteed).changing(self.lowest, self.target.1),
-            described_quorum: self.lowest.min(self.target.1),
+            described_quorum: self.described_quorum(),
             is_announced: self.announced.is_some(),
         };
         self.policies.push((policy, self.holders.len().saturating_sub(1)));
@@ -206,7 +217,7 @@ impl World {
     fn step(&mut self, rng: &mut Rng) -> Result<(), String> {
         let last = self.holders.len() - 1;
         let generation = if rng.chance(3, 4) { last } else { last.saturating_sub(1) };
-        match rng.below(20) {
+        match rng.below(21) {
             0 | 1 => self.announce(draw_target(rng)),
             2 => self.grant(),
             3..=5 => self.attach(rng, generation),
@@ -216,6 +227,7 @@ impl World {
             12..=14 => self.refresh(rng, generation),
             15 | 16 => self.send_confirmation(generation),
             17 => self.receive_confirmation(rng),
+            18 => self.recover(),
             _ => self.change_members(rng),
         }
         self.check()
@@ -229,6 +241,19 @@ impl World {
         if !self.obeys(Rule::AwaitConfirmation) {
             self.confirm();
         }
+    }
+
+    /// The metadata is recovered from a current backup, which may know more than any device.
+    fn recover(&mut self) {
+        self.story.push("the metadata is recovered".to_string());
+        self.guaranteed = self.described_quorum();
+        if !self.obeys(Rule::RecoveryCancels) {
+            self.lowest = self.guaranteed;
+        }
+        let replicas = (self.in_sync.len() as u8).min(2 * self.lowest - 1);
+        self.target = (replicas, self.lowest);
+        self.announced = (self.guaranteed < self.lowest).then_some(self.policy().revision + 1);
+        self.revise();
     }
 
     fn confirm(&mut self) {

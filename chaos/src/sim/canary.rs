@@ -114,6 +114,7 @@ const HIDDEN: &[Planted] = &[
     Planted::OldWatermarkTrusted,
     Planted::ConfirmedUncopied,
     Planted::ConfirmedUndescribed,
+    Planted::RecoveryLowersQuorum,
     Planted::LowerUnverified,
     Planted::LowerDespiteLock,
     Planted::ProbeKeepsQuorum,

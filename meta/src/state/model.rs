@@ -233,6 +233,9 @@ record! {
         pub holder_revoked: bool,
         /// The change of `replicas` and `write_quorum` that is in progress.
         pub replica_change: Option<super::replicas::redundancy::ReplicaChange>,
+        /// The redundancy before an unconfirmed lowering, which a metadata recovery restores (rule RC4). Only in
+        /// descriptors and in the records that a recovery has found.
+        pub lowered_from: Option<super::replicas::redundancy::Redundancy>,
         /// The protection that a metadata recovery has lost, until an operator has acknowledged that.
         pub losses: super::recovery::Losses,
         /// Unix time in milliseconds of the command `NoteTestLevel`, so that tests have descriptors of a later level.

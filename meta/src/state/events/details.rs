@@ -81,6 +81,7 @@ events! {
         VolumeReplicasSet { replicas: u8, write_quorum: u8 } = 7,
         VolumeReplicasChanged { replicas: u8, write_quorum: u8 } = 8,
         LoweringCancelledByLock { replicas: u8, write_quorum: u8 } = 170,
+        LoweringCancelledByRecovery { replicas: u8, write_quorum: u8 } = 171,
         VolumeLabelsSet = 9,
         VolumeDescriptionSet = 10,
         VolumeSchedulesSet = 11,

@@ -108,6 +108,11 @@ impl fmt::Display for Message<'_> {
                 "lowering the replicas of volume `{volume}` was cancelled, because a locked snapshot needs the volume: \
                  it keeps {replicas} (write quorum {write_quorum})"
             ),
+            LoweringCancelledByRecovery { replicas, write_quorum } => write!(
+                f,
+                "lowering the replicas of volume `{volume}` was cancelled by the recovery of the metadata: it keeps \
+                 {replicas} (write quorum {write_quorum})"
+            ),
             VolumeLabelsSet => write!(f, "labels of volume `{volume}` changed"),
             VolumeDescriptionSet => write!(f, "description of volume `{volume}` changed"),
             VolumeSchedulesSet => write!(f, "schedules of volume `{volume}` changed"),

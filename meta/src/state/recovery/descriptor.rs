@@ -111,6 +111,7 @@ impl Volume {
             layout: known.layout,
             replicas: known.replicas,
             write_quorum: known.write_quorum,
+            lowered_from: known.lowered_from,
             allow_single_replica: known.allow_single_replica,
             mirror: known.mirror,
             on_full: known.on_full,
@@ -196,7 +197,10 @@ impl Volume {
                 .is_none_or(|it| it.is_valid() && volume.trash.is_none())
             && check_size(volume.size_bytes).is_ok()
             && check_size(volume.extent_bytes()).is_ok()
-            && check_copies(volume.replicas, volume.write_quorum).is_ok();
+            && check_copies(volume.replicas, volume.write_quorum).is_ok()
+            && volume.lowered_from.is_none_or(|it| {
+                check_copies(it.replicas, it.write_quorum).is_ok() && it.is_at_least(volume.redundancy())
+            });
         is_sound.then_some(volume)
     }
 

@@ -28,7 +28,7 @@ const CLUSTER_LOSSES: &[&str] = &[
     "former keys of volumes, with which a rekey is undone",
     "a rollback or an eviction that reached no device: check recent ones before a guest starts",
     "a rekey that reached no device: check each volume before you destroy an old key",
-    "a resize or an increase of replicas that reached no device",
+    "a resize or a change of replicas that reached no device",
 ];
 
 record! {

@@ -313,6 +313,7 @@ impl State {
         let moving = old
             .moving
             .filter(|it| in_sync.contains(&it.from) && (is_filled(&it.to) || has_taken(&it.to)));
+        let write_quorum = volume.lowered_from.map_or(volume.write_quorum, |it| it.write_quorum);
         let group = Group {
             epoch: Epoch(old.epoch.0 + u64::from(RECOVERY_STEP)),
             origin: Provenance {
@@ -324,7 +325,7 @@ impl State {
                 },
                 loss_accepted: old.origin.loss_accepted,
             },
-            rescue: if in_sync.len() < volume.write_quorum.into() {
+            rescue: if in_sync.len() < write_quorum.into() {
                 sorted(&old.rescue)
             } else {
                 Vec::new()
@@ -443,6 +444,7 @@ impl State {
             }
             self.put_group(GroupId { volume: id, index }, group);
         }
+        self.cancel_unconfirmed_lowering(time_ms, id);
         self.releases += 1;
         self.deletions += 1;
     }

@@ -210,6 +210,7 @@ impl State {
             replicas_equal: true,
             holder_revoked: false,
             replica_change: None,
+            lowered_from: None,
             losses: Default::default(),
             test_level_noted_ms: None,
             mirror: None,

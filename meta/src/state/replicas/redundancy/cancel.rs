@@ -1,12 +1,13 @@
-//! Cancels a lowering of a volume's redundancy, after a new lock (rule RC7).
+//! Cancels a lowering of a volume's redundancy, after a new lock (rule RC7) or a recovery of the metadata (rule RC4).
 
 use cairn_proto::ids::VolumeId;
 use cairn_proto::planted::Planted;
 
+use super::{ReplicaChange, adjusted};
 use crate::state::collections::map::Map;
 use crate::state::command::{Command, Logged};
 use crate::state::events::EventDetails;
-use crate::state::model::{State, Volume};
+use crate::state::model::{Group, State, Volume};
 
 impl State {
     /// Cancels the lowerings of the volumes that the command `logged` has made protected (rule RC7). `before` has the
@@ -33,6 +34,43 @@ impl State {
                 self.log_volume_event(id, logged.time_ms, details);
                 self.set_target(logged.time_ms, id, former);
             }
+        }
+    }
+
+    /// Gives volume `id`, which a metadata recovery has just served with the lower values of an unconfirmed lowering,
+    /// its former redundancy again. Until a holder confirms that, only the lower quorum is guaranteed (rule RC4).
+    pub(in crate::state) fn cancel_unconfirmed_lowering(&mut self, time_ms: u64, id: VolumeId) {
+        let volume = self.volumes.get_mut(&id).expect("the volume is served");
+        let Some(former) = volume.lowered_from.take() else {
+            return;
+        };
+        let is_single_allowed = volume.allow_single_replica;
+        // A group can be smaller only after a confirmation, or after an accepted loss.
+        let is_large_enough = |group: &Group| {
+            group.in_sync.len() + group.joining.len() + group.stale.len() >= usize::from(former.replicas)
+                && (group.in_sync.len() >= usize::from(former.write_quorum) || is_single_allowed)
+        };
+        let is_possible = self.groups_of(id).all(|(_, group)| is_large_enough(group));
+        if is_possible && !self.planted.is(Planted::RecoveryLowersQuorum) {
+            let volume = self.volumes.get_mut(&id).expect("the volume is served");
+            volume.replica_change = (volume.write_quorum < former.write_quorum).then_some(ReplicaChange {
+                target: former,
+                former,
+                desired_replicas: former.replicas,
+                guaranteed_quorum: volume.write_quorum,
+                announced: Some(volume.revision),
+                verification: None,
+            });
+            (volume.replicas, volume.write_quorum) = (former.replicas, former.write_quorum);
+            let details = EventDetails::LoweringCancelledByRecovery {
+                replicas: former.replicas,
+                write_quorum: former.write_quorum,
+            };
+            self.log_volume_event(id, time_ms, details);
+        }
+        for (group_id, group) in self.remove_groups(id) {
+            let group = adjusted(&group, &self.volumes[&id], false);
+            self.put_group(group_id, group);
         }
     }
 }

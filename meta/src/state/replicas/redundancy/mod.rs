@@ -178,11 +178,14 @@ impl Volume {
     pub(in crate::state) fn for_recovery(&self) -> Volume {
         let certain = self.redundancy();
         let announced = self.verification().map_or(self.target_redundancy(), |_| certain);
-        let lower = certain.lower_bound(announced);
+        // After a recovery the guaranteed quorum may be the lowest of all.
+        let guaranteed = Redundancy::majority(2 * self.quorums().write_quorum - 1);
+        let lower = certain.lower_bound(announced).lower_bound(guaranteed);
         Volume {
             replicas: lower.replicas,
             write_quorum: lower.write_quorum,
             replica_change: None,
+            lowered_from: (lower != certain).then_some(certain),
             // A recovery starts a new turn, which would cancel the eviction.
             holder_revoked: self.holder_revoked || self.is_evicted(),
             losses: crate::state::recovery::Losses {

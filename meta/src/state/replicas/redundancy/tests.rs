@@ -2,7 +2,7 @@
 
 use cairn_api::internal::{HeartbeatResponse, VerificationProgress};
 use cairn_proto::keys::ClusterKey;
-use cairn_proto::planted::Planted;
+use cairn_proto::planted::{BUILT_IN, Planted};
 
 use super::*;
 use crate::leader::heal::explain::explain;
@@ -11,7 +11,7 @@ use crate::state::command::{CreateVolume, ReplaceMember, SetProfile, SettingsPat
 use crate::state::history::tests::{V, W, clone};
 use crate::state::model::Spread;
 use crate::state::protection::tests::lock;
-use crate::state::recovery::tests::restart;
+use crate::state::recovery::tests::{finish, recovered, restart, told};
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device};
 use crate::state::volumes::labels::tests::update;
 
@@ -452,4 +452,47 @@ fn a_lock_keeps_a_replica_that_was_removed_but_not_dropped_yet() {
     assert!(fixture.0.may_drop_replica(id, &device(3), last));
     fixture.apply(lock(V, layer, 1)).unwrap();
     assert!(!fixture.0.may_drop_replica(id, &device(3), last));
+}
+
+/// Recovers the metadata from `backup` and from devices that have the descriptor of `described`.
+fn recover(planted: Planted, backup: &State, described: &Fixture, second: u64) -> Fixture {
+    let mut new = recovered(backup, second);
+    new.hear(&[1, 2, 3], &[&told(described, V)]);
+    new.0.planted = planted;
+    new.apply(finish(&[], &[])).unwrap();
+    new
+}
+
+#[test]
+fn a_recovery_cancels_an_unconfirmed_lowering() {
+    let all = Redundancy {
+        replicas: 3,
+        write_quorum: 3,
+    };
+    let mut create = create_with(3);
+    create.settings.write_quorum = 3;
+    let mut old = Fixture::new(3);
+    old.apply(create).unwrap();
+    old.apply(attach("v", 1, false)).unwrap();
+    let before = Fixture(old.0.clone());
+    old.apply(set(1)).unwrap();
+    verify(&mut old);
+    let needed = |fixture: &Fixture| {
+        let quorums = volume(fixture).quorums();
+        (quorums.write(3), quorums.in_sync_min(), quorums.seal(3))
+    };
+    for (backup, described) in [(&old.0, &before), (&State::default(), &old)] {
+        let planted = recover(Planted::RecoveryLowersQuorum, backup, described, 10);
+        assert_eq!(needed(&planted).0 == 1, BUILT_IN);
+
+        let first = recover(Planted::Nothing, backup, described, 10);
+        let mut second = recover(Planted::Nothing, &first.0, &first, 20);
+        for new in [&first, &second] {
+            assert_eq!((volume(new).target_redundancy(), needed(new)), (all, (3, 3, 3)));
+            assert!(!volume(new).losses.any());
+        }
+        second.apply(attach("v", 2, true)).unwrap();
+        confirm(&mut second);
+        assert_eq!((volume(&second).replica_change, needed(&second)), (None, (3, 3, 1)));
+    }
 }

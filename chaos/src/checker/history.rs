@@ -127,11 +127,11 @@ impl fmt::Display for Op {
 
 /// A violation of one of Cairn's guarantees (*promises*), with the evidence for it.
 #[derive(Clone, Debug)]
-pub struct Broken {
+pub struct Violation {
     /// Which promise: stable words.
     pub promise: &'static str,
     /// What was seen.
-    pub words: String,
+    pub message: String,
     /// When.
     pub at: Time,
     /// The history that shows it.
@@ -265,7 +265,13 @@ impl History {
     }
 
     /// It was done. Fails when a read shows what nobody wrote there.
-    pub fn done(&mut self, now: Time, number: OpNumber, generation: Generation, read: &[Bytes]) -> Result<(), Broken> {
+    pub fn done(
+        &mut self,
+        now: Time,
+        number: OpNumber,
+        generation: Generation,
+        read: &[Bytes],
+    ) -> Result<(), Violation> {
         let at = self.tick();
         let op = self.op_mut(number);
         assert!(op.ended.is_none(), "operation {number} was answered twice");
@@ -276,16 +282,16 @@ impl History {
     }
 
     /// Notes who wrote each sector of a read.
-    fn note_seen(&mut self, now: Time, number: OpNumber, read: &[Bytes]) -> Result<(), Broken> {
+    fn note_seen(&mut self, now: Time, number: OpNumber, read: &[Bytes]) -> Result<(), Violation> {
         let line = self.line_of(self.op(number).volume);
         let op = self.op_mut(number);
         if op.kind != OpKind::Read {
             return Ok(());
         }
-        let broken = |words| {
-            Err(Broken {
+        let broken = |message| {
+            Err(Violation {
                 promise: "reads return what was written",
-                words,
+                message,
                 at: now,
                 story: vec![],
             })
@@ -316,7 +322,13 @@ impl History {
 
     /// A probe was done. It may see a write that vanishes later, so it is no part of a block's history. But it must see
     /// nothing that the session `source` had replaced before.
-    pub fn probed(&mut self, now: Time, number: OpNumber, read: &[Bytes], source: Option<u32>) -> Result<(), Broken> {
+    pub fn probed(
+        &mut self,
+        now: Time,
+        number: OpNumber,
+        read: &[Bytes],
+        source: Option<u32>,
+    ) -> Result<(), Violation> {
         self.failed(now, number, "it was done as a probe".to_string());
         self.note_seen(now, number, read)?;
         let seen = std::mem::take(&mut self.op_mut(number).seen);
@@ -333,9 +345,9 @@ impl History {
                 .zip(probe.sector..)
                 .filter(|(_, sector)| covered.contains(sector));
             if writers.any(|(writer, _)| *writer != ZEROES && is_before(self.op(*writer), write)) {
-                return Err(Broken {
+                return Err(Violation {
                     promise: "a follower reads what its source has written",
-                    words: format!("{probe} saw {seen:?} after {write}"),
+                    message: format!("{probe} saw {seen:?} after {write}"),
                     at: now,
                     story: vec![],
                 });
@@ -354,7 +366,7 @@ impl History {
 
     /// What must be true of all of it: each block is a register, and no older holder is acknowledged after a newer one.
     /// `group_of` tells which group a block belongs to.
-    pub fn check(&self, group_of: &dyn Fn(VolumeId, u64) -> u8) -> Result<Checked, Broken> {
+    pub fn check(&self, group_of: &dyn Fn(VolumeId, u64) -> u8) -> Result<Checked, Violation> {
         let first = self.first_completions(group_of);
         self.one_writer_at_a_time(&first, group_of)?;
         let mut blocks = self.by_block(&first, group_of);
@@ -373,9 +385,9 @@ impl History {
                         .ended
                         .as_ref()
                         .map_or(Time::ZERO, |(_, time, _)| *time);
-                    return Err(Broken {
+                    return Err(Violation {
                         promise: "reads are linearizable, and what was acknowledged stays",
-                        words: format!("volume {volume} block {block}: {}", violation.words),
+                        message: format!("volume {volume} block {block}: {}", violation.words),
                         at: time,
                         story: self.story(*volume, *block),
                     });
@@ -400,7 +412,11 @@ impl History {
         first
     }
 
-    fn one_writer_at_a_time(&self, first: &Completions, group_of: &dyn Fn(VolumeId, u64) -> u8) -> Result<(), Broken> {
+    fn one_writer_at_a_time(
+        &self,
+        first: &Completions,
+        group_of: &dyn Fn(VolumeId, u64) -> u8,
+    ) -> Result<(), Violation> {
         for op in &self.ops {
             let Some((_, generation)) = op.done() else { continue };
             if !matches!(op.kind, OpKind::Write | OpKind::Zero) {
@@ -409,9 +425,9 @@ impl History {
             for group in groups_of(op, group_of) {
                 let newer = newer_completion(first, op.volume, group, generation);
                 if let Some((by, at)) = newer.filter(|(_, at)| *at < op.called.0) {
-                    return Err(Broken {
+                    return Err(Violation {
                         promise: "one writer at a time",
-                        words: format!(
+                        message: format!(
                             "generation {by} had completed an operation at #{at} before this was called: {op}"
                         ),
                         at: op.ended.as_ref().map_or(Time::ZERO, |(_, time, _)| *time),
@@ -747,6 +763,6 @@ mod tests {
         let broken = history
             .done(Time::ZERO, number, g(1), &[fill(VOLUME, 6, 1, 1)])
             .unwrap_err();
-        assert!(broken.words.contains("sector 6"), "{}", broken.words);
+        assert!(broken.message.contains("sector 6"), "{}", broken.message);
     }
 }

@@ -76,7 +76,7 @@ pub struct BlockOp {
 
 /// Evidence that a block's history is not linearizable.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Violation {
+pub struct Counterexample {
     /// The operation whose answer no order explains.
     pub op: u32,
     /// When it was answered.
@@ -91,7 +91,7 @@ pub enum Verdict {
     /// An order exists.
     Linearizable,
     /// None exists.
-    Violated(Violation),
+    Violated(Counterexample),
     /// Too many operations at once to tell.
     Undecided,
 }
@@ -184,14 +184,14 @@ fn matters(op: &BlockOp, ops: &[BlockOp]) -> bool {
     }
 }
 
-fn explain(op: &BlockOp, at: Instant, before: &BTreeSet<BlockContent>) -> Violation {
+fn explain(op: &BlockOp, at: Instant, before: &BTreeSet<BlockContent>) -> Counterexample {
     let possible: Vec<String> = before.iter().take(8).map(|content| format!("{content:?}")).collect();
     let did = match op.effect {
         Effect::Restore(content) => format!("restored {content:?}"),
         Effect::Read { sectors, seen } => format!("read {seen:?} from sectors {sectors:08b}"),
         Effect::Write { sectors, writer } => format!("wrote {writer} to sectors {sectors:08b}"),
     };
-    Violation {
+    Counterexample {
         op: op.op,
         at,
         words: format!(

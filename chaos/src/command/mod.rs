@@ -15,7 +15,7 @@ use cairn_allocator as _;
 use cairn_chaos::batch::Seeds;
 use cairn_chaos::sim::batch::{Totals, run_batch};
 use cairn_chaos::sim::canary;
-use cairn_chaos::sim::run::{Given, Report, StoreKind, run, run_seed, run_seed_with};
+use cairn_chaos::sim::run::{Overrides, Report, StoreKind, run, run_seed, run_seed_with};
 use cairn_chaos::sim::trace::{Keep, first_difference};
 use cairn_chaos::sim::upgrade::Mixing;
 use cairn_chaos::{faults, store};
@@ -277,7 +277,7 @@ pub(crate) fn main() -> ExitCode {
                 return trace_planted(seed, planted);
             }
             let store = store.map(StoreKind::from);
-            let given = Given {
+            let overrides = Overrides {
                 store,
                 copies: replicas,
                 recover,
@@ -298,9 +298,9 @@ pub(crate) fn main() -> ExitCode {
                 initiators,
             };
             if trace {
-                return trace_one(seed, given);
+                return trace_one(seed, overrides);
             }
-            sim(which(seed, seeds, minutes, threads), given, json)
+            sim(which(seed, seeds, minutes, threads), overrides, json)
         }
         Command::Store {
             seed,
@@ -355,8 +355,8 @@ fn which(first: u64, seeds: Option<u64>, minutes: Option<f64>, threads: Option<u
     }
 }
 
-fn trace_one(seed: u64, given: Given) -> ExitCode {
-    let (report, _) = run_seed_with(seed, given, Keep::Print);
+fn trace_one(seed: u64, overrides: Overrides) -> ExitCode {
+    let (report, _) = run_seed_with(seed, overrides, Keep::Print);
     print_verdict(&report);
     exit_code(report.broken.is_none())
 }
@@ -365,10 +365,10 @@ fn exit_code(good: bool) -> ExitCode {
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn sim(seeds: Seeds, given: Given, json: bool) -> ExitCode {
+fn sim(seeds: Seeds, overrides: Overrides, json: bool) -> ExitCode {
     let tell = !json && seeds.count != Some(1);
     let terminal = std::io::stderr().is_terminal();
-    let totals = run_batch(seeds, given, |totals, took| {
+    let totals = run_batch(seeds, overrides, |totals, took| {
         if tell {
             let end = if terminal { "\r" } else { "\n" };
             let mut err = std::io::stderr();
@@ -384,10 +384,10 @@ fn sim(seeds: Seeds, given: Given, json: bool) -> ExitCode {
         }
     });
     if json {
-        println!("{}", as_json(&totals, given));
+        println!("{}", as_json(&totals, overrides));
     } else {
         for report in &totals.failed {
-            explain(report, given);
+            explain(report, overrides);
         }
         print_totals(&totals);
     }
@@ -395,8 +395,8 @@ fn sim(seeds: Seeds, given: Given, json: bool) -> ExitCode {
 }
 
 /// Runs a failing seed again, to show what led to it.
-fn explain(report: &Report, given: Given) {
-    let (again, trace) = run_seed_with(report.seed, given, Keep::Last(TRACE_TAIL));
+fn explain(report: &Report, overrides: Overrides) {
+    let (again, trace) = run_seed_with(report.seed, overrides, Keep::Last(TRACE_TAIL));
     println!("seed {} FAILED", report.seed);
     println!("{}", report.options);
     println!("last events:");
@@ -410,46 +410,46 @@ fn explain(report: &Report, given: Given) {
             report.seed
         );
     }
-    println!("  replay: {}\n", replay(report.seed, given));
+    println!("  replay: {}\n", replay(report.seed, overrides));
 }
 
 /// The command that runs a seed again.
-fn replay(seed: u64, given: Given) -> String {
-    let replicas = given.copies.map(|replicas| format!(" --replicas {replicas}"));
+fn replay(seed: u64, overrides: Overrides) -> String {
+    let replicas = overrides.copies.map(|replicas| format!(" --replicas {replicas}"));
     let replicas = replicas.unwrap_or_default();
-    let store = match given.store {
+    let store = match overrides.store {
         None => "",
         Some(StoreKind::Production) => " --store production",
         Some(StoreKind::Model) => " --store model",
     };
-    let recover = if given.recover { " --recover" } else { "" };
-    let vhost = if given.vhost { " --vhost" } else { "" };
-    let devices = given
+    let recover = if overrides.recover { " --recover" } else { "" };
+    let vhost = if overrides.vhost { " --vhost" } else { "" };
+    let devices = overrides
         .devices
         .map_or(String::new(), |are_used| format!(" --devices {are_used}"));
-    let compression = given
+    let compression = overrides
         .compression
         .map_or(String::new(), |is_used| format!(" --compression {is_used}"));
-    let scans = if given.scans { " --scans" } else { "" };
-    let grow = if given.grow { " --grow" } else { "" };
-    let changes = if given.change_replicas {
+    let scans = if overrides.scans { " --scans" } else { "" };
+    let grow = if overrides.grow { " --grow" } else { "" };
+    let changes = if overrides.change_replicas {
         " --change-replicas"
     } else {
         ""
     };
-    let hostile = if given.hostile { " --hostile" } else { "" };
-    let strays = if given.strays { " --strays" } else { "" };
-    let space = if given.space { " --space" } else { "" };
-    let qos = if given.qos { " --qos" } else { "" };
-    let upgrade = match given.upgrade {
+    let hostile = if overrides.hostile { " --hostile" } else { "" };
+    let strays = if overrides.strays { " --strays" } else { "" };
+    let space = if overrides.space { " --space" } else { "" };
+    let qos = if overrides.qos { " --qos" } else { "" };
+    let upgrade = match overrides.upgrade {
         Mixing::Never => " --upgrade never",
         Mixing::Sometimes => "",
         Mixing::Always => " --upgrade",
     };
-    let schedules = if given.schedules { " --schedules" } else { "" };
-    let initiators = if given.initiators { " --initiators" } else { "" };
-    let size = if given.size { " --size" } else { "" };
-    let snapshots = given
+    let schedules = if overrides.schedules { " --schedules" } else { "" };
+    let initiators = if overrides.initiators { " --initiators" } else { "" };
+    let size = if overrides.size { " --size" } else { "" };
+    let snapshots = overrides
         .snapshots
         .map(|are_used| format!(" --snapshots {are_used}"))
         .unwrap_or_default();
@@ -464,7 +464,7 @@ fn print_verdict(report: &Report) {
         None => println!("seed {}: all promises kept, trace {:016x}", report.seed, report.hash),
         Some(broken) => {
             println!("broken promise: {}", broken.promise);
-            println!("  at {:?}: {}", broken.at, broken.words);
+            println!("  at {:?}: {}", broken.at, broken.message);
             for line in &broken.story {
                 println!("  | {line}");
             }
@@ -530,7 +530,7 @@ fn print_totals(totals: &Totals) {
     );
 }
 
-fn as_json(totals: &Totals, given: Given) -> serde_json::Value {
+fn as_json(totals: &Totals, overrides: Overrides) -> serde_json::Value {
     let failed: Vec<serde_json::Value> = totals
         .failed
         .iter()
@@ -539,9 +539,9 @@ fn as_json(totals: &Totals, given: Given) -> serde_json::Value {
             Some(serde_json::json!({
                 "seed": report.seed,
                 "promise": broken.promise,
-                "words": broken.words,
+                "words": broken.message,
                 "at_ns": broken.at.as_nanos(),
-                "replay": replay(report.seed, given),
+                "replay": replay(report.seed, overrides),
             }))
         })
         .collect();

@@ -10,7 +10,7 @@ use cairn_proto::layout::Layout;
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use cairn_proto::time::Time;
 
-use crate::checker::history::{Broken, Checked, History, OpKind, OpNumber};
+use crate::checker::history::{Checked, History, OpKind, OpNumber, Violation};
 use crate::checker::linear::BlockContent;
 use crate::checker::pattern::SECTORS_PER_BLOCK;
 
@@ -61,7 +61,7 @@ struct Inner {
     layouts: BTreeMap<VolumeId, Layout>,
     /// Operations under way, by block.
     busy: BTreeMap<(VolumeId, u64), u32>,
-    broken: Option<Broken>,
+    broken: Option<Violation>,
     tally: Tally,
 }
 
@@ -150,7 +150,7 @@ impl Ledger {
             let volume = op.volume;
             let block = blocks((op.sector, op.sectors)).start;
             let story = inner.history.story(volume, block);
-            inner.broken = Some(Broken { story, ..broken });
+            inner.broken = Some(Violation { story, ..broken });
         }
     }
 
@@ -186,12 +186,12 @@ impl Ledger {
     }
 
     /// What a guest read that nobody wrote, if one did.
-    pub fn broken(&self) -> Option<Broken> {
+    pub fn broken(&self) -> Option<Violation> {
         self.lock().broken.clone()
     }
 
     /// Checks everything since it was settled last.
-    pub fn check(&self) -> Result<Checked, Broken> {
+    pub fn check(&self) -> Result<Checked, Violation> {
         let inner = self.lock();
         if let Some(broken) = &inner.broken {
             return Err(broken.clone());

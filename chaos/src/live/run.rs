@@ -24,7 +24,7 @@ use super::ledger::Ledger;
 use super::report::{Failure, FailureKind, Table, Timeline};
 use super::stop;
 use super::vm::{self, Vm};
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// How long operations may take once every fault has ended.
 pub const IO_BOUND: Duration = Duration::from_secs(60);
@@ -123,11 +123,11 @@ impl From<ClusterError> for Failure {
     }
 }
 
-impl From<Broken> for Failure {
-    fn from(broken: Broken) -> Failure {
+impl From<Violation> for Failure {
+    fn from(broken: Violation) -> Failure {
         Failure {
             kind: FailureKind::Data,
-            words: format!("{}: {}", broken.promise, broken.words),
+            words: format!("{}: {}", broken.promise, broken.message),
             story: broken.story,
         }
     }

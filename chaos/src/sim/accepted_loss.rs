@@ -8,15 +8,15 @@ use cairn_proto::ids::DeviceId;
 use super::actors::{Actor, Input, operator};
 use super::process::Process;
 use super::world::World;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// Interval at which the operator looks at the waits.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl World {
-    /// Accepts the losses that are certain, and dismisses the reports of late writes (rule FD11). Any other wait must end
-    /// without an operator, or the seed fails.
-    pub(super) fn accept_losses(&mut self) -> Result<(), Broken> {
+    /// Accepts the losses that are certain, and dismisses the reports of late writes (rule FD11). Any other wait must
+    /// end without an operator, or the seed fails.
+    pub(super) fn accept_losses(&mut self) -> Result<(), Violation> {
         let now = self.now();
         if now < self.accept_losses_at {
             return Ok(());
@@ -41,8 +41,8 @@ impl World {
                     "accept-loss"
                 };
                 *self.faulting.counts.entry(counter).or_default() += 1;
-                let wish = operator::Wish::Try(Box::new(command.into()));
-                self.deliver(Process::Operator, Input::Operator(wish))?;
+                let request = operator::OperatorRequest::Try(Box::new(command.into()));
+                self.deliver(Process::Operator, Input::Operator(request))?;
             }
         }
         Ok(())

@@ -7,13 +7,13 @@ use cairn_client::volume::api::{OpId, VolumeError, VolumeReply};
 use cairn_proto::ids::{Generation, VolumeId};
 use cairn_testkit::rng::Rng;
 
-use super::actors::client::{ClientActor, Wish};
+use super::actors::client::{ClientActor, ClientRequest};
 use super::actors::{Actor, Input};
 use super::guest::{Guest, Plan};
 use super::nemesis::FaultKind;
 use super::process::Process;
 use super::world::{Event, Session, SessionPhase, World};
-use crate::checker::history::{Broken, OpKind, OpNumber};
+use crate::checker::history::{OpKind, OpNumber, Violation};
 
 /// Time between an answer and the next operation of a guest that a play is about, at the most.
 const AIMED_THINK: Duration = Duration::from_millis(4);
@@ -29,7 +29,7 @@ impl World {
     }
 
     /// A client begins to use a volume; the index of the session.
-    pub(super) fn open(&mut self, client: u8, volume: usize) -> Result<usize, Broken> {
+    pub(super) fn open(&mut self, client: u8, volume: usize) -> Result<usize, Violation> {
         let index = self.sessions.len();
         let number = u32::try_from(index).expect("few sessions");
         let handle = VolumeHandle(number);
@@ -61,12 +61,12 @@ impl World {
             format_args!("client-{client} opens volume {id} as {handle:?}"),
         );
         self.name_guest(index)?;
-        self.deliver(Process::Client(client), Input::Guest(Wish::Open(handle, id)))?;
+        self.deliver(Process::Client(client), Input::Guest(ClientRequest::Open(handle, id)))?;
         Ok(index)
     }
 
     /// A client stops using a volume in order.
-    pub(super) fn close(&mut self, index: usize) -> Result<(), Broken> {
+    pub(super) fn close(&mut self, index: usize) -> Result<(), Violation> {
         let now = self.now();
         let session = &mut self.sessions[index];
         if session.phase != SessionPhase::Open {
@@ -80,7 +80,7 @@ impl World {
             &[31, client.into(), handle.0.into()],
             format_args!("client-{client} closes {handle:?}"),
         );
-        self.deliver(Process::Client(client), Input::Guest(Wish::Close(handle)))
+        self.deliver(Process::Client(client), Input::Guest(ClientRequest::Close(handle)))
     }
 
     pub(super) fn wake_guest(&mut self, process: Process, volume: VolumeHandle) {
@@ -99,7 +99,7 @@ impl World {
         );
     }
 
-    pub(super) fn guest_turn(&mut self, client: u8, volume: VolumeHandle, session: u32) -> Result<(), Broken> {
+    pub(super) fn guest_turn(&mut self, client: u8, volume: VolumeHandle, session: u32) -> Result<(), Violation> {
         if self.handles.get(&(client, volume)) != Some(&(session as usize)) {
             return Ok(());
         }
@@ -139,7 +139,7 @@ impl World {
     }
 
     /// Begins an operation.
-    pub(super) fn submit(&mut self, index: usize, plan: Plan) -> Result<(), Broken> {
+    pub(super) fn submit(&mut self, index: usize, plan: Plan) -> Result<(), Violation> {
         let now = self.now();
         let session = &mut self.sessions[index];
         let id = self.volumes[session.volume].created.id;
@@ -168,10 +168,16 @@ impl World {
         );
         let bytes = self.options.volumes[volume].bytes;
         if std::mem::replace(&mut self.sessions[index].told_bytes, bytes) < bytes {
-            self.deliver(Process::Client(client), Input::Guest(Wish::Grown(handle, bytes)))?;
+            self.deliver(
+                Process::Client(client),
+                Input::Guest(ClientRequest::Grown(handle, bytes)),
+            )?;
         }
         let request = plan.request(id, number, self.scrambled_words());
-        self.deliver(Process::Client(client), Input::Guest(Wish::Submit(handle, op, request)))
+        self.deliver(
+            Process::Client(client),
+            Input::Guest(ClientRequest::Submit(handle, op, request)),
+        )
     }
 
     pub(super) fn replied(
@@ -181,7 +187,7 @@ impl World {
         op: OpId,
         result: Result<VolumeReply, VolumeError>,
         generation: Option<Generation>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let now = self.now();
         let Some(session) = self.session_mut(process, volume) else {
             return Ok(());
@@ -257,7 +263,7 @@ impl World {
     }
 
     /// An operation ended with an error: was that allowed?
-    fn refused(&mut self, index: usize, number: OpNumber, error: VolumeError) -> Result<(), Broken> {
+    fn refused(&mut self, index: usize, number: OpNumber, error: VolumeError) -> Result<(), Violation> {
         if error == VolumeError::Damaged && self.awaits_late_replica(number) && !self.may_be_damaged(number) {
             self.count_error_until_return();
             return Ok(());

@@ -17,7 +17,7 @@ use super::actors::{Actor, Input, operator};
 use super::ending::Goal;
 use super::process::Process;
 use super::world::World;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// Virtual time in which balancing must end, once all is well.
 const BALANCE_BOUND: Duration = Duration::from_secs(600);
@@ -131,7 +131,7 @@ pub(super) fn judge_move(state: &State, sizes: &Sizes, command: &MoveMember) -> 
 
 impl World {
     /// An operator gives some device another weight.
-    pub(super) fn reweight(&mut self) -> Result<(), Broken> {
+    pub(super) fn reweight(&mut self) -> Result<(), Violation> {
         *self.faulting.counts.entry("reweighted").or_default() += 1;
         let node = self.faulting.rng.below(self.options.nodes.into()) as u8;
         let command = UpdateDevice {
@@ -142,13 +142,13 @@ impl World {
         };
         self.deliver(
             Process::Operator,
-            Input::Operator(operator::Wish::Try(Box::new(command.into()))),
+            Input::Operator(operator::OperatorRequest::Try(Box::new(command.into()))),
         )
     }
 
     /// Once all is well, balancing ends without passing any placement twice, and leaves no move that would clearly
     /// help.
-    pub(super) fn come_to_balance(&mut self) -> Result<(), Broken> {
+    pub(super) fn come_to_balance(&mut self) -> Result<(), Violation> {
         let Some(sizes) = self.options.sizes else { return Ok(()) };
         let quiet = if sizes.racks.max(self.options.racks) > 0 {
             QUIET_WITH_RACKS

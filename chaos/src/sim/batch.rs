@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::run::{Given, Report, run_seed_with};
+use super::run::{Overrides, Report, run_seed_with};
 use super::trace::Keep;
 use crate::batch::{Seeds, Tally, run_seeds};
 
@@ -98,8 +98,8 @@ impl Tally for Totals {
 }
 
 /// Runs a batch of seeds that choose what is not given; `progress` is told how far it is, now and then.
-pub fn run_batch(seeds: Seeds, given: Given, progress: impl FnMut(&Totals, Duration)) -> Totals {
-    let mut totals: Totals = run_seeds(seeds, |seed| run_seed_with(seed, given, Keep::Hash).0, progress);
+pub fn run_batch(seeds: Seeds, overrides: Overrides, progress: impl FnMut(&Totals, Duration)) -> Totals {
+    let mut totals: Totals = run_seeds(seeds, |seed| run_seed_with(seed, overrides, Keep::Hash).0, progress);
     totals.failed.sort_by_key(|report| report.seed);
     totals
 }

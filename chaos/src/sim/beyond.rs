@@ -14,7 +14,7 @@ use cairn_proto::units::BlockRange;
 use super::inspect::Inspected;
 use super::process::Process;
 use super::world::World;
-use crate::checker::history::{Broken, End, Op, OpKind};
+use crate::checker::history::{End, Op, OpKind, Violation};
 
 impl World {
     /// Such groups, with the nodes of `I` that are left. Empty while some metadata server can't be looked at.
@@ -77,7 +77,7 @@ impl World {
 
     /// Ends all drains if a group can't be served. Without a race, a device is lost only while there is a spare, but a
     /// drain that begins before the leader knows of the loss can take that spare away.
-    pub(super) fn undrain_for_lost_devices(&mut self) -> Result<(), Broken> {
+    pub(super) fn undrain_for_lost_devices(&mut self) -> Result<(), Violation> {
         if self.options.race || self.groups_short_of(|node| self.losses.gone.contains(&node)).is_empty() {
             return Ok(());
         }
@@ -105,7 +105,7 @@ impl World {
     }
 
     /// Whatever was acknowledged in these groups is on a device of `I` that is left, if there is one.
-    pub(super) fn check_survivors(&mut self) -> Result<(), Broken> {
+    pub(super) fn check_survivors(&mut self) -> Result<(), Violation> {
         let beyond = self.beyond_help();
         if beyond.is_empty() {
             return Ok(());
@@ -136,7 +136,7 @@ impl World {
         opened: &mut BTreeMap<u8, Inspected>,
         (volume, block, group): (usize, u64, GroupId),
         left: &[u8],
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let created = &self.volumes[volume].created;
         let chunk = ChunkIndex((block / u64::from(BLOCKS_PER_CHUNK)) as u32);
         let at = (block % u64::from(BLOCKS_PER_CHUNK)) as u32;

@@ -7,7 +7,7 @@ use cairn_proto::planted::Planted;
 
 use super::calendar::Calendar;
 use super::nemesis::FaultKind;
-use super::options::{Ending, Focus, Options, Plot, VolumeOptions};
+use super::options::{Ending, Focus, Options, Scenario, VolumeOptions};
 use super::partitions::Partition;
 use super::run;
 use super::trace::Keep;
@@ -46,12 +46,12 @@ fn is_about(planted: Planted, options: &Options) -> bool {
         Planted::ErrorNotCommitted | Planted::SpaceErrorUnreported => {
             options.faults.weights[FaultKind::Full as usize] > 0
         }
-        Planted::WaitReportedOnce => options.has_faults() && !options.lonely && !options.loss,
+        Planted::WaitReportedOnce => options.has_faults() && !options.single_fault && !options.loss,
         // A group must stay degraded to the end.
         Planted::DegradedNotReported => options.loss && options.nodes == 3,
         // A new group must have other members than the old ones.
         Planted::NewGroupUnannounced => {
-            options.nodes >= 5 && options.has_faults() && !options.loss && !options.lonely && !options.rot
+            options.nodes >= 5 && options.has_faults() && !options.loss && !options.single_fault && !options.rot
         }
         Planted::NameOfRun | Planted::ReleaseIsGoodbye => options.names && options.clients > 1,
 
@@ -73,7 +73,7 @@ fn is_about(planted: Planted, options: &Options) -> bool {
             options.tiny_limits && !options.model_store
         }
         _ if focus_of(planted).is_some() => {
-            options.has_faults() && !options.lonely && !options.loss && !options.model_store
+            options.has_faults() && !options.single_fault && !options.loss && !options.model_store
         }
         _ => true,
     }
@@ -251,10 +251,10 @@ fn known_seed(planted: Planted) -> Option<u64> {
 pub fn options_of(planted: Planted, seed: u64) -> Options {
     let mut options = match planted {
         Planted::LateRepairIgnored | Planted::LateWriteBuffered => Options::with_strays(seed),
-        Planted::ProposeBeforeRepair => Options::with_plot(seed, Plot::MissedRepair),
-        Planted::EarlyReadOfOne => Options::with_plot(seed, Plot::LateWitness),
-        Planted::WritesOvertakeSeal => Options::with_plot(seed, Plot::HeldWrite),
-        Planted::ReturnedIgnored => Options::with_plot(seed, Plot::LostStandIn),
+        Planted::ProposeBeforeRepair => Options::with_plot(seed, Scenario::MissedRepair),
+        Planted::EarlyReadOfOne => Options::with_plot(seed, Scenario::LateWitness),
+        Planted::WritesOvertakeSeal => Options::with_plot(seed, Scenario::HeldWrite),
+        Planted::ReturnedIgnored => Options::with_plot(seed, Scenario::LostStandIn),
         Planted::BlockedReadWaits => Options::with_overflows(seed),
         Planted::NoEarlyIo | Planted::WholeRejoin | Planted::Impatient => Options::at_size(seed),
         Planted::LimitIgnored | Planted::FloorIgnored | Planted::WeightIgnored => Options::saturated(seed),

@@ -16,7 +16,7 @@ use super::faulting::Strike;
 use super::options::Options;
 use super::process::Process;
 use super::world::World;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 use crate::checker::pattern::{CHECK_WORDS, SECTORS_PER_BLOCK, content_of};
 
 /// The first seed that may draw compression. Lower seeds are known by what they do.
@@ -117,7 +117,7 @@ impl Compression {
 }
 
 impl World {
-    pub(super) fn begin_compression(&mut self) -> Result<(), Broken> {
+    pub(super) fn begin_compression(&mut self) -> Result<(), Violation> {
         if self.options.compression.is_none() {
             return Ok(());
         }
@@ -137,7 +137,7 @@ impl World {
     }
 
     /// May change the policy and damage a container, and schedules the next turn.
-    pub(super) fn compression_turn(&mut self) -> Result<(), Broken> {
+    pub(super) fn compression_turn(&mut self) -> Result<(), Violation> {
         self.change_policy();
         if self.options.rot && self.compression.rng.permille(500) {
             self.damage_container();
@@ -213,7 +213,7 @@ impl World {
 
     /// Checks that a store finds only the faults that were injected. Otherwise repairs would hide a store that destroys
     /// its own blocks.
-    pub(super) fn watch_compression(&self, process: Process) -> Result<(), Broken> {
+    pub(super) fn watch_compression(&self, process: Process) -> Result<(), Violation> {
         let (Process::Node(node), Some(host)) = (process, self.host_of(process)) else {
             return Ok(());
         };
@@ -234,7 +234,7 @@ impl World {
     }
 
     /// Compacts all volumes, so that the final comparisons read containers. Each device must finish that.
-    pub(super) fn finish_compression(&mut self) -> Result<(), Broken> {
+    pub(super) fn finish_compression(&mut self) -> Result<(), Violation> {
         if self.options.compression.is_none() {
             return Ok(());
         }
@@ -264,7 +264,7 @@ impl World {
     }
 
     /// Checks that no container is leaked or has two owners. Seeds with snapshots have had this audit already.
-    pub(super) fn check_compression(&mut self) -> Result<(), Broken> {
+    pub(super) fn check_compression(&mut self) -> Result<(), Violation> {
         if self.options.compression.is_none() || self.options.snapshots {
             return Ok(());
         }

@@ -15,13 +15,13 @@ use cairn_proto::ids::{Family, VolumeId};
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
-use super::actors::client::Wish;
+use super::actors::client::ClientRequest;
 use super::actors::{Input, operator};
 use super::faulting::Strike;
 use super::guest::Plan;
 use super::process::Process;
 use super::world::{SessionPhase, World};
-use crate::checker::history::{Broken, OpKind, OpNumber};
+use crate::checker::history::{OpKind, OpNumber, Violation};
 use crate::checker::pattern::SECTORS_PER_BLOCK;
 
 /// The setting `dead-after`.
@@ -138,7 +138,7 @@ fn owner_in(record: &Guests) -> Option<usize> {
 
 /// The platform.
 impl World {
-    pub(super) fn begin_devices(&mut self) -> Result<(), Broken> {
+    pub(super) fn begin_devices(&mut self) -> Result<(), Violation> {
         if !self.options.devices {
             return Ok(());
         }
@@ -155,10 +155,10 @@ impl World {
         self.run_until(DEAD_AFTER, is_set).map(drop)
     }
 
-    fn ask_once(&mut self, command: Command) -> Result<(), Broken> {
+    fn ask_once(&mut self, command: Command) -> Result<(), Violation> {
         self.deliver(
             Process::Operator,
-            Input::Operator(operator::Wish::Try(Box::new(command))),
+            Input::Operator(operator::OperatorRequest::Try(Box::new(command))),
         )
     }
 
@@ -171,7 +171,7 @@ impl World {
     }
 
     /// While the faults last, most new guests are block devices.
-    pub(super) fn plug(&mut self, session: usize) -> Result<(), Broken> {
+    pub(super) fn plug(&mut self, session: usize) -> Result<(), Violation> {
         let devices = &mut self.devices;
         let named = &mut self.names.guests[session];
         if self.options.devices && self.busy && named.first_session == session {
@@ -190,16 +190,16 @@ impl World {
         let Some(device) = self.device_of(session) else {
             return Ok(());
         };
-        let wish = Wish::Plug(
+        let request = ClientRequest::Plug(
             handle,
             device.plug,
             device.family.map(|first| Family::of_id(&first.to_string())),
         );
-        self.deliver(Process::Client(client), Input::Guest(wish))
+        self.deliver(Process::Client(client), Input::Guest(request))
     }
 
     /// Begins a live migration, if the session is a device of a running VM with a family.
-    fn migrate_device(&mut self, source: usize) -> Result<(), Broken> {
+    fn migrate_device(&mut self, source: usize) -> Result<(), Violation> {
         let family = self
             .device_of(source)
             .filter(|it| it.plug == PlugPolicy::Resumed)
@@ -261,7 +261,7 @@ impl World {
     }
 
     /// Begins and ends migrations, starts rivals, and now and then does something to a device that meta knows.
-    pub(super) fn tend_devices(&mut self) -> Result<(), Broken> {
+    pub(super) fn tend_devices(&mut self) -> Result<(), Violation> {
         if !self.options.devices {
             return Ok(());
         }
@@ -340,7 +340,7 @@ impl World {
 
 /// The checkers.
 impl World {
-    pub(super) fn device_told(&mut self, session: usize, state: &DeviceState) -> Result<(), Broken> {
+    pub(super) fn device_told(&mut self, session: usize, state: &DeviceState) -> Result<(), Violation> {
         self.devices.states.insert(session, state.clone());
         let device = self.device_of(session).expect("only devices have a state");
         match state {
@@ -388,7 +388,7 @@ impl World {
         }
     }
 
-    pub(super) fn probed(&mut self, session: usize, number: OpNumber, reply: &VolumeReply) -> Result<(), Broken> {
+    pub(super) fn probed(&mut self, session: usize, number: OpNumber, reply: &VolumeReply) -> Result<(), Violation> {
         self.count_device("follower-read");
         let source = self.device_of(session).and_then(|device| device.source);
         // A rollback brings old data back. A probe may see it before its device hears of that.
@@ -424,7 +424,7 @@ impl World {
         }
     }
 
-    pub(super) fn check_has_lost(&self, session: usize) -> Result<(), Broken> {
+    pub(super) fn check_has_lost(&self, session: usize) -> Result<(), Violation> {
         if !self.devices.states.contains_key(&session) || self.sessions[session].phase != SessionPhase::Open {
             return Ok(());
         }
@@ -438,7 +438,7 @@ impl World {
         ))
     }
 
-    pub(super) fn watch_guests(&mut self) -> Result<(), Broken> {
+    pub(super) fn watch_guests(&mut self) -> Result<(), Violation> {
         let newer = self.meta_states().find(|(applied, _)| *applied > self.devices.applied);
         let Some((applied, state)) = newer else { return Ok(()) };
         let records = Vec::from_iter(state.volumes().iter().map(|(id, it)| (*id, it.guests.clone())));
@@ -462,7 +462,7 @@ impl World {
         Ok(())
     }
 
-    fn check_grant_to_vm(&mut self, before: &Seen, after: &Guests) -> Result<(), Broken> {
+    fn check_grant_to_vm(&mut self, before: &Seen, after: &Guests) -> Result<(), Violation> {
         let Some(guest) = owner_in(after).filter(|guest| !self.names.guests[*guest].is_forced) else {
             return Ok(());
         };
@@ -484,7 +484,7 @@ impl World {
         Ok(())
     }
 
-    fn check_grant(&mut self, before: &Seen, after: &Guests) -> Result<(), Broken> {
+    fn check_grant(&mut self, before: &Seen, after: &Guests) -> Result<(), Violation> {
         let Some((&guest, device)) = owner_in(after).and_then(|guest| self.devices.all.get_key_value(&guest)) else {
             return Ok(());
         };

@@ -11,7 +11,7 @@ use super::nemesis::FaultKind;
 use super::options::Options;
 use super::process::Process;
 use super::world::World;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// The first seed that may grow disks. Lower seeds are known by what they do.
 const FIRST_SEED: u64 = 90_000_001;
@@ -62,7 +62,7 @@ impl World {
     }
 
     /// Adds `blocks` blocks to the disk of `node`. A node that is frozen or down notices that later.
-    pub(super) fn grow_disk(&mut self, node: u8, blocks: u64) -> Result<(), Broken> {
+    pub(super) fn grow_disk(&mut self, node: u8, blocks: u64) -> Result<(), Violation> {
         let device = &mut self.disks[usize::from(node)].device;
         device.grow(blocks);
         let blocks = device.geometry().blocks;
@@ -87,7 +87,7 @@ impl World {
     }
 
     /// Checks that each store uses all of its disk.
-    pub(super) fn check_disk_growth(&mut self) -> Result<(), Broken> {
+    pub(super) fn check_disk_growth(&mut self) -> Result<(), Violation> {
         let pause = Duration::from_secs(1);
         self.await_promise("a store grows with its disk", GROWTH_BOUND, pause, World::unused_disk)
     }

@@ -14,7 +14,7 @@ use super::inspect::{Held, Inspected, difference};
 use super::options::Ending;
 use super::process::Process;
 use super::world::{SessionPhase, World};
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// Virtual time in which replicas must be equal after everything has healed.
 const CONVERGE_BOUND: Duration = Duration::from_secs(120);
@@ -58,7 +58,7 @@ impl Goal {
 
 impl World {
     /// What becomes of the volumes now.
-    pub(super) fn end_sessions(&mut self) -> Result<(), Broken> {
+    pub(super) fn end_sessions(&mut self) -> Result<(), Violation> {
         match self.options.ending {
             Ending::Held => Ok(()),
             Ending::Released => {
@@ -78,7 +78,7 @@ impl World {
 
     /// Every group gets all the replicas that it can have, whether anybody holds its volume or not. Who comes back when
     /// nobody waits any more does no harm; nor does whoever uses the volumes next, and then all replicas are equal.
-    pub(super) fn regain_replicas(&mut self) -> Result<(), Broken> {
+    pub(super) fn regain_replicas(&mut self) -> Result<(), Violation> {
         let is_held = self.options.ending == Ending::Held;
         let away = self.losses.away.clone();
         if is_held && away.is_empty() {
@@ -108,14 +108,14 @@ impl World {
     }
 
     /// Where everything is in the end: all replicas are equal, and stand where they should.
-    pub(super) fn come_to_rest(&mut self) -> Result<(), Broken> {
+    pub(super) fn come_to_rest(&mut self) -> Result<(), Violation> {
         self.reach(Goal::Blocks)?;
         self.reach(Goal::Places)?;
         self.reach(Goal::Blocks)
     }
 
     /// Lets time pass.
-    pub(super) fn pass(&mut self, span: Duration) -> Result<(), Broken> {
+    pub(super) fn pass(&mut self, span: Duration) -> Result<(), Violation> {
         let end = self.now() + span;
         self.run_until(span, |_| false)?;
         self.schedule.advance_to(end);
@@ -123,7 +123,7 @@ impl World {
     }
 
     /// Lets time pass until all is as it should be, within the time that this may take.
-    pub(super) fn reach(&mut self, goal: Goal) -> Result<(), Broken> {
+    pub(super) fn reach(&mut self, goal: Goal) -> Result<(), Violation> {
         let bound = match (goal, self.options.ending) {
             (Goal::Settled, _) => CONVERGE_UNHELD_BOUND,
             (Goal::Members, Ending::Released | Ending::Abandoned) => CONVERGE_UNHELD_BOUND,
@@ -142,7 +142,7 @@ impl World {
         Ok(())
     }
 
-    fn what_is_missing(&mut self, goal: Goal) -> Result<Option<String>, Broken> {
+    fn what_is_missing(&mut self, goal: Goal) -> Result<Option<String>, Violation> {
         if let Some(words) = self.metas_differ() {
             return Ok(Some(words));
         }
@@ -248,7 +248,7 @@ impl World {
             })
     }
 
-    fn blocks_differ(&self, groups: Vec<(GroupId, Vec<u8>)>) -> Result<Option<String>, Broken> {
+    fn blocks_differ(&self, groups: Vec<(GroupId, Vec<u8>)>) -> Result<Option<String>, Violation> {
         if let Some(words) = self.open_chore() {
             return Ok(Some(words));
         }

@@ -15,7 +15,7 @@ use super::overflow;
 use super::process::Process;
 use super::split::Play;
 use super::world::{Event, GROWN_BLOCKS, SessionPhase, World};
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// Share of the seeds with full devices in which all devices fill at once, so that guests wait or get `ENOSPC`.
 const ALL_FULL_PERMILLE: u32 = 500;
@@ -118,7 +118,7 @@ impl World {
     }
 
     /// From now on nothing goes wrong, and what is broken is mended.
-    pub(super) fn heal(&mut self) -> Result<(), Broken> {
+    pub(super) fn heal(&mut self) -> Result<(), Violation> {
         self.faulting.active = false;
         self.faulting.play = None;
         for session in &mut self.sessions {
@@ -150,7 +150,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn strike(&mut self, strike: Strike) -> Result<(), Broken> {
+    pub(super) fn strike(&mut self, strike: Strike) -> Result<(), Violation> {
         if let Strike::Restart(process) = strike {
             return self.start(process);
         }
@@ -225,7 +225,7 @@ impl World {
     }
 
     /// Draws one of the seed's faults, and lets it strike if it may.
-    pub(super) fn inject_any(&mut self) -> Result<(), Broken> {
+    pub(super) fn inject_any(&mut self) -> Result<(), Violation> {
         let kind = FaultKind::ALL[self.faulting.rng.weighted(&self.faulting.weights)];
         if self.must_wait(kind) || self.recoveries.is_calm {
             return Ok(());
@@ -233,7 +233,7 @@ impl World {
         self.inject(kind)
     }
 
-    pub(super) fn inject(&mut self, kind: FaultKind) -> Result<(), Broken> {
+    pub(super) fn inject(&mut self, kind: FaultKind) -> Result<(), Violation> {
         let now = self.now();
         self.trace
             .event(now, &[51, kind as u64], format_args!("fault: {}", kind.name()));
@@ -475,9 +475,11 @@ impl World {
 
     fn isolate(&mut self) {
         let processes = self.processes();
-        let lonely = *self.faulting.rng.pick(&processes);
-        let others = processes.into_iter().filter(|other| *other != lonely);
-        let ways = others.flat_map(|other| [(lonely, other), (other, lonely)]).collect();
+        let isolated = *self.faulting.rng.pick(&processes);
+        let others = processes.into_iter().filter(|other| *other != isolated);
+        let ways = others
+            .flat_map(|other| [(isolated, other), (other, isolated)])
+            .collect();
         self.block(ways);
     }
 
@@ -529,7 +531,7 @@ impl World {
     }
 
     /// A volume moves: the target is there, the source drains and releases, the guest goes on at the target.
-    fn hand_over(&mut self) -> Result<(), Broken> {
+    fn hand_over(&mut self) -> Result<(), Violation> {
         let open = self.open_sessions();
         if open.is_empty() {
             return Ok(());
@@ -547,7 +549,7 @@ impl World {
         self.close(source)
     }
 
-    fn grow(&mut self) -> Result<(), Broken> {
+    fn grow(&mut self) -> Result<(), Violation> {
         let volume = self.faulting.rng.index(self.volumes.len());
         let blocks = self.faulting.rng.within(GROWN_BLOCKS, u64::from(BLOCKS_PER_CHUNK));
         let blocks = blocks
@@ -564,9 +566,9 @@ impl World {
         self.grow_to(id, bytes)
     }
 
-    pub(super) fn grow_to(&mut self, id: VolumeId, bytes: u64) -> Result<(), Broken> {
-        let wish = operator::Wish::Grow(id, bytes, self.gone_devices());
-        self.deliver(Process::Operator, Input::Operator(wish))
+    pub(super) fn grow_to(&mut self, id: VolumeId, bytes: u64) -> Result<(), Violation> {
+        let request = operator::OperatorRequest::Grow(id, bytes, self.gone_devices());
+        self.deliver(Process::Operator, Input::Operator(request))
     }
 
     /// The devices that get no new groups.
@@ -583,7 +585,7 @@ impl World {
 
     /// Of nodes no clock jumps: that none does by itself, only together with the time that a host was suspended, is
     /// what read grants rest on.
-    fn jump_clock(&mut self) -> Result<(), Broken> {
+    fn jump_clock(&mut self) -> Result<(), Violation> {
         let candidates = self.alive(|process| !matches!(process, Process::Node(_)));
         if candidates.is_empty() {
             return Ok(());
@@ -689,7 +691,7 @@ impl World {
         alive.filter(|client| !taken(*client)).collect()
     }
 
-    pub(super) fn take_over(&mut self) -> Result<(), Broken> {
+    pub(super) fn take_over(&mut self) -> Result<(), Violation> {
         let volume = self.faulting.rng.index(self.volumes.len());
         let free = self.free_clients(volume);
         if !free.is_empty() {
@@ -701,7 +703,7 @@ impl World {
 
     /// A holder that can't hear that it is over, with writes on their way to devices that may be stuck or about to lose
     /// what they have just promised to the next holder.
-    fn zombie(&mut self) -> Result<(), Broken> {
+    fn zombie(&mut self) -> Result<(), Violation> {
         let rng = &mut self.faulting.rng;
         let held: Vec<(u8, usize)> = self
             .sessions
@@ -754,7 +756,7 @@ impl World {
         Ok(())
     }
 
-    fn keep_volumes_in_use(&mut self) -> Result<(), Broken> {
+    fn keep_volumes_in_use(&mut self) -> Result<(), Violation> {
         self.bring_guest_back()?;
         self.tend_devices()?;
         let played = self.faulting.play.as_ref().map(Play::volume);

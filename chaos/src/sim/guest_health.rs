@@ -16,13 +16,13 @@ use cairn_proto::ids::{ClusterIncarnation, VolumeId};
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
-use super::actors::client::Wish;
+use super::actors::client::ClientRequest;
 use super::actors::meta::MetaActor;
 use super::actors::{Actor, Output};
 use super::process::Process;
 use super::setup::process_of;
 use super::world::{SessionPhase, World};
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 const PROMISE: &str = "health names the volume of a guest that waits or has got an error";
 /// Age at which a pending request counts as blocked.
@@ -86,7 +86,7 @@ struct Case {
 }
 
 impl GuestHealth {
-    pub(super) fn observe_request(&mut self, now: Time, client: u8, request: &Wish) {
+    pub(super) fn observe_request(&mut self, now: Time, client: u8, request: &ClientRequest) {
         let disk = |volume| Disk {
             volume,
             pending: BTreeMap::new(),
@@ -94,10 +94,12 @@ impl GuestHealth {
             has_failed: false,
         };
         match request {
-            Wish::Open(handle, id) => drop(self.disks.insert((client, *handle), disk(*id))),
-            Wish::OpenSnapshot(handle, snapshot) => drop(self.disks.insert((client, *handle), disk(snapshot.id))),
-            Wish::Close(handle) => drop(self.disks.remove(&(client, *handle))),
-            Wish::Submit(handle, op, _) => {
+            ClientRequest::Open(handle, id) => drop(self.disks.insert((client, *handle), disk(*id))),
+            ClientRequest::OpenSnapshot(handle, snapshot) => {
+                drop(self.disks.insert((client, *handle), disk(snapshot.id)))
+            }
+            ClientRequest::Close(handle) => drop(self.disks.remove(&(client, *handle))),
+            ClientRequest::Submit(handle, op, _) => {
                 if let Some(disk) = self.disks.get_mut(&(client, *handle)) {
                     disk.pending.insert(*op, now);
                 }
@@ -195,7 +197,7 @@ impl World {
     }
 
     /// Checks the promise, if a sample is due.
-    pub(super) fn check_guest_health(&mut self) -> Result<(), Broken> {
+    pub(super) fn check_guest_health(&mut self) -> Result<(), Violation> {
         let now = self.now();
         if now < self.guest_health.next_sample {
             return Ok(());
@@ -342,10 +344,11 @@ impl World {
 
     /// Lets the faults of the data path last until the promise applies, in some of the seeds in which they harm a
     /// guest. Otherwise they would nearly always end first.
-    pub(super) fn prolong_faults(&mut self) -> Result<(), Broken> {
+    pub(super) fn prolong_faults(&mut self) -> Result<(), Violation> {
         let options = &self.options;
         // These seeds bound the duration of faults, or judge the cluster by it.
-        let is_bounded = options.lonely || options.loss || options.size || options.schedules || options.recoveries > 0;
+        let is_bounded =
+            options.single_fault || options.loss || options.size || options.schedules || options.recoveries > 0;
         let now = self.now();
         let is_blocked = self
             .guest_health
@@ -381,7 +384,7 @@ impl World {
     }
 
     /// Lets time pass until the promise has applied to the errors that remain at the end of a seed.
-    pub(super) fn await_error_checks(&mut self) -> Result<(), Broken> {
+    pub(super) fn await_error_checks(&mut self) -> Result<(), Violation> {
         self.run_until(CONNECTED_FOR + GAP_MAX, |world| {
             !world.guest_health.has_unchecked_errors()
         })?;

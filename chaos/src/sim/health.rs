@@ -10,7 +10,7 @@ use cairn_meta::state::model::{State, Volume};
 use super::actors::Actor;
 use super::process::Process;
 use super::world::World;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// Virtual time in which the status must catch up with a cluster at rest. It covers the longest interval of a report.
 const STATUS_BOUND: Duration = Duration::from_secs(90);
@@ -18,7 +18,7 @@ const STATUS_POLL: Duration = Duration::from_secs(1);
 
 impl World {
     /// Checks that the status reports degraded groups exactly if there are any, and no problem without a lasting cause.
-    pub(super) fn check_health(&mut self) -> Result<(), Broken> {
+    pub(super) fn check_health(&mut self) -> Result<(), Violation> {
         self.await_error_checks()?;
         self.await_promise(
             "health reports the nodes that are down, and no others",
@@ -47,7 +47,7 @@ impl World {
         bound: Duration,
         pause: Duration,
         obstacle: fn(&World) -> Option<String>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let end = self.now() + bound;
         while let Some(message) = obstacle(self) {
             if self.now() >= end {

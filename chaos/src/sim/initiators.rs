@@ -9,7 +9,7 @@ use cairn_meta::state::command::{SettingsPatch, UpdateVolume, VolumeRef};
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
-use super::actors::client::Wish;
+use super::actors::client::ClientRequest;
 use super::actors::meta::Order;
 use super::actors::{Actor, Input};
 use super::faulting::Strike;
@@ -18,7 +18,7 @@ use super::options::{FaultOptions, Options};
 use super::process::Process;
 use super::setup::process_of;
 use super::world::{Event, World};
-use crate::checker::history::{Broken, Checked};
+use crate::checker::history::{Checked, Violation};
 use crate::initiators::{
     BLOCKS, DENIALS_COMPLETE, ExportEvent, HOSTS, Hosts, INTRUDER, PROGRESS, VOLUME_BYTES, Workload, next_command,
 };
@@ -142,7 +142,7 @@ impl Options {
 
 impl World {
     /// Takes the place of all phases after the set-up.
-    pub(super) fn serve_initiators(&mut self) -> Result<Checked, Broken> {
+    pub(super) fn serve_initiators(&mut self) -> Result<Checked, Violation> {
         let shared = Some(self.initiators.rng.permille(500));
         let volume = VolumeRef::Id(self.volumes[0].created.id);
         self.tell_leader(Order::Command(
@@ -190,7 +190,7 @@ impl World {
         })
     }
 
-    fn await_hosts(&mut self, promise: &'static str, is_done: impl Fn(&Initiators) -> bool) -> Result<(), Broken> {
+    fn await_hosts(&mut self, promise: &'static str, is_done: impl Fn(&Initiators) -> bool) -> Result<(), Violation> {
         if self.run_until(STEP_BOUND, |world| is_done(&world.initiators))? {
             return Ok(());
         }
@@ -198,23 +198,23 @@ impl World {
         Err(self.broken(promise, format!("{}; {:?}", hosts.describe(), hosts.checker.target())))
     }
 
-    fn check_hosts(&mut self) -> Result<(), Broken> {
+    fn check_hosts(&mut self) -> Result<(), Violation> {
         let violation = self.initiators.hosts.checker.violation.take();
         violation.map_or(Ok(()), |(promise, evidence)| Err(self.broken(promise, evidence)))
     }
 
     /// Makes a client an export of the volume, if that exists already.
-    pub(super) fn start_portal(&mut self, client: u8) -> Result<(), Broken> {
+    pub(super) fn start_portal(&mut self, client: u8) -> Result<(), Violation> {
         let Some(volume) = self.volumes.first() else {
             return Ok(());
         };
         self.deliver(
             Process::Client(client),
-            Input::Guest(Wish::ServeHosts(client.into(), volume.created.id)),
+            Input::Guest(ClientRequest::ServeHosts(client.into(), volume.created.id)),
         )
     }
 
-    pub(super) fn handle_export_event(&mut self, process: Process, event: ExportEvent) -> Result<(), Broken> {
+    pub(super) fn handle_export_event(&mut self, process: Process, event: ExportEvent) -> Result<(), Violation> {
         let Process::Client(client) = process else {
             unreachable!("only clients are exports")
         };
@@ -226,7 +226,7 @@ impl World {
     }
 
     /// Shows the state of `process` to the checker, if it is the first metadata server to have applied an entry.
-    pub(super) fn watch_target(&mut self, process: Process) -> Result<(), Broken> {
+    pub(super) fn watch_target(&mut self, process: Process) -> Result<(), Violation> {
         if let Some(Actor::Meta(meta)) = &self.slots[&process].actor
             && let Some(id) = self.volumes.first().map(|it| it.created.id)
             && meta.applied() > self.initiators.applied
@@ -248,7 +248,7 @@ impl World {
         self.check_hosts()
     }
 
-    pub(super) fn initiators_turn(&mut self) -> Result<(), Broken> {
+    pub(super) fn initiators_turn(&mut self) -> Result<(), Violation> {
         let now = self.now();
         if now >= self.initiators.retry_at {
             self.reconnect_and_operate()?;
@@ -274,7 +274,7 @@ impl World {
         Ok(())
     }
 
-    fn reconnect_and_operate(&mut self) -> Result<(), Broken> {
+    fn reconnect_and_operate(&mut self) -> Result<(), Violation> {
         let exports = usize::from(self.options.clients);
         let it = &mut self.initiators;
         it.retry_at = self.schedule.now() + RETRY_INTERVAL;
@@ -315,7 +315,7 @@ impl World {
         }
     }
 
-    fn carry_messages(&mut self, path: SessionId) -> Result<(), Broken> {
+    fn carry_messages(&mut self, path: SessionId) -> Result<(), Violation> {
         let now = self.now();
         while let Some((export, message)) = self
             .initiators
@@ -329,7 +329,7 @@ impl World {
                 format_args!("{process} gets {message:?} on {path:?}"),
             );
             match self.client(export as u8) {
-                Some(_) => self.deliver(process, Input::Guest(Wish::FromHost(path, message)))?,
+                Some(_) => self.deliver(process, Input::Guest(ClientRequest::FromHost(path, message)))?,
                 None => self.initiators.hosts.reset_paths(now, export),
             }
             // A path may recover only in part, so that a late command arrives long before the disconnect.

@@ -9,11 +9,11 @@ use cairn_proto::limits::LOST_GUESTS_MAX;
 use cairn_testkit::rng::Rng;
 
 use super::actors::Input;
-use super::actors::client::Wish;
+use super::actors::client::ClientRequest;
 use super::faulting::Strike;
 use super::process::Process;
 use super::world::{Event, SessionPhase, World};
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// How long the client of a zombie is down.
 const RESTART_PAUSE: Duration = Duration::from_millis(50);
@@ -85,7 +85,7 @@ impl Names {
 
 impl World {
     /// Gives a new session its guest: a new one, unless one is just coming back.
-    pub(super) fn name_guest(&mut self, index: usize) -> Result<(), Broken> {
+    pub(super) fn name_guest(&mut self, index: usize) -> Result<(), Violation> {
         if !self.options.names {
             return Ok(());
         }
@@ -95,12 +95,12 @@ impl World {
         }
         self.plug(index)?;
         let session = &self.sessions[index];
-        let wish = Wish::Name(session.handle, self.names.guests[index]);
-        self.deliver(Process::Client(session.client), Input::Guest(wish))
+        let request = ClientRequest::Name(session.handle, self.names.guests[index]);
+        self.deliver(Process::Client(session.client), Input::Guest(request))
     }
 
     /// The guest of this session is migrated. Its target is the next session that is opened.
-    pub(super) fn name_target(&mut self, source: usize) -> Result<(), Broken> {
+    pub(super) fn name_target(&mut self, source: usize) -> Result<(), Violation> {
         if !self.options.vhost {
             return Ok(());
         }
@@ -108,12 +108,12 @@ impl World {
         let session = &self.sessions[source];
         self.deliver(
             Process::Client(session.client),
-            Input::Guest(Wish::Migrate(session.handle)),
+            Input::Guest(ClientRequest::Migrate(session.handle)),
         )
     }
 
     /// Now and then restarts the client of a former guest, or connects that guest again.
-    pub(super) fn bring_guest_back(&mut self) -> Result<(), Broken> {
+    pub(super) fn bring_guest_back(&mut self) -> Result<(), Violation> {
         let names = &mut self.names;
         if names.guests.is_empty() {
             return Ok(());
@@ -152,7 +152,7 @@ impl World {
     }
 
     /// An operation was done under this grant. No other guest may have been served between two grants of one guest.
-    pub(super) fn check_guest(&mut self, session: usize, generation: Generation) -> Result<(), Broken> {
+    pub(super) fn check_guest(&mut self, session: usize, generation: Generation) -> Result<(), Violation> {
         let Some(guest) = self
             .names
             .guests

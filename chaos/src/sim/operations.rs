@@ -11,7 +11,7 @@ use super::actors::{Input, operator};
 use super::faulting::Strike;
 use super::process::Process;
 use super::world::World;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// Nodes that are to be empty at the same time, at the most.
 pub(super) const DRAINING_MAX: usize = 2;
@@ -34,7 +34,7 @@ impl World {
     }
 
     /// A node that is there is to hold nothing, often for a while only.
-    pub(super) fn drain_one(&mut self) -> Result<(), Broken> {
+    pub(super) fn drain_one(&mut self) -> Result<(), Violation> {
         let there = (0..self.options.nodes).filter(|node| !self.losses.holds(Process::Node(*node)));
         let there: Vec<u8> = there.collect();
         let Some((_, state)) = self.meta_states().max_by_key(|(applied, _)| *applied) else {
@@ -58,13 +58,13 @@ impl World {
     }
 
     /// What an operator wants of a node.
-    pub(super) fn drain(&mut self, node: NodeId, drain: bool) -> Result<(), Broken> {
-        let wish = operator::Wish::Drain(node, drain);
-        self.deliver(Process::Operator, Input::Operator(wish))
+    pub(super) fn drain(&mut self, node: NodeId, drain: bool) -> Result<(), Violation> {
+        let request = operator::OperatorRequest::Drain(node, drain);
+        self.deliver(Process::Operator, Input::Operator(request))
     }
 
     /// One more node is there, with an empty device. If all are there, a seed about space changes a weight.
-    pub(super) fn add_node(&mut self) -> Result<(), Broken> {
+    pub(super) fn add_node(&mut self) -> Result<(), Violation> {
         match self.losses.to_come.pop_first() {
             Some(node) => {
                 self.note(format_args!("node-{node} is added"));
@@ -114,7 +114,7 @@ mod tests {
             late_nodes: 1,
             clients: 1,
             racks: 0,
-            lonely: false,
+            single_fault: false,
             rot: false,
             loss: false,
             race: false,

@@ -144,7 +144,7 @@ pub enum Focus {
 /// A scripted scenario with competing holders that a seed can run as its only fault, because its order of events is too
 /// rare under random faults.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Plot {
+pub enum Scenario {
     /// A holder ends about when it has a member ejected, and the next one hears a member that lags.
     MissedRepair,
     /// A write of the older holder waits in one device during the take-over.
@@ -189,7 +189,7 @@ pub struct Options {
     /// The faults.
     pub faults: FaultOptions,
     /// Only one node is ever at fault, so that no I/O may wait for long.
-    pub lonely: bool,
+    pub single_fault: bool,
     /// Dirty maps overflow easily, and each fault waits until those of two healthy members have.
     pub overflows: bool,
     /// Devices are lost for good, one after the other: what was on them is made anew elsewhere.
@@ -229,7 +229,7 @@ pub struct Options {
     /// Whether the operator changes the number of replicas of volumes.
     pub changes_replicas: bool,
     /// The only fault, if there is only one.
-    pub plot: Option<Plot>,
+    pub plot: Option<Scenario>,
     /// The volume is far larger than the devices' memory, and the costs of faults are counted.
     pub size: bool,
     /// Whether the seed is about schedules, the trash and expiry.
@@ -269,7 +269,7 @@ impl Options {
     }
 
     /// A seed with plays of one kind on one volume with three replicas, a sound network, and no other fault.
-    pub fn with_plot(seed: u64, plot: Plot) -> Options {
+    pub fn with_plot(seed: u64, plot: Scenario) -> Options {
         let mut options = Options::with_strays(seed);
         (options.strays, options.plot) = (false, Some(plot));
         (options.nodes, options.late_nodes) = (3, 0);
@@ -278,7 +278,7 @@ impl Options {
         options.volumes.truncate(1);
         options.volumes[0].allow_single_replica = false;
         options.set_copies(3);
-        if plot == Plot::LostStandIn {
+        if plot == Scenario::LostStandIn {
             // The play waits long for an answer. Its guests must not run out of operations meanwhile.
             (options.faulty, options.ops_max) = (Duration::from_secs(40), 50_000);
         }
@@ -289,10 +289,10 @@ impl Options {
     pub(super) fn with_one_faulty_node(seed: u64) -> Options {
         let rng = &mut Rng::stream(seed, "one-faulty-node");
         let mut options = Options::of_seed(seed);
-        (options.lonely, options.names) = (true, false);
+        (options.single_fault, options.names) = (true, false);
         (options.loss, options.race, options.rot) = (false, false, false);
         (options.nodes, options.late_nodes, options.racks) = (3, 0, 0);
-        (options.network, options.faults) = (network(rng, true), lonely_faults(rng));
+        (options.network, options.faults) = (network(rng, true), single_faults(rng));
         options
     }
 
@@ -302,10 +302,10 @@ impl Options {
         // Some seeds are about nothing but holders that do not know that they are none any more.
         let zombies = !strays && !must_rot && !calm && rng.permille(120);
         let split = strays || (!must_rot && !calm && !zombies && rng.permille(350));
-        let lonely = !must_rot && !calm && !zombies && !split && rng.permille(200);
-        let rot = must_rot || (!calm && !zombies && !split && !lonely && rng.permille(120));
-        let loss = !calm && !zombies && !split && !lonely && !rot && rng.permille(300);
-        let calm_network = calm || lonely || (split && rng.permille(500));
+        let single_fault = !must_rot && !calm && !zombies && !split && rng.permille(200);
+        let rot = must_rot || (!calm && !zombies && !split && !single_fault && rng.permille(120));
+        let loss = !calm && !zombies && !split && !single_fault && !rot && rng.permille(300);
+        let calm_network = calm || single_fault || (split && rng.permille(500));
         let volume_count = [1, 1, 2, 3][rng.index(4)];
         let mut options = Options {
             seed,
@@ -326,18 +326,21 @@ impl Options {
             drift_ppm: *rng.pick(&[0, 50, 300, 2000]),
             network: network(rng, calm_network),
             disk: disk(rng),
-            faults: match (zombies, split, lonely, rot) {
+            faults: match (zombies, split, single_fault, rot) {
                 (true, ..) => zombie_faults(rng),
                 (_, true, ..) => split_faults(rng),
-                (_, _, true, _) => lonely_faults(rng),
+                (_, _, true, _) => single_faults(rng),
                 (.., true) => rot_faults(rng),
                 _ => faults(rng, calm),
             },
-            lonely,
+            single_fault,
             overflows: false,
             loss,
             race: loss && Rng::stream(seed, "race").permille(500),
-            names: !calm && !split && !lonely && Rng::stream(seed, "names").permille(if zombies { 600 } else { 400 }),
+            names: !calm
+                && !split
+                && !single_fault
+                && Rng::stream(seed, "names").permille(if zombies { 600 } else { 400 }),
             racks: 0,
             rebuild_after: Duration::from_secs(*rng.pick(&[1, 6, 10, 600])),
             ending: *rng.pick(&[Ending::Held, Ending::Held, Ending::Released, Ending::Abandoned]),
@@ -377,7 +380,7 @@ impl Options {
         if !calm {
             options.operate();
         }
-        if !calm && !lonely && !rot && !loss {
+        if !calm && !single_fault && !rot && !loss {
             options.fill();
             options.grow();
         }
@@ -388,7 +391,8 @@ impl Options {
     /// The nodes that count as silent while the volumes are created. In every tenth seed only a write quorum is left,
     /// so that the faults meet volumes that lack a copy. Seeds that allow only one fault at a time have none.
     pub fn silent_at_creation(&self) -> std::ops::Range<u8> {
-        let is_chosen = self.seed % 10 == 7 && !self.lonely && !self.rot && !self.loss && self.racks == 0 && !self.size;
+        let is_chosen =
+            self.seed % 10 == 7 && !self.single_fault && !self.rot && !self.loss && self.racks == 0 && !self.size;
         let quorum = self.volumes.iter().map(|volume| volume.write_quorum).max();
         quorum.filter(|_| is_chosen).unwrap_or(self.nodes)..self.nodes
     }
@@ -410,7 +414,7 @@ impl Options {
 
     /// Whether this is one of the ordinary seeds that lose their metadata.
     pub(super) fn draws_recovery(&self) -> bool {
-        !self.lonely && !self.rot && !self.loss && Rng::stream(self.seed, "meta-lost").permille(RECOVERY_PERMILLE)
+        !self.single_fault && !self.rot && !self.loss && Rng::stream(self.seed, "meta-lost").permille(RECOVERY_PERMILLE)
     }
 
     /// All metadata is lost one to three times. Any node may be absent then, so no device is full, lies, or is lost for
@@ -421,10 +425,10 @@ impl Options {
         self.names = false;
         self.recoveries = *rng.pick(&[1, 1, 1, 1, 2, 2, 3]);
         let calm = rng.permille(200);
-        if calm || self.lonely || self.rot || self.loss {
+        if calm || self.single_fault || self.rot || self.loss {
             self.faults = faults(rng, calm);
         }
-        (self.lonely, self.rot, self.loss, self.race, self.racks) = (false, false, false, false, 0);
+        (self.single_fault, self.rot, self.loss, self.race, self.racks) = (false, false, false, false, 0);
         self.faults.weights[FaultKind::Full as usize] = 0;
         self.faulty = self.faulty.min(Duration::from_secs(8));
         self.volumes.truncate(2);
@@ -442,7 +446,7 @@ impl Options {
     /// Guests use vhost-user, and are migrated often. Seeds about split holders stay as they are, and so do seeds
     /// that allow only one fault at a time.
     pub fn use_vhost(&mut self) {
-        if self.lonely || self.faults.weights[FaultKind::Split as usize] > 0 {
+        if self.single_fault || self.faults.weights[FaultKind::Split as usize] > 0 {
             return;
         }
         (self.vhost, self.names, self.clients) = (true, true, self.clients.max(2));
@@ -456,13 +460,13 @@ impl Options {
     }
 
     fn suits_devices(&self) -> bool {
-        !self.lonely && self.faults.weights[FaultKind::Split as usize] == 0 && self.has_faults()
+        !self.single_fault && self.faults.weights[FaultKind::Split as usize] == 0 && self.has_faults()
     }
 
     /// Most guests are block devices. A seed about split holders, one fault at a time or none gets ordinary faults.
     pub fn use_devices(&mut self) {
         if !self.suits_devices() {
-            (self.lonely, self.faults) = (false, faults(&mut Rng::stream(self.seed, "device-faults"), false));
+            (self.single_fault, self.faults) = (false, faults(&mut Rng::stream(self.seed, "device-faults"), false));
         }
         (self.devices, self.names, self.clients) = (true, true, 3);
         // A leader whose clock jumps believes living guests dead. D7 allows that, and its checker could not tell.
@@ -797,7 +801,7 @@ fn split_faults(rng: &mut Rng) -> FaultOptions {
     }
 }
 
-fn lonely_faults(rng: &mut Rng) -> FaultOptions {
+fn single_faults(rng: &mut Rng) -> FaultOptions {
     let take_over = rng.permille(300);
     let weights = FaultKind::ALL.map(|kind| match kind {
         FaultKind::NodeGone => 3,

@@ -16,7 +16,7 @@ use super::ending::Goal;
 use super::options::{Ending, Options};
 use super::process::Process;
 use super::world::{SessionPhase, World};
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// Virtual time in which the status must name a failing path. It covers a full rotation of a node's checks.
 const REPORT_BOUND: Duration = Duration::from_secs(70);
@@ -69,7 +69,7 @@ struct Subject {
 
 impl World {
     /// Cuts the seed's partition, if it has one, checks the promises about it, and heals it.
-    pub(super) fn check_partition(&mut self) -> Result<(), Broken> {
+    pub(super) fn check_partition(&mut self) -> Result<(), Violation> {
         let Some((kind, subject)) = Partition::of(&self.options).zip(self.partition_subject()) else {
             return Ok(());
         };
@@ -139,7 +139,7 @@ impl World {
     }
 
     /// Lets up to `bound` pass until `is_done`. Returns whether it is.
-    fn pass_until(&mut self, bound: Duration, is_done: impl Fn(&World) -> bool) -> Result<bool, Broken> {
+    fn pass_until(&mut self, bound: Duration, is_done: impl Fn(&World) -> bool) -> Result<bool, Violation> {
         let end = self.now() + bound;
         while !is_done(self) && self.now() < end {
             self.pass(POLL)?;
@@ -148,7 +148,7 @@ impl World {
     }
 
     /// Waits for a problem that names `near`, and the node `far` with its address.
-    fn await_path_problem(&mut self, near: &str, far: u8) -> Result<(), Broken> {
+    fn await_path_problem(&mut self, near: &str, far: u8) -> Result<(), Violation> {
         let far = Process::Node(far);
         let names = [near.to_string(), format!("`{far}`"), address_of(far)];
         let problems = |world: &World| world.leader_status().map(|(_, it)| it.problems).unwrap_or_default();
@@ -164,7 +164,7 @@ impl World {
         Err(self.broken("health names both ends of a failing path", message))
     }
 
-    fn cut_one_node(&mut self, subject: &Subject) -> Result<(), Broken> {
+    fn cut_one_node(&mut self, subject: &Subject) -> Result<(), Violation> {
         self.cut_path(subject, subject.client, subject.node);
         self.await_path_problem(&subject.client.to_string(), subject.node)?;
         let replicas = self
@@ -181,7 +181,7 @@ impl World {
         Err(self.broken("a replica that its client can't reach moves", message))
     }
 
-    fn cut_node_and_spares(&mut self, subject: &Subject) -> Result<(), Broken> {
+    fn cut_node_and_spares(&mut self, subject: &Subject) -> Result<(), Violation> {
         for node in subject.spares.iter().chain([&subject.node]) {
             self.cut_path(subject, subject.client, *node);
         }
@@ -195,7 +195,7 @@ impl World {
         Ok(())
     }
 
-    fn cut_client_off(&mut self, subject: &Subject) -> Result<(), Broken> {
+    fn cut_client_off(&mut self, subject: &Subject) -> Result<(), Violation> {
         // New connections test their paths at the same time. Otherwise one path could rightly seem to fail alone.
         self.net.reset_all_of(self.now(), subject.client);
         self.collect_network();
@@ -212,7 +212,7 @@ impl World {
         Ok(())
     }
 
-    fn cut_node_off(&mut self, subject: &Subject) -> Result<(), Broken> {
+    fn cut_node_off(&mut self, subject: &Subject) -> Result<(), Violation> {
         let others = Vec::from_iter((0..self.options.nodes).filter(|it| *it != subject.node));
         for node in &others {
             self.cut_path(subject, Process::RepairWorker(subject.node), *node);

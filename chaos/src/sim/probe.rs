@@ -11,7 +11,7 @@ use cairn_storage_node::testing::{MemoryDevice, Prng};
 
 use super::inspect::Inspected;
 use super::world::World;
-use crate::checker::history::{Broken, Op, OpKind, OpNumber};
+use crate::checker::history::{Op, OpKind, OpNumber, Violation};
 use crate::checker::pattern::{SECTORS_PER_BLOCK, ZEROES, writer_of};
 
 /// The copy of a node's device that was probed last.
@@ -24,7 +24,7 @@ pub(super) struct ProbedDevice {
 impl World {
     /// After the first operation of an attachment: enough devices would remember its generation if all power failed
     /// now, or an older holder could go on.
-    pub(super) fn probe_seal(&mut self, session: usize, generation: Generation) -> Result<(), Broken> {
+    pub(super) fn probe_seal(&mut self, session: usize, generation: Generation) -> Result<(), Violation> {
         let session = &mut self.sessions[session];
         if generation == Generation::NONE || session.seal_probed == Some(generation) {
             return Ok(());
@@ -58,14 +58,14 @@ impl World {
     }
 
     /// What a node's device would be after a power cut now; `None` for one that has lied so that it may be refused.
-    pub(super) fn after_power_cut(&mut self, node: u8) -> Result<Option<Inspected>, Broken> {
+    pub(super) fn after_power_cut(&mut self, node: u8) -> Result<Option<Inspected>, Violation> {
         let image = self.power_cut_image(node);
         self.open_image(node, image)
     }
 
     /// Like [`after_power_cut`](Self::after_power_cut), but reuses the store of the last probe if the power cut leaves
     /// the same content. Opening is deterministic, so it would find nothing new.
-    fn probed_device(&mut self, node: u8) -> Result<Option<&mut Inspected>, Broken> {
+    fn probed_device(&mut self, node: u8) -> Result<Option<&mut Inspected>, Violation> {
         let image = self.power_cut_image(node);
         let probed = match self.probed_devices.remove(&node) {
             // The model of a store keeps its state outside the device.
@@ -85,7 +85,7 @@ impl World {
         device
     }
 
-    fn open_image(&self, node: u8, device: MemoryDevice) -> Result<Option<Inspected>, Broken> {
+    fn open_image(&self, node: u8, device: MemoryDevice) -> Result<Option<Inspected>, Violation> {
         let opened = self.setup.inspect_device(node, device);
         if opened.is_err() && self.disks[usize::from(node)].has_lied() {
             return Ok(None);
@@ -97,7 +97,7 @@ impl World {
     }
 
     /// Looks at the first block of an acknowledged write on every member of its group.
-    pub(super) fn probe(&mut self, number: OpNumber, volume: usize) -> Result<(), Broken> {
+    pub(super) fn probe(&mut self, number: OpNumber, volume: usize) -> Result<(), Violation> {
         if self.history.may_be_undone(self.history.op(number)) {
             return Ok(());
         }

@@ -12,7 +12,7 @@ use super::guest::Plan;
 use super::options::{Options, VolumeOptions};
 use super::process::Process;
 use super::world::World;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// The client that ignores its limits, and keeps the deepest queue.
 pub(super) const GREEDY: u8 = 2;
@@ -37,7 +37,7 @@ impl Options {
         match Rng::stream(self.seed, "with-qos").below(if always { 5 } else { 100 }) {
             0 => Some(QosLoad::Saturated),
             // These seeds bound the time of each operation.
-            1..5 if !self.lonely => Some(QosLoad::WithFaults),
+            1..5 if !self.single_fault => Some(QosLoad::WithFaults),
             _ => None,
         }
     }
@@ -85,7 +85,7 @@ fn qos(iops: u64, floor_iops: u64, weight: u64) -> Qos {
 }
 
 impl World {
-    fn limit(&mut self, volume: usize, own: Qos) -> Result<(), Broken> {
+    fn limit(&mut self, volume: usize, own: Qos) -> Result<(), Violation> {
         *self.faulting.counts.entry("limited").or_default() += 1;
         let command = SetVolumeLimits {
             volume: VolumeRef::Id(self.volumes[volume].created.id),
@@ -93,13 +93,13 @@ impl World {
         };
         self.deliver(
             Process::Operator,
-            Input::Operator(operator::Wish::Try(Box::new(command.into()))),
+            Input::Operator(operator::OperatorRequest::Try(Box::new(command.into()))),
         )?;
         self.collect_network();
         Ok(())
     }
 
-    pub(super) fn limit_at_random(&mut self) -> Result<(), Broken> {
+    pub(super) fn limit_at_random(&mut self) -> Result<(), Violation> {
         let rng = &mut Rng::stream(self.options.seed, "qos");
         (0..self.volumes.len()).try_for_each(|volume| {
             self.limit(
@@ -110,7 +110,7 @@ impl World {
     }
 
     /// Takes the place of the load with faults. The limits come when the volumes are attached already.
-    pub(super) fn saturate(&mut self) -> Result<(), Broken> {
+    pub(super) fn saturate(&mut self) -> Result<(), Violation> {
         let rng = &mut Rng::stream(self.options.seed, "qos");
         let floor = rng.within(150, 300);
         let limit = rng.within(15, 30);
@@ -160,7 +160,7 @@ impl World {
         broken.map_or(Ok(()), |(promise, _)| Err(self.broken(promise, figures)))
     }
 
-    fn rates_during(&mut self, span: Duration) -> Result<[f64; 4], Broken> {
+    fn rates_during(&mut self, span: Duration) -> Result<[f64; 4], Violation> {
         let before: [u64; 4] = std::array::from_fn(|guest| self.sessions[guest].done);
         self.pass(span)?;
         Ok(std::array::from_fn(|guest| {

@@ -20,7 +20,7 @@ use super::nemesis::FaultKind;
 use super::options::Options;
 use super::process::Process;
 use super::world::World;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// The first ordinary seed that may change the number of replicas. Lower seeds keep their draws, because the known
 /// seeds of planted bugs and of tests depend on them.
@@ -68,7 +68,7 @@ impl Options {
     /// Lets the operator change the number of replicas. A seed that bounds the time of each operation stays as it is,
     /// because a group may need all its members during a change.
     pub fn change_replicas(&mut self) {
-        if self.lonely {
+        if self.single_fault {
             return;
         }
         self.changes_replicas = true;
@@ -99,7 +99,7 @@ impl World {
 
     /// Requests another redundancy for some volume, and schedules the next request. Some requests come before the
     /// previous change has finished.
-    pub(super) fn change_replicas(&mut self) -> Result<(), Broken> {
+    pub(super) fn change_replicas(&mut self) -> Result<(), Violation> {
         let rng = &mut self.changes.rng;
         let pause_ms = *rng.pick(&[500, 3000, 8000, 12_000]);
         let pause = rng.spread(Duration::from_millis(pause_ms));
@@ -122,7 +122,7 @@ impl World {
         self.request_redundancy(volume, target)
     }
 
-    fn request_redundancy(&mut self, volume: usize, target: Redundancy) -> Result<(), Broken> {
+    fn request_redundancy(&mut self, volume: usize, target: Redundancy) -> Result<(), Violation> {
         let created = &mut self.volumes[volume].created;
         let id = created.id;
         let highest = self
@@ -147,14 +147,14 @@ impl World {
                 },
             )
         };
-        let request = operator::Wish::Try(Box::new(command.into()));
+        let request = operator::OperatorRequest::Try(Box::new(command.into()));
         self.deliver(Process::Operator, Input::Operator(request))?;
         self.collect_network();
         Ok(())
     }
 
     /// Waits until all changes have finished. The operator takes back those for which the cluster has no place.
-    pub(super) fn finish_replica_changes(&mut self) -> Result<(), Broken> {
+    pub(super) fn finish_replica_changes(&mut self) -> Result<(), Violation> {
         if self.changes.highest_quorum.is_empty() {
             return Ok(());
         }

@@ -1,7 +1,7 @@
 //! Simulation of full devices: decides which I/O must continue regardless, and which may wait for free space.
 
 use super::world::{Session, World};
-use crate::checker::history::{Broken, OpKind};
+use crate::checker::history::{OpKind, Violation};
 
 impl World {
     /// Whether a session has a write under way whose quorum needs a device without room. Such a write waits if its
@@ -33,7 +33,7 @@ impl World {
 
     /// The device that stayed full has room again: from here on nothing waits for that, and all replicas must become
     /// equal.
-    pub(super) fn free_devices(&mut self) -> Result<(), Broken> {
+    pub(super) fn free_devices(&mut self) -> Result<(), Violation> {
         let full = self.setup.full_nodes();
         if full.is_empty() {
             return Ok(());

@@ -9,7 +9,7 @@ use std::time::Duration;
 use cairn_proto::ids::{ChunkIndex, VolumeId};
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
 
-use super::actors::operator::Wish;
+use super::actors::operator::OperatorRequest;
 use super::actors::{Actor, Input};
 use super::compression;
 use super::guest::Plan;
@@ -18,7 +18,7 @@ use super::process::Process;
 use super::qos::QosLoad;
 use super::trace::{Keep, Trace};
 use super::world::{Event, SessionPhase, Slot, World};
-use crate::checker::history::{Broken, Checked, Op};
+use crate::checker::history::{Checked, Op, Violation};
 
 /// Virtual time that setting up may take.
 const SET_UP_BOUND: Duration = Duration::from_secs(60);
@@ -43,7 +43,7 @@ pub struct Report {
     /// Which seed.
     pub seed: u64,
     /// What is broken; `None` if nothing is.
-    pub broken: Option<Broken>,
+    pub broken: Option<Violation>,
     /// What the seed chose.
     pub options: String,
     /// How much was done.
@@ -129,7 +129,7 @@ pub enum StoreKind {
 
 /// Overrides that force certain options, regardless of what the seed would choose.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Given {
+pub struct Overrides {
     /// The store that nodes run on.
     pub store: Option<StoreKind>,
     /// The replicas of all volumes.
@@ -170,79 +170,87 @@ pub struct Given {
 
 /// Runs a seed. The trace is given back with as much text as was asked for.
 pub fn run_seed(seed: u64, keep: Keep) -> (Report, Trace) {
-    run_seed_with(seed, Given::default(), keep)
+    run_seed_with(seed, Overrides::default(), keep)
 }
 
 /// Runs a seed that does not choose everything by itself.
-pub fn run_seed_with(seed: u64, mut given: Given, keep: Keep) -> (Report, Trace) {
-    if given.initiators {
+pub fn run_seed_with(seed: u64, mut overrides: Overrides, keep: Keep) -> (Report, Trace) {
+    if overrides.initiators {
         return run(Options::with_initiators(seed), keep);
     }
-    let upgrade = std::mem::take(&mut given.upgrade).includes(seed);
-    let must_compress = given.compression == Some(true);
-    let compresses = given.compression.take().unwrap_or_else(|| compression::is_drawn(seed));
-    let may_draw_devices = Given {
+    let upgrade = std::mem::take(&mut overrides.upgrade).includes(seed);
+    let must_compress = overrides.compression == Some(true);
+    let compresses = overrides
+        .compression
+        .take()
+        .unwrap_or_else(|| compression::is_drawn(seed));
+    let may_draw_devices = Overrides {
         hostile: false,
-        ..given
-    } == Given::default();
+        ..overrides
+    } == Overrides::default();
     // Without block devices, a seed chooses all else as usual.
-    given.devices.take_if(|are_used| !*are_used);
-    let mut options = match given.strays {
+    overrides.devices.take_if(|are_used| !*are_used);
+    let mut options = match overrides.strays {
         true => Options::with_strays(seed),
-        false if compresses && given.store != Some(StoreKind::Model) && compression::draws_rot(seed) => {
+        false if compresses && overrides.store != Some(StoreKind::Model) && compression::draws_rot(seed) => {
             Options::with_rot(seed)
         }
         false => Options::of_seed(seed),
     };
-    let may_draw_subject = given == Given::default() && !must_compress;
-    if given.size || (may_draw_subject && options.draws_size()) {
+    let may_draw_subject = overrides == Overrides::default() && !must_compress;
+    if overrides.size || (may_draw_subject && options.draws_size()) {
         return run(Options::at_size(seed), keep);
     }
-    if given.schedules || (may_draw_subject && options.draws_schedules()) {
+    if overrides.schedules || (may_draw_subject && options.draws_schedules()) {
         return match seed % 2 {
             0 => run(Options::with_calendar(seed), keep),
             _ if seed % 6 == 5 => run(Options::with_sets(seed), keep),
             _ => run(Options::with_schedules(seed), keep),
         };
     }
-    options.qos = options.draws_qos(given.qos).filter(|_| given.qos || may_draw_subject);
+    options.qos = options
+        .draws_qos(overrides.qos)
+        .filter(|_| overrides.qos || may_draw_subject);
     if options.qos == Some(QosLoad::Saturated) {
         return run(Options::saturated(seed), keep);
     }
-    if given.devices.is_some() {
+    if overrides.devices.is_some() {
         options.use_devices();
-    } else if !given.vhost && (given.recover || options.draws_recovery()) {
+    } else if !overrides.vhost && (overrides.recover || options.draws_recovery()) {
         options.lose_metadata();
-    } else if given.vhost || options.draws_vhost() {
+    } else if overrides.vhost || options.draws_vhost() {
         options.use_vhost();
     } else if may_draw_devices && options.draws_devices() {
         options.use_devices();
     }
-    (options.hostile, options.upgrade) = (given.hostile, upgrade);
-    if given.snapshots.unwrap_or(given.hostile || options.draws_snapshots()) {
+    (options.hostile, options.upgrade) = (overrides.hostile, upgrade);
+    if overrides
+        .snapshots
+        .unwrap_or(overrides.hostile || options.draws_snapshots())
+    {
         options.use_snapshots(None);
     }
-    if given.grow {
+    if overrides.grow {
         options.gain_groups();
     }
-    if given.space || (given == Given::default() && options.draws_space()) {
+    if overrides.space || (overrides == Overrides::default() && options.draws_space()) {
         options.use_space();
     }
-    if given.scans {
+    if overrides.scans {
         options.use_scans();
     }
-    if let Some(store) = given.store {
+    if let Some(store) = overrides.store {
         options.model_store = store == StoreKind::Model;
     }
-    if compresses && given.store != Some(StoreKind::Model) {
+    if compresses && overrides.store != Some(StoreKind::Model) {
         options.use_compression();
     }
-    if let Some(copies) = given.copies {
+    if let Some(copies) = overrides.copies {
         options.set_copies(copies);
     }
-    options.twins = given == Given::default() && options.draws_twins();
+    options.twins = overrides == Overrides::default() && options.draws_twins();
     options.disks_grow = options.draws_disk_growth();
-    if given.change_replicas || (given == Given::default() && options.draws_replica_changes()) {
+    if overrides.change_replicas || (overrides == Overrides::default() && options.draws_replica_changes()) {
         options.change_replicas();
     }
     run(options, keep)
@@ -289,7 +297,7 @@ fn cpu_time() -> Duration {
 }
 
 impl World {
-    fn live(&mut self) -> Result<Checked, Broken> {
+    fn live(&mut self) -> Result<Checked, Violation> {
         self.set_up()?;
         if self.options.initiators {
             return self.serve_initiators();
@@ -362,7 +370,7 @@ impl World {
         &mut self,
         span: Duration,
         mut done: impl FnMut(&mut World) -> bool,
-    ) -> Result<bool, Broken> {
+    ) -> Result<bool, Violation> {
         let end = self.now() + span;
         loop {
             if done(self) {
@@ -378,7 +386,7 @@ impl World {
         }
     }
 
-    pub(super) fn set_up(&mut self) -> Result<(), Broken> {
+    pub(super) fn set_up(&mut self) -> Result<(), Violation> {
         for node in 0..self.options.nodes {
             self.setup.format(node, &mut self.disks[usize::from(node)]);
         }
@@ -395,7 +403,10 @@ impl World {
             .silent_at_creation()
             .map(|node| self.setup.device(node))
             .collect();
-        self.deliver(Process::Operator, Input::Operator(Wish::Create(volumes, unresponsive)))?;
+        self.deliver(
+            Process::Operator,
+            Input::Operator(OperatorRequest::Create(volumes, unresponsive)),
+        )?;
         self.collect_network();
         if !self.run_until(SET_UP_BOUND, |world| world.is_set_up())? {
             return Err(self.broken("a cluster gets up", "the volumes could not be created".to_string()));
@@ -403,7 +414,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn load(&mut self) -> Result<(), Broken> {
+    pub(super) fn load(&mut self) -> Result<(), Violation> {
         if self.options.size {
             return self.load_at_size();
         }
@@ -437,7 +448,7 @@ impl World {
     }
 
     /// Every operation ends, and every volume that is being opened or closed is.
-    pub(super) fn complete(&mut self) -> Result<(), Broken> {
+    pub(super) fn complete(&mut self) -> Result<(), Violation> {
         let unfinished = |world: &World, excuses_clones: bool| {
             let ended = |(process, slot): (&Process, &Slot)| {
                 slot.actor.is_none() && !world.losses.holds(*process) && !matches!(process, Process::OldMeta(_))
@@ -515,7 +526,7 @@ impl World {
     }
 
     /// Someone reads all that was ever touched: what was acknowledged is there.
-    pub(super) fn read_everything(&mut self) -> Result<(), Broken> {
+    pub(super) fn read_everything(&mut self) -> Result<(), Violation> {
         for volume in 0..self.volumes.len() {
             let mut attempts = 0;
             loop {
@@ -536,7 +547,7 @@ impl World {
     }
 
     /// A session that is attached last, or a new one.
-    fn session_for(&mut self, volume: usize, fresh: bool) -> Result<usize, Broken> {
+    fn session_for(&mut self, volume: usize, fresh: bool) -> Result<usize, Violation> {
         let of_volume = self.sessions.iter().enumerate();
         let open = of_volume.filter(|(_, s)| s.volume == volume && s.phase == SessionPhase::Open);
         let newest = open.max_by_key(|(_, session)| session.generation).map(|(i, _)| i);
@@ -558,7 +569,7 @@ impl World {
     }
 
     /// `Ok(false)` when it turned out that another attachment had taken over.
-    fn read_volume(&mut self, volume: usize, session: usize) -> Result<bool, Broken> {
+    fn read_volume(&mut self, volume: usize, session: usize) -> Result<bool, Violation> {
         let opened = self.run_until(COMPLETE_BOUND, |world| {
             world.sessions[session].phase != SessionPhase::Opening
         })?;
@@ -615,8 +626,8 @@ impl World {
     }
 
     /// With one node at fault, and meta and the other nodes well, nobody waits for long.
-    fn check_waits(&mut self) -> Result<(), Broken> {
-        if !self.options.lonely {
+    fn check_waits(&mut self) -> Result<(), Violation> {
+        if !self.options.single_fault {
             return Ok(());
         }
         let waited = |op: &Op| {
@@ -634,7 +645,7 @@ impl World {
     }
 
     /// Nothing has grown without a bound.
-    fn check_bounds(&mut self) -> Result<(), Broken> {
+    fn check_bounds(&mut self) -> Result<(), Violation> {
         let promise = "queues are bounded";
         if self.net.bytes_max > LINK_BYTES_MAX {
             let words = format!("{} bytes waited on one connection", self.net.bytes_max);
@@ -684,7 +695,7 @@ mod tests {
                 late_nodes: 0,
                 clients: 2,
                 racks: 0,
-                lonely: false,
+                single_fault: false,
                 rot: false,
                 loss: false,
                 race: false,
@@ -719,7 +730,7 @@ mod tests {
             late_nodes: 0,
             clients: 1,
             racks: 0,
-            lonely: false,
+            single_fault: false,
             rot: false,
             loss: true,
             model_store: false,

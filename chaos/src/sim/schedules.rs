@@ -39,7 +39,7 @@ use super::nemesis::FaultKind;
 use super::options::{Ending, Options};
 use super::process::Process;
 use super::world::{Event, World};
-use crate::checker::history::{Broken, End, OpKind};
+use crate::checker::history::{End, OpKind, Violation};
 
 pub(super) const MOVERS: u8 = 2;
 /// Name of the schedule that takes snapshots of each guest's volume.
@@ -123,7 +123,7 @@ impl Options {
         options.nodes = *rng.pick(&[3, 4]);
         options.late_nodes = 0;
         options.racks = 0;
-        options.lonely = false;
+        options.single_fault = false;
         options.loss = false;
         options.race = false;
         options.rot = false;
@@ -183,7 +183,7 @@ impl World {
     }
 
     /// Lets users do one thing, and perhaps injects one of this seed's own faults.
-    pub(super) fn schedules_turn(&mut self) -> Result<(), Broken> {
+    pub(super) fn schedules_turn(&mut self) -> Result<(), Violation> {
         if !self.busy {
             return Ok(());
         }
@@ -222,7 +222,7 @@ impl World {
     }
 
     /// Gives `order` to the leader, if there is one. The checkers learn its effect from the state.
-    pub(super) fn tell_leader(&mut self, order: Order) -> Result<(), Broken> {
+    pub(super) fn tell_leader(&mut self, order: Order) -> Result<(), Violation> {
         self.leader_process()
             .map_or(Ok(()), |leader| self.deliver(leader, Input::Order(0, order)))
     }
@@ -329,7 +329,7 @@ impl World {
     }
 
     /// Takes a volume without a guest one step further: creates it, moves it to the trash, or restores it.
-    fn use_trash(&mut self) -> Result<(), Broken> {
+    fn use_trash(&mut self) -> Result<(), Violation> {
         let now = self.now();
         let schedules = &mut self.schedules;
         let has_guest = |id: &VolumeId| self.volumes.iter().any(|volume| volume.created.id == *id);
@@ -365,7 +365,7 @@ impl World {
 
     /// Proposes the early purges that one more volume needs, as the server does after a refusal. The plan may be based
     /// on a state that is out of date.
-    fn reclaim_quota(&mut self) -> Result<(), Broken> {
+    fn reclaim_quota(&mut self) -> Result<(), Violation> {
         let planner = ReclaimPlanner {
             demand: &Demand::Command(Box::new(spare_volume(self.schedules.requested + 1))),
             by: None,
@@ -377,7 +377,7 @@ impl World {
     }
 
     /// Checks what has been deleted, if the metadata server `process` has applied entries that no other has.
-    pub(super) fn watch_schedules(&mut self, process: Process) -> Result<(), Broken> {
+    pub(super) fn watch_schedules(&mut self, process: Process) -> Result<(), Violation> {
         let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
             return Ok(());
         };
@@ -430,7 +430,7 @@ impl World {
         Ok(())
     }
 
-    fn check_deletion(&mut self, object: Object, volume: &Volume) -> Result<(), Broken> {
+    fn check_deletion(&mut self, object: Object, volume: &Volume) -> Result<(), Violation> {
         let requested_at = self.schedules.requested_at.remove(&object);
         let age = requested_at.map(|at| self.now().saturating_since(at));
         if object.1.is_none() && volume.trash.is_some() && is_deleted_when_unused(object.0) {
@@ -475,7 +475,7 @@ impl World {
     }
 
     /// Corrects all clocks, and checks that everything that is due gets done.
-    pub(super) fn finish_schedules(&mut self) -> Result<(), Broken> {
+    pub(super) fn finish_schedules(&mut self) -> Result<(), Violation> {
         if !self.options.schedules {
             return Ok(());
         }

@@ -30,7 +30,7 @@ use super::options::Options;
 use super::process::Process;
 use super::schedules::MOVERS;
 use super::world::World;
-use crate::checker::history::{Broken, End, OpKind};
+use crate::checker::history::{End, OpKind, Violation};
 
 /// Name of the schedule.
 pub(super) const SCHEDULE: &str = "sets";
@@ -127,7 +127,7 @@ impl World {
     }
 
     /// Configures the cluster, and perhaps injects a fault.
-    pub(super) fn sets_turn(&mut self) -> Result<(), Broken> {
+    pub(super) fn sets_turn(&mut self) -> Result<(), Violation> {
         if let Some(command) = self.missing_set_configuration() {
             return self.tell_leader(Order::Command(command));
         }
@@ -144,7 +144,7 @@ impl World {
     }
 
     /// Checks the jobs of each run, if the metadata server `process` has applied entries that no other has.
-    pub(super) fn watch_sets(&mut self, process: Process) -> Result<(), Broken> {
+    pub(super) fn watch_sets(&mut self, process: Process) -> Result<(), Violation> {
         let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
             return Ok(());
         };
@@ -178,7 +178,7 @@ impl World {
     }
 
     /// Adds to the store the backup that a mover has completed, and checks that a complete set is left.
-    pub(super) fn store_set_job(&mut self, job: &MoverJob) -> Result<(), Broken> {
+    pub(super) fn store_set_job(&mut self, job: &MoverJob) -> Result<(), Violation> {
         if job.kind() != JobKind::Backup {
             return Ok(());
         }
@@ -231,7 +231,7 @@ impl World {
     }
 
     /// Checks that the last writes get into a complete set. The clocks must be correct.
-    pub(super) fn finish_sets(&mut self) -> Result<(), Broken> {
+    pub(super) fn finish_sets(&mut self) -> Result<(), Violation> {
         self.await_promise(
             "a due job runs in the end",
             WORK_BOUND,

@@ -541,7 +541,7 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
     }
     // Requests have few blocks, so the window must be tiny to cut and delay them. Exempt are the seeds that bound the
     // time of each operation, and those whose attachments have fewer write numbers than the pieces would need.
-    if !options.lonely && limits.replication.renew_after == CoreLimits::DEFAULT.replication.renew_after {
+    if !options.single_fault && limits.replication.renew_after == CoreLimits::DEFAULT.replication.renew_after {
         let mut rng = Rng::stream(options.seed, "window");
         limits.volume.window = WindowLimits {
             loud_bytes: *rng.pick(&[16 << 10, 32 << 10, 64 << 10]),

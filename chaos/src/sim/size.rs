@@ -12,7 +12,7 @@ use super::network::NetworkOptions;
 use super::options::{Options, VolumeOptions};
 use super::process::Process;
 use super::world::{SessionPhase, World};
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// Blocks that the volume holds, each in an index page of its own.
 const HELD: u64 = 600;
@@ -84,7 +84,7 @@ impl Options {
         let mut options = Options::of_seed(seed);
         (options.size, options.tiny_limits, options.model_store) = (true, true, false);
         (options.nodes, options.late_nodes, options.racks, options.clients) = (3, 0, 0, 1);
-        (options.lonely, options.loss, options.race, options.rot) = (false, false, false, false);
+        (options.single_fault, options.loss, options.race, options.rot) = (false, false, false, false);
         (options.names, options.rebuild_after) = (false, Duration::from_secs(600));
         options.faults.weights = [0; FaultKind::COUNT];
         options.network = NetworkOptions::calm(Duration::from_micros(100));
@@ -104,7 +104,7 @@ impl Options {
 
 impl World {
     /// Takes the place of the load with faults.
-    pub(super) fn load_at_size(&mut self) -> Result<(), Broken> {
+    pub(super) fn load_at_size(&mut self) -> Result<(), Violation> {
         let rng = &mut Rng::stream(self.options.seed, "size");
         let mut session = self.open(0, 0)?;
         self.write_blocks(session, 0..HELD)?;
@@ -137,7 +137,7 @@ impl World {
         fault: Fault,
         node: u8,
         blocks: std::ops::Range<u64>,
-    ) -> Result<usize, Broken> {
+    ) -> Result<usize, Violation> {
         let nodes = || (0..3).map(Process::Node);
         if matches!(fault, Fault::NodeAway | Fault::NodeAwayThenExport { .. }) {
             self.kill(Process::Node(node), false);
@@ -178,7 +178,7 @@ impl World {
     }
 
     /// Attaches the volume by reading a block, and counts what that costs.
-    fn attach_under(&mut self, fault: Fault, node: u8, block: u64) -> Result<usize, Broken> {
+    fn attach_under(&mut self, fault: Fault, node: u8, block: u64) -> Result<usize, Violation> {
         let frames = self.net.counts.frames;
         let reads = self.disks.iter().map(|disk| disk.reads);
         let reads: Vec<u64> = reads.collect();
@@ -213,7 +213,7 @@ impl World {
     }
 
     /// Starts a node that has missed [`WRITTEN`] blocks, and counts what it costs until the node is in sync.
-    fn catch_up(&mut self, session: usize, node: u8) -> Result<(), Broken> {
+    fn catch_up(&mut self, session: usize, node: u8) -> Result<(), Violation> {
         let before = self.net.counts;
         self.start(Process::Node(node))?;
         self.become_equal(session)?;
@@ -228,7 +228,7 @@ impl World {
         Ok(())
     }
 
-    fn write_blocks(&mut self, session: usize, blocks: std::ops::Range<u64>) -> Result<(), Broken> {
+    fn write_blocks(&mut self, session: usize, blocks: std::ops::Range<u64>) -> Result<(), Violation> {
         self.finish(session)?;
         for block in blocks {
             let has_room = |world: &mut World| world.sessions[session].guest.in_flight.len() < DEPTH;
@@ -240,7 +240,7 @@ impl World {
     }
 
     /// Waits until all three members are in sync and equal, and their devices have had time for a checkpoint.
-    fn become_equal(&mut self, session: usize) -> Result<(), Broken> {
+    fn become_equal(&mut self, session: usize) -> Result<(), Violation> {
         self.reach_in_time("all members become equal", |world| {
             let is_in_sync = |group: &&cairn_meta::state::model::Group| group.in_sync.len() == 3;
             let groups = world.newest_groups();
@@ -254,14 +254,14 @@ impl World {
     }
 
     /// Waits until a session is open or closed, and its operations have ended.
-    pub(super) fn finish(&mut self, session: usize) -> Result<(), Broken> {
+    pub(super) fn finish(&mut self, session: usize) -> Result<(), Violation> {
         self.reach_in_time("all operations end", |world| {
             let session = &world.sessions[session];
             matches!(session.phase, SessionPhase::Open | SessionPhase::Over) && session.guest.in_flight.is_empty()
         })
     }
 
-    fn reach_in_time(&mut self, what: &str, is_done: impl FnMut(&mut World) -> bool) -> Result<(), Broken> {
+    fn reach_in_time(&mut self, what: &str, is_done: impl FnMut(&mut World) -> bool) -> Result<(), Violation> {
         match self.run_until(STEP_BOUND, is_done)? {
             true => Ok(()),
             false => Err(self.broken("a large volume gets well", format!("it never happened that {what}"))),
@@ -269,7 +269,7 @@ impl World {
     }
 
     /// The epoch of the volume's only group.
-    fn epoch(&mut self) -> Result<u64, Broken> {
+    fn epoch(&mut self) -> Result<u64, Violation> {
         self.reach_in_time("all metadata servers run", |world| world.newest_groups().is_some())?;
         let groups = self.newest_groups().unwrap_or_default();
         Ok(groups.values().map(|group| group.epoch.0).sum())

@@ -21,11 +21,11 @@ use cairn_testkit::rng::Rng;
 
 use super::faulting::Strike;
 use super::guest::Aim;
-use super::options::Plot;
+use super::options::Scenario;
 use super::process::Process;
 use super::wire::kinds;
 use super::world::{Event, SessionPhase, World};
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// How often it is looked whether what a play waits for has come.
 const LOOK_INTERVAL: Duration = Duration::from_millis(2);
@@ -202,7 +202,7 @@ impl World {
     }
 
     /// Goes on with the play that is under way.
-    pub(super) fn go_on_playing(&mut self) -> Result<(), Broken> {
+    pub(super) fn go_on_playing(&mut self) -> Result<(), Violation> {
         let Some(mut play) = self.faulting.play.take() else {
             return Ok(());
         };
@@ -235,7 +235,7 @@ impl World {
     }
 
     /// One step. False if it can't be done, and the play ends.
-    fn act_out(&mut self, play: &mut Play, step: Step) -> Result<bool, Broken> {
+    fn act_out(&mut self, play: &mut Play, step: Step) -> Result<bool, Violation> {
         match step {
             Step::Aim(holder, load) => self.aim(play, holder, load),
             Step::Cut(holder, members, way) => self.cut(play, holder, members, way),
@@ -379,7 +379,7 @@ impl World {
         }
     }
 
-    fn next_holder(&mut self, play: &mut Play, cut: Members) -> Result<bool, Broken> {
+    fn next_holder(&mut self, play: &mut Play, cut: Members) -> Result<bool, Violation> {
         let free = self.free_clients(play.volume);
         if free.is_empty() {
             return Ok(false);
@@ -404,7 +404,7 @@ impl World {
     }
 
     /// The play is over: what it has done ends.
-    fn end_play(&mut self, mut play: Play) -> Result<(), Broken> {
+    fn end_play(&mut self, mut play: Play) -> Result<(), Violation> {
         self.note_play(format_args!("ends"));
         self.open_ways(&mut play, |_| true);
         self.let_go(&mut play);
@@ -448,12 +448,12 @@ fn steps(rng: &mut Rng) -> Vec<Step> {
 }
 
 /// The steps of a play in a seed that has only plays of one kind.
-fn steps_of(plot: Plot, rng: &mut Rng) -> Vec<Step> {
+fn steps_of(plot: Scenario, rng: &mut Rng) -> Vec<Step> {
     match plot {
-        Plot::MissedRepair => missed_repair(rng),
-        Plot::HeldWrite => held_write(rng),
-        Plot::LateWitness => late_witness(rng),
-        Plot::LostStandIn => lost_stand_in(rng),
+        Scenario::MissedRepair => missed_repair(rng),
+        Scenario::HeldWrite => held_write(rng),
+        Scenario::LateWitness => late_witness(rng),
+        Scenario::LostStandIn => lost_stand_in(rng),
     }
 }
 
@@ -716,7 +716,8 @@ mod tests {
     #[test]
     fn steps_are_about_holders_that_have_come() {
         let mut rng = Rng::new(1);
-        let plots = [Plot::HeldWrite, Plot::LateWitness, Plot::LostStandIn].map(|plot| steps_of(plot, &mut rng));
+        let plots =
+            [Scenario::HeldWrite, Scenario::LateWitness, Scenario::LostStandIn].map(|plot| steps_of(plot, &mut rng));
         for steps in (0..2000).map(|_| steps_with_strays(&mut rng)).chain(plots) {
             let mut holders = 1;
             for step in steps {

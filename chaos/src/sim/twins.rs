@@ -18,7 +18,7 @@ use super::faulting::Strike;
 use super::options::Options;
 use super::process::Process;
 use super::world::World;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// The share of seeds with a twin, of those that can have one.
 const TWINS_PERMILLE: u32 = 300;
@@ -30,7 +30,7 @@ const DOWNTIME: Duration = Duration::from_secs(9);
 impl Options {
     /// Whether a twin can run in this seed. Its original restarts, which seeds that limit their faults don't allow.
     pub(super) fn suits_twins(&self) -> bool {
-        self.has_faults() && !self.lonely && !self.rot && !self.loss && self.recoveries == 0
+        self.has_faults() && !self.single_fault && !self.rot && !self.loss && self.recoveries == 0
     }
 
     /// Whether this is one of the ordinary seeds with a twin.
@@ -107,7 +107,7 @@ impl World {
     }
 
     /// Clones the victim's host, unless the seed has had its twin or the device is not registered.
-    pub(super) fn start_twin(&mut self) -> Result<(), Broken> {
+    pub(super) fn start_twin(&mut self) -> Result<(), Violation> {
         let plan = Plan::of(&self.options);
         let id = self.setup.device(self.victim());
         let Some(state) = self.newest_state().filter(|_| self.setup.twin.is_none()) else {
@@ -155,7 +155,7 @@ impl World {
     }
 
     /// Checks that the status reports the twin, and restarts the original while the twin keeps claiming its device.
-    pub(super) fn outlast_twin(&mut self) -> Result<(), Broken> {
+    pub(super) fn outlast_twin(&mut self) -> Result<(), Violation> {
         if !self.options.twins {
             return Ok(());
         }

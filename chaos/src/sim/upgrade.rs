@@ -12,13 +12,13 @@ use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::message::{Envelope, Message};
 use cairn_testkit::rng::Rng;
 
-use super::actors::operator::Wish;
+use super::actors::operator::OperatorRequest;
 use super::actors::{Actor, Ctx, Input, Output};
 use super::faulting::Strike;
 use super::options::Options;
 use super::process::Process;
 use super::world::World;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// The share of seeds that mix levels, where each seed chooses.
 const MIXED_PERMILLE: u32 = 300;
@@ -127,7 +127,7 @@ fn may_restart(options: &Options, process: Process) -> bool {
     match process {
         Process::OldMeta(_) => false,
         Process::Node(_) if options.loss || options.rot => false,
-        _ => !options.lonely,
+        _ => !options.single_fault,
     }
 }
 
@@ -166,7 +166,7 @@ impl World {
     }
 
     /// The operator's next step.
-    pub(super) fn install_next(&mut self) -> Result<(), Broken> {
+    pub(super) fn install_next(&mut self) -> Result<(), Violation> {
         if self.levels.cluster >= Level::TEST_ONLY {
             return Ok(());
         }
@@ -175,7 +175,7 @@ impl World {
             let finish = Command::from(RaiseFeatureLevel {
                 level: Level::TEST_ONLY,
             });
-            self.deliver(Process::Operator, Input::Operator(Wish::Try(finish.into())))?;
+            self.deliver(Process::Operator, Input::Operator(OperatorRequest::Try(finish.into())))?;
         }
         let levels = &mut self.levels;
         let Some((process, level)) = levels.plan.pop() else {
@@ -212,7 +212,7 @@ impl World {
     }
 
     /// Checks the rise of the level, when the first metadata server has applied it.
-    pub(super) fn watch_level(&mut self, process: Process) -> Result<(), Broken> {
+    pub(super) fn watch_level(&mut self, process: Process) -> Result<(), Violation> {
         let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
             return Ok(());
         };

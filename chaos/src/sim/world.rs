@@ -12,7 +12,7 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 use cairn_testkit::rng::{Rng, mix};
 
-use super::actors::client::Wish;
+use super::actors::client::ClientRequest;
 use super::actors::following::Following;
 use super::actors::operator::Created;
 use super::actors::{Actor, Ctx, Input, Output};
@@ -26,7 +26,7 @@ use super::process::Process;
 use super::schedule::Schedule;
 use super::setup::Setup;
 use super::trace::Trace;
-use crate::checker::history::{Broken, History};
+use crate::checker::history::{History, Violation};
 
 /// Timers of one process that may be due at one instant of virtual time before it counts as stuck in a loop.
 const TIMERS_AT_ONCE_MAX: u32 = 10_000;
@@ -134,7 +134,7 @@ pub(super) struct Session {
 /// `step` takes the next `Event`: a network arrival, a disk completion, a timer, a guest's turn, or a fault or user
 /// action. Events for a process reach its actor as an `Input`; a frozen process queues them and a dead one drops them.
 /// The actor sends through the network and returns `Output`s, such as disk operations and results. The world turns
-/// these into new events or checks them. A violated guarantee ends the run with a `Broken`.
+/// these into new events or checks them. A violated guarantee ends the run with a `Violation`.
 ///
 /// `run` creates the world and calls `live`, whose phases advance it with `run_until`:
 /// 1. `set_up` starts the processes and creates the volumes.
@@ -273,7 +273,7 @@ impl World {
     }
 
     /// Lets the next thing happen. `Ok(false)` when nothing is to come.
-    pub(super) fn step(&mut self) -> Result<bool, Broken> {
+    pub(super) fn step(&mut self) -> Result<bool, Violation> {
         let Some(event) = self.schedule.next_event() else {
             return Ok(false);
         };
@@ -296,7 +296,7 @@ impl World {
             } => self.guest_turn(client, volume, session)?,
             Event::Close { client, volume } => {
                 if self.handles.contains_key(&(client, volume)) {
-                    self.deliver(Process::Client(client), Input::Guest(Wish::Close(volume)))?;
+                    self.deliver(Process::Client(client), Input::Guest(ClientRequest::Close(volume)))?;
                 }
             }
             Event::Nemesis(strike) => self.strike(strike)?,
@@ -365,7 +365,7 @@ impl World {
     }
 
     /// Something happens to a process: now, or when it thaws; never, if it is dead.
-    pub(super) fn deliver(&mut self, process: Process, input: Input) -> Result<(), Broken> {
+    pub(super) fn deliver(&mut self, process: Process, input: Input) -> Result<(), Violation> {
         let Some(slot) = self.slots.get_mut(&process).filter(|slot| slot.actor.is_some()) else {
             return Ok(());
         };
@@ -383,7 +383,7 @@ impl World {
         &mut self,
         process: Process,
         act: impl FnOnce(&mut Actor, &mut Ctx<'_>),
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let world = self.schedule.now();
         let slot = self.slots.get_mut(&process).expect("the caller looked it up");
         let actor = slot.actor.as_mut().expect("the caller looked it up");
@@ -441,7 +441,7 @@ impl World {
         Ok(())
     }
 
-    fn timer(&mut self, process: Process, run: u32) -> Result<(), Broken> {
+    fn timer(&mut self, process: Process, run: u32) -> Result<(), Violation> {
         let now = self.schedule.now();
         let Some(slot) = self.slots.get_mut(&process).filter(|slot| slot.run == run) else {
             return Ok(());
@@ -476,7 +476,7 @@ impl World {
     }
 
     /// A process goes on after a freeze: everything that waited for it happens at once.
-    pub(super) fn thaw(&mut self, process: Process) -> Result<(), Broken> {
+    pub(super) fn thaw(&mut self, process: Process) -> Result<(), Violation> {
         while let Some(slot) = self.slots.get_mut(&process)
             && slot.frozen == 0
             && slot.actor.is_some()
@@ -494,7 +494,7 @@ impl World {
         Ok(())
     }
 
-    fn output(&mut self, process: Process, output: Output) -> Result<(), Broken> {
+    fn output(&mut self, process: Process, output: Output) -> Result<(), Violation> {
         self.observe_reply(process, &output);
         match output {
             Output::Disk(op) => self.disk_submit(process, op),
@@ -535,7 +535,7 @@ impl World {
             Output::Crossed(words) => return Err(self.broken("no replica crosses a change of the table", words)),
             Output::NotWhole(words) => return Err(self.broken("only a whole copy serves a snapshot", words)),
             Output::NoSpace(fault) => return Err(self.broken("writes wait for room", fault)),
-            Output::Broken(words) => return Err(self.broken("components agree with each other", words)),
+            Output::Violation(words) => return Err(self.broken("components agree with each other", words)),
             Output::Opened(handle) => {
                 if let Some(session) = self.session_mut(process, handle) {
                     if session.phase == SessionPhase::Opening {
@@ -615,10 +615,10 @@ impl World {
         self.set_up
     }
 
-    pub(super) fn broken(&self, promise: &'static str, words: String) -> Broken {
-        Broken {
+    pub(super) fn broken(&self, promise: &'static str, message: String) -> Violation {
+        Violation {
             promise,
-            words,
+            message,
             at: self.now(),
             story: Vec::new(),
         }
@@ -660,7 +660,7 @@ impl World {
         self.schedule.at(begins + latency, Event::Disk { node, run, token });
     }
 
-    fn disk_done(&mut self, node: u8, run: u32, token: DiskToken) -> Result<(), Broken> {
+    fn disk_done(&mut self, node: u8, run: u32, token: DiskToken) -> Result<(), Violation> {
         let process = Process::Node(node);
         let same_run = self
             .slots
@@ -687,7 +687,7 @@ impl World {
     }
 
     /// A device that does not take what it is given is given up, and its node says so.
-    fn check_failure_is_told(&self, node: u8) -> Result<(), Broken> {
+    fn check_failure_is_told(&self, node: u8) -> Result<(), Violation> {
         let slot = self.slots.get(&Process::Node(node)).filter(|slot| slot.frozen == 0);
         let Some(Actor::Node(actor)) = slot.and_then(|slot| slot.actor.as_ref()) else {
             return Ok(());
@@ -712,7 +712,7 @@ impl World {
     // Processes.
 
     /// Starts a process; a new run of it if it ran before.
-    pub(super) fn start(&mut self, process: Process) -> Result<(), Broken> {
+    pub(super) fn start(&mut self, process: Process) -> Result<(), Violation> {
         let now = self.schedule.now();
         let run = self.slots.get(&process).map_or(0, |slot| slot.run + 1);
         let runs = self.slots.get(&process).is_some_and(|slot| slot.actor.is_some());
@@ -797,7 +797,7 @@ impl World {
     }
 
     /// The clock of a process jumps forward: what it waited for may be due.
-    pub(super) fn jump(&mut self, process: Process, span: Duration) -> Result<(), Broken> {
+    pub(super) fn jump(&mut self, process: Process, span: Duration) -> Result<(), Violation> {
         let Some(slot) = self.slots.get_mut(&process) else {
             return Ok(());
         };

@@ -1,8 +1,8 @@
 //! The simulator itself: seeds run the same twice, and a fixed set of them keeps all promises.
 
 use cairn_chaos::sim::nemesis::FaultKind;
-use cairn_chaos::sim::options::{Options, Plot};
-use cairn_chaos::sim::run::{Given, Report, StoreKind, run, run_seed, run_seed_with};
+use cairn_chaos::sim::options::{Options, Scenario};
+use cairn_chaos::sim::run::{Overrides, Report, StoreKind, run, run_seed, run_seed_with};
 use cairn_chaos::sim::trace::{Keep, first_difference};
 use cairn_chaos::sim::upgrade::Mixing;
 
@@ -15,7 +15,7 @@ fn assert_kept(report: &Report) {
             "{}\nbroken promise: {}\n{}\n{}\nreplay: chaos sim --seed {} --upgrade never --trace",
             report.options,
             broken.promise,
-            broken.words,
+            broken.message,
             broken.story.join("\n"),
             report.seed
         );
@@ -64,11 +64,11 @@ fn default_seeds_check_that_health_names_guests_with_errors_and_waits() {
 
 #[test]
 fn a_cluster_is_upgraded_goes_back_and_finishes_the_same_twice() {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Always,
-        ..Given::default()
+        ..Overrides::default()
     };
-    let run = |seed| run_seed_with(seed, given, Keep::Hash).0;
+    let run = |seed| run_seed_with(seed, overrides, Keep::Hash).0;
     let has_all = |it: &Report| {
         [
             "downgrades",
@@ -153,13 +153,13 @@ fn seeds_differ_in_what_they_choose() {
 }
 
 fn recover(seed: u64) -> Report {
-    let given = Given {
+    let overrides = Overrides {
         recover: true,
         snapshots: Some(false),
         store: Some(StoreKind::Model),
-        ..Given::default()
+        ..Overrides::default()
     };
-    let (report, _) = run_seed_with(seed, given, Keep::Hash);
+    let (report, _) = run_seed_with(seed, overrides, Keep::Hash);
     assert!(
         report.broken.is_none(),
         "chaos sim --recover --store model --seed {seed}: {:?}",
@@ -211,12 +211,12 @@ fn a_late_registration_of_an_earlier_run_marks_no_healthy_device() {
 }
 
 fn with_snapshots(seed: u64, recover: bool) -> Report {
-    let given = Given {
+    let overrides = Overrides {
         recover,
         snapshots: Some(true),
-        ..Given::default()
+        ..Overrides::default()
     };
-    let (report, _) = run_seed_with(seed, given, Keep::Hash);
+    let (report, _) = run_seed_with(seed, overrides, Keep::Hash);
     assert_kept(&report);
     report
 }
@@ -224,10 +224,10 @@ fn with_snapshots(seed: u64, recover: bool) -> Report {
 #[test]
 fn each_plot_keeps_all_promises() {
     for plot in [
-        Plot::MissedRepair,
-        Plot::HeldWrite,
-        Plot::LateWitness,
-        Plot::LostStandIn,
+        Scenario::MissedRepair,
+        Scenario::HeldWrite,
+        Scenario::LateWitness,
+        Scenario::LostStandIn,
     ] {
         for seed in SEEDS {
             assert_kept(&run(Options::with_plot(seed, plot), Keep::Hash).0);
@@ -249,11 +249,11 @@ fn overflowed_dirty_maps_do_not_make_guests_wait_for_a_faulty_node() {
 #[test]
 fn guests_are_migrated_over_vhost_user_and_the_same_twice() {
     let run = |seed| {
-        let given = Given {
+        let overrides = Overrides {
             vhost: true,
-            ..Given::default()
+            ..Overrides::default()
         };
-        let (report, _) = run_seed_with(seed, given, Keep::Hash);
+        let (report, _) = run_seed_with(seed, overrides, Keep::Hash);
         assert_kept(&report);
         report
     };
@@ -274,16 +274,16 @@ fn block_devices_meet_each_case_of_their_rules_and_the_same_twice() {
         "follower-took-by-write",
         "follower-took-at-goodbye",
     ];
-    let given = Given {
+    let overrides = Overrides {
         devices: Some(true),
-        ..Given::default()
+        ..Overrides::default()
     };
     for seed in 1..200 {
-        let (report, _) = run_seed_with(seed, given, Keep::Hash);
+        let (report, _) = run_seed_with(seed, overrides, Keep::Hash);
         assert_kept(&report);
         missing.retain(|case| !report.stats.faults.contains_key(case));
         if missing.is_empty() {
-            return assert_eq!(run_seed_with(seed, given, Keep::Hash).0.hash, report.hash);
+            return assert_eq!(run_seed_with(seed, overrides, Keep::Hash).0.hash, report.hash);
         }
     }
     panic!("never seen: {missing:?}");
@@ -427,16 +427,16 @@ fn a_rollback_of_a_volume_at_rest_does_not_tear_snapshots_of_one_instant() {
 
 #[test]
 fn a_late_mark_zero_from_an_old_connection_does_not_undo_the_mark_of_a_filled_copy() {
-    let recovering = Given {
+    let recovering = Overrides {
         recover: true,
         scans: true,
-        ..Given::default()
+        ..Overrides::default()
     };
-    let migrating = Given {
+    let migrating = Overrides {
         vhost: true,
         snapshots: Some(true),
         scans: true,
-        ..Given::default()
+        ..Overrides::default()
     };
     assert_kept(&run_seed_with(58_001_194, recovering, Keep::Hash).0);
     assert_kept(&run_seed_with(59_009_083, migrating, Keep::Hash).0);
@@ -444,11 +444,11 @@ fn a_late_mark_zero_from_an_old_connection_does_not_undo_the_mark_of_a_filled_co
 
 #[test]
 fn a_late_repair_copy_does_not_bring_back_a_write_that_a_read_has_missed() {
-    let given = Given {
+    let overrides = Overrides {
         recover: true,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(61_000_328, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(61_000_328, overrides, Keep::Hash).0);
 }
 
 #[test]
@@ -497,25 +497,25 @@ fn a_read_that_no_member_is_known_to_hold_does_not_wait_for_paced_copies() {
 }
 
 fn with_scans(seed: u64, recover: bool) {
-    let given = Given {
+    let overrides = Overrides {
         recover,
         snapshots: Some(true),
         scans: true,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(seed, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(seed, overrides, Keep::Hash).0);
 }
 
 #[test]
 fn guests_that_scan_get_what_was_written_last_and_the_same_twice() {
-    let given = Given {
+    let overrides = Overrides {
         scans: true,
-        ..Given::default()
+        ..Overrides::default()
     };
     for seed in 1..=3 {
-        let (report, _) = run_seed_with(seed, given, Keep::Hash);
+        let (report, _) = run_seed_with(seed, overrides, Keep::Hash);
         assert_kept(&report);
-        assert_eq!(run_seed_with(seed, given, Keep::Hash).0.hash, report.hash);
+        assert_eq!(run_seed_with(seed, overrides, Keep::Hash).0.hash, report.hash);
     }
 }
 
@@ -555,41 +555,41 @@ fn a_volume_far_larger_than_the_memory_of_its_devices_comes_back_at_a_bounded_co
 }
 
 fn run_without_devices(seed: u64) -> Report {
-    let given = Given {
+    let overrides = Overrides {
         compression: Some(false),
         devices: Some(false),
-        ..Given::default()
+        ..Overrides::default()
     };
-    run_seed_with(seed, given, Keep::Hash).0
+    run_seed_with(seed, overrides, Keep::Hash).0
 }
 
 fn run_hostile(seed: u64) -> Report {
-    let given = Given {
+    let overrides = Overrides {
         devices: Some(false),
         hostile: true,
-        ..Given::default()
+        ..Overrides::default()
     };
-    run_seed_with(seed, given, Keep::Hash).0
+    run_seed_with(seed, overrides, Keep::Hash).0
 }
 
 #[test]
 fn a_probe_gets_no_error_for_an_open_write_that_one_member_cannot_read() {
-    let given = Given {
+    let overrides = Overrides {
         devices: Some(true),
         hostile: true,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(80_110_060, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(80_110_060, overrides, Keep::Hash).0);
 }
 
 #[test]
 fn checkers_know_grants_and_single_replicas_while_no_metadata_server_runs() {
     for seed in [80_145_939, 80_146_008] {
-        let given = Given {
+        let overrides = Overrides {
             devices: Some(true),
-            ..Given::default()
+            ..Overrides::default()
         };
-        assert_kept(&run_seed_with(seed, given, Keep::Hash).0);
+        assert_kept(&run_seed_with(seed, overrides, Keep::Hash).0);
     }
 }
 
@@ -610,11 +610,11 @@ fn a_false_mark_of_the_future_says_nothing_of_later_snapshots() {
 
 #[test]
 fn a_replica_that_missed_its_marks_serves_older_snapshots_after_the_newest_is_deleted() {
-    let given = Given {
+    let overrides = Overrides {
         compression: Some(false),
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(17_985_830_422, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(17_985_830_422, overrides, Keep::Hash).0);
 }
 
 #[test]
@@ -642,11 +642,11 @@ fn a_single_replica_does_not_move_back_before_its_new_device_has_reported_its_sp
 }
 
 fn assert_kept_in_an_upgrade(seed: u64) {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Always,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(seed, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(seed, overrides, Keep::Hash).0);
 }
 
 #[test]
@@ -705,11 +705,11 @@ fn a_set_is_backed_up_entirely_and_a_complete_one_stays() {
 
 #[test]
 fn a_drain_that_takes_effect_late_is_ended_too() {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(90_010_910, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_010_910, overrides, Keep::Hash).0);
 }
 
 #[test]
@@ -719,47 +719,47 @@ fn a_repair_task_may_outlast_its_volume() {
 
 #[test]
 fn a_drain_of_the_only_spare_is_ended_after_a_loss() {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(90_051_077, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_051_077, overrides, Keep::Hash).0);
 }
 
 #[test]
 fn lasting_partitions_do_not_block_a_recovery() {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(90_051_207, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_051_207, overrides, Keep::Hash).0);
 }
 
 #[test]
 fn a_lost_growth_is_repeated_once_its_devices_count_as_responsive() {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(90_058_716, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_058_716, overrides, Keep::Hash).0);
 }
 
 #[test]
 fn a_node_that_is_cut_off_gets_no_repair_while_the_others_are_busy() {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(90_059_442, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_059_442, overrides, Keep::Hash).0);
 }
 
 #[test]
 fn the_twin_of_a_failed_device_is_refused_by_the_state_machine() {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(90_071_262, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_071_262, overrides, Keep::Hash).0);
 }
 
 #[test]
@@ -775,76 +775,76 @@ fn disks_grow_among_the_other_faults() {
 
 #[test]
 fn a_recovery_does_not_lower_the_quorum_of_a_holder_at_once() {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(90_086_301, given, Keep::Hash).0);
-    assert_kept(&run_seed_with(90_089_572, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_086_301, overrides, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_089_572, overrides, Keep::Hash).0);
 }
 
 #[test]
 fn an_unacknowledged_write_on_a_device_that_fails_to_read_is_lost() {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(90_086_318, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_086_318, overrides, Keep::Hash).0);
 }
 
 #[test]
 fn a_flattened_clone_keeps_its_members_at_each_attachment() {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(90_088_978, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_088_978, overrides, Keep::Hash).0);
 }
 
 #[test]
 fn two_members_of_a_group_are_drained_and_only_the_second_has_a_target() {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(90_089_723, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_089_723, overrides, Keep::Hash).0);
 }
 
 #[test]
 fn a_lower_quorum_completes_a_write_just_before_its_epoch_is_adopted() {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(90_100_085, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_100_085, overrides, Keep::Hash).0);
 }
 
 #[test]
 fn a_wait_for_the_attachment_stays_reported_while_the_guest_waits_for_replicas() {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(90_105_357, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_105_357, overrides, Keep::Hash).0);
 }
 
 #[test]
 fn a_group_that_stays_unavailable_counts_as_degraded_too() {
-    let given = Given {
+    let overrides = Overrides {
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(90_608_430, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_608_430, overrides, Keep::Hash).0);
 }
 
 /// Runs a seed as `chaos sim --compression` does.
 fn run_compressing(seed: u64) -> Report {
-    let given = Given {
+    let overrides = Overrides {
         compression: Some(true),
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    run_seed_with(seed, given, Keep::Hash).0
+    run_seed_with(seed, overrides, Keep::Hash).0
 }
 
 #[test]
@@ -864,13 +864,13 @@ fn a_holder_stops_confirming_a_quorum_that_a_recovery_has_lost() {
 
 #[test]
 fn rot_in_the_last_commit_takes_a_write_from_one_device() {
-    let given = Given {
+    let overrides = Overrides {
         compression: Some(true),
         snapshots: Some(false),
         upgrade: Mixing::Sometimes,
-        ..Given::default()
+        ..Overrides::default()
     };
-    assert_kept(&run_seed_with(90_209_230, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(90_209_230, overrides, Keep::Hash).0);
 }
 
 #[test]

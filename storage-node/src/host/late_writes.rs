@@ -157,8 +157,8 @@ impl RunningCheck {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Returns those of the checks in `wanted` that have finished since the last call, and starts the others. The caller
-    /// must leave out the checks whose outcome it has received.
+    /// Returns those of the checks in `wanted` that have finished since the last call, and starts the others. The
+    /// caller must leave out the checks whose outcome it has received.
     pub fn check_writes(&mut self, now: Time, wanted: &[WriteCheck]) -> Vec<CheckOutcome> {
         self.now = now;
         let mut finished = std::mem::take(&mut self.checks.finished);

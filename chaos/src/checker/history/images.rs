@@ -14,7 +14,7 @@ use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 use cairn_proto::time::Time;
 
-use super::{Broken, History, Op, OpKind};
+use super::{History, Op, OpKind, Violation};
 use crate::checker::linear::{self, BlockContent, BlockOp, Effect, Instant, Sectors, Verdict};
 use crate::checker::pattern::{SECTORS_PER_BLOCK, ZEROES, writer_in};
 
@@ -113,7 +113,7 @@ impl History {
     }
 
     /// A read of a snapshot has returned whole blocks, from `first` on. Fails if an earlier read returned others.
-    pub fn saw(&mut self, now: Time, id: ImageId, first: u64, bytes: &[u8]) -> Result<(), Broken> {
+    pub fn saw(&mut self, now: Time, id: ImageId, first: u64, bytes: &[u8]) -> Result<(), Violation> {
         let line = self.line_of(self.images.all[id.0].volume);
         for (block, bytes) in (first..).zip(bytes.chunks_exact(BLOCK_BYTES)) {
             let mut content = [ZEROES; SECTORS_PER_BLOCK];
@@ -219,7 +219,7 @@ impl History {
     ///
     /// Each request begins with the earliest instant that it can have. A block that rules an instant out moves it to
     /// the block's next event, because all instants between two events are alike for the block.
-    pub(super) fn check_images(&self, blocks: &Blocks) -> Result<usize, Broken> {
+    pub(super) fn check_images(&self, blocks: &Blocks) -> Result<usize, Violation> {
         let mut instants = BTreeMap::new();
         for image in &self.images.all {
             let newest = image
@@ -279,7 +279,7 @@ impl History {
         place: (VolumeId, u64),
         ops: &[BlockOp],
         instants: &mut BTreeMap<Asked, Instant>,
-    ) -> Result<bool, Broken> {
+    ) -> Result<bool, Violation> {
         let at = |instant, read| between(instant, instant, read);
         let all = self
             .images_of(place)
@@ -309,7 +309,7 @@ impl History {
     }
 
     /// A list has each block that differs, and none that nobody wrote between the two snapshots.
-    fn check_list(&self, listed: &Listed) -> Result<(), Broken> {
+    fn check_list(&self, listed: &Listed) -> Result<(), Violation> {
         let from = &self.images.all[listed.from.0];
         let to = &self.images.all[listed.to.0];
         let wrong = if listed.has_changed {
@@ -347,11 +347,11 @@ impl History {
         })
     }
 
-    fn broken(&self, promise: &'static str, at: Time, (volume, block): (VolumeId, u64), words: &str) -> Broken {
-        let words = format!("volume {volume} block {block}: {words}");
-        Broken {
+    fn broken(&self, promise: &'static str, at: Time, (volume, block): (VolumeId, u64), words: &str) -> Violation {
+        let message = format!("volume {volume} block {block}: {words}");
+        Violation {
             promise,
-            words,
+            message,
             at,
             story: self.story(volume, block),
         }

@@ -43,7 +43,7 @@ use crate::sim::wire;
 
 /// A command from the simulator to a simulated client.
 #[derive(Clone, Debug)]
-pub enum Wish {
+pub enum ClientRequest {
     /// Serve a volume.
     Open(VolumeHandle, VolumeId),
     /// The volume that is opened under this handle is for this guest.
@@ -154,7 +154,7 @@ impl ClientActor {
 
     pub(super) fn handle(&mut self, ctx: &mut Ctx<'_>, input: Input) {
         match input {
-            Input::Guest(wish) => self.wish(ctx, wish),
+            Input::Guest(request) => self.handle_request(ctx, request),
             Input::Net(Delivery::Message {
                 message: Msg::Answer { id, answer },
                 from,
@@ -207,37 +207,37 @@ impl ClientActor {
         earliest([self.core.poll_timeout(), self.caller.timeout(), report_at])
     }
 
-    fn wish(&mut self, ctx: &mut Ctx<'_>, wish: Wish) {
-        self.guests.follow(&wish);
-        match wish {
-            Wish::Open(handle, id) | Wish::Repair(handle, id) => {
-                let is_repair = matches!(wish, Wish::Repair(..));
+    fn handle_request(&mut self, ctx: &mut Ctx<'_>, request: ClientRequest) {
+        self.guests.follow(&request);
+        match request {
+            ClientRequest::Open(handle, id) | ClientRequest::Repair(handle, id) => {
+                let is_repair = matches!(request, ClientRequest::Repair(..));
                 let call = self.call(ctx, Request::Volume(id));
                 self.opening.insert(call, (handle, id, is_repair));
             }
-            Wish::OpenSnapshot(volume, description) => self.core.handle(
+            ClientRequest::OpenSnapshot(volume, description) => self.core.handle(
                 ctx.now,
                 Event::OpenVolume {
                     volume,
                     description: *description,
                 },
             ),
-            Wish::Name(volume, guest) => self.guests.named.extend([(volume, guest)]),
-            Wish::Plug(volume, plug, family) => self.guests.devices.extend([(volume, (plug, family))]),
-            Wish::Migrate(volume) => self.guests.migrating.extend([volume]),
-            Wish::Close(volume) => {
+            ClientRequest::Name(volume, guest) => self.guests.named.extend([(volume, guest)]),
+            ClientRequest::Plug(volume, plug, family) => self.guests.devices.extend([(volume, (plug, family))]),
+            ClientRequest::Migrate(volume) => self.guests.migrating.extend([volume]),
+            ClientRequest::Close(volume) => {
                 self.wanted.remove(&volume);
                 self.close(ctx, volume);
             }
-            Wish::Grown(volume, bytes) => {
+            ClientRequest::Grown(volume, bytes) => {
                 let size = ByteSize(bytes);
                 self.core.handle(ctx.now, Event::Grown { volume, size });
             }
-            Wish::Submit(volume, op, request) => self.submit(ctx, volume, op, request),
-            Wish::ServeHosts(index, id) => {
+            ClientRequest::Submit(volume, op, request) => self.submit(ctx, volume, op, request),
+            ClientRequest::ServeHosts(index, id) => {
                 self.frontend = Some(portal::Frontend::new(Portal::new(index, self.client, id), ctx.now))
             }
-            Wish::FromHost(path, message) => self.handle_host_message(ctx, path, message),
+            ClientRequest::FromHost(path, message) => self.handle_host_message(ctx, path, message),
         }
     }
 
@@ -579,9 +579,11 @@ impl ClientActor {
             }
             // A repair task may be older than the deletion of its volume.
             Some(Answer::Volume(None)) if is_repair => ctx.out.push(Output::Closed(volume)),
-            Some(Answer::Volume(None)) => ctx.out.push(Output::Broken(format!("volume {id} is unknown to meta"))),
-            _ if is_repair => self.wish(ctx, Wish::Repair(volume, id)),
-            _ => self.wish(ctx, Wish::Open(volume, id)),
+            Some(Answer::Volume(None)) => ctx
+                .out
+                .push(Output::Violation(format!("volume {id} is unknown to meta"))),
+            _ if is_repair => self.handle_request(ctx, ClientRequest::Repair(volume, id)),
+            _ => self.handle_request(ctx, ClientRequest::Open(volume, id)),
         }
     }
 

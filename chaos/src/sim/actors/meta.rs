@@ -313,7 +313,7 @@ impl MetaActor {
                     }
                     self.leader.handle_member_message(info.directory, info, ctx.now);
                     if let Err(error) = self.node.step(&bytes) {
-                        ctx.out.push(Output::Broken(format!(
+                        ctx.out.push(Output::Violation(format!(
                             "{} rejects a message of {from}: {error}",
                             ctx.me
                         )));
@@ -426,7 +426,7 @@ impl MetaActor {
                 ctx.out.push(match error {
                     NodeError::Level(_) => Output::TooOld,
                     NodeError::Command(..) => Output::Unreadable(error.to_string()),
-                    _ => Output::Broken(format!("{} has stopped: {error}", ctx.me)),
+                    _ => Output::Violation(format!("{} has stopped: {error}", ctx.me)),
                 });
                 false
             });

@@ -78,9 +78,9 @@ pub enum Input {
     /// The device has finished something.
     Disk(DiskCompletion),
     /// A guest, or who runs it, wants something of a client.
-    Guest(client::Wish),
+    Guest(client::ClientRequest),
     /// The operator is told to do something.
-    Operator(operator::Wish),
+    Operator(operator::OperatorRequest),
     /// A user gives the order with this number to a metadata server.
     Order(usize, meta::Order),
 }
@@ -153,7 +153,7 @@ pub enum Output {
     /// The leader would admit the twin; with the promise that this breaks, if any.
     TwinAdmitted(Option<&'static str>),
     /// Something that must not be.
-    Broken(String),
+    Violation(String),
 }
 
 /// A running simulated process.

@@ -442,7 +442,7 @@ impl NodeActor {
                 .as_mut()
                 .and_then(|hostile| hostile.sees(&envelope.message, |group| host.frozen(group)));
             ctx.out
-                .extend(self.tables.below_cut(*conn, envelope).map(Output::Broken));
+                .extend(self.tables.below_cut(*conn, envelope).map(Output::Violation));
             tried = match &envelope.message {
                 Message::Seal(_) => Some(envelope.message.clone()),
                 Message::ReadSnapshot(read) if self.cuts_tried.insert(read.cut) => Some(envelope.message.clone()),
@@ -545,7 +545,7 @@ impl NodeActor {
                 match action {
                     StoreAction::Disk(op) => ctx.out.push(Output::Disk(op)),
                     StoreAction::Reply(ticket, reply) => {
-                        ctx.out.push(Output::Broken(format!(
+                        ctx.out.push(Output::Violation(format!(
                             "an answer nobody asked for: {ticket:?} {reply:?}"
                         )));
                     }
@@ -981,7 +981,7 @@ impl NodeActor {
             }
             Some(Answer::Refused(refusal)) => {
                 ctx.out
-                    .push(Output::Broken(format!("{} can't register: {refusal}", ctx.me)));
+                    .push(Output::Violation(format!("{} can't register: {refusal}", ctx.me)));
             }
             _ => self.beat_at = again,
         }

@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// A command from the simulator to the simulated operator.
 #[derive(Clone, Debug)]
-pub enum Wish {
+pub enum OperatorRequest {
     /// Create these volumes, while these devices count as silent.
     Create(Vec<VolumeOptions>, Vec<DeviceId>),
     /// Let a volume have this size, while these devices count as silent.
@@ -51,11 +51,11 @@ pub struct OperatorActor {
     /// The volumes that are still to be created, the last first.
     todo: Vec<VolumeOptions>,
     unresponsive: Vec<DeviceId>,
-    /// Created for the current wish, and how many in all.
+    /// Created for the current request, and how many in all.
     created: Vec<Created>,
     count: usize,
     retry_at: Option<Time>,
-    /// The silent devices of the last wish to grow.
+    /// The silent devices of the last request to grow.
     gone: Vec<DeviceId>,
     growing: BTreeMap<u64, (VolumeId, u64)>,
     /// What is wanted of nodes, until they have it.
@@ -85,24 +85,25 @@ impl OperatorActor {
 
     pub(super) fn handle(&mut self, ctx: &mut Ctx<'_>, input: Input) {
         match input {
-            Input::Operator(Wish::Create(volumes, unresponsive)) => {
+            Input::Operator(OperatorRequest::Create(volumes, unresponsive)) => {
                 self.unresponsive = unresponsive;
                 self.todo = volumes.into_iter().rev().collect();
                 self.create(ctx);
             }
             // One step after the other: volumes never become smaller.
-            Input::Operator(Wish::Grow(id, ..)) if self.growing.values().any(|(growing, _)| *growing == id) => {}
-            Input::Operator(Wish::Grow(id, size_bytes, unresponsive)) => {
+            Input::Operator(OperatorRequest::Grow(id, ..))
+                if self.growing.values().any(|(growing, _)| *growing == id) => {}
+            Input::Operator(OperatorRequest::Grow(id, size_bytes, unresponsive)) => {
                 self.gone = unresponsive;
                 self.grow(ctx, id, size_bytes);
             }
-            Input::Operator(Wish::Try(command)) => {
+            Input::Operator(OperatorRequest::Try(command)) => {
                 let mut calls = Vec::new();
                 self.tries
                     .insert(self.caller.call(ctx.now, Request::Command(*command), &mut calls));
                 ctx.send_calls(calls);
             }
-            Input::Operator(Wish::Drain(node, drain)) => {
+            Input::Operator(OperatorRequest::Drain(node, drain)) => {
                 self.drains.insert(node, drain);
                 // Not two at once: which of them comes last would be left to chance.
                 if !self.draining.values().any(|(asked, _)| *asked == node) {
@@ -202,7 +203,7 @@ impl OperatorActor {
             }
             Some(Answer::Refused(refusal)) if refusal.code != Code::NotEnoughDevices => {
                 let words = format!("node {node} can't be drained ({asked}): {refusal}");
-                ctx.out.push(Output::Broken(words));
+                ctx.out.push(Output::Violation(words));
             }
             Some(Answer::Done { .. } | Answer::Refused(_)) if wanted == Some(asked) => {
                 self.drains.remove(&node);
@@ -227,7 +228,7 @@ impl OperatorActor {
                 }
                 Some(Answer::Refused(refusal)) => ctx
                     .out
-                    .push(Output::Broken(format!("volume {id} can't grow: {refusal}"))),
+                    .push(Output::Violation(format!("volume {id} can't grow: {refusal}"))),
                 _ => self.grow(ctx, id, size_bytes),
             }
             return;
@@ -249,14 +250,14 @@ impl OperatorActor {
                     Some((id, volume)) => self.made(ctx, id, volume),
                     None => ctx
                         .out
-                        .push(Output::Broken(format!("`{name}` is taken, and not there"))),
+                        .push(Output::Violation(format!("`{name}` is taken, and not there"))),
                 }
             }
             Some(Answer::Refused(refusal))
                 if refusal.code != Code::NotEnoughDevices && refusal.code != Code::NotReady =>
             {
                 ctx.out
-                    .push(Output::Broken(format!("a volume can't be created: {refusal}")));
+                    .push(Output::Violation(format!("a volume can't be created: {refusal}")));
             }
             _ => self.retry_at = Some(ctx.now + PAUSE),
         }

@@ -11,7 +11,7 @@ use cairn_client::repair_worker::plan::Plan;
 use cairn_proto::ids::{Generation, NodeId, VolumeId};
 use cairn_proto::time::{Time, earliest};
 
-use super::client::{ClientActor, ClientSetup, Wish};
+use super::client::{ClientActor, ClientRequest, ClientSetup};
 use super::path_checks::PathChecker;
 use super::{Ctx, Input, Output};
 use crate::sim::caller::{Caller, Ended};
@@ -143,7 +143,7 @@ impl RepairWorkerActor {
             ctx.note(format_args!("repairs volume {volume} as {handle:?}"));
             self.working.insert(handle, (volume, None));
             self.of_client(ctx, |client, ctx| {
-                client.handle(ctx, Input::Guest(Wish::Repair(handle, volume)))
+                client.handle(ctx, Input::Guest(ClientRequest::Repair(handle, volume)))
             });
         }
     }

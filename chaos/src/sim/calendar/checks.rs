@@ -13,7 +13,7 @@ use cairn_proto::units::utc;
 
 use super::oracle::Point;
 use super::{BACKUPS, DELETED_KEPT_MS, SNAPSHOTS};
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 use crate::sim::actors::Actor;
 use crate::sim::actors::mover::STORE;
 use crate::sim::process::Process;
@@ -58,7 +58,7 @@ fn last_backup(state: &State, id: VolumeId) -> Option<&BackupRecord> {
 
 impl World {
     /// Checks the new runs and deletions, if the metadata server `process` has applied entries that no other has.
-    pub(in crate::sim) fn watch_calendar(&mut self, process: Process) -> Result<(), Broken> {
+    pub(in crate::sim) fn watch_calendar(&mut self, process: Process) -> Result<(), Violation> {
         let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
             return Ok(());
         };
@@ -97,7 +97,7 @@ impl World {
         Ok(())
     }
 
-    fn check_snapshots(&mut self, id: VolumeId, before: &Volume, after: &Volume) -> Result<(), Broken> {
+    fn check_snapshots(&mut self, id: VolumeId, before: &Volume, after: &Volume) -> Result<(), Violation> {
         let last = scheduled(before).last();
         if let Some((_, new)) = scheduled(after).find(|(layer, _)| last.is_none_or(|last| last.0 < *layer)) {
             self.check_start("a snapshot", id, new.request, last.map(|(_, it)| it.taken_ms))?;
@@ -117,7 +117,13 @@ impl World {
     }
 
     /// Checks the run that `request` has started. `last_ms` is the timestamp of the schedule's previous run.
-    fn check_start(&mut self, run: &str, id: VolumeId, request: RequestId, last_ms: Option<u64>) -> Result<(), Broken> {
+    fn check_start(
+        &mut self,
+        run: &str,
+        id: VolumeId,
+        request: RequestId,
+        last_ms: Option<u64>,
+    ) -> Result<(), Violation> {
         let rules = self.calendar.rules;
         let start_ms = decided_ms(request);
         let now_ms = self.calendar_ms();
@@ -136,7 +142,7 @@ impl World {
         Err(self.broken(IN_WINDOW, message))
     }
 
-    fn check_dropped(&mut self, schedule: &str, id: VolumeId, all: &[Point], index: usize) -> Result<(), Broken> {
+    fn check_dropped(&mut self, schedule: &str, id: VolumeId, all: &[Point], index: usize) -> Result<(), Violation> {
         let rules = self.calendar.rules_of(schedule);
         let Some(reason) = rules.reason_to_keep(all, index, self.calendar_ms() + SLACK_MS) else {
             self.count_for_schedules("calendar-dropped");
@@ -150,7 +156,7 @@ impl World {
     }
 
     /// Carries out in the store a job that a mover has completed, and checks what it deletes.
-    pub(in crate::sim) fn store_job(&mut self, job: &MoverJob, lost_bytes: u64) -> Result<(), Broken> {
+    pub(in crate::sim) fn store_job(&mut self, job: &MoverJob, lost_bytes: u64) -> Result<(), Violation> {
         let id = VolumeId(job.volume_id);
         let owner = Owner {
             volume: id,
@@ -198,7 +204,7 @@ impl World {
         indexes.try_for_each(|index| self.check_dropped(BACKUPS, id, &points, index))
     }
 
-    fn check_final_expiry(&mut self, id: VolumeId) -> Result<(), Broken> {
+    fn check_final_expiry(&mut self, id: VolumeId) -> Result<(), Violation> {
         let purged_ms = self.calendar.purged_ms.get(&id).copied();
         if purged_ms.is_none_or(|ms| self.calendar_ms() + SLACK_MS < ms + DELETED_KEPT_MS) {
             let message = format!(

@@ -34,7 +34,7 @@ use super::options::Options;
 use super::process::Process;
 use super::schedules::MOVERS;
 use super::world::World;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// Name of the schedule that backs all volumes up.
 pub(super) const BACKUPS: &str = "nightly-backups";
@@ -214,7 +214,7 @@ impl World {
     }
 
     /// Goes to the next stop if it is time, lets users do one thing, and perhaps injects a fault.
-    pub(super) fn calendar_turn(&mut self) -> Result<(), Broken> {
+    pub(super) fn calendar_turn(&mut self) -> Result<(), Violation> {
         if self.now() >= self.calendar.leave_at
             && let Some(stop_ms) = self.calendar.stops.pop_front()
         {
@@ -238,7 +238,7 @@ impl World {
     }
 
     /// Creates a volume without a guest, or deletes one that has a backup.
-    fn replace_spare_volume(&mut self) -> Result<(), Broken> {
+    fn replace_spare_volume(&mut self) -> Result<(), Violation> {
         let calendar = &mut self.calendar;
         let has_guest = |id: &VolumeId| self.volumes.iter().any(|volume| volume.created.id == *id);
         let spares = Vec::from_iter(calendar.checked.1.volumes().keys().filter(|id| !has_guest(id)));
@@ -262,7 +262,7 @@ impl World {
 
     /// Visits the remaining stops without faults, and then two that are so late that all ages have passed. Checks at
     /// each that its work gets done. The clocks must be correct.
-    pub(super) fn finish_calendar(&mut self) -> Result<(), Broken> {
+    pub(super) fn finish_calendar(&mut self) -> Result<(), Violation> {
         const PROMISE: &str = "a due job runs in the end";
         let poll = Duration::from_secs(1);
         // Runs that were requested before the faults ended may still get a wrong timestamp.

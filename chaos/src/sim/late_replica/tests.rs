@@ -5,7 +5,7 @@ use cairn_proto::ids::GroupId;
 use cairn_proto::planted::Planted;
 
 use super::*;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 use crate::checker::pattern::content_of;
 use crate::sim::ending::Goal;
 use crate::sim::guest::Plan;
@@ -16,14 +16,14 @@ use crate::sim::process::Process;
 use crate::sim::trace::{Keep, Trace};
 
 /// Returns a cluster with one spare node, in which a volume was written without faults and then released.
-fn written_cluster(replicas: u8, planted: Planted) -> Result<World, Broken> {
+fn written_cluster(replicas: u8, planted: Planted) -> Result<World, Violation> {
     let mut options = Options {
         metas: 1,
         nodes: replicas + 1,
         late_nodes: 0,
         clients: 1,
         racks: 0,
-        lonely: false,
+        single_fault: false,
         rot: false,
         loss: false,
         model_store: false,
@@ -64,7 +64,7 @@ fn corrupt(world: &mut World, node: u8, group: GroupId) {
 
 /// One member goes down, the replicas of all others are corrupted, and a spare replaces it. Then the cluster loses
 /// power twice. The replaced device returns `head_start` before the others, and the whole volume is read.
-fn return_after_power_cuts(replicas: u8, head_start: Duration, planted: Planted) -> Result<(), Broken> {
+fn return_after_power_cuts(replicas: u8, head_start: Duration, planted: Planted) -> Result<(), Violation> {
     let mut world = written_cluster(replicas, planted)?;
     let group = world.group_at(0, world.options.volumes[0].regions[0].0);
     let mut members = world.in_sync_nodes(group).unwrap();
@@ -114,7 +114,7 @@ fn a_replaced_device_repairs_lost_blocks_after_the_cluster_has_lost_power() {
 }
 
 #[test]
-fn reads_fail_only_until_the_replaced_device_returns() -> Result<(), Broken> {
+fn reads_fail_only_until_the_replaced_device_returns() -> Result<(), Violation> {
     if !cairn_testkit::runs_long_tests() {
         return Ok(());
     }

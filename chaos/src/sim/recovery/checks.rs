@@ -14,7 +14,7 @@ use cairn_proto::ids::{
 use cairn_proto::limits::SECTOR_BYTES;
 use cairn_proto::volume_report::VolumeReport;
 
-use crate::checker::history::{Broken, End, Op, OpKind, OpNumber};
+use crate::checker::history::{End, Op, OpKind, OpNumber, Violation};
 use crate::sim::actors::Actor;
 use crate::sim::process::Process;
 use crate::sim::world::World;
@@ -199,7 +199,7 @@ fn end_bytes(op: &Op) -> u64 {
 
 impl World {
     /// A process has acted. If it is a metadata server, its state is noted.
-    pub(in crate::sim) fn watch_meta(&mut self, process: Process) -> Result<(), Broken> {
+    pub(in crate::sim) fn watch_meta(&mut self, process: Process) -> Result<(), Violation> {
         let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
             return Ok(());
         };
@@ -208,7 +208,7 @@ impl World {
     }
 
     /// The newest volume has an id of its own.
-    pub(in crate::sim) fn check_new_id(&self) -> Result<(), Broken> {
+    pub(in crate::sim) fn check_new_id(&self) -> Result<(), Violation> {
         match self.volumes.split_last() {
             Some((new, older)) if older.iter().any(|old| old.created.id == new.created.id) => Err(self.broken(
                 "no volume id is used twice",
@@ -226,7 +226,7 @@ impl World {
         }
     }
 
-    pub(super) fn check_listings(&mut self) -> Result<(), Broken> {
+    pub(super) fn check_listings(&mut self) -> Result<(), Violation> {
         let current = self.recoveries.incarnation();
         for node in 0..self.options.nodes {
             let Some((_, volumes)) = self.listing(node).filter(|(of, _)| *of == current) else {
@@ -271,7 +271,7 @@ impl World {
 
     /// A write of one block was just acknowledged: a quorum has the configuration under which it ended, and a size that
     /// covers it. A node that can't be asked counts as one that has them.
-    pub(in crate::sim) fn check_findable(&self, of_session: usize, number: OpNumber) -> Result<(), Broken> {
+    pub(in crate::sim) fn check_findable(&self, of_session: usize, number: OpNumber) -> Result<(), Violation> {
         let session = &self.sessions[of_session];
         let op = self.history.op(number);
         if op.kind != OpKind::Write || op.blocks().count() != 1 {
@@ -340,7 +340,7 @@ impl World {
     }
 
     /// Each served volume has its name and its settings, and room for all acknowledged writes.
-    pub(super) fn check_records(&self) -> Result<(), Broken> {
+    pub(super) fn check_records(&self) -> Result<(), Violation> {
         let lasting = |it: &Volume| {
             (
                 it.name.clone(),

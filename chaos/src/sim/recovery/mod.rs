@@ -32,7 +32,7 @@ use super::operations::DRAINING_MAX;
 use super::options::Options;
 use super::process::Process;
 use super::world::World;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 
 /// How often the operator looks at the cluster.
 const LOOK: Duration = Duration::from_millis(200);
@@ -95,7 +95,7 @@ impl Recoveries {
 
 impl World {
     /// The phase with load and faults of such a seed.
-    pub(super) fn load_with_recoveries(&mut self) -> Result<(), Broken> {
+    pub(super) fn load_with_recoveries(&mut self) -> Result<(), Violation> {
         let mut is_finished = true;
         for left in (0..self.options.recoveries).rev() {
             if is_finished {
@@ -117,7 +117,7 @@ impl World {
         self.work_up_to(1000)
     }
 
-    fn work_before_loss(&mut self) -> Result<(), Broken> {
+    fn work_before_loss(&mut self) -> Result<(), Violation> {
         self.users.is_careful = false;
         let with_users_ms = if self.options.snapshots { 2000 } else { 700 };
         self.work_up_to(with_users_ms)?;
@@ -160,7 +160,7 @@ impl World {
     }
 
     /// Makes it likely that a grant, a size or a configuration is on its way.
-    fn stir(&mut self) -> Result<(), Broken> {
+    fn stir(&mut self) -> Result<(), Violation> {
         for kind in [FaultKind::Grow, FaultKind::TakeOver, FaultKind::KillClient] {
             if self.chance(350) && (kind == FaultKind::Grow || self.options.has_faults()) {
                 self.inject(kind)?;
@@ -169,7 +169,7 @@ impl World {
         Ok(())
     }
 
-    fn create_and_grow(&mut self) -> Result<(), Broken> {
+    fn create_and_grow(&mut self) -> Result<(), Violation> {
         let count = self.options.volumes.len();
         if self.chance(600) && count < VOLUMES_MAX && count == self.volumes.len() {
             let mut volume = self.options.volumes[0].clone();
@@ -182,14 +182,14 @@ impl World {
             self.options.volumes.push(volume.clone());
             self.deliver(
                 Process::Operator,
-                Input::Operator(operator::Wish::Create(vec![volume], Vec::new())),
+                Input::Operator(operator::OperatorRequest::Create(vec![volume], Vec::new())),
             )?;
         }
         self.inject(FaultKind::Grow)
     }
 
     /// Drains that were asked for at the same time may leave too few nodes for a new volume, or for a growth.
-    pub(super) fn make_room(&mut self) -> Result<(), Broken> {
+    pub(super) fn make_room(&mut self) -> Result<(), Violation> {
         let state = self.newest_state();
         let nodes = state.into_iter().flat_map(State::nodes);
         let draining: Vec<_> = nodes
@@ -248,7 +248,7 @@ impl World {
         state
     }
 
-    fn lose_metadata(&mut self) -> Result<(), Broken> {
+    fn lose_metadata(&mut self) -> Result<(), Violation> {
         let source = self.choose_source();
         let metas = 0..self.options.metas;
         metas.clone().for_each(|index| self.kill(Process::Meta(index), true));
@@ -275,7 +275,7 @@ impl World {
         Ok(())
     }
 
-    fn start_old_servers(&mut self) -> Result<(), Broken> {
+    fn start_old_servers(&mut self) -> Result<(), Violation> {
         self.count("old-servers-return");
         (0..self.options.metas).try_for_each(|index| self.start(Process::OldMeta(index)))?;
         let others = *self.recoveries.rng.pick(&[0, 0, 400]);
@@ -317,7 +317,7 @@ impl World {
         self.newest_state().filter(has_all)
     }
 
-    fn finish_recovery(&mut self) -> Result<(), Broken> {
+    fn finish_recovery(&mut self) -> Result<(), Violation> {
         self.stir()?;
         self.wait_until("the recovery is finished", |world| {
             let Some(state) = world.state_with_all_reports() else {
@@ -352,7 +352,7 @@ impl World {
         self.check_and_grow_again()
     }
 
-    fn work_after_finish(&mut self) -> Result<(), Broken> {
+    fn work_after_finish(&mut self) -> Result<(), Violation> {
         if self.chance(200) {
             self.start_old_servers()?;
         }
@@ -362,7 +362,7 @@ impl World {
     }
 
     /// All nodes return. The operator adopts each volume, and discards the late replicas.
-    fn adopt_the_rest(&mut self) -> Result<(), Broken> {
+    fn adopt_the_rest(&mut self) -> Result<(), Violation> {
         self.switch_nodes_on();
         self.wait_until("all volumes are served", |world| {
             let Some(state) = world.state_with_all_reports().cloned() else {
@@ -395,7 +395,7 @@ impl World {
         self.check_and_grow_again()
     }
 
-    fn check_and_grow_again(&mut self) -> Result<(), Broken> {
+    fn check_and_grow_again(&mut self) -> Result<(), Violation> {
         if self.check_records().is_err() {
             // Servers that have restarted since show an old state, until one of them leads.
             self.run_until(WAIT_BOUND, |world| world.has_leader())?;
@@ -405,7 +405,7 @@ impl World {
     }
 
     /// A size that no guest has used may be lost. Guests know it all the same, so the operator sets it again.
-    fn grow_again(&mut self) -> Result<(), Broken> {
+    fn grow_again(&mut self) -> Result<(), Violation> {
         self.lost_growths()
             .into_iter()
             .try_for_each(|(id, bytes)| self.grow_to(id, bytes))
@@ -420,7 +420,7 @@ impl World {
     }
 
     /// Meta refuses a growth while too many devices drain. If guests wait for it, the operator ends the drains.
-    pub(super) fn make_room_for_lost_growths(&mut self) -> Result<(), Broken> {
+    pub(super) fn make_room_for_lost_growths(&mut self) -> Result<(), Violation> {
         if self.options.recoveries == 0 || self.lost_growths().is_empty() {
             return Ok(());
         }
@@ -453,7 +453,7 @@ impl World {
     }
 
     /// Gives a command to all metadata servers. It passes no network, so it can't arrive in a later recovery.
-    fn command(&mut self, command: Command) -> Result<(), Broken> {
+    fn command(&mut self, command: Command) -> Result<(), Violation> {
         self.note(format_args!("the operator says {command:?}"));
         let from = Process::Operator;
         let message = Msg::Call {
@@ -467,8 +467,8 @@ impl World {
     fn wait_until(
         &mut self,
         what: &str,
-        mut is_so: impl FnMut(&mut World) -> Result<bool, Broken>,
-    ) -> Result<(), Broken> {
+        mut is_so: impl FnMut(&mut World) -> Result<bool, Violation>,
+    ) -> Result<(), Violation> {
         let began = self.now();
         while !is_so(self)? {
             let waited = self.now().saturating_since(began);
@@ -490,7 +490,7 @@ impl World {
         Ok(())
     }
 
-    fn work_up_to(&mut self, most_ms: u64) -> Result<(), Broken> {
+    fn work_up_to(&mut self, most_ms: u64) -> Result<(), Violation> {
         let end = self.now() + self.recoveries.rng.span(Duration::ZERO, Duration::from_millis(most_ms));
         while self.now() < end {
             self.work(end.saturating_since(self.now()).min(LOOK))?;
@@ -499,7 +499,7 @@ impl World {
     }
 
     /// Lets guests begin a few more operations, each guest at a moment of its own.
-    fn work(&mut self, span: Duration) -> Result<(), Broken> {
+    fn work(&mut self, span: Duration) -> Result<(), Violation> {
         self.options.ops_max = self.history.ops().len() as u32 + OPS_PER_LOOK;
         for index in self.open_sessions() {
             let client = self.sessions[index].client;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use cairn_proto::tasks::Step;
 
 use super::{Turn, Users};
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 use crate::sim::faulting::Strike;
 use crate::sim::msg::Msg;
 use crate::sim::process::Process;
@@ -28,11 +28,11 @@ impl Users {
 impl World {
     /// Whether connections and holders may fail beside the seed's own faults.
     fn may_disturb(&self) -> bool {
-        self.options.has_faults() && !self.options.lonely && !self.options.loss && !self.recoveries.is_calm
+        self.options.has_faults() && !self.options.single_fault && !self.options.loss && !self.recoveries.is_calm
     }
 
     /// A message is about to reach a process.
-    pub(in crate::sim) fn before_message(&mut self, to: Process, message: &Msg) -> Result<(), Broken> {
+    pub(in crate::sim) fn before_message(&mut self, to: Process, message: &Msg) -> Result<(), Violation> {
         let task = match message {
             Msg::WithCard(_, message) => return self.before_message(to, message),
             Msg::Task(_, task) if self.busy && matches!(task.step, Step::Close { .. } | Step::Refresh) => task,
@@ -82,7 +82,7 @@ impl World {
 
     /// One client hears everything late for a while, so that holders close their heads at different times.
     pub(super) fn delay_a_client(&mut self) {
-        if self.options.has_faults() && !self.options.lonely && self.users.rng.permille(600) {
+        if self.options.has_faults() && !self.options.single_fault && self.users.rng.permille(600) {
             let client = Process::Client(self.users.rng.below(self.options.clients.into()) as u8);
             self.net.slow(client, self.users.rng.span(Duration::ZERO, LAG_MAX));
             self.later(6 * LAG_MAX, Strike::Unslow(client));
@@ -90,7 +90,7 @@ impl World {
     }
 
     /// A table or a copy stays unread on a connection that ends, and is read when later ones have come.
-    pub(super) fn strand_one(&mut self) -> Option<Result<(), Broken>> {
+    pub(super) fn strand_one(&mut self) -> Option<Result<(), Violation>> {
         self.may_disturb().then(|| {
             let kinds = if self.users.rng.permille(500) {
                 kinds::TABLES

@@ -12,7 +12,7 @@ use cairn_storage_node::store::api::ViewUsage;
 use cairn_storage_node::store::inspect::DamagedBlocks;
 
 use super::Taken;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 use crate::sim::actors::meta::Order;
 use crate::sim::ending::Goal;
 use crate::sim::inspect::{Held, Inspected};
@@ -25,7 +25,7 @@ const ALL_ENDS: &str = "work with snapshots ends once everything has healed";
 
 impl World {
     /// All orders end, and each snapshot is read.
-    pub(in crate::sim) fn finish_orders(&mut self, restores_read: u64) -> Result<(), Broken> {
+    pub(in crate::sim) fn finish_orders(&mut self, restores_read: u64) -> Result<(), Violation> {
         if !self.options.snapshots {
             return Ok(());
         }
@@ -50,7 +50,7 @@ impl World {
         self.volumes.len() as u64 + self.users.counts.get("rolled-back").unwrap_or(&0)
     }
 
-    fn await_users(&mut self) -> Result<(), Broken> {
+    fn await_users(&mut self) -> Result<(), Violation> {
         self.collect_network();
         let is_over = |world: &mut World| {
             let mut readers = world.users.readers.values();
@@ -79,7 +79,7 @@ impl World {
     }
 
     /// Whether the volumes are held, released or abandoned: a snapshot of all of them succeeds.
-    pub(in crate::sim) fn take_last_snapshot(&mut self) -> Result<(), Broken> {
+    pub(in crate::sim) fn take_last_snapshot(&mut self) -> Result<(), Violation> {
         let may_be_refused = self.options.loss || self.faulting.counts.contains_key(FaultKind::Full.name());
         if !self.options.snapshots || may_be_refused || self.users.rng.permille(600) {
             return Ok(());
@@ -94,7 +94,7 @@ impl World {
     }
 
     /// Each copy has each snapshot. Then snapshots are deleted, and their space comes back.
-    pub(in crate::sim) fn end_snapshots(&mut self) -> Result<(), Broken> {
+    pub(in crate::sim) fn end_snapshots(&mut self) -> Result<(), Violation> {
         if !self.options.snapshots {
             return Ok(());
         }
@@ -145,7 +145,7 @@ impl World {
     }
 
     /// Checks that each block of a node's device is intact and has one owner, unless the device corrupts data.
-    pub(in crate::sim) fn audit_space(&self, node: u8, opened: &mut Inspected) -> Result<(), Broken> {
+    pub(in crate::sim) fn audit_space(&self, node: u8, opened: &mut Inspected) -> Result<(), Violation> {
         if self.options.rot && node == self.victim() {
             return Ok(());
         }
@@ -159,7 +159,7 @@ impl World {
     }
 
     /// Rule V9, for writes of one block by the snapshot's holder. The gate may delay answers to named guests.
-    fn check_writes_ended(&self, taken: &Taken) -> Result<(), Broken> {
+    fn check_writes_ended(&self, taken: &Taken) -> Result<(), Violation> {
         let own = (taken.volume, Some(taken.cut.generation()));
         let mut open = self.history.open_writes_of(taken.image).filter(|_| !self.options.names);
         match open.find(|op| (op.volume, op.called_under) == own && op.blocks().count() == 1) {
@@ -172,14 +172,14 @@ impl World {
     }
 
     /// Looks at one device as it would be after a power cut now.
-    pub(super) fn probe_snapshots(&mut self) -> Result<(), Broken> {
+    pub(super) fn probe_snapshots(&mut self) -> Result<(), Violation> {
         let node = self.users.rng.below(self.options.nodes.into()) as u8;
         self.after_power_cut(node)?
             .map_or(Ok(()), |mut opened| self.read_copies(node, &mut opened))
     }
 
     /// Shows the checker each snapshot that the device would serve, member or not: a reader's configuration may be old.
-    fn read_copies(&mut self, node: u8, opened: &mut Inspected) -> Result<(), Broken> {
+    fn read_copies(&mut self, node: u8, opened: &mut Inspected) -> Result<(), Violation> {
         for snapshot in self.living() {
             let Taken {
                 volume,
@@ -209,8 +209,8 @@ impl World {
                     };
                     self.history
                         .saw(self.schedule.now(), image, block, bytes)
-                        .map_err(|broken| Broken {
-                            words: format!("node-{node} has {state:?}: {}", broken.words),
+                        .map_err(|broken| Violation {
+                            message: format!("node-{node} has {state:?}: {}", broken.message),
                             ..broken
                         })?;
                 }

@@ -13,7 +13,7 @@ use cairn_proto::limits::CHUNK_BYTES;
 use cairn_testkit::rng::Rng;
 
 use super::Taken;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 use crate::sim::actors::meta::Order;
 use crate::sim::options::{BYTES_PER_GROUP, Focus};
 use crate::sim::world::World;
@@ -34,7 +34,7 @@ const FLATTEN_BYTES_MAX: u64 = 5 * CHUNK_BYTES;
 const REST: Duration = Duration::from_millis(2500);
 
 /// One kind of user action on snapshots. Returns `None` if the action is not possible in the current state.
-type Deed = fn(&mut World) -> Option<Result<(), Broken>>;
+type Deed = fn(&mut World) -> Option<Result<(), Violation>>;
 
 /// Each deed, in how many mixed seeds of a thousand it is done at all, and its weight for each [`Focus`].
 const ALL: [(Deed, u32, [u32; 5]); 10] = [
@@ -59,7 +59,7 @@ pub(super) fn weights(focus: Focus, rng: &mut Rng) -> Vec<u32> {
 
 impl World {
     /// Does one deed, and returns the time until the next. Many follow each other closely.
-    pub(super) fn do_deed(&mut self) -> Result<Duration, Broken> {
+    pub(super) fn do_deed(&mut self) -> Result<Duration, Violation> {
         if self.users.requests.len() < ORDERS_MAX && !self.recoveries.is_calm {
             (0..DRAWS_MAX)
                 .find_map(|_| ALL[self.users.rng.weighted(&self.users.weights)].0(self))
@@ -97,7 +97,7 @@ impl World {
         (open < OPEN_MAX).then(|| self.users.rng.pick(&self.volumes).created.id)
     }
 
-    pub(super) fn take(&mut self, mut volumes: Vec<VolumeId>) -> Result<(), Broken> {
+    pub(super) fn take(&mut self, mut volumes: Vec<VolumeId>) -> Result<(), Violation> {
         volumes.retain(|id| self.record_of(*id).is_some());
         if volumes.is_empty() {
             return Ok(());
@@ -113,12 +113,12 @@ impl World {
         self.order(Order::Job(JobRequest::Snapshots { names, details }), Vec::new())
     }
 
-    fn take_one(&mut self) -> Option<Result<(), Broken>> {
+    fn take_one(&mut self) -> Option<Result<(), Violation>> {
         let volume = self.any_volume()?;
         Some(self.take(vec![volume]))
     }
 
-    fn take_several(&mut self) -> Option<Result<(), Broken>> {
+    fn take_several(&mut self) -> Option<Result<(), Violation>> {
         let first = self.any_volume().filter(|_| self.volumes.len() > 1)?;
         let all = self.volumes.iter().map(|volume| volume.created.id);
         let chosen = all.filter(|id| *id == first || self.users.rng.permille(800)).collect();
@@ -126,7 +126,7 @@ impl World {
         Some(self.take(chosen))
     }
 
-    fn take_at_rest(&mut self) -> Option<Result<(), Broken>> {
+    fn take_at_rest(&mut self) -> Option<Result<(), Violation>> {
         let volume = self.any_volume()?;
         self.users
             .resting
@@ -134,24 +134,24 @@ impl World {
         Some(self.stop_guests(volume).and_then(|()| self.take(vec![volume])))
     }
 
-    fn stop_guests(&mut self, id: VolumeId) -> Result<(), Broken> {
+    fn stop_guests(&mut self, id: VolumeId) -> Result<(), Violation> {
         let mut sessions = self.open_sessions();
         sessions.retain(|session| self.sessions[*session].volume == self.index_of(id));
         sessions.into_iter().try_for_each(|session| self.close(session))
     }
 
-    fn read_one(&mut self) -> Option<Result<(), Broken>> {
+    fn read_one(&mut self) -> Option<Result<(), Violation>> {
         let newest = self.living().pop().filter(|_| self.users.rng.permille(500));
         newest
             .or_else(|| self.any_snapshot(|_| true))
             .map(|snapshot| self.read_snapshot(snapshot))
     }
 
-    fn probe_one(&mut self) -> Option<Result<(), Broken>> {
+    fn probe_one(&mut self) -> Option<Result<(), Violation>> {
         (!self.users.taken.is_empty()).then(|| self.probe_snapshots())
     }
 
-    fn delete_one(&mut self) -> Option<Result<(), Broken>> {
+    fn delete_one(&mut self) -> Option<Result<(), Violation>> {
         let at = self.any_snapshot(|_| true)?;
         let taken = &mut self.users.taken[at];
         let may_be_lost = self.options.recoveries > 0 && !taken.is_on_devices;
@@ -170,7 +170,7 @@ impl World {
         Some(self.order(Order::Command(command.into()), Vec::new()))
     }
 
-    fn roll_back(&mut self) -> Option<Result<(), Broken>> {
+    fn roll_back(&mut self) -> Option<Result<(), Violation>> {
         let first = self
             .any_snapshot(|it| !it.may_vanish)
             .filter(|_| !self.users.is_careful)?;
@@ -212,7 +212,7 @@ impl World {
         Some(self.order(Order::Job(JobRequest::RollBack(rollback)), sources))
     }
 
-    fn clone_one(&mut self) -> Option<Result<(), Broken>> {
+    fn clone_one(&mut self) -> Option<Result<(), Violation>> {
         let is_allowed = !self.users.is_careful && self.options.volumes.len() < VOLUMES_MAX;
         let at = self.any_snapshot(|it| !it.may_vanish).filter(|_| is_allowed)?;
         // A much larger clone has other groups than its origin.
@@ -253,7 +253,7 @@ impl World {
         )
     }
 
-    fn flatten_one(&mut self) -> Option<Result<(), Broken>> {
+    fn flatten_one(&mut self) -> Option<Result<(), Violation>> {
         let fits = |id: &VolumeId| {
             let origin = self.record_of(*id).and_then(|volume| volume.history.origin);
             origin.is_some_and(|origin| origin.size_bytes <= FLATTEN_BYTES_MAX) && !self.users.flattening.contains(id)

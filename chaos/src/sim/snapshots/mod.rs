@@ -32,7 +32,7 @@ use super::options::Options;
 use super::process::Process;
 use super::world::{Event, VolumeState, World};
 use crate::checker::history::images::{Asked, ImageId};
-use crate::checker::history::{Broken, Op};
+use crate::checker::history::{Op, Violation};
 
 /// How often open orders are repeated.
 const REPEAT: Duration = Duration::from_millis(250);
@@ -195,7 +195,7 @@ impl World {
         }
     }
 
-    pub(super) fn users_turn(&mut self, turn: Turn) -> Result<(), Broken> {
+    pub(super) fn users_turn(&mut self, turn: Turn) -> Result<(), Violation> {
         let pause = match turn {
             Turn::Deed | Turn::Fault | Turn::Cut(_) if !self.busy => return Ok(()),
             Turn::Fault => return self.inject_any(),
@@ -225,7 +225,7 @@ impl World {
             .map(|(_, state)| state)
     }
 
-    fn order(&mut self, order: Order, sources: Vec<usize>) -> Result<(), Broken> {
+    fn order(&mut self, order: Order, sources: Vec<usize>) -> Result<(), Violation> {
         let number = self.users.requests.len();
         let asked = self.history.ask();
         self.trace.event(
@@ -246,7 +246,7 @@ impl World {
     }
 
     /// Gives an open order to the leader. It passes no network, so it can't arrive in a later incarnation.
-    fn give_order(&mut self, number: usize) -> Result<(), Broken> {
+    fn give_order(&mut self, number: usize) -> Result<(), Violation> {
         let request = &self.users.requests[number];
         if !request.is_open {
             return Ok(());
@@ -265,7 +265,7 @@ impl World {
     }
 
     /// The leader has answered an order. Only the refusals that faults and other users can cause are allowed.
-    pub(super) fn order_ended(&mut self, number: usize, result: Result<(), Refusal>) -> Result<(), Broken> {
+    pub(super) fn order_ended(&mut self, number: usize, result: Result<(), Refusal>) -> Result<(), Violation> {
         self.note(format_args!("order {number}: {result:?}"));
         let was_open = std::mem::take(&mut self.users.requests[number].is_open);
         let Some(refusal) = result.err().filter(|_| was_open) else {
@@ -284,7 +284,7 @@ impl World {
     }
 
     /// A rollback may undo a size that guests know, and a recovery the wish to flatten.
-    fn ask_again(&mut self, volume: usize) -> Result<(), Broken> {
+    fn ask_again(&mut self, volume: usize) -> Result<(), Violation> {
         let id = self.volumes[volume].created.id;
         let bytes = self.options.volumes[volume].bytes;
         let Some(record) = self.watched_state().and_then(|state| state.volumes().get(&id)) else {
@@ -315,7 +315,7 @@ impl World {
 
     /// A process has acted. If it is a metadata server with news, the checker hears of them at once: from now on
     /// anybody could list the snapshot, whether the answer has come or not.
-    pub(super) fn watch_snapshots(&mut self, process: Process) -> Result<(), Broken> {
+    pub(super) fn watch_snapshots(&mut self, process: Process) -> Result<(), Violation> {
         let (Process::Meta(_), Some(Actor::Meta(meta))) = (process, &self.slots[&process].actor) else {
             return Ok(());
         };
@@ -423,7 +423,7 @@ impl World {
     }
 
     /// A new clone gets guests like any volume.
-    fn note_clone(&mut self, id: VolumeId, volume: &Volume) -> Result<(), Broken> {
+    fn note_clone(&mut self, id: VolumeId, volume: &Volume) -> Result<(), Violation> {
         let is_meant = |request: &&mut Request| match &request.order {
             Order::Command(Command::Volume(VolumeCommand::CloneVolume(it))) => it.volume.name == volume.name,
             _ => false,

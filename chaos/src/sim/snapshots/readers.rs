@@ -9,9 +9,9 @@ use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use cairn_proto::units::ByteSize;
 
 use super::Users;
-use crate::checker::history::Broken;
+use crate::checker::history::Violation;
 use crate::sim::actors::Input;
-use crate::sim::actors::client::{Wish, describe_volume};
+use crate::sim::actors::client::{ClientRequest, describe_volume};
 use crate::sim::process::Process;
 use crate::sim::world::World;
 
@@ -64,7 +64,7 @@ impl World {
     }
 
     /// Lets a client read a snapshot, unless that client is dead or reads it already.
-    pub(super) fn read_snapshot(&mut self, snapshot: usize) -> Result<(), Broken> {
+    pub(super) fn read_snapshot(&mut self, snapshot: usize) -> Result<(), Violation> {
         let client = self.users.rng.below(self.options.clients.into()) as u8;
         let taken = &self.users.taken[snapshot];
         let is_busy = self
@@ -116,12 +116,12 @@ impl World {
         );
         self.deliver(
             Process::Client(client),
-            Input::Guest(Wish::OpenSnapshot(handle, description.into())),
+            Input::Guest(ClientRequest::OpenSnapshot(handle, description.into())),
         )?;
         (1..=last_op).try_for_each(|op| self.ask_snapshot(handle, OpId(op)))
     }
 
-    fn ask_snapshot(&mut self, handle: VolumeHandle, op: OpId) -> Result<(), Broken> {
+    fn ask_snapshot(&mut self, handle: VolumeHandle, op: OpId) -> Result<(), Violation> {
         let reader = &self.users.readers[&handle];
         let (blocks, older) = &reader.open[&op];
         let offset = blocks.start * BYTES;
@@ -139,7 +139,7 @@ impl World {
         };
         self.deliver(
             Process::Client(reader.client),
-            Input::Guest(Wish::Submit(handle, op, request)),
+            Input::Guest(ClientRequest::Submit(handle, op, request)),
         )
     }
 
@@ -148,7 +148,7 @@ impl World {
         handle: VolumeHandle,
         op: OpId,
         result: Result<VolumeReply, VolumeError>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let now = self.now();
         self.trace.event(
             now,
@@ -209,7 +209,7 @@ impl World {
             }
         }
         match is_last {
-            true => self.deliver(Process::Client(client), Input::Guest(Wish::Close(handle))),
+            true => self.deliver(Process::Client(client), Input::Guest(ClientRequest::Close(handle))),
             false => Ok(()),
         }
     }

@@ -13,7 +13,7 @@ use cairn_meta::state::command::{ArbitrateClaim, VolumeRef};
 use cairn_proto::guests::{ClaimTerms, Guest};
 use cairn_proto::ids::{Family, GuestName, GuestTurn, RingPosition, VolumeId};
 
-use super::Wish;
+use super::ClientRequest;
 use super::{ClientActor, Ctx, Output, entries, guest_of};
 use crate::sim::msg::{Answer, Placed, Request};
 use crate::sim::names::Named;
@@ -35,11 +35,11 @@ pub(super) struct Guests {
 
 impl Guests {
     /// Tracks which disks have a guest, as the driver does with its frontends.
-    pub(super) fn follow(&mut self, command: &Wish) {
+    pub(super) fn follow(&mut self, command: &ClientRequest) {
         match command {
-            Wish::Open(handle, id) => self.disks.insert(*handle, (*id, false)),
-            Wish::OpenSnapshot(handle, snapshot) => self.disks.insert(*handle, (snapshot.id, true)),
-            Wish::Close(handle) => self.disks.remove(handle),
+            ClientRequest::Open(handle, id) => self.disks.insert(*handle, (*id, false)),
+            ClientRequest::OpenSnapshot(handle, snapshot) => self.disks.insert(*handle, (snapshot.id, true)),
+            ClientRequest::Close(handle) => self.disks.remove(handle),
             _ => None,
         };
     }

@@ -182,7 +182,7 @@ impl ClientActor {
             }
             Some(other) => ctx
                 .out
-                .push(Output::Broken(format!("the report of {} ends as {other:?}", ctx.me))),
+                .push(Output::Violation(format!("the report of {} ends as {other:?}", ctx.me))),
             None => {}
         }
     }

@@ -1,4 +1,4 @@
-//! Limits and timeouts of a coordinator, and the switches for its planted bugs, which the checkers must detect.
+//! Limits and timeouts of a coordinator.
 
 use std::time::Duration;
 
@@ -269,62 +269,4 @@ impl Default for ReplicationLimits {
     fn default() -> ReplicationLimits {
         ReplicationLimits::DEFAULT
     }
-}
-
-macro_rules! planted {
-    ($($name:ident: $bug:ident,)*) => {
-        impl ReplicationLimits {
-            $(pub(super) fn $name(&self) -> bool {
-                self.planted.is(Planted::$bug)
-            })*
-        }
-    };
-}
-
-planted! {
-    quorum_of_open: QuorumOfOpen,
-    raised_quorum_ignored: RaisedQuorumIgnored,
-    confirmed_uncopied: ConfirmedUncopied,
-    confirmed_undescribed: ConfirmedUndescribed,
-    ack_at_one_copy: AckAtOneCopy,
-    read_from_lagging: ReadFromLagging,
-    skip_reconcile: SkipReconcile,
-    ignore_fenced: IgnoreFenced,
-    eject_without_commit: EjectWithoutCommit,
-    resync_by_highest: ResyncByHighest,
-    joiner_counted: JoinerCounted,
-    propose_before_repair: ProposeBeforeRepair,
-    unconfirmed_read: StaleReadAfterTakeOver,
-    respond_unverified: AnswerUnverified,
-    lost_too_early: LostTooEarly,
-    lost_commits_trusted: LostCommitsTrusted,
-    doubt_ignored: DoubtIgnored,
-    unacknowledged_damage_kept: UnacknowledgedDamageKept,
-    damaged_read_fails_early: DamagedReadFailsEarly,
-    newer_replica_overwritten: NewerReplicaOverwritten,
-    found_stays_lost: FoundStaysLost,
-    only_copy_swapped: OnlyCopySwapped,
-    blocked_read_waits: BlockedReadWaits,
-    blank_after_write: BlankAfterWrite,
-    stable_too_early: StableTooEarly,
-    returned_ignored: ReturnedIgnored,
-    late_repair_ignored: LateRepairIgnored,
-    no_early_io: NoEarlyIo,
-    no_write_back: NoWriteBack,
-    early_read_of_one: EarlyReadOfOne,
-    open_write_not_compared: OpenWriteNotCompared,
-    joiner_sent_stable: JoinerToldStable,
-    old_watermark_trusted: OldWatermarkTrusted,
-    full_rejoin: WholeRejoin,
-    impatient: Impatient,
-    respond_without_config: AnswerWithoutConfig,
-    write_before_describe: WriteBeforeDescribe,
-    new_group_below_cut: NewGroupBelowCut,
-    new_group_unannounced: NewGroupUnannounced,
-    reused_number: ReusedNumber,
-    late_table: LateTable,
-    early_proposal: EarlyProposal,
-    holders_of_one_layer: HoldersOfOneLayer,
-    ack_before_all_closed: AckBeforeAllClosed,
-    origin_ended_early: OriginEndedEarly,
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::{Coordinator, Timer};
 use crate::ids::{GroupIndex, Layer, Seq, Version};
+use crate::planted::Planted;
 use crate::replication::api::{Action, Outcome};
 use crate::replication::limits::HOLD_MAX;
 use crate::tasks::{Reply, Step, Task, TaskResponse};
@@ -164,7 +165,7 @@ impl Coordinator {
             Some(hold) => (Stage::Holding, hold.min(HOLD_MAX)),
             None => (Stage::Writing, self.cx.limits.attempt_timeout),
         };
-        if stage == Stage::Holding && !self.cx.limits.ack_before_all_closed() {
+        if stage == Stage::Holding && !self.cx.has_bug(Planted::AckBeforeAllClosed) {
             self.cx.held_back = Some(Vec::new());
         }
         let until = self.cx.now;
@@ -207,7 +208,7 @@ impl Coordinator {
         if let Some(attempt) = self.attempts.open
             && attempt.stage == Stage::Writing
             && self.cx.is_active()
-            && (self.unready_group(attempt.cut).is_none() || self.cx.limits.early_proposal())
+            && (self.unready_group(attempt.cut).is_none() || self.cx.has_bug(Planted::EarlyProposal))
         {
             self.enter_stage(attempt, Stage::Ready, self.cx.limits.attempt_timeout);
             self.cx.schedule_view_check();

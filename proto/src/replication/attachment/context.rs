@@ -14,6 +14,7 @@ use crate::collections::WorkQueue;
 use crate::frame::Class;
 use crate::ids::{Generation, GroupIndex};
 use crate::message::{Holder, Message};
+use crate::planted::Planted;
 use crate::replication::api::{Action, Notice, OpError, OpToken, Outcome, RequestId};
 use crate::replication::config::{Grant, VolumeSettings};
 use crate::replication::group::SlotMask;
@@ -94,6 +95,12 @@ impl Context {
     /// once it has both.
     pub(crate) fn may_inform(&self) -> bool {
         self.fenced.is_none() && matches!(self.release, Release::NotStarted | Release::Draining)
+    }
+
+    /// Returns true if a test has planted `bug`. Always false without the feature `canary`.
+    #[inline]
+    pub(crate) fn has_bug(&self, bug: Planted) -> bool {
+        self.limits.planted.is(bug)
     }
 
     /// Queues a notice for the owner to log.

@@ -8,6 +8,7 @@ use super::requests::DeviceQuery;
 use crate::descriptor::Descriptor;
 use crate::ids::TableNumber;
 use crate::message::{Describe, Message};
+use crate::planted::Planted;
 use crate::views::{StampedTable, TableStamp};
 use crate::volume_report::VolumeReport;
 
@@ -63,7 +64,7 @@ impl Coordinator {
     pub(super) fn set_descriptor(&mut self, descriptor: Box<Descriptor>) {
         let is_known = self.descriptor.as_ref() == Some(&descriptor);
         self.descriptor = Some(descriptor);
-        if is_known || self.cx.limits.write_before_describe() {
+        if is_known || self.cx.has_bug(Planted::WriteBeforeDescribe) {
             return;
         }
         for m in self.cx.members.keys() {

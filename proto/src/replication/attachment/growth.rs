@@ -7,6 +7,7 @@
 use super::Coordinator;
 use crate::ids::{GroupIndex, Seq};
 use crate::limits::GROUPS_PER_VOLUME_MAX;
+use crate::planted::Planted;
 use crate::replication::api::{OpToken, Operation, Outcome};
 use crate::replication::config::GroupConfig;
 use crate::replication::group::Group;
@@ -54,7 +55,11 @@ impl Coordinator {
         for config in new.take_while(|config| config.validation_error().is_none()) {
             let g = GroupIndex::from_index(self.groups.len());
             let mut group = Group::new(&mut self.cx, g, config);
-            if let Some(cut) = self.growth.last_cut.filter(|_| !self.cx.limits.new_group_below_cut()) {
+            if let Some(cut) = self
+                .growth
+                .last_cut
+                .filter(|_| !self.cx.has_bug(Planted::NewGroupBelowCut))
+            {
                 // New writes must get versions above the last snapshot's cut (rule G2).
                 group.continue_above(&mut self.cx, cut);
             }
@@ -89,7 +94,7 @@ impl Coordinator {
             .groups
             .keys()
             .any(|g| is_sought(g) && self.groups[g].is_described(&self.cx));
-        if is_announced || self.cx.limits.new_group_unannounced() {
+        if is_announced || self.cx.has_bug(Planted::NewGroupUnannounced) {
             self.growth.open = self.groups.len();
             self.submit_waiting();
         }

@@ -34,6 +34,7 @@ use super::limits::{CHECKED_GROUPS_MAX, ReplicationLimits};
 use crate::descriptor::Descriptor;
 use crate::ids::{DeviceId, Generation, GroupIndex};
 use crate::limits::GROUPS_PER_VOLUME_MAX;
+use crate::planted::Planted;
 use crate::table::{Key, Table};
 use crate::time::Time;
 
@@ -283,7 +284,12 @@ impl Coordinator {
 
     fn advance(&mut self, now: Time) {
         assert!(now >= self.cx.now, "time went back from {:?} to {now:?}", self.cx.now);
-        if let Some(due) = self.cx.timers.next_at().filter(|_| !self.cx.limits.impatient()) {
+        if let Some(due) = self
+            .cx
+            .timers
+            .next_at()
+            .filter(|_| !self.cx.has_bug(Planted::Impatient))
+        {
             self.cx.pauses.note(due.max(self.cx.now), now);
         }
         self.cx.now = now;
@@ -312,7 +318,7 @@ impl Coordinator {
     fn submit(&mut self, op: OpToken, operation: Operation) -> Option<GroupIndex> {
         let g = self.cx.settings.layout.group_of(operation.range().chunk());
         let is_open = g.index() < self.growth.open;
-        if self.cx.fenced.is_some() && !self.cx.limits.ignore_fenced() {
+        if self.cx.fenced.is_some() && !self.cx.has_bug(Planted::IgnoreFenced) {
             self.cx.done(op, Err(OpError::Fenced));
         } else if is_open {
             self.groups[g].submit(&mut self.cx, op, operation);
@@ -361,7 +367,7 @@ impl Coordinator {
     /// Permanently ends this client's access to the volume and fails all its operations, because the volume has been
     /// attached with the newer fencing token `seen` (rule 5).
     fn become_fenced(&mut self, seen: Generation) {
-        if self.cx.fenced.is_some() || self.cx.limits.ignore_fenced() {
+        if self.cx.fenced.is_some() || self.cx.has_bug(Planted::IgnoreFenced) {
             return;
         }
         self.release_held_acks();

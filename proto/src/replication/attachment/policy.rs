@@ -2,6 +2,7 @@
 
 use super::{Coordinator, Timer};
 use crate::ids::Revision;
+use crate::planted::Planted;
 use crate::replication::group::{Group, Step};
 use crate::replication::limits::QUORUM_CHECK_INTERVAL;
 use crate::replication::{Amendment, ReplicaPolicy, VolumeSettings};
@@ -37,7 +38,7 @@ impl Coordinator {
 
     /// Replaces the settings from the time at which the volume was opened with those of the grant (rule RC1).
     pub(super) fn start_with_policy(&mut self, policy: ReplicaPolicy) {
-        if !self.cx.limits.quorum_of_open() {
+        if !self.cx.has_bug(Planted::QuorumOfOpen) {
             self.policy.revision = policy.revision;
             self.install_policy(policy);
         }
@@ -110,7 +111,7 @@ impl Coordinator {
         self.cx.settings.quorums = policy.quorums;
         self.policy.unconfirmed = policy.needs_confirmation.then_some(policy.revision);
         if let Some(change) = &mut self.cx.settings.quorums.change
-            && self.cx.limits.raised_quorum_ignored()
+            && self.cx.limits.planted.is(Planted::RaisedQuorumIgnored)
         {
             change.highest = change.lowest;
         }
@@ -126,7 +127,9 @@ impl Coordinator {
         let is_described = has_descriptor && self.groups.values().all(|group| group.is_described(cx));
         // Rule RC3.
         let has_writes = self.groups.values().all(|group| group.has_writes_on_quorum(cx));
-        if (is_described || cx.limits.confirmed_undescribed()) && (has_writes || cx.limits.confirmed_uncopied()) {
+        if (is_described || cx.has_bug(Planted::ConfirmedUndescribed))
+            && (has_writes || cx.has_bug(Planted::ConfirmedUncopied))
+        {
             self.cx
                 .views
                 .amendment

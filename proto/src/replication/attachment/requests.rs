@@ -8,6 +8,7 @@ use super::members::MemberId;
 use crate::collections::Map;
 use crate::ids::{DeviceId, Generation, GroupIndex, TableNumber};
 use crate::message::{Failed, FailureKind, Message};
+use crate::planted::Planted;
 use crate::replication::api::RequestId;
 use crate::replication::group::{GroupQuery, ReadFailure, Slot, SlotMask};
 use crate::time::Time;
@@ -246,7 +247,7 @@ impl Coordinator {
         match failed.kind {
             FailureKind::Fenced => {
                 if let Purpose::Group(group, query) = purpose
-                    && self.cx.limits.ignore_fenced()
+                    && self.cx.has_bug(Planted::IgnoreFenced)
                 {
                     return self.groups[group].fail_alone(&mut self.cx, slot, query);
                 }

@@ -13,6 +13,7 @@ use super::{Coordinator, Timer};
 use crate::ids::{ClusterIncarnation, CommitSeq, GroupIndex, Layer, TableNumber, TableRevision, Version};
 use crate::limits::BLOCK_BYTES;
 use crate::message::{Message, Viewed, Views};
+use crate::planted::Planted;
 use crate::replication::group::ReadFailure;
 use crate::replication::limits::{VIEWS_OPEN_MAX, VIEWS_PAUSE_MAX, VIEWS_PAUSE_MIN};
 use crate::replication::lineage::{Amendment, Lineage};
@@ -100,7 +101,7 @@ impl Context {
     /// unless they were overwritten since (rule V12). Either number may also stand for the volume's current writable
     /// state.
     pub(crate) fn inherits(&self, view: Layer, layer: Layer) -> bool {
-        view == layer || (self.views.table.descends_from(view, layer) && !self.limits.holders_of_one_layer())
+        view == layer || (self.views.table.descends_from(view, layer) && !self.has_bug(Planted::HoldersOfOneLayer))
     }
 
     /// Returns the size in blocks of the snapshot that this volume was cloned from; zero if the volume has no such
@@ -136,7 +137,7 @@ impl Coordinator {
             self.start_with_policy(policy);
         }
         let table = lineage.views.table.clone();
-        if !self.cx.limits.reused_number() {
+        if !self.cx.has_bug(Planted::ReusedNumber) {
             self.attempts.forbid(lineage.views.last_number);
         }
         if lineage.views.needs_distribution {
@@ -259,7 +260,7 @@ impl Coordinator {
         let has_merged = self.cx.views.table.lacks_view_of(&old);
         self.cx.views.is_needed = true;
         self.cx.schedule_view_check();
-        if self.cx.limits.late_table() && self.cx.head() > old.head() {
+        if self.cx.has_bug(Planted::LateTable) && self.cx.head() > old.head() {
             self.cx.views.late_head = Some(old.head());
             return;
         }

@@ -12,6 +12,7 @@ use crate::frame::Class;
 use crate::ids::{ChunkIndex, Layer, Version};
 use crate::limits::BLOCKS_PER_CHUNK;
 use crate::message::{Blocks, Collect, Collected, Message};
+use crate::planted::Planted;
 use crate::replication::api::Outcome;
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
@@ -64,7 +65,7 @@ impl Group {
         }
         let from = start_of(LAYER, range);
         let behind = Cursor::after(LAYER, &range);
-        let holds = |finding: &&BlankCache| finding.next_seq == self.next_seq || cx.limits.blank_after_write();
+        let holds = |finding: &&BlankCache| finding.next_seq == self.next_seq || cx.has_bug(Planted::BlankAfterWrite);
         let finding = self.io.blank.as_ref().filter(holds);
         if finding.is_some_and(|finding| finding.blocks.start <= from && behind <= finding.blocks.end) {
             return self.end_blank(cx, read, true);

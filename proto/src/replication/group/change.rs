@@ -12,6 +12,7 @@
 
 use super::{Group, Phase, ReadFailure, Replica, Role, Slot, SlotMask, WriteState};
 use crate::ids::DeviceId;
+use crate::planted::Planted;
 use crate::replication::api::{ChangeOutcome, ConfigChange, Notice, RequestId};
 use crate::replication::attachment::context::Context;
 use crate::replication::config::GroupConfig;
@@ -60,7 +61,7 @@ impl Group {
         }
         self.abandon_change(cx);
         let Some((in_sync, joining)) = desired else { return };
-        if cx.limits.eject_without_commit() {
+        if cx.has_bug(Planted::EjectWithoutCommit) {
             return self.adopt_uncommitted(cx, in_sync, joining);
         }
         if !cx.is_meta_fresh() {
@@ -302,7 +303,7 @@ impl Group {
         self.change = None;
         self.config = config;
         self.queue_early_reads();
-        if !cx.limits.respond_without_config() {
+        if !cx.has_bug(Planted::AnswerWithoutConfig) {
             // This must come first, because removing a member below may complete writes and reads.
             self.forget_informed();
         }

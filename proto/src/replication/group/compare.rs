@@ -17,6 +17,7 @@ use crate::doubt::Doubt;
 use crate::frame::Class;
 use crate::ids::{ChunkIndex, Layer, Seq, Version};
 use crate::message::{Blocks, Collect, Collected, Message};
+use crate::planted::Planted;
 use crate::replication::api::Notice;
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
@@ -189,7 +190,7 @@ impl Group {
     /// one request may hang on a bad sector while the others succeed.
     pub(super) fn unresponsive_for(&self, cx: &Context, slot: Slot, at: Time) -> Duration {
         match cx.waited(at) {
-            waited if waited >= HANG_MAX || cx.limits.impatient() => waited,
+            waited if waited >= HANG_MAX || cx.has_bug(Planted::Impatient) => waited,
             _ => cx.waited(at.max(cx.members[self.member_at(slot)].progressed)),
         }
     }
@@ -353,7 +354,7 @@ impl Group {
         if equal.all(Replica::is_complete) {
             self.reconciled(cx, participants);
             self.ignore_missing(cx);
-        } else if cx.limits.propose_before_repair() {
+        } else if cx.has_bug(Planted::ProposeBeforeRepair) {
             self.reconsider(cx);
         }
     }
@@ -399,7 +400,7 @@ impl Group {
         let is_base = |state: &BlockState| {
             (state.version == base && !is_damaged(state)) || (base <= above && *state == BlockState::ABSENT)
         };
-        let is_lost = !states.iter().any(is_base) || (cx.limits.lost_too_early() && has_damage);
+        let is_lost = !states.iter().any(is_base) || (cx.has_bug(Planted::LostTooEarly) && has_damage);
         let having = states.iter().filter(|state| state.version == base).count();
         let had_quorum = self.in_sync.len() - having < cx.settings.quorums.seal(self.in_sync.len());
         let is_undecided = !states.iter().any(is_base) && !had_quorum && self.may_be_unacknowledged(cx, layer, base);
@@ -466,7 +467,7 @@ impl Group {
         let reconcile = self.phase.comparison().filter(|reconcile| reconcile.merged)?;
         let participants = reconcile.participants();
         let mut equal = participants.iter().map(|slot| &self.replicas[slot]);
-        let equal = equal.all(Replica::is_complete) || cx.limits.propose_before_repair();
+        let equal = equal.all(Replica::is_complete) || cx.has_bug(Planted::ProposeBeforeRepair);
         let enough = participants.len() >= self.compared_min(cx);
         (equal && enough && participants != self.in_sync && !self.has_undecided_writes(cx)).then_some(participants)
     }

@@ -3,6 +3,7 @@
 //! serving any request of our generation that was sent after the read started.
 
 use super::{Group, Slot};
+use crate::planted::Planted;
 use crate::replication::api::RequestId;
 use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::Member;
@@ -12,7 +13,7 @@ impl Group {
     /// started, so that its result may be returned. `began` is the next request id at that moment.
     pub(super) fn is_read_confirmed(&self, cx: &Context, began: RequestId) -> bool {
         let vouches = |member: &Member, _: Slot| member.confirms_generation(cx.now, began);
-        cx.limits.unconfirmed_read() || self.is_confirmed(cx, vouches)
+        cx.has_bug(Planted::StaleReadAfterTakeOver) || self.is_confirmed(cx, vouches)
     }
 
     /// Returns true if the replicas that satisfy `holds` form the quorum that a read needs to confirm that no other

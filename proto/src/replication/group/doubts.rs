@@ -4,6 +4,7 @@
 use super::{Group, Role, Slot, SlotMask};
 use crate::doubt::{Doubt, DoubtUpdate, Doubts};
 use crate::ids::{CommitSeq, Version};
+use crate::planted::Planted;
 use crate::replication::attachment::context::Context;
 use crate::units::BlockRange;
 
@@ -117,7 +118,7 @@ impl Group {
         if !own.take_response(doubts) {
             return;
         }
-        let is_reverted = doubts.has_lost_commits && !cx.limits.lost_commits_trusted();
+        let is_reverted = doubts.has_lost_commits && !cx.has_bug(Planted::LostCommitsTrusted);
         if is_reverted && !std::mem::replace(&mut own.is_reverted, true) {
             self.member_lost_commits(cx, slot);
         }
@@ -150,7 +151,7 @@ impl Group {
             // A copy to the only member came from the origin of a clone, and nobody could repair it.
             false => is_own || !others.is_empty(),
         };
-        if lacks && self.phase.is_serving() && !cx.limits.doubt_ignored() {
+        if lacks && self.phase.is_serving() && !cx.has_bug(Planted::DoubtIgnored) {
             self.mark_dirty(slot, view, doubt.range);
         }
         // The doubts are settled when the member is logged as caught up.
@@ -209,7 +210,8 @@ impl Group {
     pub(super) fn awaited_for_lost_commits(&self, cx: &Context) -> SlotMask {
         let (present, reverted) = (self.present(), self.reverted());
         let needed = cx.settings.quorums.seal(self.in_sync.len());
-        if present.len() < needed || present.minus(reverted).len() >= needed || cx.limits.lost_commits_trusted() {
+        if present.len() < needed || present.minus(reverted).len() >= needed || cx.has_bug(Planted::LostCommitsTrusted)
+        {
             return SlotMask::NONE;
         }
         // A group that has continued with a single replica keeps an older one, which may now be the newest.
@@ -228,7 +230,7 @@ impl Group {
         replica.role == Role::Joining
             && own <= replica.stable
             && !self.is_watermark_outdated(cx, target)
-            && !cx.limits.newer_replica_overwritten()
+            && !cx.has_bug(Planted::NewerReplicaOverwritten)
     }
 
     /// Stops the resync of `target`, which has writes that the group has lost. Its device records that, so that a later

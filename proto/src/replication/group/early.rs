@@ -21,6 +21,7 @@ use super::{Group, GroupQuery, Phase, Slot, SlotMask, Waiter};
 use crate::block::Content;
 use crate::frame::Class;
 use crate::message::{Blocks, Message, Read, ReadResponse};
+use crate::planted::Planted;
 use crate::replication::api::{Notice, OpToken, Operation, Outcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
@@ -117,7 +118,7 @@ impl Group {
     /// Schedules guest I/O to start no later than `at`, even if the comparison of the group's replicas has not finished
     /// by then.
     pub(super) fn serve_early_from(&mut self, cx: &mut Context, at: Time) {
-        if self.startup.early_at.is_none_or(|known| at < known) && !cx.limits.no_early_io() {
+        if self.startup.early_at.is_none_or(|known| at < known) && !cx.has_bug(Planted::NoEarlyIo) {
             self.startup.early_at = Some(at);
             cx.timers.set_if_earlier(Timer::Early(self.index), at);
         }
@@ -136,7 +137,7 @@ impl Group {
     /// that the members in `unresponsive` never respond. If not, these members get a longer timeout (rule 73).
     pub(super) fn is_awaited(&self, cx: &Context, unresponsive: SlotMask) -> bool {
         let can_write = self.is_write_quorum(&cx.settings, self.joined().minus(unresponsive));
-        self.startup.is_awaited || (self.is_busy() && !can_write) || cx.limits.impatient()
+        self.startup.is_awaited || (self.is_busy() && !can_write) || cx.has_bug(Planted::Impatient)
     }
 
     /// Records that a snapshot, rollback or snapshot reader is waiting for the group's replica comparison to finish,
@@ -368,7 +369,7 @@ impl Group {
         }
         let awaited = state.awaited;
         let responded = state.responded;
-        let needed = match cx.limits.early_read_of_one() {
+        let needed = match cx.has_bug(Planted::EarlyReadOfOne) {
             true => 1,
             false => cx.settings.quorums.seal(self.in_sync.len()),
         };
@@ -406,7 +407,7 @@ impl Group {
         let is_settled = |block: &NewestBlock| {
             (is_everybody && block.is_agreed)
                 || block.state.version.generation() == cx.holder.generation
-                || cx.limits.no_write_back()
+                || cx.has_bug(Planted::NoWriteBack)
         };
         match state.merged.content(state.range, |block| !is_settled(block)) {
             content if content.is_empty() => self.end_early(cx, read),

@@ -13,6 +13,7 @@ use crate::frame::Class;
 use crate::ids::{ChunkIndex, CommitSeq, Version};
 use crate::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX, VOLUME_BYTES_MAX};
 use crate::message::{Blocks, Collect, Collected, Copy, CopyHole, CopySource, Message};
+use crate::planted::Planted;
 use crate::replication::api::{Action, Notice};
 use crate::replication::attachment::context::Context;
 use crate::replication::lineage::{OriginBlocks, OriginRead};
@@ -180,7 +181,7 @@ impl Group {
     }
 
     fn members_to_fill(&self, cx: &Context) -> SlotMask {
-        match cx.limits.origin_ended_early() {
+        match cx.has_bug(Planted::OriginEndedEarly) {
             true => self
                 .in_sync
                 .iter()

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::compare::Comparison;
 use super::replica::{Health, RefusalStreak, SkipReason};
 use super::{Group, GroupQuery, Phase, Role, Slot, SlotMask};
+use crate::planted::Planted;
 use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::Member;
 use crate::time::Time;
@@ -189,7 +190,11 @@ impl Group {
             let moved = all.minus(self.move_source_for(cx, slot));
             // In a replica move, the old device stays while the others are too few for the quorum of the combined set
             // (rule 35).
-            let quorum_of = if cx.limits.only_copy_swapped() { moved } else { all };
+            let quorum_of = if cx.has_bug(Planted::OnlyCopySwapped) {
+                moved
+            } else {
+                all
+            };
             let can_go_on = self.joined().and(moved).len() >= cx.settings.quorums.write(quorum_of.len());
             return Some((if can_go_on { moved } else { all }, joining));
         }

@@ -18,6 +18,7 @@ use crate::frame::Class;
 use crate::ids::{Layer, Version, VolumeId};
 use crate::limits::BLOCK_BYTES;
 use crate::message::{Blocks, Collect, Collected, Message, ReadResponse};
+use crate::planted::Planted;
 use crate::replication::api::{BlockChange, OpError, OpToken, Operation, Outcome, ReadOutcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
@@ -238,11 +239,11 @@ impl Group {
             return self.query_blank(cx, read);
         }
         let is_lost = state.is_lost(cx, &self.lost);
-        if is_lost && (!self.may_find_lost() || cx.limits.lost_too_early()) {
+        if is_lost && (!self.may_find_lost() || cx.has_bug(Planted::LostTooEarly)) {
             return self.read_out_of_members(cx, read);
         }
         let mut holders = self.head_holders(cx, state.range);
-        if cx.limits.read_from_lagging() {
+        if cx.has_bug(Planted::ReadFromLagging) {
             let lagging = self.joined().and(self.in_sync).minus(holders);
             holders = if lagging.is_empty() { holders } else { lagging };
         }
@@ -372,7 +373,7 @@ impl Group {
             true => all.minus(self.joined()).minus(self.abandoned_members(cx)),
             false => SlotMask::NONE,
         };
-        let may_come = match cx.limits.damaged_read_fails_early() {
+        let may_come = match cx.has_bug(Planted::DamagedReadFailsEarly) {
             true => self.may_have_damaged_blocks(cx).and(all),
             false => self.may_have_damaged_blocks(cx),
         };
@@ -502,7 +503,7 @@ impl Group {
             && self.in_sync.iter().all(is_intact)
             // A comparison waits for the outcome of a proposed change, which would stop all I/O while meta is down.
             && self.change.is_none_or(|change| change.step == Step::Planned)
-            && !cx.limits.blocked_read_waits()
+            && !cx.has_bug(Planted::BlockedReadWaits)
     }
 
     /// Sends every read that has no request in flight to a member.
@@ -562,7 +563,7 @@ impl Group {
         if let Some(part) = &part {
             bad.retain(|i| part[*i as usize]);
         }
-        if cx.limits.respond_unverified() {
+        if cx.has_bug(Planted::AnswerUnverified) {
             bad.retain(|i| response.blocks[*i as usize].content == Content::Damaged);
         }
         // The member verified the data before sending, so it was corrupted in transit: retry, first with this member

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use super::{Group, GroupQuery, ReadFailure, Slot, SlotMask};
 use crate::frame::Class;
 use crate::message::Message;
+use crate::planted::Planted;
 use crate::replication::attachment::context::Context;
 
 /// Tracks the repair copies, sent while reconciling the replicas at startup, that may still reach their targets. If
@@ -72,7 +73,7 @@ impl Group {
     /// aborted attempt can deliver newer data than they hold. If not, the group waits for the other replicas or has the
     /// client re-attach the volume.
     pub(super) fn may_compare(&mut self, cx: &mut Context, members: SlotMask) -> bool {
-        if self.startup.repairs.are_covered_by(members) || cx.limits.late_repair_ignored() {
+        if self.startup.repairs.are_covered_by(members) || cx.has_bug(Planted::LateRepairIgnored) {
             return true;
         }
         if !cx.is_meta_fresh() {

@@ -6,6 +6,7 @@ use super::{Group, GroupQuery, Phase, Role, Slot, SlotMask, StartupState, Step};
 use crate::frame::Class;
 use crate::ids::Version;
 use crate::message::{Join, Joined, Message, ReplicaRole};
+use crate::planted::Planted;
 use crate::replication::api::Notice;
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
@@ -194,7 +195,7 @@ impl Group {
         let participants = self.members_to_compare(cx, present);
         // The planted bug must not skip a comparison requested by stalled copies, or they would request it forever.
         let is_clean = |slot| self.replicas[slot].dirty.is_empty();
-        if cx.limits.skip_reconcile() && missing.is_empty() && self.in_sync.iter().all(is_clean) {
+        if cx.has_bug(Planted::SkipReconcile) && missing.is_empty() && self.in_sync.iter().all(is_clean) {
             self.serve(cx, SlotMask::NONE);
         } else if self.may_compare(cx, participants) {
             self.start_reconcile(cx, participants);
@@ -227,7 +228,7 @@ impl Group {
     /// 11). The exception is the members `refilled`, which have lost commits. They are resynced like joining members,
     /// and not read until then (rule FD4).
     pub(super) fn serve(&mut self, cx: &mut Context, refilled: SlotMask) {
-        let skip = cx.limits.skip_reconcile();
+        let skip = cx.has_bug(Planted::SkipReconcile);
         assert!(cx.fenced.is_none(), "a fenced attachment serves nothing");
         for slot in self.in_sync.minus(refilled).iter() {
             let replica = &self.replicas[slot];

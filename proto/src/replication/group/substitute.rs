@@ -18,6 +18,7 @@
 //!    (rule 47).
 
 use super::{Group, Phase, Role, Slot, SlotMask, Step};
+use crate::planted::Planted;
 use crate::replication::api::Action;
 use crate::replication::attachment::context::Context;
 use crate::time::Time;
@@ -78,7 +79,7 @@ impl Group {
     pub(super) fn returned(&self, cx: &Context) -> SlotMask {
         let is_proposed = self.change.is_some_and(|change| change.step != Step::Planned);
         let is_over = matches!(self.phase, Phase::Serving | Phase::Fenced);
-        if is_over || is_proposed || cx.limits.returned_ignored() {
+        if is_over || is_proposed || cx.has_bug(Planted::ReturnedIgnored) {
             return SlotMask::NONE;
         }
         self.joined().and(self.ignored)

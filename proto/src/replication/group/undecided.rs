@@ -18,6 +18,7 @@ use crate::doubt::Doubt;
 use crate::ids::{ChunkIndex, Layer, Version};
 use crate::limits::FRAME_BLOCKS_MAX;
 use crate::message::ReadResponse;
+use crate::planted::Planted;
 use crate::replication::attachment::context::Context;
 use crate::replication::limits::UNDECIDED_DAMAGE_MAX;
 use crate::units::BlockRange;
@@ -104,7 +105,7 @@ impl Group {
     pub(super) fn initial_undecided(&self, cx: &Context, participants: SlotMask, above: Version) -> UndecidedWrites {
         let mut undecided = UndecidedWrites::default();
         // If no member is missing, none can bring a good copy, and the earlier content stays.
-        if self.in_sync.minus(self.present()).is_empty() || cx.limits.doubt_ignored() {
+        if self.in_sync.minus(self.present()).is_empty() || cx.has_bug(Planted::DoubtIgnored) {
             return undecided;
         }
         for slot in participants.iter() {
@@ -177,7 +178,7 @@ impl Group {
             .iter()
             .filter(|slot| doubts(*slot).has_write_above(range, Version::ZERO));
         let doubting: SlotMask = doubting.collect();
-        if doubting.is_empty() || self.has_given_up_on_others(responded) || cx.limits.doubt_ignored() {
+        if doubting.is_empty() || self.has_given_up_on_others(responded) || cx.has_bug(Planted::DoubtIgnored) {
             return true;
         }
         blocks_of(range).zip(merged.states()).all(|(block, newest)| {
@@ -211,7 +212,7 @@ impl Group {
         view == cx.head()
             && version > stable
             && (!is_own || self.io.writes.get(&version.seq().get()).is_some_and(is_open))
-            && !cx.limits.unacknowledged_damage_kept()
+            && !cx.has_bug(Planted::UnacknowledgedDamageKept)
             && cx.settings.quorums.seal(self.in_sync.len()) < self.in_sync.len()
             && self.reverted().is_empty()
             && (participants == self.in_sync || !self.has_given_up_on_others(participants))

@@ -10,6 +10,7 @@ use crate::collections::SeqMap;
 use crate::frame::Class;
 use crate::ids::{Layer, Seq, Version};
 use crate::message::{Message, Write, WriteData};
+use crate::planted::Planted;
 use crate::replication::api::{Action, Notice, OpError, OpToken, Operation, Outcome};
 use crate::replication::attachment::context::Context;
 use crate::time::Time;
@@ -191,9 +192,9 @@ impl Group {
         }
         // Choose the watermark's recipients on every send: a member that has reconnected may have lost writes since the
         // last one.
-        let (advertised, stable) = match Seq::new(seq - 1).filter(|_| cx.limits.stable_too_early()) {
+        let (advertised, stable) = match Seq::new(seq - 1).filter(|_| cx.has_bug(Planted::StableTooEarly)) {
             Some(last) => (to, Version::new(cx.holder.generation, last)),
-            None if cx.limits.joiner_sent_stable() => (to, self.stable),
+            None if cx.has_bug(Planted::JoinerToldStable) => (to, self.stable),
             None => (to.and(self.stable_members()), self.stable),
         };
         let layer = cx.views.late_head.unwrap_or(write.layer);
@@ -336,10 +337,10 @@ impl Group {
 
     /// Returns true if a write that is durable on the members in `durable` should be acknowledged (rules 12 and 64).
     fn is_durable(&self, cx: &Context, durable: SlotMask) -> bool {
-        if cx.limits.ack_at_one_copy() {
+        if cx.has_bug(Planted::AckAtOneCopy) {
             return !durable.is_empty();
         }
-        if cx.limits.joiner_counted() {
+        if cx.has_bug(Planted::JoinerCounted) {
             return durable.len() >= cx.settings.quorums.write(self.in_sync.len());
         }
         self.is_write_quorum(&cx.settings, durable.and(self.informed))
@@ -452,7 +453,7 @@ impl Group {
                 .get(&version.seq().get())
                 .is_some_and(|write| !write.acknowledged)
         };
-        version > cut && (!is_open() || cx.limits.open_write_not_compared())
+        version > cut && (!is_open() || cx.has_bug(Planted::OpenWriteNotCompared))
     }
 
     /// Logs, once, that an in-sync member has fallen behind.

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use crate::block::{BlockState, Content};
 use crate::ids::{ChunkIndex, Layer};
+use crate::planted::Planted;
 use crate::replication::api::Notice;
 use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::MemberId;
@@ -125,7 +126,7 @@ impl Group {
         let compared = self.phase.comparison().map_or(SlotMask::NONE, Comparison::participants);
         // A member that may have a lost block keeps its own version, which may be newer, so it must be compared first.
         let is_open = self.replicas.values().any(|replica| replica.may_hold_lost_blocks);
-        if !compared.contains(target) || is_open || cx.limits.found_stays_lost() {
+        if !compared.contains(target) || is_open || cx.has_bug(Planted::FoundStaysLost) {
             return;
         }
         let job = &self.replicas[target].jobs[&job];

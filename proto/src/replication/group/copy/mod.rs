@@ -16,6 +16,7 @@ use crate::doubt::Doubt;
 use crate::frame::Class;
 use crate::ids::{ChunkIndex, Layer, Version};
 use crate::message::{Blocks, Copy, CopySource, Message, Read, ReadResponse};
+use crate::planted::Planted;
 use crate::replication::api::Notice;
 use crate::replication::attachment::context::Context;
 use crate::replication::group::copy::job::CopyJob;
@@ -278,7 +279,7 @@ impl Group {
     /// undoes newer, unacknowledged writes of the volume's earlier clients. Resync copies are forbidden while some
     /// replica may still reveal newer data (rules 21 and 34), because a delayed one could overwrite that data.
     pub(crate) fn copy_source(&self, cx: &Context, target: Slot) -> CopySource {
-        if self.is_base_final() && self.replicas[target].resync && !cx.limits.resync_by_highest() {
+        if self.is_base_final() && self.replicas[target].resync && !cx.has_bug(Planted::ResyncByHighest) {
             CopySource::Resync
         } else {
             CopySource::Repair

@@ -5,6 +5,7 @@ use super::damage::blocks_of;
 use crate::block::{BlockState, Content, Cursor};
 use crate::ids::{ChunkIndex, Seq, Version};
 use crate::message::Collected;
+use crate::planted::Planted;
 use crate::replication::attachment::context::Context;
 use crate::replication::group::listing::{ListStream, Segment, has_only_known_views, is_ended, next_segment};
 use crate::replication::group::{Group, GroupQuery, Replica, Role, Slot};
@@ -114,8 +115,8 @@ impl Group {
         let is_rewritten = cx.flattens() || self.is_watermark_outdated(cx, target);
         let stable = replica.complete_through();
         let is_trusted = replica.role == Role::Joining && !replica.has_lost_commits;
-        match is_trusted && (!is_rewritten || cx.limits.old_watermark_trusted()) {
-            _ if cx.limits.full_rejoin() => Version::ZERO,
+        match is_trusted && (!is_rewritten || cx.has_bug(Planted::OldWatermarkTrusted)) {
+            _ if cx.has_bug(Planted::WholeRejoin) => Version::ZERO,
             true if replica.stable.generation() == cx.holder.generation => stable,
             // Disks that lied about flushes may have lost writes above their own watermarks before this holder could
             // notice. If an earlier holder has continued without such writes, the last of them prove it (rule FD9).
@@ -164,7 +165,7 @@ impl Group {
         let is_live = own.version.generation() == cx.holder.generation;
         let is_higher = own.version > source.version.max(compare.above).max(Version::OF_ORIGIN)
             && !is_live
-            && !cx.limits.resync_by_highest();
+            && !cx.has_bug(Planted::ResyncByHighest);
         let lacks =
             own.version < source.version && !Group::is_tracked(&self.io.writes, cx, source.version, compare.cut);
         if is_higher && is_lost {

@@ -188,6 +188,7 @@ impl ClientCore {
         volume.layer.limit(now, lineage.rates);
         let settings = volume.settings();
         let lineage = volume.feasible(lineage);
+        let seen_commits = std::mem::take(&mut volume.seen_commits);
         let mut coordinator = match Coordinator::new(settings, grant, groups, self.config.limits.replication) {
             Ok(coordinator) => coordinator.with_lineage(lineage),
             Err(why) => {
@@ -195,6 +196,7 @@ impl ClientCore {
                 return self.handle_refusal(handle, why);
             }
         };
+        coordinator.inherit_commits(seen_commits);
         let known_commits = entries.iter().map(|entry| (entry.device, entry.known_commit));
         coordinator.handle(now, replication::Event::KnownCommits(known_commits.collect()));
         coordinator.handle(now, replication::Event::Descriptor(Box::new(described.descriptor)));
@@ -324,6 +326,7 @@ impl ClientCore {
             return;
         }
         let former = (call == MetaCall::Renew).then(|| attachment.holder_state(false));
+        volume.seen_commits = attachment.coordinator.seen_commits();
         self.leave_attachment(handle);
         self.request_attach_with(handle, call, VecDeque::new(), former);
     }

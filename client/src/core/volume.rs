@@ -1,7 +1,7 @@
 //! The client core's state for one open volume: its data path, its attachment phase, and the progress of closing it.
 
 use cairn_proto::collections::Map;
-use cairn_proto::replication::{Coordinator, VolumeSettings};
+use cairn_proto::replication::{Coordinator, SeenCommits, VolumeSettings};
 use cairn_proto::time::{Time, earliest};
 
 use super::api::{AttachmentPhase, VolumeDescription, VolumeHandle, VolumeStatus};
@@ -26,6 +26,8 @@ pub(super) struct Volume {
     pub(super) round_trip: Option<RoundTrip>,
     /// Whether the volume was opened by a repair worker rather than for a guest.
     pub(super) is_repair: bool,
+    /// The commits that the previous attachment has seen of its devices, while that attachment is being renewed.
+    pub(super) seen_commits: SeenCommits,
     /// Whether all operations so far were reads that must not take write access away from another client.
     pub(super) only_probes: bool,
     /// The guest writes in flight, each with the session that submitted it. Tracked because another guest may be served
@@ -77,6 +79,7 @@ impl Volume {
             latency: Default::default(),
             round_trip: None,
             is_repair: false,
+            seen_commits: SeenCommits::default(),
             only_probes: true,
             guest_writes: Map::default(),
             guest_probes: Map::default(),

@@ -17,6 +17,7 @@ pub use api::{
     MetaQuery, MetaQueryResult, Notice, OpError, OpToken, Operation, Outcome, ReadOutcome, Renewal, RequestId,
 };
 pub use attachment::Coordinator;
+pub use attachment::members::SeenCommits;
 pub use attachment::pace::{GuestLoad, OpStats, Pace, SMALL_BLOCKS_MAX};
 pub use config::{Grant, GroupConfig, Move, Provenance, VolumeSettings};
 pub use limits::ReplicationLimits;

@@ -45,6 +45,8 @@ pub(crate) struct Context {
     /// The newer fencing token with which the volume was taken over from this client, once one has been seen.
     pub(crate) fenced: Option<Generation>,
     pub(crate) release: Release,
+    /// True if a group needs a new generation because it has dropped writes of this one (rule FD8).
+    pub(crate) is_renewal_due: bool,
     pub(crate) meta: MetaContact,
     pub(crate) pace: CopyPace,
     pub(crate) views: ViewState,
@@ -76,6 +78,7 @@ impl Context {
             touched: WorkQueue::default(),
             fenced: None,
             release: Release::NotStarted,
+            is_renewal_due: false,
             meta: MetaContact::default(),
             pace: CopyPace::default(),
             views: ViewState::default(),

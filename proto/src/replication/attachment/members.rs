@@ -23,6 +23,20 @@ use crate::replication::limits::{CUT_PAIRS_MAX, ReplicationLimits};
 use crate::table::{Key, Table};
 use crate::time::Time;
 
+/// The commits that an attachment has seen of its devices. See [`Coordinator::seen_commits`].
+#[derive(Debug, Default)]
+pub struct SeenCommits(Vec<SeenCommit>);
+
+#[derive(Debug)]
+struct SeenCommit {
+    device: DeviceId,
+    commit: CommitSeq,
+    recovered: Option<CommitSeq>,
+    is_connected: bool,
+    /// True if the device has lost commits, and has not marked all of the volume's replicas yet.
+    has_unrecorded_loss: bool,
+}
+
 /// Index of a device in the client's table of all devices that store replicas of the attached volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct MemberId(u32);
@@ -125,6 +139,9 @@ pub(crate) struct Member {
     /// Count of durable commits that the device found at startup, from its last `Hello`. A changed value shows that the
     /// device has restarted.
     pub(crate) recovered: Option<CommitSeq>,
+    /// True if the connection of the previous attachment may still be open. Its `Hello` is then reported again, and is
+    /// older than `commit`.
+    may_repeat_hello: bool,
     /// Expiry of the read lease from this device. Until then, reads need not ask the device whether another client has
     /// taken over the volume (rule 8).
     pub(crate) grant_until: Time,
@@ -169,6 +186,7 @@ impl Member {
             view_sync: ViewSync::default(),
             commit: CommitSeq(0),
             recovered: None,
+            may_repeat_hello: false,
             grant_until: Time::ZERO,
             card: None,
             can_fetch: false,
@@ -194,8 +212,9 @@ impl Member {
             Some(before) if before != recovered => recovered,
             _ => commit,
         };
+        let is_repeated = std::mem::take(&mut self.may_repeat_hello) && self.recovered == Some(recovered);
         self.recovered = Some(recovered);
-        if has < expected {
+        if has < expected && !is_repeated {
             self.commit = commit;
             return Some(expected);
         }
@@ -430,6 +449,38 @@ impl Coordinator {
     pub(super) fn handle_lost_commits(&mut self, m: MemberId) {
         for (group, slot) in self.groups_of(m) {
             self.groups[group].member_reverted(&mut self.cx, slot);
+        }
+    }
+
+    /// Returns what this attachment knows of the commits of its devices, for the attachment that renews it.
+    pub fn seen_commits(&self) -> SeenCommits {
+        let seen = self.cx.members.keys().map(|m| {
+            let member = &self.cx.members[m];
+            let mut replicas = self.groups_of(m).into_iter();
+            SeenCommit {
+                device: member.device,
+                commit: member.commit,
+                recovered: member.recovered,
+                is_connected: member.connected,
+                has_unrecorded_loss: replicas.any(|(group, slot)| self.groups[group].needs_mark(slot)),
+            }
+        });
+        SeenCommits(seen.collect())
+    }
+
+    /// Continues to check the devices against the commits that the previous attachment has seen, which may be higher
+    /// than those in the grant (rule FD3). Must be called before any device is connected.
+    pub fn inherit_commits(&mut self, seen: SeenCommits) {
+        for it in seen.0 {
+            let Some(m) = self.cx.members.find(it.device) else {
+                continue;
+            };
+            let member = &mut self.cx.members[m];
+            (member.commit, member.recovered) = (it.commit, it.recovered);
+            member.may_repeat_hello = it.is_connected;
+            if it.has_unrecorded_loss {
+                self.handle_lost_commits(m);
+            }
         }
     }
 

@@ -304,6 +304,7 @@ impl Coordinator {
         while let Some(g) = self.cx.touched.pop_first() {
             self.groups[g].catch_up(&mut self.cx);
         }
+        self.renew_after_waits();
         self.check_ready();
         self.send_meta_request();
         if std::mem::take(&mut self.cx.members.have_changed) {
@@ -311,6 +312,16 @@ impl Coordinator {
         }
         self.check_release();
         self.check_invariants(about);
+    }
+
+    /// Requests a new generation for the groups that have dropped writes, once no group would have to wait again.
+    fn renew_after_waits(&mut self) {
+        if self.cx.is_renewal_due && !self.groups.values().any(Group::is_ending_wait) {
+            self.cx.is_renewal_due = false;
+            for group in self.groups.values_mut() {
+                group.renew_if_due(&mut self.cx);
+            }
+        }
     }
 
     /// Routes an operation to the group that stores its chunk, and returns that group. If a resize has added the group

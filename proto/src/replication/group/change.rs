@@ -51,7 +51,7 @@ impl Group {
     /// Re-evaluates which configuration the group should have, and plans or abandons a change accordingly.
     pub(super) fn reconsider(&mut self, cx: &mut Context) {
         let settled = self.change.is_some_and(|change| change.step != Step::Planned);
-        if !cx.is_active() || settled || self.awaits_renewal || cx.now < self.change_paused {
+        if !cx.is_active() || settled || self.awaits_renewal || self.is_renewal_due || cx.now < self.change_paused {
             return;
         }
         let desired = self.desired_members(cx);

@@ -102,6 +102,11 @@ impl Group {
         self.replicas[slot].doubts.known_commit = Some(commit);
     }
 
+    /// Returns true if the device in `slot` has yet to record that its replica may lack acknowledged writes.
+    pub(crate) fn needs_mark(&self, slot: Slot) -> bool {
+        self.replicas[slot].doubts.needs_mark
+    }
+
     /// Handles a member whose device has reconnected with fewer commits than it had reported to this holder (rule 27).
     /// The device records that in its next `Join`, so that later holders know it too.
     pub(crate) fn member_reverted(&mut self, cx: &mut Context, slot: Slot) {

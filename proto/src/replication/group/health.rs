@@ -40,7 +40,7 @@ impl Group {
         let open = !self.io.open_writes.is_empty() || !self.io.held_reads.is_empty();
         open || few
             || self.wait.is_waiting()
-            || self.reads_blocked_by_damage().next().is_some()
+            || (self.io.reads_wait && self.reads_blocked_by_damage().next().is_some())
             || self.flatten.is_busy()
             || self.has_surplus(cx)
             || self.config.moving.is_some()

@@ -114,6 +114,8 @@ pub(crate) struct Group {
     /// True if the client must re-attach the volume before it can use this group again, because a recovery of the
     /// cluster metadata has changed the group's configuration (rule 66).
     awaits_renewal: bool,
+    /// True if the group will need that as soon as the other groups have acted on the ends of their waits (rule FD8).
+    is_renewal_due: bool,
     change: Option<Change>,
     /// Time before which no configuration change is planned, because meta rejected the last one.
     change_paused: Time,
@@ -165,6 +167,7 @@ impl Group {
             informed: SlotMask::NONE,
             informing: SlotMask::NONE,
             awaits_renewal: false,
+            is_renewal_due: false,
             change: None,
             change_paused: Time::ZERO,
             phase: Phase::Sealing,

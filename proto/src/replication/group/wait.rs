@@ -107,10 +107,23 @@ impl Group {
         })
     }
 
-    /// Has the client attach the volume again before a device rejoins that may have writes of this generation which the
-    /// group has dropped. Its resync would take them for new writes, and keep them (rule 21).
+    /// Stops membership changes until the client has attached the volume again, if a device may have writes of this
+    /// generation which the group has dropped. Its resync would take them for new writes, and keep them (rule 21).
     pub(super) fn renew_after_dropped_writes(&mut self, cx: &mut Context) {
         if std::mem::take(&mut self.startup.may_have_dropped_own_writes) {
+            (self.is_renewal_due, cx.is_renewal_due) = (true, true);
+        }
+    }
+
+    /// Returns true if a wait has been ended, and the group has yet to eject the awaited member. The end counts only for
+    /// this generation, so the group would wait again after a renewal.
+    pub(crate) fn is_ending_wait(&self) -> bool {
+        !self.startup.given_up.and(self.in_sync).is_empty()
+    }
+
+    /// Requests the renewal that this group needs after a wait, if any.
+    pub(crate) fn renew_if_due(&mut self, cx: &mut Context) {
+        if std::mem::take(&mut self.is_renewal_due) {
             self.await_renewal(cx);
         }
     }

@@ -11,6 +11,7 @@ use crate::ids::{ChunkIndex, CommitSeq, GroupIndex, Layer};
 use crate::message::Message;
 use crate::planted::{BUILT_IN, Planted};
 use crate::replication::{Event, GroupPhase, ReplicationLimits, WaitCause};
+use crate::units::BlockRange;
 
 const A: usize = 0;
 const B: usize = 1;
@@ -156,6 +157,51 @@ fn holder_that_sees_lost_commits_records_them_for_later_holders() {
     assert!(!read_ends(&mut world, h, BLOCK));
     come_back(&mut world, h, B);
     check_healed(&mut world, h);
+}
+
+#[test]
+fn renewed_attachment_checks_the_commits_that_its_predecessor_has_seen() {
+    for is_loss_seen in [false, true] {
+        let mut world = written(Planted::Nothing);
+        world.disconnect(0, C);
+        let image = (world.devices[A].blocks.clone(), world.devices[A].commit);
+        write(&mut world, 0, BLOCK, 1);
+        [A, B].into_iter().for_each(|d| world.crash(d));
+        (world.devices[A].blocks, world.devices[A].commit) = image;
+        world.restart(A);
+        if is_loss_seen {
+            world.connect(0, A);
+        }
+        let h = world.renew(0);
+        [A, C].into_iter().for_each(|d| world.connect(h, d));
+        assert!(!read_ends(&mut world, h, BLOCK), "{is_loss_seen}");
+        come_back(&mut world, h, B);
+        check_healed(&mut world, h);
+    }
+}
+
+#[test]
+fn renewal_after_an_accepted_loss_waits_until_each_group_has_ejected_the_member() {
+    let mut world = written(Planted::Nothing);
+    // The second group has more to compare, so the first one is the first to eject b.
+    for block in (0..400).step_by(2) {
+        let range = BlockRange::new(ChunkIndex(1), block, 1).unwrap();
+        assert!(world.submit(0, range, true));
+        world.run_until("written", |world| world.is_idle(0));
+    }
+    world.abandon(0);
+    world.crash(B);
+    world.devices[A].mark_lost_commits();
+    let h = attach(&mut world);
+    write(&mut world, h, BLOCK, 1);
+    world.run_until("all wait", |world| world.status(h).iter().all(|it| it.wait.is_some()));
+    for (status, index) in world.status(h).into_iter().zip(0..) {
+        let (group, number) = (GroupIndex(index), status.wait.unwrap().number);
+        world.tell(h, Event::WaitEnded { group, number });
+    }
+    world.run_until("a renewal is wanted", |world| world.renewals > 0);
+    let b = world.devices[B].id;
+    assert!(world.meta.configs.iter().all(|config| !config.in_sync.contains(&b)));
 }
 
 #[test]

@@ -178,6 +178,15 @@ impl World {
         self.holders.len() - 1
     }
 
+    /// Replaces a holder with one of the next generation, which inherits what a client carries across a renewal.
+    pub(super) fn renew(&mut self, former: usize) -> usize {
+        let seen = self.holders[former].coordinator.seen_commits();
+        self.abandon(former);
+        let h = self.attach();
+        self.holders[h].coordinator.inherit_commits(seen);
+        h
+    }
+
     pub(super) fn status(&self, h: usize) -> Vec<GroupStatus> {
         self.holders[h].coordinator.status()
     }

@@ -708,6 +708,8 @@ pub const DEFERRED_ACCEPTANCE_MS: u64 = 600_000;
 pub const WRITE_CHECKS_MAX: usize = 64;
 /// Maximum number of records of saved writes for one group. The oldest is dropped; its event and its files remain.
 pub const SALVAGES_PER_GROUP_MAX: usize = 4;
+/// Maximum number of replicas of one group that are kept because they have writes which the group has lost.
+pub const KEPT_REPLICAS_PER_GROUP_MAX: usize = 2;
 /// Maximum number of block ranges that an event or a message names.
 pub const NAMED_RANGES_MAX: usize = 4;
 /// Minimum interval between two batches of cluster events about guests whose I/O is blocked.

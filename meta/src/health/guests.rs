@@ -60,7 +60,8 @@ pub(super) fn check(cluster: &ClusterView<'_>, access: &Access, waits: &[GuestWa
     problems.extend(waiting(cluster, waits, &mut notices));
     problems.extend(missing_writes(cluster, access, &mut notices));
     problems.extend(exports_down(cluster, access, &mut notices));
-    for (id, problem) in super::targets::check(cluster, access) {
+    let late_writes = super::volumes::with_late_writes(cluster, access);
+    for (id, problem) in super::targets::check(cluster, access).into_iter().chain(late_writes) {
         match &cluster.state.volumes()[&id].tenant {
             tenant if cluster.state.runs_own_exports(tenant) => notices.add(tenant, || problem.message),
             _ => problems.push(problem),

@@ -200,7 +200,6 @@ fn survey(cluster: &ClusterView<'_>, access: &Access) -> ClusterStatus {
     problems.extend(space::misplaced(cluster, access));
     problems.extend(volumes::failing_schedules(cluster, access));
     problems.extend(volumes::unfinished(cluster, access));
-    problems.extend(volumes::with_late_writes(cluster, access));
     problems.extend(few_replicas::check(cluster, access));
     problems.extend(backups::check(cluster, access));
     problems.extend(mirrors::check(cluster, access));

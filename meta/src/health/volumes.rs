@@ -238,7 +238,7 @@ pub(super) fn blocked_clones(
 
 /// Returns a problem for each volume with discarded writes that a device has brought back (rule FD11). Covers only
 /// volumes that the caller may see.
-pub(super) fn with_late_writes(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem> {
+pub(super) fn with_late_writes(cluster: &ClusterView<'_>, access: &Access) -> Vec<(VolumeId, Problem)> {
     let volumes = late_writes::volumes(cluster.state).into_iter();
     let problems = volumes
         .filter(|id| cluster.may_access(access, Rpc::GetVolume, *id))
@@ -252,9 +252,8 @@ pub(super) fn with_late_writes(cluster: &ClusterView<'_>, access: &Access) -> Ve
                 _ => format!(" (`cairn volume show {name}` lists more)"),
             };
             let message = format!("{}{more}. {}", all[0].message, all[0].remedy);
-            Problem::new(ProblemCode::NewerReplica, message)
-                .about(name)
-                .with_extent(all.len() as u64)
+            let problem = Problem::new(ProblemCode::NewerReplica, message).about(name);
+            (id, problem.with_extent(all.len() as u64))
         });
     problems.take(UNHEALTHY_MAX).collect()
 }

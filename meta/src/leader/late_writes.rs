@@ -119,14 +119,31 @@ pub(crate) fn volumes(state: &State) -> BTreeSet<VolumeId> {
     let groups = failed.map(|((_, id), _)| id).chain(state.salvaged_writes().keys());
     groups
         .map(|id| id.volume)
+        .chain(state.kept_replicas().map(|(id, ..)| id.volume))
         .filter(|id| state.volumes().contains_key(id))
         .collect()
 }
 
-/// Describes the failing checks of `volume`, which must exist, and then its writes that were saved.
+/// Describes the kept replicas and the failing checks of `volume`, which must exist, and then its writes that were saved.
 pub fn of_volume(state: &State, volume: VolumeId) -> Vec<LateWrites> {
     let name = state.volumes()[&volume].display_name();
     let accept = format!("`cairn volume adopt {name} --accept-loss`");
+    let kept = state.kept_replicas().filter(|(group, ..)| group.volume == volume);
+    let kept = kept.map(|(group, device, id)| {
+        let on = state.describe_device(&device);
+        LateWrites {
+            id,
+            group: group.index.0.into(),
+            device: device.uuid.to_string(),
+            directory: String::new(),
+            error: String::new(),
+            message: format!(
+                "volume `{name}` serves older data: only {on} has acknowledged writes that the other replicas have lost"
+            ),
+            remedy: format!("Its replica is kept. Check the guest's data, then run {accept}"),
+            at_stake: format!("group {}: the newer data on {on} is erased", group.index),
+        }
+    });
     let checks = state.write_checks().iter();
     let failed = checks.filter(|((_, id), check)| id.volume == volume && !check.error.is_empty());
     let failed = failed.map(|((device, id), check)| {
@@ -147,25 +164,33 @@ pub fn of_volume(state: &State, volume: VolumeId) -> Vec<LateWrites> {
         }
     });
     let salvages = state.salvaged_writes().range(groups_of(volume));
-    let saved = salvages.flat_map(|(id, all)| all.iter().map(move |it| (id, it))).map(|(id, salvage)| {
-        let (on, ranges) = (state.describe_device(&salvage.device), &salvage.ranges);
-        let directory = &salvage.directory;
-        LateWrites {
-            id: salvage.id,
-            group: id.index.0.into(),
-            device: salvage.device.uuid.to_string(),
-            directory: directory.clone(),
-            error: String::new(),
-            message: format!(
-                "{on} has returned with writes that volume `{name}` discarded while the device was down: {ranges}. \
-                 They are saved in {directory} on its host"
-            ),
-            remedy: format!("Check the guest's data, then run {accept}"),
-            at_stake: format!(
-                "group {}: the writes to {ranges} stay undone. Their files stay in {directory} until you delete them",
-                id.index
-            ),
-        }
-    });
-    failed.chain(saved).collect()
+    let saved = salvages
+        .flat_map(|(id, all)| all.iter().map(move |it| (id, it)))
+        .map(|(id, salvage)| {
+            let (on, ranges) = (state.describe_device(&salvage.device), &salvage.ranges);
+            let directory = &salvage.directory;
+            let discarded = if salvage.is_superset {
+                "may have discarded"
+            } else {
+                "discarded"
+            };
+            LateWrites {
+                id: salvage.id,
+                group: id.index.0.into(),
+                device: salvage.device.uuid.to_string(),
+                directory: directory.clone(),
+                error: String::new(),
+                message: format!(
+                    "{on} has returned with writes that volume `{name}` {discarded} while the device was down: \
+                 {ranges}. They are saved in {directory} on its host"
+                ),
+                remedy: format!("Check the guest's data, then run {accept}"),
+                at_stake: format!(
+                    "group {}: the saved writes to {ranges} are not applied. Their files stay in {directory} until you \
+                 delete them",
+                    id.index
+                ),
+            }
+        });
+    kept.chain(failed).chain(saved).collect()
 }

@@ -575,7 +575,7 @@ impl State {
         };
         let is_named = group.listed_devices().any(|named| named == device)
             || self.may_be_newer(id, device)
-            || self.awaits_write_check(id, device);
+            || self.may_have_late_writes(id, device);
         let is_needed_for_lock = || {
             self.needs_admission(id.volume)
                 && self.is_device_admitted(device)

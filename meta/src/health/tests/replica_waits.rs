@@ -586,3 +586,65 @@ fn a_truncated_list_of_writes_extends_the_check_to_all_later_versions() {
         Some(wait.writes[0].version.to_bits())
     );
 }
+
+/// Returns a cluster in which device 1 is joining, and the returned holder has reported that it has newer writes.
+fn with_newer_replica() -> (Rig, Caller) {
+    let (mut rig, holder) = with_holder();
+    start_nodes(&mut rig, &[1]);
+    assert_eq!(rig.fixture.configure(1, 1, &[2, 3], &[1]), Ok(None));
+    assert!(!keep_waiting(&mut rig, &holder, &wait(WaitCause::NewerReplica), 2));
+    assert_eq!(problems(&mut rig, ProblemCode::WritesMissing).len(), 1);
+    assert_eq!(problems(&mut rig, ProblemCode::NewerReplica), []);
+    (rig, holder)
+}
+
+#[test]
+fn a_newer_replica_is_kept_and_reported_after_it_has_left_the_group() {
+    let (mut rig, holder) = with_newer_replica();
+    rig.add_node(4);
+    let epoch = |rig: &Rig| rig.state().groups()[&GROUP].epoch.0;
+    assert_eq!(rig.fixture.configure(1, epoch(&rig), &[2, 3], &[]), Ok(None));
+    assert!(!may_rejoin(&rig));
+    rig.pass_with(WAIT_OMITTED_MS / 1000 + 5, |rig| drop(try_report(rig, &holder, None)));
+    assert_eq!(
+        rig.state().groups()[&GROUP].stale,
+        [device(4)],
+        "a spare takes its place"
+    );
+    assert_eq!(rig.fixture.configure(1, epoch(&rig), &[2, 3], &[4]), Ok(None));
+    assert_eq!(rig.fixture.configure(1, epoch(&rig), &[2, 3, 4], &[]), Ok(None));
+    assert!(!rig.state().may_drop_replica(GROUP, &device(1), Epoch(1)));
+    assert!(
+        problems(&mut rig, ProblemCode::NewerReplica)[0]
+            .message
+            .contains(DEVICE_1)
+    );
+
+    discard_shown_late_writes(&mut rig);
+    assert!(rig.state().may_drop_replica(GROUP, &device(1), Epoch(1)));
+    assert_eq!(problems(&mut rig, ProblemCode::NewerReplica), []);
+}
+
+#[test]
+fn a_newer_replica_is_no_longer_kept_once_its_wait_is_ended() {
+    let (mut rig, _) = with_newer_replica();
+    assert!(rig.state().may_have_late_writes(GROUP, &device(1)));
+    accept_shown_waits(&mut rig);
+    rig.pass(2);
+    assert!(!rig.state().may_have_late_writes(GROUP, &device(1)));
+}
+
+#[test]
+fn a_tenant_cannot_make_a_running_device_save_blocks() {
+    let (mut rig, tenant) = with_tenant();
+    rig.apply_as(&tenant, attach("acme/v", 1, false));
+    let mut overdue = wait(WaitCause::UndecidedWrites);
+    overdue.waited = Duration::from_secs(timeout_s(&rig));
+    assert!(!keep_waiting(
+        &mut rig,
+        &tenant,
+        &overdue,
+        TENANT_WAIT_MIN_MS / 1000 + 4
+    ));
+    assert_eq!(requested_checks(&mut rig, 1), []);
+}

@@ -216,7 +216,7 @@ fn needed_change(
             || ((state.is_draining(device) || is_full(state, standings, device))
                 && !standings.may_repair.contains(&(id, *device)))
             || (state.may_be_newer(id, device) && !state.awaits_replica_report(device))
-            || state.has_failed_write_check(id, device)
+            || state.is_barred_by_late_writes(id, device)
             || (group.is_placeholder(device) && standings.of(device) == Availability::Down)
             || is_unadmitted_target(state, id, group, device)
     };
@@ -460,7 +460,7 @@ pub(super) fn loss_reason(
     if standings.is_unreachable(id, device) {
         return "the device is up, but a network path that its replica needs is failing".to_string();
     }
-    if state.keeps_newer_copy(device) || state.has_failed_write_check(id, device) {
+    if state.keeps_newer_copy(device) || state.is_barred_by_late_writes(id, device) {
         return "the device holds a replica that may have newer data".to_string();
     }
     if group.is_placeholder(device) {

@@ -69,10 +69,14 @@ impl ReportedWait {
 
     fn has_timed_out(&self, id: GroupId, state: &State, availability: &AvailabilityMap, now: Time) -> bool {
         let is_lost = |device| availability.is_lost(device) || !state.devices().contains_key(device);
-        let is_too_soon = state.runs_own_exports(&state.volumes()[&id.volume].tenant)
-            && now.saturating_since(self.first_seen) < Duration::from_millis(TENANT_WAIT_MIN_MS);
+        let is_too_soon = now.saturating_since(self.first_seen) < Duration::from_millis(TENANT_WAIT_MIN_MS);
+        // The end of such a wait makes nodes save blocks, in space that all tenants share.
+        let would_search_running_device = self.wait.cause == WaitCause::UndecidedWrites
+            && self.wait.awaited.iter().any(|device| availability.is_up(device));
+        let may_be_forged =
+            state.runs_own_exports(&state.volumes()[&id.volume].tenant) && (is_too_soon || would_search_running_device);
         !self.wait.cause.needs_operator()
-            && !is_too_soon
+            && !may_be_forged
             && (self.wait.awaited.iter().all(is_lost) || self.waited(now) >= HealSettings::of(state).timeout())
     }
 }
@@ -151,13 +155,13 @@ impl Observations {
     }
 
     /// Forgets the waits that no longer matter, and resumes the repair of volumes whose next holder could end a wait.
-    /// Returns the command that ends the waits whose time is over, if there are any.
+    /// Returns the command that ends the waits whose time is over and protects newer replicas, if there are any.
     pub(crate) fn review_waits(&mut self, state: &State, now: Time, unix_ms: u64) -> Option<EndWaits> {
         if self.waits.is_empty() {
             return None;
         }
         let availability = AvailabilityMap::new(state, self, now, &HealSettings::of(state));
-        let mut ends = Vec::new();
+        let (mut ends, mut newer_replicas) = (Vec::new(), Vec::new());
         self.waits.retain(|&id, it| {
             let is_over = it
                 .omitted_since
@@ -166,6 +170,14 @@ impl Observations {
                 return false;
             }
             let is_accepted = state.has_deferred_acceptance(id, &(&it.wait).into(), unix_ms);
+            if it.wait.cause == WaitCause::NewerReplica && !is_accepted && !it.has_ended(id, state) {
+                let unprotected = it
+                    .wait
+                    .awaited
+                    .iter()
+                    .filter(|device| state.can_keep_replica(id, device));
+                newer_replicas.extend(unprotected.map(|device| (id, *device)));
+            }
             if it.is_live(id, state, now) {
                 let ending = match is_accepted {
                     true => Some(WaitEnding::Resumed),
@@ -191,7 +203,11 @@ impl Observations {
             it.wait.cause.needs_operator() && (is_accepted || !it.has_ended(id, state))
         });
         ends.truncate(WAIT_ENDS_MAX);
-        (!ends.is_empty()).then_some(EndWaits { waits: ends })
+        newer_replicas.truncate(WAIT_ENDS_MAX);
+        (!ends.is_empty() || !newer_replicas.is_empty()).then_some(EndWaits {
+            waits: ends,
+            newer_replicas,
+        })
     }
 
     /// Iterates over the volumes that a repair worker should attach because it could end a wait.

@@ -260,7 +260,7 @@ impl fmt::Display for Message<'_> {
                 directory,
             } => write!(
                 f,
-                "{device} has returned with writes that volume `{volume}` had discarded. They are saved in \
+                "{device} has returned with writes that volume `{volume}` may have discarded. They are saved in \
                  {directory}: {ranges}"
             ),
             DeviceAdded { device } => write!(f, "{device} added to the cluster"),

@@ -162,6 +162,9 @@ impl State {
         }
         let replicas = usize::from(volume.replicas);
         self.releases += u64::from(now.in_sync.len() < replicas && group.in_sync.len() >= replicas);
+        for device in &group.in_sync {
+            self.release_kept_replica(id, *device);
+        }
         self.put_group(id, group);
         Ok(())
     }
@@ -211,9 +214,9 @@ impl State {
                         self.describe_device(device)
                     ));
                 }
-                Some(_) if self.awaits_write_check(id, device) => {
+                Some(_) if self.may_have_late_writes(id, device) => {
                     return refuse(format!(
-                        "{} has not been checked yet for writes that the group has discarded",
+                        "{} may have writes that the group has lost or discarded, so it cannot join yet",
                         self.describe_device(device)
                     ));
                 }

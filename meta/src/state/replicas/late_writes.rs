@@ -6,13 +6,16 @@
 //! 1. `v` is acknowledged by a and b. The power fails, and a's disk corrupts `v`, which looks like a torn write.
 //! 2. b stays away for longer than `rebuild-after`, so the group discards `v`.
 //! 3. b returns, and its resync erases the only copy of `v` without a word.
+//!
+//! A replica that has proved a loss (rule FD9) is *kept* as a whole, until an operator accepts that loss. The holder
+//! protects it only while it is joining, and healing or a lowering would otherwise drop it.
 
 use cairn_proto::doubt::Doubt;
 use cairn_proto::ids::{DeviceId, Generation, GroupId, Version, VolumeId};
 use cairn_proto::replication::WAIT_WRITES_MAX;
 
 use super::waits::{AffectedRanges, WaitEnd, groups_of};
-use crate::limits::SALVAGES_PER_GROUP_MAX;
+use crate::limits::{KEPT_REPLICAS_PER_GROUP_MAX, SALVAGES_PER_GROUP_MAX};
 use crate::state::codec::parts::tables;
 use crate::state::codec::record;
 use crate::state::collections::map::Map;
@@ -22,12 +25,14 @@ use crate::state::{Outcome, Refusal, State};
 tables! {
     /// The replicated records about writes that groups have discarded after a timeout.
     pub(crate) struct LateWriteState {
-        /// The id of the newest check.
+        /// The id of the newest check or kept replica.
         last_id: u64,
         /// The replicas that have yet to be checked for discarded writes.
         checks: Map<(DeviceId, GroupId), PendingCheck>,
         /// The last few checks of each group that have found and saved writes, oldest first. No list is empty.
         salvaged: Map<GroupId, Vec<Salvage>>,
+        /// The replicas that have acknowledged writes which their group has lost, each with the id of this record.
+        kept: Map<(GroupId, DeviceId), u64>,
     }
 }
 
@@ -39,6 +44,7 @@ impl LateWriteState {
             last_id: _,
             checks: _,
             salvaged: _,
+            kept: _,
         } = self;
     }
 
@@ -50,6 +56,14 @@ impl LateWriteState {
         let mut has_found = !checks.is_empty();
         for key in checks {
             self.checks.remove(&key);
+        }
+        let kept = self
+            .kept
+            .iter()
+            .filter(|((group, _), id)| group.volume == volume && is_selected(**id));
+        for key in Vec::from_iter(kept.map(|(key, _)| *key)) {
+            has_found = true;
+            self.kept.remove(&key);
         }
         for id in Vec::from_iter(self.salvaged.range(groups_of(volume)).map(|(id, _)| *id)) {
             let mut salvages = self.salvaged.remove(&id).unwrap_or_default();
@@ -88,6 +102,8 @@ record! {
         pub ranges: AffectedRanges,
         /// The directory of the files, on the device's host.
         pub directory: String,
+        /// True if the group's list of discarded writes was incomplete, so that other writes may have been saved too.
+        pub is_superset: bool,
     }
 }
 
@@ -123,17 +139,55 @@ impl State {
         &self.late_writes.salvaged
     }
 
-    /// Whether the replica of group `id` on `device` has yet to be checked for discarded writes.
-    pub(crate) fn awaits_write_check(&self, id: GroupId, device: &DeviceId) -> bool {
-        self.late_writes.checks.contains_key(&(*device, id))
+    /// Whether the replica of group `id` on `device` may neither join nor be dropped: it is kept, or has yet to be
+    /// checked for discarded writes.
+    pub(crate) fn may_have_late_writes(&self, id: GroupId, device: &DeviceId) -> bool {
+        self.late_writes.checks.contains_key(&(*device, id)) || self.late_writes.kept.contains_key(&(id, *device))
     }
 
-    /// Whether the check of the replica of group `id` on `device` has failed so far, so that it may take long.
-    pub(crate) fn has_failed_write_check(&self, id: GroupId, device: &DeviceId) -> bool {
-        self.late_writes
-            .checks
-            .get(&(*device, id))
-            .is_some_and(|it| !it.error.is_empty())
+    /// Whether the replica of group `id` on `device` can't join until an operator acts, so that it needs a replacement.
+    pub(crate) fn is_barred_by_late_writes(&self, id: GroupId, device: &DeviceId) -> bool {
+        let check = self.late_writes.checks.get(&(*device, id));
+        check.is_some_and(|it| !it.error.is_empty())
+            || (self.late_writes.kept.contains_key(&(id, *device)) && !self.is_joining(id, device))
+    }
+
+    fn is_joining(&self, id: GroupId, device: &DeviceId) -> bool {
+        self.groups.get(&id).is_some_and(|group| group.joining.contains(device))
+    }
+
+    /// Iterates over the kept replicas for which no holder can report a wait, because they are not joining. Each comes
+    /// with the id of its record.
+    pub(crate) fn kept_replicas(&self) -> impl Iterator<Item = (GroupId, DeviceId, u64)> {
+        let all = self
+            .late_writes
+            .kept
+            .iter()
+            .map(|((group, device), id)| (*group, *device, *id));
+        all.filter(|(group, device, _)| !self.is_joining(*group, device))
+    }
+
+    /// Whether [`State::keep_replica`] would change anything. The limit bounds the space that a holder can occupy with
+    /// forged reports.
+    pub(crate) fn can_keep_replica(&self, id: GroupId, device: &DeviceId) -> bool {
+        let kept = &self.late_writes.kept;
+        let group = self.groups.get(&id);
+        group.is_some_and(|group| group.joining.contains(device) || group.stale.contains(device))
+            && !kept.contains_key(&(id, *device))
+            && kept.keys().filter(|(group, _)| *group == id).count() < KEPT_REPLICAS_PER_GROUP_MAX
+    }
+
+    /// Records that the replica of group `id` on `device` has acknowledged writes which the group has lost.
+    pub(super) fn keep_replica(&mut self, id: GroupId, device: DeviceId) {
+        if self.can_keep_replica(id, &device) {
+            self.late_writes.last_id += 1;
+            self.late_writes.kept.insert((id, device), self.late_writes.last_id);
+        }
+    }
+
+    /// Stops keeping the replica of group `id` on `device`: its loss was accepted, or it is equal to the others.
+    pub(super) fn release_kept_replica(&mut self, id: GroupId, device: DeviceId) {
+        self.releases += u64::from(self.late_writes.kept.remove(&(id, device)).is_some());
     }
 
     /// Adds the writes that `end` discards to the checks of its awaited devices.
@@ -182,6 +236,7 @@ impl State {
                 check.error.clone_from(&result.error);
                 continue;
             }
+            let is_superset = check.unlisted_from.is_some();
             self.late_writes.checks.remove(key);
             self.releases += 1;
             if result.directory.is_empty() {
@@ -193,6 +248,7 @@ impl State {
                 device: *device,
                 ranges: result.ranges.clone(),
                 directory: result.directory.clone(),
+                is_superset,
             });
             salvages.drain(..salvages.len().saturating_sub(SALVAGES_PER_GROUP_MAX));
             let details = EventDetails::WritesSalvaged {
@@ -212,6 +268,10 @@ impl State {
     pub(super) fn discard_late_writes(&mut self, time_ms: u64, volume: VolumeId, ids: &[u64]) {
         if self.late_writes.forget(volume, |id| ids.contains(&id)) {
             self.releases += 1;
+            // A kept replica would otherwise prove the loss again when it joins (rule 72).
+            let record = self.volumes.get_mut(&volume).expect("the caller has found it");
+            record.note_rewritten();
+            record.revise();
             self.log_volume_event(volume, time_ms, EventDetails::LateWritesDismissed);
         }
     }

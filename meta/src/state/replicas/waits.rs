@@ -143,9 +143,11 @@ record! {
 }
 
 record! {
-    /// Command with which the leader ends waits.
+    /// Command with which the leader ends waits, and protects the replicas that other waits are about.
     pub struct EndWaits {
         pub waits: Vec<WaitEnd>,
+        /// The replicas that have proved a loss, and must be kept until an operator accepts it (rule FD9).
+        pub newer_replicas: Vec<(GroupId, DeviceId)>,
     }
 }
 
@@ -211,6 +213,9 @@ impl State {
     }
 
     pub(in crate::state) fn end_waits(&mut self, time_ms: u64, command: &EndWaits) -> Result<Outcome, Refusal> {
+        for (id, device) in &command.newer_replicas {
+            self.keep_replica(*id, *device);
+        }
         for end in &command.waits {
             if self.is_wait_open(end) {
                 self.end_wait(time_ms, end);
@@ -252,6 +257,11 @@ impl State {
         self.waits.ended.insert(end.group, ended);
         if (end.subject.kind, end.ending) == (WaitKind::UndecidedWrites, WaitEnding::TimedOut) {
             self.require_write_checks(end);
+        }
+        if end.subject.kind == WaitKind::NewerReplica {
+            for device in &end.subject.awaited {
+                self.release_kept_replica(end.group, *device);
+            }
         }
         let volume = self.volumes.get_mut(&end.group.volume).expect("the group exists");
         // An awaited device may have writes below its watermark that the others will never get (rule 72).

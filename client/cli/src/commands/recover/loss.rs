@@ -21,6 +21,18 @@ pub(super) async fn find_online(meta: &MetaClient, text: &str) -> Result<Option<
     }
 }
 
+/// Refuses `--accept-loss` together with `--acknowledge` if `volume` has waits or late writes, which would remain.
+pub(super) fn check_nothing_is_at_stake(volume: &Volume) -> Result<(), Failure> {
+    let health = volume.health.as_ref();
+    if health.is_none_or(|it| it.replica_waits.is_empty() && it.late_writes.is_empty()) {
+        return Ok(());
+    }
+    let name = &volume.name;
+    let text = format!("volume `{name}` is online, so `--accept-loss` can't be combined with `--acknowledge`");
+    let hint = format!("Run `cairn volume adopt {name} --accept-loss` first.");
+    Err(Failure::new(FailureKind::Refused, text).hint(hint))
+}
+
 /// Shows what is at stake in the waits of `volume`, and ends exactly these waits once the operator has confirmed it.
 pub(super) async fn accept(global: &Global, meta: &MetaClient, volume: &Volume, yes: bool) -> Result<(), Failure> {
     let name = &volume.name;

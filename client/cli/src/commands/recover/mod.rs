@@ -224,6 +224,9 @@ pub(super) async fn adopt(global: &Global, meta: &MetaClient, args: &AdoptVolume
     {
         return loss::accept(global, meta, volume, args.give_up.yes).await;
     }
+    if let Some(volume) = online.as_ref().filter(|_| args.accept_loss) {
+        loss::check_nothing_is_at_stake(volume)?;
+    }
     let request = admin::AdoptVolumeRequest {
         volume_id: match online.filter(|_| !args.acknowledge.is_empty()) {
             Some(volume) => volume.id,

@@ -17,64 +17,64 @@ use super::pattern::{SECTORS_PER_BLOCK, Writer, ZEROES, writer_in};
 /// Sequence number of a client operation in the history, starting at 1.
 pub type OpNumber = Writer;
 
-/// Longer operations count only for blocks that shorter ones touch too.
+/// Operations with more blocks than this are checked only in blocks that shorter operations touch too.
 const LONG_BLOCKS: u64 = 1024;
 
 /// The kind of a client operation, as far as the checker is concerned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpKind {
-    /// Read.
+    /// Reads sectors.
     Read,
-    /// Write content that names the operation.
+    /// Writes a pattern that identifies the operation.
     Write,
-    /// Make it zeroes, by a discard or by writing zeroes.
+    /// Zeroes sectors, by a discard or by writing zeroes.
     Zero,
-    /// Nothing that a block could show: a flush, or a question about holes.
+    /// Has no effect on block contents: a flush, or a block status query.
     Other,
 }
 
 /// Outcome of a client operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum End {
-    /// As asked, under this generation.
+    /// Succeeded under this generation.
     Done(Generation),
-    /// With an error: what it asked for may have happened or not.
+    /// Failed with this error. The operation may or may not have taken effect.
     Error(String),
 }
 
 /// One client operation in the history, with its invocation and its result.
 #[derive(Clone, Debug)]
 pub struct Op {
-    /// Its number.
+    /// Sequence number in the history.
     pub number: OpNumber,
-    /// Which attachment of which client: told apart by the caller.
+    /// The client session that issued the operation. The caller assigns the numbers.
     pub session: u32,
-    /// On which volume.
+    /// The target volume.
     pub volume: VolumeId,
-    /// What.
+    /// The kind of operation.
     pub kind: OpKind,
-    /// From which sector on.
+    /// First sector.
     pub sector: u64,
-    /// How many.
+    /// Length in sectors.
     pub sectors: u64,
-    /// When it was called, in the order of all calls and answers, and in virtual time.
+    /// Time of the invocation, as a logical timestamp and in virtual time.
     pub called: (Instant, Time),
-    /// The attachment that the session had then.
+    /// The session's generation at the invocation.
     pub called_under: Option<Generation>,
-    /// When it ended, and how.
+    /// Time and outcome of the response.
     pub ended: Option<(Instant, Time, End)>,
-    /// For a read that is done: who wrote each sector.
+    /// For a completed read: the writer of each sector.
     pub seen: Vec<Writer>,
 }
 
 impl Op {
-    /// The blocks that it touches, wholly or in part.
+    /// The blocks that the operation touches, wholly or in part.
     pub fn blocks(&self) -> std::ops::Range<u64> {
         let per_block = SECTORS_PER_BLOCK as u64;
         self.sector / per_block..(self.sector + self.sectors).div_ceil(per_block)
     }
 
-    /// The part of a block that it covers, and where in the operation that part begins.
+    /// The sectors of `block` that the operation covers, and their positions within the operation.
     fn part(&self, block: u64) -> (Sectors, impl Iterator<Item = (usize, usize)> + use<>) {
         let start = block * SECTORS_PER_BLOCK as u64;
         let from = self.sector;
@@ -128,22 +128,22 @@ impl fmt::Display for Op {
 /// A violation of one of Cairn's guarantees (*promises*), with the evidence for it.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// Which promise: stable words.
+    /// Stable name of the violated guarantee.
     pub promise: &'static str,
-    /// What was seen.
+    /// Description of the violation.
     pub message: String,
-    /// When.
+    /// Time of the violation.
     pub at: Time,
-    /// The history that shows it.
+    /// The operations that show the violation.
     pub story: Vec<String>,
 }
 
 /// The history of all client operations in one test run.
 #[derive(Default)]
 pub struct History {
-    /// Operations that were settled before: numbers up to this one are of an earlier part.
+    /// The highest operation number that `settle` has dropped from the history.
     settled: OpNumber,
-    /// What blocks held then, where that is not zeroes.
+    /// Contents of the non-zero blocks at the last `settle`.
     held: BTreeMap<(VolumeId, u64), BlockContent>,
     ops: Vec<Op>,
     instant: Instant,
@@ -166,16 +166,17 @@ impl History {
         &self.ops
     }
 
-    /// Whether this write may be the newest content of a block without anybody having been told of it: it was never
-    /// acknowledged, and no later attachment has completed anything on the block. (Who has read or written it has found
-    /// all members equal before, or made them so.) `asker` is the operation that wants to know: of another attachment.
+    /// Whether the write `writer` may be the newest content of `block` although no client has observed it: it was never
+    /// acknowledged, and no later attachment has completed an operation on the block. (Such an operation would have
+    /// found all members equal, or made them equal.) `asker` is the operation being checked, and belongs to another
+    /// attachment.
     pub fn is_open_and_newest(&self, writer: OpNumber, block: u64, asker: OpNumber) -> bool {
         let asker = self.op(asker);
         let is_other = |write: &Op| (write.volume, write.session) != (asker.volume, asker.session);
         self.is_open_at_the_end(writer, block) && is_other(self.op(writer))
     }
 
-    /// The same when nobody asks any more, and all attachments are over.
+    /// Like `is_open_and_newest`, but at the end of the run, when all attachments have ended.
     pub fn is_open_at_the_end(&self, writer: OpNumber, block: u64) -> bool {
         if writer <= self.settled || (writer - self.settled) as usize > self.ops.len() {
             return false;
@@ -194,8 +195,7 @@ impl History {
         })
     }
 
-    /// Whether a block was written anew, and that acknowledged, by an operation that was called after this one had
-    /// ended.
+    /// Whether `block` was overwritten by an acknowledged operation that was invoked after `writer` had ended.
     pub fn is_replaced(&self, writer: OpNumber, volume: VolumeId, block: u64) -> bool {
         let number = writer.checked_sub(self.settled + 1);
         let op = number.and_then(|number| self.ops.get(number as usize));
@@ -208,7 +208,7 @@ impl History {
         written.any(|op| op.blocks().contains(&block))
     }
 
-    /// The operation of a number, which is not settled.
+    /// Returns the operation with this number, which must not be settled.
     pub fn op(&self, number: OpNumber) -> &Op {
         &self.ops[(number - self.settled) as usize - 1]
     }
@@ -217,9 +217,9 @@ impl History {
         &mut self.ops[(number - self.settled) as usize - 1]
     }
 
-    /// Forgets all operations, after they have been checked: from here on blocks hold `held`, and zeroes where that
-    /// says nothing. Every operation must have ended, or belong to an attachment that was followed by another, so that
-    /// none takes effect from now on.
+    /// Drops all operations after they have been checked. From now on blocks start with the contents in `held`, or with
+    /// zeroes if they are not listed. Every operation must have ended, or belong to a superseded attachment, so that
+    /// none can take effect later.
     pub fn settle(&mut self, held: BTreeMap<(VolumeId, u64), BlockContent>) {
         self.settled += OpNumber::try_from(self.ops.len()).expect("histories are short");
         self.ops.clear();
@@ -231,7 +231,7 @@ impl History {
         self.instant
     }
 
-    /// A client asks; the operation's number.
+    /// Records the invocation of an operation, and returns its number.
     pub fn call(&mut self, now: Time, session: u32, volume: VolumeId, kind: OpKind, place: (u64, u64)) -> OpNumber {
         let called = (self.tick(), now);
         let count = OpNumber::try_from(self.ops.len() + 1).expect("histories are short");
@@ -252,19 +252,19 @@ impl History {
         number
     }
 
-    /// The attachment of a session is of this generation.
+    /// Records that `session` has attached with `generation`.
     pub fn attached(&mut self, session: u32, generation: Generation) {
         let first = self.sessions.get(&session).map_or(generation, |had| had.first);
         let latest = generation;
         self.sessions.insert(session, Attachments { first, latest });
     }
 
-    /// The client of a session says that its reads write blocks back. Lists of changes may have these blocks.
+    /// Records that the reads of `session` write blocks back. Changed-block lists may include these blocks.
     pub fn writes_back(&mut self, session: u32) {
         self.writing_back.insert(session);
     }
 
-    /// It was done. Fails when a read shows what nobody wrote there.
+    /// Records a successful response. Fails if a read returns data that was never written to that location.
     pub fn done(
         &mut self,
         now: Time,
@@ -281,7 +281,7 @@ impl History {
         self.note_seen(now, number, read)
     }
 
-    /// Notes who wrote each sector of a read.
+    /// Records the writer of each sector of a read.
     fn note_seen(&mut self, now: Time, number: OpNumber, read: &[Bytes]) -> Result<(), Violation> {
         let line = self.line_of(self.op(number).volume);
         let op = self.op_mut(number);
@@ -320,8 +320,8 @@ impl History {
         Ok(())
     }
 
-    /// A probe was done. It may see a write that vanishes later, so it is no part of a block's history. But it must see
-    /// nothing that the session `source` had replaced before.
+    /// Records a completed probe. A probe may see a write that vanishes later, so it is not part of a block's history.
+    /// But it must not see data that the session `source` had already overwritten.
     pub fn probed(
         &mut self,
         now: Time,
@@ -356,7 +356,7 @@ impl History {
         Ok(())
     }
 
-    /// It ended with an error.
+    /// Records an error response.
     pub fn failed(&mut self, now: Time, number: OpNumber, words: String) {
         let at = self.tick();
         let op = self.op_mut(number);
@@ -364,8 +364,8 @@ impl History {
         op.ended = Some((at, now, End::Error(words)));
     }
 
-    /// What must be true of all of it: each block is a register, and no older holder is acknowledged after a newer one.
-    /// `group_of` tells which group a block belongs to.
+    /// Checks the whole history: each block behaves as a register, and no older holder gets an acknowledgement after a
+    /// newer one. `group_of` maps a block to its group.
     pub fn check(&self, group_of: &dyn Fn(VolumeId, u64) -> u8) -> Result<Checked, Violation> {
         let first = self.first_completions(group_of);
         self.one_writer_at_a_time(&first, group_of)?;
@@ -492,7 +492,8 @@ impl History {
             },
         };
         let answered = op.done().map(|(at, _)| at);
-        // Once a newer attachment has completed something in the group, what an older one left open is decided.
+        // Once a newer attachment has completed an operation in the group, the outcome of an older attachment's pending
+        // operations is final.
         let session = self.sessions.get(&op.session);
         let generation = op.done().map(|(_, generation)| generation);
         let generation = generation.or(session.map(|had| had.latest));
@@ -502,7 +503,7 @@ impl History {
             let newer = newer_completion(first, op.volume, group_of(op.volume, block), generation);
             newer.map(|(_, at)| at)
         });
-        // What it was acknowledged has taken effect by then, too, however late the answer came.
+        // An acknowledged write has also taken effect by then, however late its response arrived.
         let bound = closes.filter(|at| *at > op.called.0 && matches!(effect, Effect::Write { .. }));
         let answered = answered.map(|at| bound.map_or(at, |bound| at.min(bound)));
         BlockOp {
@@ -516,7 +517,7 @@ impl History {
         }
     }
 
-    /// All operations that touch a block, for people.
+    /// Formats all operations that touch a block, for a failure report.
     pub fn story(&self, volume: VolumeId, block: u64) -> Vec<String> {
         let ops = self
             .ops
@@ -529,7 +530,7 @@ impl History {
     }
 }
 
-/// What a block held before everything that is known of it, as far as it was this writer's.
+/// Returns a synthetic write for the sectors that `writer` had in the block's initial content.
 fn written_before(held: &BlockContent, writer: Writer) -> BlockOp {
     let own = (0..SECTORS_PER_BLOCK).filter(|s| held[*s] == writer);
     BlockOp {
@@ -560,7 +561,7 @@ fn newer_completion(
     newer.map(|(by, at)| (*by, *at)).min_by_key(|(_, at)| *at)
 }
 
-/// The groups that an operation lies in; of a long one, those of its ends.
+/// The groups that an operation touches. For a long operation, only the groups of its two ends.
 fn groups_of(op: &Op, group_of: &dyn Fn(VolumeId, u64) -> u8) -> Vec<u8> {
     let range = op.blocks();
     let mut groups = vec![
@@ -574,9 +575,9 @@ fn groups_of(op: &Op, group_of: &dyn Fn(VolumeId, u64) -> u8) -> Vec<u8> {
 /// Statistics of a history check that found no violation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Checked {
-    /// Blocks with a history.
+    /// Number of blocks with a history.
     pub blocks: usize,
-    /// Blocks whose history was too entangled to tell.
+    /// Number of blocks with too many concurrent operations to decide.
     pub undecided: usize,
 }
 
@@ -697,7 +698,7 @@ mod tests {
         assert!(check(&history).is_err());
     }
 
-    /// Seed 5003049 of the simulator was called broken for this.
+    /// Regression test: the checker once reported a false violation for this in the simulator.
     #[test]
     fn an_operation_called_before_any_attachment_can_take_effect_under_the_first_one() {
         let mut history = History::default();

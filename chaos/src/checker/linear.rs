@@ -28,29 +28,29 @@ pub type Sectors = u8;
 /// Content of a block, represented by the operation that wrote each sector.
 pub type BlockContent = [Writer; SECTORS_PER_BLOCK];
 
-/// States that the check keeps at the most before it gives up.
+/// Maximum number of states that the check tracks before it gives up.
 const STATES_MAX: usize = 200_000;
 
-/// Operations in flight on one block at the most.
+/// Maximum number of operations in flight on one block.
 const SLOTS_MAX: usize = 64;
 
 /// The effect of an operation on one block: what it writes, or what it has read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// These sectors become this writer's (or zeroes).
+    /// Sets sectors to the content of one writer, or to zeroes.
     Write {
-        /// Which sectors.
+        /// The sectors written.
         sectors: Sectors,
-        /// Whose content they get.
+        /// The writer whose content the sectors get.
         writer: Writer,
     },
-    /// The whole block becomes what a snapshot has.
+    /// Sets the whole block to a snapshot's content.
     Restore(BlockContent),
-    /// These sectors were read, and had these writers' content.
+    /// Observes the content of some sectors.
     Read {
-        /// Which sectors.
+        /// The sectors read.
         sectors: Sectors,
-        /// What was seen; zero where nothing was read.
+        /// The writer seen in each sector; zero for sectors that were not read.
         seen: BlockContent,
     },
 }
@@ -60,39 +60,39 @@ pub enum Effect {
 pub struct BlockOp {
     /// The operation's number.
     pub op: u32,
-    /// What it does.
+    /// The operation's effect on the block.
     pub effect: Effect,
-    /// When it was called.
+    /// Time of the invocation.
     pub called: Instant,
-    /// When it was answered; `None` if it never was (or with an error that leaves open whether it took effect).
+    /// Time of the response; `None` if there was none, or only an error that leaves the outcome unknown.
     pub answered: Option<Instant>,
-    /// For one without an answer: when it can't take effect any more.
+    /// For an operation without a response: the time after which it can no longer take effect.
     pub closes: Option<Instant>,
-    /// The attachment that it belongs to; zero if none was ever made.
+    /// Generation of the operation's attachment; zero if its session never attached.
     pub generation: u32,
-    /// The first attachment of the same holder under which it may have taken effect.
+    /// Earliest generation of the same holder under which the operation may have taken effect.
     pub since: u32,
 }
 
 /// Evidence that a block's history is not linearizable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Counterexample {
-    /// The operation whose answer no order explains.
+    /// The operation whose response no order explains.
     pub op: u32,
-    /// When it was answered.
+    /// Time of that response.
     pub at: Instant,
-    /// In words, with the states that were possible.
+    /// Description, with the states that were possible.
     pub words: String,
 }
 
 /// Result of the linearizability check for one block.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// An order exists.
+    /// A valid order of the operations exists.
     Linearizable,
-    /// None exists.
+    /// No valid order exists.
     Violated(Counterexample),
-    /// Too many operations at once to tell.
+    /// Too many concurrent operations to decide.
     Undecided,
 }
 
@@ -119,7 +119,7 @@ struct Check<'a> {
     states: BTreeSet<State>,
 }
 
-/// Checks the history of one block, given in any order, from a block of zeroes on.
+/// Checks the history of one block, which starts as zeroes. The operations may be in any order.
 pub fn check(ops: &[BlockOp]) -> Verdict {
     let kept: Vec<BlockOp> = ops.iter().filter(|op| matters(op, ops)).copied().collect();
     let mut check = Check {
@@ -166,7 +166,8 @@ fn events_in_order(ops: &[BlockOp]) -> Vec<(Instant, Kind, usize)> {
     events
 }
 
-/// A read without an answer says nothing. A write without one says nothing unless somebody may have read it.
+/// Whether `op` constrains the history. A read without a response never does. A write without one does only if a read
+/// may have observed it.
 fn matters(op: &BlockOp, ops: &[BlockOp]) -> bool {
     match op.effect {
         Effect::Read { .. } => op.answered.is_some(),
@@ -223,8 +224,8 @@ impl Check<'_> {
         true
     }
 
-    /// Lets every pending read take effect that the state fits and that is of no newer attachment: that restricts
-    /// nothing.
+    /// Applies every pending read that matches the state and belongs to no newer attachment. That rules out no later
+    /// order.
     fn with_reads(&self, mut state: State) -> State {
         for (slot, op) in self.pending() {
             if let Effect::Read { sectors, seen } = op.effect
@@ -242,7 +243,7 @@ impl Check<'_> {
         slots.filter_map(|(slot, index)| Some((slot, &self.ops[(*index)?])))
     }
 
-    /// An operation ends: at its answer it must have taken effect; at its close it may have, or never will.
+    /// Ends an operation. At its response it must have taken effect; at its `closes` it either has, or never will.
     fn end(&mut self, index: usize, optional: bool) -> bool {
         let slot = self
             .slots
@@ -272,7 +273,7 @@ impl Check<'_> {
         true
     }
 
-    /// The states that one more pending operation leads to.
+    /// Returns the states that result from applying one more pending operation.
     fn steps(&self, state: State) -> impl Iterator<Item = State> + '_ {
         self.pending().filter_map(move |(slot, op)| {
             if state.done & (1 << slot) != 0 {
@@ -298,8 +299,8 @@ impl Check<'_> {
         })
     }
 
-    /// A write that need never take effect is better left undone: of two states that differ in such writes alone, the
-    /// one with fewer of them done allows all that the other does.
+    /// Prunes dominated states. If two states differ only in optional writes, the one with fewer of them applied allows
+    /// everything that the other allows.
     fn without_dominated(&self, states: BTreeSet<State>) -> BTreeSet<State> {
         let open = self
             .slots
@@ -477,7 +478,7 @@ mod tests {
             }
             (0..ops.len()).filter(|i| open(*i)).any(|i| {
                 let op = &ops[i];
-                // Whoever was answered before this was called has taken effect before, or never.
+                // An operation that ended before this one was invoked has taken effect earlier, or never.
                 let end = |other: &BlockOp| other.answered.or(other.closes);
                 let overtakes =
                     (0..ops.len()).any(|other| open(other) && ops[other].answered.is_some_and(|at| at < op.called));

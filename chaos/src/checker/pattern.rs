@@ -13,7 +13,7 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 use cairn_testkit::rng::mix;
 
-/// Sectors of a block.
+/// Number of sectors in a block.
 pub const SECTORS_PER_BLOCK: usize = BLOCK_BYTES / SECTOR_BYTES;
 
 /// Number of the operation that wrote a sector, unique within a test run. Zero means that the sector contains zeroes,
@@ -23,17 +23,17 @@ pub type Writer = u32;
 /// A decoded block of test data: where it belongs, and which operations wrote its sectors.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Content {
-    /// Which volume.
+    /// The volume that the block was written to.
     pub volume: VolumeId,
-    /// Counted from its start.
+    /// Block number within the volume.
     pub block: u64,
-    /// Who wrote those sectors that are not zeroes.
+    /// The writers of the non-zero sectors.
     pub writers: BTreeSet<Writer>,
-    /// Which of its sectors are zeroes. Zeroes don't say who wrote them.
+    /// Whether each sector is zeroes. Zeroes do not identify their writer.
     pub zeroes: [bool; SECTORS_PER_BLOCK],
 }
 
-/// Zeroes.
+/// The writer number that stands for zeroes.
 pub const ZEROES: Writer = 0;
 
 /// Check words of a sector. With all of them scrambled, it does not compress.
@@ -53,7 +53,7 @@ fn sector_content(volume: VolumeId, sector: u64, writer: Writer, scrambled: u32)
     content
 }
 
-/// What an operation writes from `sector` on.
+/// Returns the data that the operation `writer` writes, starting at `sector`.
 pub fn fill(volume: VolumeId, sector: u64, sectors: usize, writer: Writer) -> Bytes {
     fill_scrambled(volume, sector, sectors, writer, 0)
 }
@@ -68,7 +68,7 @@ pub fn fill_scrambled(volume: VolumeId, sector: u64, sectors: usize, writer: Wri
     buf.freeze().slice(..sectors * SECTOR_BYTES)
 }
 
-/// Who wrote this sector; in words what is wrong with it when nobody wrote it here.
+/// Returns the writer of a sector, or an error message if no operation wrote this content here.
 pub fn writer_of(volume: VolumeId, sector: u64, content: &[u8]) -> Result<Writer, String> {
     assert_eq!(content.len(), SECTOR_BYTES, "a sector");
     if content == ZERO_SECTOR {
@@ -91,14 +91,14 @@ pub fn writer_of(volume: VolumeId, sector: u64, content: &[u8]) -> Result<Writer
     ))
 }
 
-/// The same for a clone. `line` has the clone first, then the volumes that it descends from.
+/// Like `writer_of`, for a clone. `line` has the clone first, then the volumes that it descends from.
 pub fn writer_in(line: &[VolumeId], sector: u64, content: &[u8]) -> Result<Writer, String> {
     let named = line.iter().find(|volume| content.starts_with(&volume.0.to_le_bytes()));
     writer_of(*named.unwrap_or(&line[0]), sector, content)
 }
 
-/// What a block is in a volume, and who wrote its sectors, if operations wrote all of it to the same block; `None`
-/// where some sector is of no volume, or all are zeroes.
+/// Decodes a block's location and writers, if all its sectors were written to the same block. Returns `None` if a
+/// sector belongs to no volume, or if all are zeroes.
 pub fn content_of(block: &[u8; BLOCK_BYTES]) -> Option<Content> {
     let mut content: Option<Content> = None;
     for (i, sector) in block.chunks_exact(SECTOR_BYTES).enumerate() {

@@ -51,17 +51,17 @@ pub struct Target {
 /// A fuzz input that made a target panic.
 #[derive(Debug)]
 pub struct Failure {
-    /// Which target.
+    /// Name of the target.
     pub target: &'static str,
     /// The seed of the run.
     pub seed: u64,
-    /// Which of its inputs.
+    /// Index of the input within the run.
     pub input_number: u64,
     /// The input.
     pub input: Vec<u8>,
-    /// What it panicked with.
+    /// The panic message.
     pub panic: String,
-    /// As how many runs one counts.
+    /// Number of runs that one input counts as.
     pub cost: u64,
 }
 
@@ -89,7 +89,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Gives a target `runs` inputs of one seed, or fewer if one of them costs as much as many of others.
+/// Runs a target on `runs` inputs from one seed, or on fewer if its inputs are expensive.
 pub fn fuzz(target: &Target, seed: u64, runs: u64) -> Result<(), Box<Failure>> {
     let corpus = (target.corpus)();
     let mut rng = Rng::stream(seed, target.name);
@@ -143,7 +143,7 @@ mod tests {
         }
     }
 
-    /// A target that panics is found, and the same input again.
+    /// The panic is detected, and the same input is found again.
     #[test]
     fn a_target_that_panics_is_reported_with_its_input() {
         let planted = Target {

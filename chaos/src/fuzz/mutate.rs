@@ -18,10 +18,10 @@ const INTERESTING: [u64; 12] = [
     u64::MAX,
 ];
 
-/// No input grows beyond this.
+/// Maximum size of a mutated input.
 const INPUT_BYTES_MAX: usize = 1 << 20;
 
-/// One of the corpus, broken in one to four places.
+/// Returns an input of the corpus with one to four mutations.
 pub(crate) fn mutated(corpus: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
     let mut input = pick(corpus, rng).clone();
     for _ in 0..rng.within(1, 4) {
@@ -40,7 +40,7 @@ fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut Rng) {
         input.push(rng.word() as u8);
         return;
     }
-    // Headers decide more than content: half of all places are near the start.
+    // Headers affect decoding more than content does, so half of all mutations are near the start.
     let reach = if rng.below(2) == 0 {
         input.len().min(192)
     } else {

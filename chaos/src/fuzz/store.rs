@@ -13,7 +13,7 @@ use cairn_testkit::rng::mix;
 
 use super::Target;
 
-/// Devices that were in use in different ways.
+/// Device images from different workloads.
 static IMAGES: LazyLock<Vec<Image>> = LazyLock::new(|| {
     (1..=4)
         .map(Image::new)
@@ -23,10 +23,10 @@ static IMAGES: LazyLock<Vec<Image>> = LazyLock::new(|| {
 
 /// Bytes before the content.
 const HEAD_BYTES: usize = 4;
-/// Opening a device takes as long as decoding so many of the other inputs.
+/// Opening a device takes as long as decoding this many inputs of other targets.
 const COST: u64 = 100;
 
-/// One target for each kind of structure: each is reached with all others being right.
+/// One target for each kind of structure, so that each is reached while all others are valid.
 pub(super) const TARGETS: [Target; 8] = [
     target(
         "store-superblock",
@@ -107,7 +107,7 @@ fn run(input: &[u8]) {
     examine(image.with(structure, content, flags & 1 == 1), 1);
 }
 
-/// An input is a seed: of the image, and of what is changed in it.
+/// The input is a seed that selects the image and its corruption.
 fn run_nonsense(input: &[u8]) {
     let seed = input.iter().fold(0, |seed, byte| mix(seed ^ u64::from(*byte)));
     let image = &IMAGES[seed as usize % IMAGES.len()];

@@ -13,7 +13,7 @@ use cairn_testkit::samples;
 
 use super::Target;
 
-/// What is said on connections and command lines.
+/// The targets for input from connections and command lines.
 pub(super) const TARGETS: &[Target] = &[
     Target {
         name: "frame",
@@ -83,7 +83,7 @@ fn run_frame(input: &[u8]) {
     }
 }
 
-/// An option of the handshake.
+/// Encodes an NBD handshake option.
 fn option(number: u32, content: &[u8]) -> Vec<u8> {
     let mut out = b"IHAVEOPT".to_vec();
     out.extend(number.to_be_bytes());
@@ -125,7 +125,7 @@ fn run_handshake(input: &[u8]) {
 fn run_handshake_with(tls: TlsMode, input: &[u8]) {
     let mut handshake = Handshake::with_tls(tls);
     let mut may_ask = tls != TlsMode::Required;
-    // In pieces, as a socket gives them; the driver stops reading while a question is open.
+    // Feed the input in pieces, as a socket would. The driver stops reading while a request is pending.
     for piece in input.chunks(100) {
         handshake.receive(piece);
         while let Some(action) = handshake.poll_action() {
@@ -157,7 +157,7 @@ fn run_handshake_with(tls: TlsMode, input: &[u8]) {
     }
 }
 
-/// A request of the transmission.
+/// Encodes an NBD transmission request.
 fn request(flags: u16, command: u16, offset: u64, length: u32, payload: &[u8]) -> Vec<u8> {
     let mut out = 0x2560_9513_u32.to_be_bytes().to_vec();
     out.extend(flags.to_be_bytes());
@@ -227,7 +227,7 @@ fn run_transmission(input: &[u8]) {
         second[..count - direct].copy_from_slice(&now[direct..]);
         transmission.received(count);
         rest = later;
-        // The client takes what was answered at once.
+        // The client reads all replies immediately.
         let outbox = transmission.outbox();
         outbox.advance(outbox.bytes() as usize);
     }

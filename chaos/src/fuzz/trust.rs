@@ -13,7 +13,7 @@ use cairn_wire::tls::{Encryption, RecordBuffer, Tls, TlsError};
 
 use super::Target;
 
-/// Rounds of one TLS session at the most. In each round both ends send.
+/// Maximum number of rounds of one TLS session. In each round both ends send.
 const ROUNDS_MAX: usize = 12;
 
 static IDENTITY: LazyLock<Identity> = LazyLock::new(|| Identity::new(&CREDENTIAL));
@@ -85,7 +85,7 @@ struct End {
 }
 
 impl End {
-    /// Queues so many bytes, and returns what goes to the socket.
+    /// Queues `count` bytes of plaintext, and returns the bytes for the socket.
     fn send(&mut self, count: usize) -> Vec<u8> {
         let more: Vec<u8> = (self.sent.len()..).take(count).map(|at| (at % 251) as u8).collect();
         self.sent.extend(&more);
@@ -118,7 +118,7 @@ impl End {
 }
 
 /// The input is a script, because the keys differ in every session. Each step has four bytes: how much one end sends,
-/// the size of the pieces, a kind of harm, and its place.
+/// the size of the pieces, a kind of corruption, and its position.
 fn run_tls(script: &[u8]) {
     let key = IDENTITY.key();
     let client = Tls::client(client_config(

@@ -30,9 +30,9 @@ pub(super) const TARGETS: [Target; 2] = [
 ];
 
 const READ: u64 = 0;
-/// The input is the start of it.
+/// Size of the guest's memory. The input fills its start.
 const MEMORY_BYTES: usize = 4096;
-/// Requests that one input may give, before the device counts as endless.
+/// Number of requests from one input at which the device counts as looping.
 const TAKEN_MAX: usize = 1 << 17;
 
 fn conversation() -> Vec<u8> {
@@ -83,7 +83,7 @@ fn memory(kind: u64) -> Vec<u8> {
     ram.0.take()
 }
 
-/// Returns the operations that the device has given.
+/// Returns the operations that the device has issued.
 fn converse(mut messages: &[u8], memory: &[u8]) -> Vec<VolumeOp> {
     let mut device = Device::new(false);
     let mut ops = Vec::new();

@@ -37,13 +37,13 @@ struct Image {
     asked: Asked,
     answered: (Instant, Time),
     size_blocks: u64,
-    /// The blocks that any write may have reached before the answer.
+    /// The blocks that any write may have reached before the response.
     written: BTreeSet<u64>,
     seen: BTreeMap<u64, BlockContent>,
 }
 
 impl Image {
-    /// `None` if the block may have data, and nobody has read it.
+    /// Returns the content of `block`, or `None` if it may have data and was never read.
     fn content(&self, block: u64) -> Option<BlockContent> {
         let is_empty = block >= self.size_blocks || !self.written.contains(&block);
         self.seen
@@ -79,12 +79,12 @@ pub(super) struct Images {
 }
 
 impl History {
-    /// Somebody asks for snapshots, a rollback or a clone.
+    /// Records a request for snapshots, a rollback or a clone.
     pub fn ask(&mut self) -> Asked {
         Asked(self.tick())
     }
 
-    /// A snapshot that was asked for exists now.
+    /// Records that a requested snapshot now exists.
     pub fn taken(&mut self, now: Time, asked: Asked, volume: VolumeId, size_blocks: u64) -> ImageId {
         let answered = (self.tick(), now);
         let written = self.written(volume);
@@ -100,7 +100,8 @@ impl History {
         ImageId(self.images.all.len() - 1)
     }
 
-    /// A volume was rolled back to an image, or made as its clone. `ends` was its generation when that was asked for.
+    /// Records that a volume was rolled back to an image, or cloned from it. `ends` is the volume's generation at the
+    /// request.
     pub fn restored(&mut self, asked: Asked, volume: VolumeId, image: ImageId, ends: Generation) {
         let answered = self.tick();
         self.images.restores.push(Restore {
@@ -112,7 +113,7 @@ impl History {
         });
     }
 
-    /// A read of a snapshot has returned whole blocks, from `first` on. Fails if an earlier read returned others.
+    /// Records a snapshot read of whole blocks, starting at `first`. Fails if an earlier read returned different data.
     pub fn saw(&mut self, now: Time, id: ImageId, first: u64, bytes: &[u8]) -> Result<(), Violation> {
         let line = self.line_of(self.images.all[id.0].volume);
         for (block, bytes) in (first..).zip(bytes.chunks_exact(BLOCK_BYTES)) {
@@ -130,7 +131,7 @@ impl History {
         Ok(())
     }
 
-    /// A list says whether these blocks have changed from one snapshot to a descendant.
+    /// Records whether a changed-block list reports `blocks` as changed between a snapshot and its descendant.
     pub fn listed(&mut self, (from, to): (ImageId, ImageId), blocks: Range<u64>, has_changed: bool) {
         self.images.lists.push(Listed {
             from,
@@ -146,7 +147,7 @@ impl History {
         image.written.iter().all(|block| image.content(*block).is_some())
     }
 
-    /// The writes that an image shows, and that had no answer yet when the snapshot was taken.
+    /// The writes that an image contains, and that were still pending when the snapshot was taken.
     pub fn open_writes_of(&self, id: ImageId) -> impl Iterator<Item = &Op> {
         let image = &self.images.all[id.0];
         let writers = image.seen.values().flatten().filter(|writer| **writer > self.settled);
@@ -176,7 +177,7 @@ impl History {
         self.restores_of(volume).next().is_some()
     }
 
-    /// The volume, the volume that it is a clone of, and so on.
+    /// Returns the volume, followed by the chain of its origins.
     pub fn line_of(&self, volume: VolumeId) -> Vec<VolumeId> {
         let origin = |clone: &VolumeId| {
             let first = self.restores_of(*clone).next()?;
@@ -199,7 +200,8 @@ impl History {
             .flat_map(|image| image.seen.keys().map(|block| (image.volume, *block)))
     }
 
-    /// Adds rollbacks and clones to the histories. Drops the blocks whose image nobody could read, and counts them.
+    /// Adds rollbacks and clones to the block histories. Drops the blocks whose image was never read, and returns their
+    /// number.
     pub(super) fn add_restores(&self, blocks: &mut Blocks) -> usize {
         let before = blocks.len();
         blocks.retain(|(volume, block), ops| {
@@ -273,7 +275,8 @@ impl History {
         })
     }
 
-    /// Moves instants on until the block allows each. Returns false if its history is too entangled to tell.
+    /// Advances the snapshot instants until the block's history allows each of them. Returns false if the history has
+    /// too many concurrent operations to decide.
     fn fit(
         &self,
         place: (VolumeId, u64),
@@ -308,7 +311,7 @@ impl History {
         }
     }
 
-    /// A list has each block that differs, and none that nobody wrote between the two snapshots.
+    /// Checks that a list has every block that differs, and no block that was not written between the two snapshots.
     fn check_list(&self, listed: &Listed) -> Result<(), Violation> {
         let from = &self.images.all[listed.from.0];
         let to = &self.images.all[listed.to.0];
@@ -387,7 +390,7 @@ impl History {
     }
 }
 
-/// An operation of no attachment.
+/// Returns an operation that belongs to no attachment.
 fn between(called: Instant, answered: Instant, effect: Effect) -> BlockOp {
     BlockOp {
         op: 0,

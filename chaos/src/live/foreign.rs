@@ -11,27 +11,26 @@ use cairn_trust::{Credential, Identity};
 use super::report::{Failure, FailureKind};
 use super::run::Run;
 
-/// How long one injection lasts.
+/// Duration of one injection.
 const SPAN: Duration = Duration::from_secs(8);
-/// How much the resident memory of a process may grow meanwhile: what its own load needs, caches too, and some for
-/// connections with bounded buffers.
+/// Allowed growth of a process's resident memory during an injection. It covers the normal load, caches, and the
+/// bounded buffers of connections.
 const GROWTH_MAX: u64 = 96 << 20;
-/// For how long unauthenticated peers must come before growth in the second half of the time counts.
+/// Minimum duration of an injection for which memory growth in its second half is checked.
 const LATE_AFTER: Duration = Duration::from_secs(60);
-/// How much more the most of the second half may be than that of the first half.
+/// Allowed excess of the peak memory in the second half over the peak in the first half.
 const LATE_GROWTH_MAX: u64 = 16 << 20;
-/// Connections that say nothing or little, at a time, of each unauthenticated peer.
+/// Number of idle or nearly idle connections that each unauthenticated peer keeps open.
 const LINGERING: usize = 120;
-/// Unauthenticated peers at a time; each makes one connection after another.
+/// Number of concurrent unauthenticated peers. Each opens one connection after another.
 const UNAUTHENTICATED: u64 = 2;
 
-/// The step.
+/// Injects the fault once.
 pub(super) fn foreign(run: &mut Run) -> Result<(), Failure> {
     unauthenticated_peers(run, SPAN)
 }
 
-/// All sockets on which the processes of the cluster listen. A port with TLS is two ports: before and behind the
-/// handshake.
+/// All sockets on which the cluster's processes listen. A TLS port counts twice: before and after the handshake.
 fn ports(run: &Run, member: &Identity) -> Vec<Port> {
     let running = run.cluster.running();
     let tcp: Vec<_> = running
@@ -55,8 +54,8 @@ fn ports(run: &Run, member: &Identity) -> Vec<Port> {
 const VOLUME: &str = "s";
 const VOLUME_BYTES: &str = "32M";
 
-/// Right beginnings of what the ports speak: NBD's greeting and the choice of an export, a frame's header, HTTP/2 as
-/// gRPC has it, a TLS handshake.
+/// Valid prefixes of each protocol: the NBD greeting with the choice of an export, a frame header, HTTP/2 for gRPC, and
+/// a TLS handshake.
 fn beginnings(member: &Identity) -> Vec<Vec<u8>> {
     let mut go = b"\0\0\0\x03IHAVEOPT\0\0\0\x07\0\0\0\x07\0\0\0\x01s\0\0".to_vec();
     let read = b"\x25\x60\x95\x13\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\x10\0";
@@ -66,7 +65,7 @@ fn beginnings(member: &Identity) -> Vec<Vec<u8>> {
     vec![chosen, go, http, b"CRNF".to_vec(), tls::client_hello(member)]
 }
 
-/// For so long.
+/// Sends garbage from unauthenticated peers for `span`.
 pub(super) fn unauthenticated_peers(run: &mut Run, span: Duration) -> Result<(), Failure> {
     run.load(Duration::from_secs(1))?;
     if !run.cluster.ask(&["volume", "show", VOLUME]).is_success() {
@@ -130,7 +129,7 @@ pub(super) fn unauthenticated_peers(run: &mut Run, span: Duration) -> Result<(),
         .try_for_each(|(part, memory)| judge(run, *part, memory, span))
 }
 
-/// What a process's memory has done.
+/// Checks the memory growth of one process.
 fn judge(run: &mut Run, part: Part, memory: &Memory, span: Duration) -> Result<(), Failure> {
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     let words = format!(

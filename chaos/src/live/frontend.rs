@@ -11,14 +11,14 @@ use cairn_testkit::cluster::export_dir;
 use cairn_testkit::nbd::{Command, Connection, Reply};
 use cairn_testkit::vhost::{Client, Request};
 
-/// Requests under way on one connection at most.
+/// Maximum number of requests in flight on one connection.
 pub(super) const DEPTH: usize = 4;
-/// Blocks of a read or write at most.
+/// Maximum number of blocks in a read or write.
 pub(super) const REQUEST_BLOCKS_MAX: u64 = 1024;
 const SLOT_BYTES: usize = REQUEST_BLOCKS_MAX as usize * BLOCK_BYTES;
 /// How long connecting over vhost-user may take. It needs the metadata servers.
 const CONNECT_BOUND: Duration = Duration::from_secs(10);
-/// What a failed request of vhost-user reports: virtio has only this error.
+/// The error of a failed vhost-user request. Virtio has no other error code.
 const EIO: u32 = 5;
 
 /// The protocol by which a guest reaches its disk.
@@ -37,7 +37,7 @@ pub(super) enum Link {
 
 pub(super) struct Ring {
     client: Client,
-    /// For each slot with a request: the bytes that its answer brings. A request's handle is its slot.
+    /// For each slot in use: the number of bytes that the reply carries. A request's handle is its slot.
     slots: [Option<usize>; DEPTH],
     replies: VecDeque<(usize, bool)>,
 }
@@ -60,7 +60,7 @@ impl Link {
         })))
     }
 
-    /// Sends a request, and returns its handle. vhost-user has no flush and no goodbye.
+    /// Sends a request, and returns its handle. Flush and disconnect do not exist over vhost-user.
     pub(super) fn submit(&mut self, command: Command, offset: u64, length: u32, data: &[u8]) -> io::Result<u64> {
         let ring = match self {
             Link::Nbd(connection) => return connection.submit(command, offset, length, data),

@@ -26,36 +26,36 @@ use crate::checker::pattern::{SECTORS_PER_BLOCK, fill};
 
 /// The mean time between two requests of one connection.
 const PACE: Duration = Duration::from_millis(6);
-/// How long a guest looks for an answer before it looks for something else to do.
+/// Time for which a guest polls for a reply before it checks for other work.
 const TURN: Duration = Duration::from_millis(4);
-/// The pause before a broken connection is made anew.
+/// Delay before reconnecting after a connection has broken.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(20);
-/// Blocks of an operation, mostly.
+/// Maximum number of blocks in an ordinary operation.
 const BLOCKS_MAX: u64 = 16;
-/// Blocks of one read when everything is read.
+/// Number of blocks in each read of a full sweep.
 const SWEEP_BLOCKS: u64 = 64;
-/// Blocks of the region that long operations go to: longer than a frame may be.
+/// Size in blocks of the region for long operations, which exceed the largest frame.
 const LONG_REGION: u64 = REQUEST_BLOCKS_MAX;
 
 /// A volume under test, with the block regions that the guests use.
 #[derive(Clone, Debug)]
 pub struct Disk {
-    /// For the history.
+    /// The volume's id in the history.
     pub volume: VolumeId,
     /// The export's name.
     pub name: String,
-    /// Runs of blocks that are used: the first, and how many. The last one is for long operations.
+    /// The block ranges in use, as first block and count. The last range is for long operations.
     pub regions: Vec<(u64, u64)>,
 }
 
 impl Disk {
-    /// Uses its start, its end, and the borders between its chunks.
+    /// Chooses regions at the volume's start, at its end, and across chunk boundaries.
     pub fn new(volume: VolumeId, name: &str, bytes: u64) -> Disk {
         let blocks = bytes / (SECTOR_BYTES * SECTORS_PER_BLOCK) as u64;
         let chunk = u64::from(BLOCKS_PER_CHUNK);
         assert!(blocks > 4 * LONG_REGION, "a volume of {bytes} bytes is too small");
         let mut regions = vec![(0, 32), (blocks - 32, 32)];
-        // The first borders do: a chunk more is one like the others.
+        // The first boundaries suffice, because further chunks behave the same.
         let borders = (1..=3).map(|k| k * chunk).filter(|border| border + 64 < blocks);
         regions.extend(borders.map(|border| (border - 24, 48)));
         regions.push((LONG_REGION, LONG_REGION));
@@ -72,12 +72,12 @@ impl Disk {
 pub struct Place {
     /// The export's socket.
     pub socket: PathBuf,
-    /// The attachment, counted up whenever the export begins anew.
+    /// Session number of the attachment. It increases whenever the export restarts.
     pub session: u32,
 }
 
 impl Place {
-    /// An export, and which of its runs it is.
+    /// Creates the record for one run of an export.
     pub fn new(socket: PathBuf, session: u32) -> Place {
         Place { socket, session }
     }
@@ -100,15 +100,15 @@ struct Shared {
     place: Arc<Mutex<Place>>,
     phase: AtomicU8,
     is_idle: AtomicBool,
-    /// From now on errors are due: somebody else has taken the disk.
+    /// Another client has taken the disk, so errors are expected from now on.
     is_fenced: AtomicBool,
-    /// Operations done.
+    /// Number of completed operations.
     done: AtomicU64,
-    /// Connections made.
+    /// Number of connections established.
     connections: AtomicU64,
-    /// Its connection is over, though it may not have noticed.
+    /// The connection has ended, though the guest may not have noticed.
     is_cut: AtomicBool,
-    /// Never connects again once its connection is lost.
+    /// The guest does not reconnect after it loses its connection.
     once: bool,
 }
 
@@ -129,17 +129,17 @@ pub struct Guest {
 }
 
 impl Guest {
-    /// Begins at once.
+    /// Starts a guest that issues I/O immediately.
     pub fn start(disk: Disk, ledger: Arc<Ledger>, place: Arc<Mutex<Place>>, rng: Rng) -> Guest {
         Guest::start_at(Frontend::Nbd, disk, ledger, place, rng)
     }
 
-    /// The same through any frontend.
+    /// Like `start`, with a choice of frontend.
     pub fn start_at(frontend: Frontend, disk: Disk, ledger: Arc<Ledger>, place: Arc<Mutex<Place>>, rng: Rng) -> Guest {
         Guest::spawn(frontend, disk, ledger, place, rng, false)
     }
 
-    /// One that stays with the first connection that it gets.
+    /// Starts a guest that never reconnects.
     pub fn start_once(disk: Disk, ledger: Arc<Ledger>, place: Arc<Mutex<Place>>, rng: Rng) -> Guest {
         Guest::spawn(Frontend::Nbd, disk, ledger, place, rng, true)
     }
@@ -179,54 +179,54 @@ impl Guest {
         }
     }
 
-    /// Asks it to begin nothing new; it is idle once everything was answered.
+    /// Stops issuing requests. The guest is idle once all replies have arrived.
     pub fn pause(&self) {
         self.shared.is_idle.store(false, Ordering::Release);
         self.shared.phase.store(Phase::Pause as u8, Ordering::Release);
     }
 
-    /// Asks it to go on.
+    /// Resumes issuing requests.
     pub fn resume(&self) {
         self.shared.is_idle.store(false, Ordering::Release);
         self.shared.phase.store(Phase::Run as u8, Ordering::Release);
     }
 
-    /// After a pause: whether nothing is under way.
+    /// After `pause`: whether no request is in flight.
     pub fn is_idle(&self) -> bool {
         self.shared.is_idle.load(Ordering::Acquire)
     }
 
-    /// From now on errors are what it must get.
+    /// Marks errors as expected from now on.
     pub fn expect_fence(&self) {
         self.shared.is_fenced.store(true, Ordering::Release);
     }
 
-    /// How many operations were done so far.
+    /// Number of operations completed so far.
     pub fn done(&self) -> u64 {
         self.shared.done.load(Ordering::Acquire)
     }
 
-    /// How many connections it has made so far.
+    /// Number of connections established so far.
     pub fn connections(&self) -> u64 {
         self.shared.connections.load(Ordering::Acquire)
     }
 
-    /// Has it connect again, as QEMU does by itself when a vhost-user socket closes.
+    /// Makes the guest reconnect, as QEMU does when a vhost-user socket closes.
     pub fn reconnect(&self) {
         self.shared.is_cut.store(true, Ordering::Release);
     }
 
-    /// Whether it looks for its disk there.
+    /// Whether the guest connects to its disk at `place`.
     pub fn is_at(&self, place: &Arc<Mutex<Place>>) -> bool {
         Arc::ptr_eq(&self.shared.place, place)
     }
 
-    /// How it reaches its disk.
+    /// The protocol by which the guest reaches its disk.
     pub fn frontend(&self) -> Frontend {
         self.shared.frontend
     }
 
-    /// Its disk.
+    /// The guest's disk.
     pub fn disk(&self) -> &Disk {
         &self.shared.disk
     }
@@ -236,7 +236,7 @@ impl Drop for Guest {
     fn drop(&mut self) {
         self.shared.phase.store(Phase::Stop as u8, Ordering::Release);
         if let Some(thread) = self.thread.take() {
-            // A panic there was printed; the run notices that nothing is done any more.
+            // A panic of the thread was already printed, and the run notices the lack of progress.
             let _ = thread.join();
         }
     }
@@ -245,7 +245,7 @@ impl Drop for Guest {
 struct Linked {
     connection: Link,
     session: u32,
-    /// Nothing was asked yet.
+    /// No request has been sent yet.
     is_new: bool,
     under_way: BTreeMap<u64, OpNumber>,
 }
@@ -255,9 +255,9 @@ struct Worker {
     rng: Rng,
     link: Option<Linked>,
     had_link: bool,
-    /// When the next request is made.
+    /// Time of the next request.
     due: Instant,
-    /// Since when it has had something to do and got no answer.
+    /// Start of the current period in which the guest has work but gets no reply.
     waits_since: Option<Instant>,
 }
 
@@ -314,20 +314,21 @@ impl Worker {
         }
     }
 
-    /// Submits what is due, and takes what is answered.
+    /// Submits the requests that are due, and collects replies.
     fn turn(&mut self) -> io::Result<()> {
         let link = self.link.as_mut().expect("connected before");
         let has_moved = !self.shared.once && self.shared.place().session != link.session;
-        // Guests are idle when they are moved. So an export that still owes answers over vhost-user has died.
+        // Guests are idle when they are moved. So an export that still owes replies over vhost-user has died.
         let is_vhost = self.shared.frontend == Frontend::VhostUser;
         if has_moved && (is_vhost || link.under_way.is_empty()) {
-            // A good-bye, so that the export lets go of the volume; one that is gone needs none.
+            // Disconnect cleanly, so that the export releases the volume. This may fail if the export is gone.
             let _ = link.connection.submit(Command::Disconnect, 0, 0, &[]);
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
         while !has_moved && self.shared.is(Phase::Run) && link.under_way.len() < DEPTH && self.due <= Instant::now() {
             let mut plan = Plan::draw(&mut self.rng, &self.shared.disk);
-            // Whoever begins with the very start may only look, beside another holder. These are to take the volume.
+            // A guest that first reads the start of the disk may only be probing, beside another holder. These guests
+            // must attach the volume.
             let may_look = |plan: Plan| plan.kind == OpKind::Other || plan.kind == OpKind::Read && plan.place.0 == 0;
             while (link.is_new && may_look(plan)) || (is_vhost && plan.command == Command::Flush) {
                 plan = Plan::draw(&mut self.rng, &self.shared.disk);
@@ -337,11 +338,11 @@ impl Worker {
             let Some(number) = self.shared.ledger.call(link.session, volume, plan.kind, plan.place) else {
                 break;
             };
-            // After a pause it does not make up for what it has not asked.
+            // Do not catch up on the requests that were skipped during a pause.
             self.due = self.due.max(Instant::now() - PACE) + self.rng.spread(PACE);
             self.waits_since.get_or_insert_with(Instant::now);
             let sent = plan.submit(volume, number, &mut link.connection);
-            // It may have been sent although that failed.
+            // The request may have been sent although the call failed.
             link.under_way
                 .insert(sent.as_ref().copied().unwrap_or(u64::MAX), number);
             sent?;
@@ -429,7 +430,8 @@ impl Plan {
 /// Content observed in each block, by volume and block number.
 pub type Held = BTreeMap<(VolumeId, u64), BlockContent>;
 
-/// Reads all that guests use of a disk, into the ledger and `held`; how long it took to the first answer.
+/// Reads all regions of a disk that guests use, and records them in the ledger and in `held`. Returns the time to the
+/// first reply.
 ///
 /// # Errors
 /// It can't be read within `bound`, or an answer is an error.

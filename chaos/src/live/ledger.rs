@@ -14,34 +14,34 @@ use crate::checker::history::{Checked, History, OpKind, OpNumber, Violation};
 use crate::checker::linear::BlockContent;
 use crate::checker::pattern::SECTORS_PER_BLOCK;
 
-/// Operations that may be under way on one block: the check of a history takes time exponential in this.
+/// Maximum number of operations in flight on one block. The time to check a history is exponential in it.
 const OVERLAP_MAX: u32 = 4;
-/// Errors of which the words are kept.
+/// Maximum number of error messages that are kept.
 const WORDS_MAX: usize = 20;
 
 /// Operation counts and worst-case latencies for one part of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
-    /// Operations that were called.
+    /// Operations invoked.
     pub ops: u64,
-    /// Operations that were done.
+    /// Operations completed.
     pub done: u64,
-    /// Operations whose connection broke before the answer.
+    /// Operations whose connection broke before the reply.
     pub unanswered: u64,
-    /// Operations that the guest was told an error for, though it had to be told none.
+    /// Operations that failed although no error was expected.
     pub errors: u64,
-    /// Errors that had to come: of who was fenced.
+    /// Expected errors of fenced guests.
     pub fenced: u64,
-    /// The words of the first of the errors.
+    /// Messages of the first errors.
     pub words: Vec<String>,
-    /// The longest time that a guest with something to do got no answer at all.
+    /// The longest time for which a guest with pending work got no reply at all.
     pub longest_stall: Duration,
-    /// The longest time from a request to its answer.
+    /// The longest time from a request to its reply.
     pub longest_io: Duration,
 }
 
 impl Tally {
-    /// Adds what was counted elsewhere.
+    /// Adds the counts of `other`.
     pub fn add(&mut self, other: &Tally) {
         self.ops += other.ops;
         self.done += other.done;
@@ -59,7 +59,7 @@ impl Tally {
 struct Inner {
     history: History,
     layouts: BTreeMap<VolumeId, Layout>,
-    /// Operations under way, by block.
+    /// Number of operations in flight, by block.
     busy: BTreeMap<(VolumeId, u64), u32>,
     broken: Option<Violation>,
     tally: Tally,
@@ -102,17 +102,18 @@ impl Ledger {
         self.origin.elapsed()
     }
 
-    /// A volume has so many groups.
+    /// Registers a volume with its layout of groups.
     pub fn add_volume(&self, volume: VolumeId, layout: Layout) {
         self.lock().layouts.insert(volume, layout);
     }
 
-    /// Operations of this session count as those of one attachment, younger than all of lower numbers.
+    /// Records that `session` is one attachment, newer than all sessions with lower numbers.
     pub fn attached(&self, session: u32) {
         self.lock().history.attached(session, generation(session));
     }
 
-    /// A guest asks; `None` when so much is under way on one of the blocks that it should choose another.
+    /// Records the invocation of an operation. Returns `None` if one of its blocks has too many operations in flight,
+    /// so that the guest should choose another.
     pub fn call(&self, session: u32, volume: VolumeId, kind: OpKind, place: Sectors) -> Option<OpNumber> {
         let now = self.now();
         let mut inner = self.lock();
@@ -130,7 +131,7 @@ impl Ledger {
         Some(inner.history.call(now, session, volume, kind, place))
     }
 
-    /// It was done; `stalled` is for how long the guest had no answer before.
+    /// Records a successful reply. `stalled` is the time for which the guest had received no reply before it.
     pub fn done(&self, number: OpNumber, read: Vec<u8>, stalled: Duration) {
         let now = self.now();
         let mut inner = self.lock();
@@ -154,7 +155,7 @@ impl Ledger {
         }
     }
 
-    /// The connection broke before the answer.
+    /// Records that the connection broke before the reply.
     pub fn unanswered(&self, number: OpNumber) {
         let now = self.now();
         let mut inner = self.lock();
@@ -163,7 +164,7 @@ impl Ledger {
         inner.history.failed(now, number, "the connection broke".to_string());
     }
 
-    /// The answer was an error; whether it had to be one.
+    /// Records an error reply. `is_fenced` says that the error was expected.
     pub fn failed(&self, number: OpNumber, error: u32, is_fenced: bool) {
         let now = self.now();
         let mut inner = self.lock();
@@ -180,17 +181,17 @@ impl Ledger {
         }
     }
 
-    /// What was counted since the last call.
+    /// Returns the counts since the last call, and resets them.
     pub fn take_tally(&self) -> Tally {
         std::mem::take(&mut self.lock().tally)
     }
 
-    /// What a guest read that nobody wrote, if one did.
+    /// Returns the violation if a guest has read data that was never written.
     pub fn broken(&self) -> Option<Violation> {
         self.lock().broken.clone()
     }
 
-    /// Checks everything since it was settled last.
+    /// Checks the history since the last `settle`.
     pub fn check(&self) -> Result<Checked, Violation> {
         let inner = self.lock();
         if let Some(broken) = &inner.broken {
@@ -211,7 +212,7 @@ impl Ledger {
         inner.history.settle(held);
     }
 
-    /// What a read that was done saw, block by block. It covers whole blocks.
+    /// Returns the content that a completed read of whole blocks saw in each block.
     pub fn seen(&self, number: OpNumber) -> Vec<(u64, BlockContent)> {
         let inner = self.lock();
         let op = inner.history.op(number);
@@ -221,7 +222,7 @@ impl Ledger {
         range.zip(contents).collect()
     }
 
-    /// All operations since it was settled last, one per line.
+    /// Formats all operations since the last `settle`, one per line.
     pub fn lines(&self) -> Vec<String> {
         let inner = self.lock();
         inner.history.ops().iter().map(ToString::to_string).collect()
@@ -229,7 +230,7 @@ impl Ledger {
 }
 
 impl Inner {
-    /// An operation is no longer under way; its session.
+    /// Marks an operation as no longer in flight, and returns its session.
     fn end(&mut self, number: OpNumber) -> u32 {
         let op = self.history.op(number);
         let session = op.session;

@@ -24,24 +24,24 @@ use super::report::{Failure, FailureKind, Timeline};
 use super::stop;
 use crate::checker::pattern::{SECTORS_PER_BLOCK, ZEROES, fill, writer_of};
 
-/// How long one step may take, with a server missing.
+/// Timeout of one step, which allows for a missing server.
 const STEP_BOUND: Duration = Duration::from_secs(60);
-/// How long it may take, with no node away, until all volumes have all replicas: the holder of one may have died, and
-/// is given a minute.
+/// Timeout for all volumes to regain all replicas while all nodes are up. It includes a minute for a holder that may
+/// have died.
 const WHOLE_BOUND: Duration = Duration::from_secs(120);
-/// The pause before something is asked once more.
+/// Delay before a command is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Entries of the log that a metadata server may lack and is said to be up.
+/// Number of log entries that a metadata server may lag by and still count as up.
 const LAG_MAX: u64 = 500;
-/// Names that volumes have.
+/// Number of distinct volume names.
 const NAMES: u64 = 3;
-/// Blocks of a volume that are written and read, spread over it.
+/// Number of blocks of a volume that are written and read. They are spread over the volume.
 const BLOCKS: u64 = 8;
 const SIZE_STEP: u64 = 32 << 20;
 const SIZE_STEPS_MAX: u64 = 4;
-/// Walks that are tried to make a failing one shorter.
+/// Maximum number of walks that are tried to shrink a failing one.
 const SHRINK_MAX: usize = 16;
-/// Metadata servers at the most.
+/// Maximum number of metadata servers.
 const METAS_MAX: u64 = 5;
 const NODES: u8 = 3;
 const EXPORT: Part = Part::Export(1);
@@ -56,7 +56,7 @@ const USAGE: i32 = 2;
 /// One operator action in a random test sequence. Volumes and servers are identified by number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// `cairn volume create`, of so many times 32 MiB.
+    /// `cairn volume create`, with the size in units of 32 MiB.
     Create(u64, u64),
     /// `cairn volume resize` by 32 MiB.
     Grow(u64),
@@ -64,24 +64,24 @@ pub enum Step {
     Delete(u64),
     /// Writes a block.
     Write(u64, u64),
-    /// Makes a block zeroes.
+    /// Trims a block.
     Trim(u64, u64),
     /// Reads all blocks.
     Read(u64),
-    /// Kills a storage node, unless another is away, or starts it again. All replicas are there when it is killed.
+    /// Kills a storage node unless another is down, or restarts it. A node is killed only when all replicas are in
+    /// sync.
     Node(u8),
-    /// Kills a metadata server (the first, the second, …), unless another is away or too few would be left, or starts
-    /// it again.
+    /// Kills the metadata server with this index, unless another is down or too few would be left, or restarts it.
     Meta(u8),
-    /// Starts a further metadata server, which joins, unless there are as many as there may be or one is away.
+    /// Adds a metadata server, unless the maximum is reached or one is down.
     AddMeta,
-    /// `cairn meta remove`, of the first, the second, …: refused where too few of the others would answer.
+    /// `cairn meta remove` of the server with this index. It must be refused if too few of the others are up.
     RemoveMeta(u8),
     /// Kills all metadata servers and starts them again.
     AllMetas,
     /// Kills the export and starts it again.
     Export,
-    /// Cuts the power of everything that runs, and starts everything.
+    /// Cuts the power of all running processes, and starts all of them again.
     Everything,
 }
 
@@ -120,9 +120,9 @@ pub fn walk(seed: u64, length: usize) -> Vec<Step> {
 #[derive(Clone, Debug)]
 struct Volume {
     bytes: u64,
-    /// Told apart from an earlier one of the same name.
+    /// Distinguishes the volume from an earlier one of the same name.
     id: VolumeId,
-    /// Who wrote each block that is not zeroes.
+    /// The writer of each non-zero block.
     blocks: BTreeMap<u64, u32>,
 }
 
@@ -142,7 +142,8 @@ fn wrong(words: String) -> Failure {
     Failure::new(FailureKind::Operation, words)
 }
 
-/// Walks on a new cluster in `options.dir`; the number of the step that failed, counted from one, and why.
+/// Runs a walk on a new cluster in `options.dir`. On failure, returns the number of the step, counted from one, and the
+/// cause.
 pub fn play(options: &ClusterOptions, steps: &[Step], timeline: &mut Timeline) -> Result<(), (usize, Failure)> {
     let mut world = World::begin(options).map_err(|failure| (0, failure))?;
     for (number, step) in steps.iter().enumerate() {
@@ -152,7 +153,7 @@ pub fn play(options: &ClusterOptions, steps: &[Step], timeline: &mut Timeline) -
     world.end().map_err(|failure| (steps.len(), failure))
 }
 
-/// Walks, and makes the walk shorter if it fails. `dirs` gives a new directory for each cluster.
+/// Runs a walk, and shrinks it if it fails. `dirs` gives a new directory for each cluster.
 pub fn play_and_shrink(
     options: &ClusterOptions,
     steps: &[Step],
@@ -184,7 +185,7 @@ pub fn play_and_shrink(
     Err(Failure { story, ..failure })
 }
 
-/// Leaves out runs of steps, halves first, then shorter ones, as long as what is left fails.
+/// Removes runs of steps, halves first and then shorter ones, as long as the rest still fails.
 fn shrink(mut steps: Vec<Step>, fails: &mut dyn FnMut(&[Step]) -> bool) -> Vec<Step> {
     let mut run = steps.len() / 2;
     while run > 0 {
@@ -250,7 +251,7 @@ impl World {
         self.compare(step)
     }
 
-    /// Everything comes back, and every volume is read once more.
+    /// Restarts everything that is down, and reads every volume once more.
     fn end(&mut self) -> Result<(), Failure> {
         for part in std::mem::take(&mut self.away) {
             self.cluster.start(part)?;
@@ -297,13 +298,13 @@ impl World {
         Ok(())
     }
 
-    /// One of the metadata servers, by its place among them.
+    /// Returns the metadata server with index `place`.
     fn meta(&self, place: u8) -> Part {
         let metas: Vec<Part> = self.cluster.metas().collect();
         metas[usize::from(place - 1) % metas.len()]
     }
 
-    /// Whether a majority of the metadata servers runs when this one does not.
+    /// Whether a majority of the metadata servers runs without `meta`.
     fn decides_without(&self, meta: Part) -> bool {
         let runs = |other: &Part| *other != meta && !self.away.contains(other);
         let all = self.cluster.metas().count();
@@ -311,7 +312,7 @@ impl World {
         left > all / 2
     }
 
-    /// Until metadata servers say of each other what is true: who is up, and how much of the log each has.
+    /// Waits until the metadata servers correctly report which of them are up, and how much of the log each has.
     fn wait_metas(&self) -> Result<(), Failure> {
         let differs = || {
             let said = self.cluster.ask(&["meta", "list"]);
@@ -379,7 +380,7 @@ impl World {
             is_repeated = true;
         };
         if is_repeated && said.code == Some(NOT_FOUND) {
-            // An attempt whose answer was lost has removed it.
+            // An earlier attempt, whose response was lost, has removed the server.
             self.cluster.forget_meta(id);
             said.code = Some(0);
         }
@@ -399,7 +400,7 @@ impl World {
         self.ends(meta)
     }
 
-    /// What was removed ends by itself.
+    /// Waits for a removed server to exit by itself.
     fn ends(&mut self, meta: Part) -> Result<(), Failure> {
         let mut others = Vec::new();
         let has_ended = wait_until(STEP_BOUND, || {
@@ -419,8 +420,8 @@ impl World {
         )))
     }
 
-    /// Who takes a node away waits until the one before has all replicas again: a volume whose second replica goes
-    /// meanwhile has no quorum.
+    /// Waits until all volumes have all replicas, before the node `next` is killed. A volume that loses a second
+    /// replica during a repair has no quorum.
     fn wait_whole(&self, next: Part) -> Result<(), Failure> {
         let lacks = || -> Vec<String> {
             let problems = self.cluster.problems().into_iter();
@@ -441,13 +442,13 @@ impl World {
         Err(Failure::new(FailureKind::Unhealed, words))
     }
 
-    /// Asks until the answer is one of who leads: what has just begun can't answer yet, and what somebody has just let
-    /// go is in use for a moment.
+    /// Runs a command, and retries it until the leader responds. A server that has just started cannot respond yet, and
+    /// a volume that was just released is still in use for a moment.
     fn ask(&self, args: &[&str], retried: &[i32]) -> Result<Said, Failure> {
         self.ask_noting(args, retried).map(|(said, _)| said)
     }
 
-    /// The same, and whether it was asked more than once.
+    /// Like `ask`, and also returns whether the command was retried.
     fn ask_noting(&self, args: &[&str], retried: &[i32]) -> Result<(Said, bool), Failure> {
         let begun = Instant::now();
         let mut is_repeated = false;
@@ -478,11 +479,11 @@ impl World {
         let name = name(volume);
         let size = bytes.to_string();
         let exists = self.volumes.contains_key(&volume);
-        // A node that was started a moment ago may not be known to be back.
+        // The leader may not know yet that a restarted node is back.
         let retried: &[i32] = if exists || self.node_is_away() { &[] } else { &[REFUSED] };
         let (said, is_repeated) = self.ask_noting(&["volume", "create", &name, &size], retried)?;
         match said.code {
-            // An attempt whose answer was lost may have created it.
+            // An earlier attempt, whose response was lost, may have created the volume.
             Some(code) if !exists && (code == 0 || (code == EXISTS && is_repeated)) => {
                 let id = VolumeId(u64::from(self.steps));
                 let blocks = BTreeMap::new();
@@ -490,7 +491,7 @@ impl World {
                 Ok(())
             }
             Some(EXISTS) if exists => Ok(()),
-            // A second node may still count as silent, and one node is no write quorum.
+            // A second node may still count as unresponsive, and one node is no write quorum.
             Some(REFUSED) if !exists && self.node_is_away() => Ok(()),
             code => Err(wrong(format!(
                 "creating {name}, which {}, ended with {code:?}: {}",
@@ -556,7 +557,7 @@ impl World {
         }
     }
 
-    /// Where the blocks of a volume are that are written and read: at its start, and at the end of its first size.
+    /// Returns the offset of a test block. The blocks lie at the volume's start, and at the end of its initial size.
     fn offset(block: u64) -> u64 {
         let per_half = BLOCKS / 2;
         let bytes = BLOCK_BYTES as u64;
@@ -593,7 +594,7 @@ impl World {
         Ok(())
     }
 
-    /// A volume that does not exist is exported to nobody.
+    /// Checks that the export refuses a volume that does not exist.
     fn refuses(&self, volume: u64) -> Result<(), Failure> {
         match Connection::open(&self.cluster.socket(1), &name(volume)) {
             Ok(_) => Err(wrong(format!(
@@ -639,7 +640,7 @@ impl World {
         Ok(())
     }
 
-    /// The cluster lists what the model has.
+    /// Checks that the cluster's lists match the model.
     fn compare(&self, step: Step) -> Result<(), Failure> {
         let said = self.ask(&["volume", "list"], &[])?;
         let listed = said.json["volumes"].as_array().cloned().unwrap_or_default();

@@ -14,19 +14,18 @@ use super::scenario::{Plan, Scenario};
 pub struct Hunt {
     /// The bug.
     pub bug: Planted,
-    /// The faults that bring it out, drawn at random.
+    /// The faults that expose the bug. They are drawn at random.
     pub faults: &'static [&'static str],
-    /// How it may show.
+    /// The kinds of failure that the bug may cause.
     pub shows_as: &'static [FailureKind],
 }
 
-/// For how long a bug is hunted at the most.
-/// `generation-ignored` shows in about one of seven rounds of 10 s.
+/// Maximum time to search for a bug. `generation-ignored` shows in about one of seven rounds of 10 s.
 pub const BOUND: Duration = Duration::from_secs(720);
-/// For how long a sound program is tried with the same.
+/// Time for which the same faults run against a program without the bug.
 pub const SOUND: Duration = Duration::from_secs(90);
 
-/// All of them.
+/// The hunts for all planted bugs.
 pub const HUNTS: &[Hunt] = &[
     Hunt {
         bug: Planted::AckBeforeFlush,
@@ -71,7 +70,7 @@ impl Hunt {
         HUNTS.iter().find(|hunt| hunt.bug.name() == bug)
     }
 
-    /// What is played, for so long.
+    /// Returns the plan that runs the hunt's faults for `span`.
     pub fn plan(&self, span: Duration) -> Plan {
         Plan {
             scenario: Scenario::Random,

@@ -21,7 +21,7 @@ use super::steps::{PAUSE_MAX, before};
 const STEP_BYTES: u64 = 64 << 20;
 /// Rounds that add a volume. More of them would fill the devices.
 const ADDING_ROUNDS_MAX: usize = 6;
-/// The pause between two looks at the cluster.
+/// Interval between two polls of the cluster.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 /// The server that is recovered.
 const FIRST: Part = Part::Meta(1);
@@ -41,7 +41,7 @@ const WAYS: [(Source, &str); 3] = [
     (Source::Nothing, "recover-nothing"),
 ];
 
-/// Takes each way once, and goes on until the time is over. The seed chooses the first way.
+/// Runs each kind of recovery once, and continues until the time is over. The seed chooses the first kind.
 pub(super) fn play(run: &mut Run, is_over: impl Fn() -> bool) -> Result<(), Failure> {
     let ways = WAYS.into_iter().cycle().skip(run.rng.index(WAYS.len()));
     for (round, (source, name)) in ways
@@ -53,7 +53,7 @@ pub(super) fn play(run: &mut Run, is_over: impl Fn() -> bool) -> Result<(), Fail
             snapshots = lose_and_recover(run, round, source)?;
             Ok(())
         })?;
-        // A new holder has only what the recovery has found.
+        // A new holder depends entirely on the recovered metadata.
         run.step("kill-export", None, |run| {
             run.kill(&[Part::Export(EXPORT)]);
             run.start(Part::Export(EXPORT))?;
@@ -105,7 +105,7 @@ pub(super) fn compare(known: &[String], found: &[String]) -> Result<(), Failure>
     ))
 }
 
-/// What the backup lacks: a volume with its key, and the new size of another one. Guests write to both.
+/// Makes changes that the backup lacks: a new volume with its key, and a new size of another one. Guests write to both.
 fn add_and_grow(run: &mut Run, round: usize) -> Result<(), Failure> {
     let newest = run
         .disk_names()
@@ -141,7 +141,7 @@ fn begin(run: &mut Run, round: usize, source: &[&str]) -> Result<(), Failure> {
     run.start(FIRST)
 }
 
-/// What `recover status` says once all running nodes have reported.
+/// Returns the output of `recover status` once all running nodes have reported.
 fn status(run: &mut Run) -> Result<Value, Failure> {
     let running = run.cluster.nodes().filter(|node| run.cluster.is_running(*node)).count();
     let mut status = Value::Null;
@@ -185,7 +185,8 @@ fn finish(run: &mut Run, absent: Option<Part>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The lost servers return, a majority of the old cluster. Once they have stopped serving they join with nothing.
+/// Restarts the lost servers, which are a majority of the old cluster. Once they have stopped serving, they rejoin with
+/// empty directories.
 fn replace_peers(run: &mut Run, round: usize) -> Result<(), Failure> {
     let peers: Vec<Part> = run.cluster.metas().filter(|meta| *meta != FIRST).collect();
     run.start_all(&peers)?;
@@ -202,7 +203,7 @@ fn replace_peers(run: &mut Run, round: usize) -> Result<(), Failure> {
     run.start_all(&peers)
 }
 
-/// The fault `empty-meta`: somebody founds a new cluster in the place of the metadata servers.
+/// The fault `empty-meta`: an operator creates a new cluster in place of the metadata servers.
 pub(super) fn empty_meta(run: &mut Run) -> Result<(), Failure> {
     let metas: Vec<Part> = run.cluster.metas().collect();
     run.kill(&metas);
@@ -223,7 +224,7 @@ fn is_set(run: &Run, part: Part, gauge: &str) -> bool {
     scrape::sum(&run.cluster.metrics(part), gauge, "") > 0.0
 }
 
-/// Waits for a condition. All guests must be answered meanwhile.
+/// Waits for a condition. All guests must get replies meanwhile.
 pub(super) fn load_until(run: &mut Run, what: &str, mut is_so: impl FnMut(&Run) -> bool) -> Result<(), Failure> {
     let end = Instant::now() + WELL_BOUND;
     while !is_so(run) {
@@ -240,7 +241,7 @@ pub(super) fn load_until(run: &mut Run, what: &str, mut is_so: impl FnMut(&Run) 
     Ok(())
 }
 
-/// What a recovery must bring back of each volume.
+/// Returns the properties of each volume that a recovery must restore.
 fn volumes(run: &Run) -> Result<Vec<String>, Failure> {
     let fields = [
         "id",

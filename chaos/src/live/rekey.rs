@@ -15,12 +15,12 @@ use super::report::{Failure, FailureKind};
 use super::run::{Run, RunOptions};
 use super::steps::{PAUSE_MAX, before};
 
-/// Rounds of a run at least.
+/// Minimum number of rounds in a run.
 const ROUNDS_MIN: u32 = 2;
-/// Load after each change.
+/// Duration of the load after each change.
 const LOAD: Duration = Duration::from_secs(1);
 
-/// Has the run encrypt its volumes under the KEK of round 0.
+/// Configures the run to encrypt its volumes under the KEK of round 0.
 pub(super) fn prepare(options: &mut RunOptions) {
     let config = config(&options.cluster.dir).display().to_string();
     options.cluster.env.push(("CAIRN_CONFIG".to_string(), config));
@@ -29,9 +29,9 @@ pub(super) fn prepare(options: &mut RunOptions) {
     }
 }
 
-/// Replaces the KEK again and again.
+/// Replaces the KEK repeatedly.
 pub(super) fn play(run: &mut Run, is_over: impl Fn() -> bool) -> Result<(), Failure> {
-    // A volume can have only so many rekeys within the time for which they can be undone.
+    // The number of rekeys that can still be undone is limited for each volume.
     let set = run.cluster.ask(&["setting", "set", "trash-keep", "10s"]);
     if !set.is_success() {
         let message = format!("the setting trash-keep can't be changed: {}", set.err.trim());
@@ -78,7 +78,7 @@ fn rotate(run: &mut Run, round: u32) -> Result<(), Failure> {
     run.load(LOAD)
 }
 
-/// Draws the KEK of a round, and writes a configuration that names it and the one before it.
+/// Generates the KEK of a round, and writes a configuration that names it and the previous one.
 pub(super) fn add_kek(dir: &Path, round: u32) -> Result<(), Failure> {
     atomic_file::write(&dir.join(name(round)), 0o600, &Kek(cairn_trust::random()).to_hex()).map_err(failed)?;
     let names = (round.saturating_sub(1)..=round).map(name);

@@ -13,25 +13,25 @@ use super::ledger::Tally;
 /// The kind of guarantee that a run found violated. Each kind has its own exit code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FailureKind {
-    /// A guest read what it must not have read, or was acknowledged what it must not have been.
+    /// A guest got a read result or an acknowledgement that violates consistency.
     Data,
-    /// A guest was told an error.
+    /// A guest got an unexpected error.
     GuestError,
-    /// I/O did not end, or took longer than it may.
+    /// I/O did not complete, or exceeded its time limit.
     Stall,
-    /// The cluster did not become well again by itself.
+    /// The cluster did not return to health by itself.
     Unhealed,
-    /// A process ended, or panicked, though nobody ended it.
+    /// A process exited or panicked unexpectedly.
     Died,
-    /// A process used more memory than it may.
+    /// A process exceeded its memory limit.
     Memory,
-    /// An operator's command did something else than it must do.
+    /// An operator's command had the wrong result.
     Operation,
-    /// Something cost more than it may: reads before an answer, replicas, ejections.
+    /// A cost exceeded its bound: reads before a reply, replicas, or ejections.
     Cost,
-    /// The run itself could not go on: no program, no directory, no cluster.
+    /// The harness itself failed: it has no program, directory or cluster.
     Setup,
-    /// A signal asked the run to stop; nothing had gone wrong until then.
+    /// A signal stopped the run before anything had failed.
     Stopped,
 }
 
@@ -52,7 +52,7 @@ impl FailureKind {
         }
     }
 
-    /// Stable words.
+    /// Stable name of the kind.
     pub fn name(self) -> &'static str {
         match self {
             FailureKind::Data => "data",
@@ -72,16 +72,16 @@ impl FailureKind {
 /// Description of why a run failed.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// Which promise.
+    /// The violated guarantee.
     pub kind: FailureKind,
-    /// What was seen.
+    /// Description of the failure.
     pub words: String,
-    /// All that is known of it, such as the operations on a block.
+    /// Further evidence, such as the operations on a block.
     pub story: Vec<String>,
 }
 
 impl Failure {
-    /// One without a story.
+    /// Creates a failure without further evidence.
     pub fn new(kind: FailureKind, words: impl Into<String>) -> Failure {
         Failure {
             kind,
@@ -111,17 +111,17 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// In `timeline.txt` of a directory; on standard error too if `is_told`.
+    /// Creates a timeline in `timeline.txt` of `dir`. With `is_told` it is also printed to standard error.
     pub fn new(dir: &Path, is_told: bool) -> Timeline {
         Timeline {
             begun: Instant::now(),
-            // A run without a timeline is better than none.
+            // The run continues without the file if it cannot be created.
             file: File::create(dir.join("timeline.txt")).ok(),
             is_told,
         }
     }
 
-    /// Since its beginning.
+    /// Time since the timeline was created.
     pub fn elapsed(&self) -> Duration {
         self.begun.elapsed()
     }
@@ -141,17 +141,17 @@ impl Timeline {
 /// Results for one kind of fault: one row of a run's summary table.
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// Its name.
+    /// Name of the fault.
     pub fault: &'static str,
-    /// How often it was injected.
+    /// Number of injections.
     pub times: u64,
-    /// What guests saw.
+    /// The guests' statistics during the fault.
     pub tally: Tally,
-    /// Reads and acknowledgements that must not be.
+    /// Number of reads and acknowledgements that violated consistency.
     pub mismatches: u64,
-    /// How long it took at the most, after the fault had ended, until the cluster had no problem any more.
+    /// The longest time from the end of the fault until the cluster was healthy.
     pub well_after: Duration,
-    /// The kind of failure, if it had one.
+    /// The kind of failure that the fault caused, if any.
     pub failed: Option<FailureKind>,
 }
 
@@ -184,7 +184,7 @@ impl Table {
         &self.rows
     }
 
-    /// As an array.
+    /// Returns the rows as a JSON array.
     pub fn json(&self) -> Value {
         let row = |row: &Row| {
             json!({
@@ -249,7 +249,7 @@ mod tests {
         codes.sort_unstable();
         codes.dedup();
         assert_eq!(codes.len(), kinds.len());
-        // 0 is success, 1 a panic's neighbour, 2 a wrong command line, 101 a panic.
+        // These codes are taken: 0 (success), 1 (general failure), 2 (usage error) and 101 (panic).
         assert!(codes.iter().all(|code| (10..100).contains(code)));
     }
 

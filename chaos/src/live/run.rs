@@ -26,25 +26,25 @@ use super::stop;
 use super::vm::{self, Vm};
 use crate::checker::history::Violation;
 
-/// How long operations may take once every fault has ended.
+/// Timeout of an operation once every fault has ended.
 pub const IO_BOUND: Duration = Duration::from_secs(60);
-/// How long the cluster may take until it has no problem any more.
+/// Timeout for the cluster to return to health.
 pub const WELL_BOUND: Duration = Duration::from_secs(120);
-/// How long a process may take to end when it is asked to.
+/// Timeout for a process to exit after it is asked to stop.
 const STOP_BOUND: Duration = Duration::from_secs(20);
-/// Connections with load for each volume.
+/// Number of guest connections for each volume.
 const GUESTS_PER_DISK: usize = 2;
-/// How often it is looked at whether everything is as it should be.
+/// Interval between two checks for failures.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Settings of one volume in a test run.
 #[derive(Clone, Debug)]
 pub struct VolumeOptions {
-    /// Its name.
+    /// Name of the volume.
     pub name: String,
-    /// Bytes.
+    /// Size in bytes.
     pub bytes: u64,
-    /// Which export serves it to guests.
+    /// The export that serves the volume to guests.
     pub export: u8,
     /// The name of its key-encryption key, if it is encrypted.
     pub kek: Option<String>,
@@ -55,24 +55,25 @@ pub struct VolumeOptions {
 pub struct RunOptions {
     /// The cluster.
     pub cluster: ClusterOptions,
-    /// Chooses what happens.
+    /// Seed of all random choices.
     pub seed: u64,
-    /// Its volumes.
+    /// The volumes to create.
     pub volumes: Vec<VolumeOptions>,
     /// Whether devices are behind shims, which lose what was not flushed when power is cut, and fail on demand.
     pub has_shims: bool,
-    /// Devices call flushes done that they have not done, as bad as a node that acknowledges before it flushes: power
-    /// cuts must find it, or they prove nothing.
+    /// Whether devices acknowledge flushes without performing them. That is equivalent to a node that acknowledges
+    /// before it flushes, so the power cut tests must detect it.
     pub has_lying_flushes: bool,
     /// Whether metadata servers and nodes are reached through proxies.
     pub has_proxies: bool,
     /// Whether each process is in a network namespace of its own; there are no proxies then.
     pub has_namespaces: bool,
-    /// Racks that nodes stand in, in turn; in none if it is zero. Replicas of volumes are in distinct racks then.
+    /// Number of racks, to which nodes are assigned in turn; zero for no racks. With racks, a volume's replicas are in
+    /// distinct racks.
     pub racks: u8,
     /// Whether each metadata server has a disk of its own behind a shim.
     pub has_meta_disks: bool,
-    /// Whether a virtual machine of QEMU works beside the guests, on a volume of its own.
+    /// Whether a QEMU virtual machine runs beside the guests, on a volume of its own.
     pub has_vm: bool,
     /// Whether the timeline goes to standard error too.
     pub is_told: bool,
@@ -81,9 +82,9 @@ pub struct RunOptions {
 /// Recovery times measured after a fault.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Recovery {
-    /// Until every guest was answered again.
+    /// Time until every guest got a reply again.
     pub first_io: Duration,
-    /// Until the cluster had no problem any more.
+    /// Time until the cluster was healthy.
     pub well: Duration,
 }
 
@@ -91,19 +92,19 @@ pub struct Recovery {
 pub struct Run {
     /// The processes.
     pub cluster: Cluster,
-    /// What guests are told.
+    /// History of the guests' requests and replies.
     pub ledger: Arc<Ledger>,
-    /// For whoever injects faults.
+    /// Source of randomness for the faults.
     pub rng: Rng,
-    /// What happened when.
+    /// Log of the run's events.
     pub timeline: Timeline,
-    /// What faults did.
+    /// Results for each fault.
     pub table: Table,
-    /// Between nodes and their devices, by node; none if the run has none.
+    /// The shim between each node and its device; empty if the run has no shims.
     pub shims: BTreeMap<u8, Shim>,
     /// Disks of metadata servers, by their number; none if the run has none.
     pub meta_disks: BTreeMap<u8, MetaDisk>,
-    /// Between parts and whoever connects to them; none if the run has none.
+    /// The proxy in front of each process; empty if the run has no proxies.
     pub proxies: BTreeMap<Part, Proxy>,
     seed: u64,
     places: BTreeMap<u8, Arc<Mutex<Place>>>,
@@ -111,9 +112,9 @@ pub struct Run {
     guests: Vec<Guest>,
     sessions: u32,
     vm: Option<Vm>,
-    /// Parts that a fault may bring to their end.
+    /// Processes that the current fault may cause to exit.
     may_end: BTreeSet<Part>,
-    /// How far each log has been looked at.
+    /// Offset up to which each log has been scanned.
     logs_read: BTreeMap<PathBuf, u64>,
 }
 
@@ -186,7 +187,7 @@ impl Run {
         Ok(run)
     }
 
-    /// A run of which nothing is started yet.
+    /// Creates a run without starting any process.
     pub fn new(options: &RunOptions) -> Result<Run, Failure> {
         let cluster = Cluster::new(options.cluster.clone())?;
         let mut timeline = Timeline::new(cluster.dir(), options.is_told);
@@ -280,7 +281,7 @@ impl Run {
         Ok(())
     }
 
-    /// A storage node more, with a shim and a proxy if the others have them. It is not started.
+    /// Adds a storage node, with a shim and a proxy if the others have them. It is not started.
     pub fn add_node(&mut self) -> Result<Part, Failure> {
         let node = self.cluster.add_node()?;
         if !self.shims.is_empty() {
@@ -292,22 +293,23 @@ impl Run {
         Ok(node)
     }
 
-    /// After what silence the replicas of a node are made anew elsewhere.
+    /// Time for which a node must be unresponsive before its replicas are rebuilt elsewhere.
     pub fn rebuild_after(&self) -> Duration {
         self.cluster.rebuild_after()
     }
 
-    /// Until [`Run::never_ends`] it is no failure when this part ends by itself: a fault leaves it no choice.
+    /// Allows `part` to exit by itself until [`Run::never_ends`], because a fault may force it to.
     pub fn may_end(&mut self, part: Part) {
         self.may_end.insert(part);
     }
 
-    /// From now on this part must not end by itself.
+    /// Makes an exit of `part` a failure again.
     pub fn never_ends(&mut self, part: Part) {
         self.may_end.remove(&part);
     }
 
-    /// Guests who find their disks at `home` let end what is under way, and go on at `to`, under a new attachment.
+    /// Moves the guests of export `home` to export `to`. They complete their I/O in flight, and continue under a new
+    /// attachment.
     pub fn move_guests(&mut self, home: u8, to: u8) -> Result<(), Failure> {
         let place = Arc::clone(&self.places[&home]);
         let moving = |guests: &[Guest], of: fn(&Guest)| guests.iter().filter(|guest| guest.is_at(&place)).for_each(of);
@@ -328,7 +330,7 @@ impl Run {
         Ok(())
     }
 
-    /// Ends all faults of devices and of the network. Harm that was done stays.
+    /// Ends all device and network faults. Damage that they have caused remains.
     pub fn heal(&mut self) -> Result<(), Failure> {
         for shim in self.shims.values() {
             shim.heal();
@@ -380,7 +382,7 @@ impl Run {
         Ok(())
     }
 
-    /// One more connection puts load on a volume of this run. Its regions are checked from now on.
+    /// Adds a guest connection to a volume of this run. The disk's regions are checked from now on.
     pub(super) fn add_guest(&mut self, disk: Disk) {
         let known = self.disks.iter_mut().find(|(known, _)| known.volume == disk.volume);
         let (known, export) = known.expect("the run has created the volume");
@@ -392,7 +394,7 @@ impl Run {
             .push(Guest::start(disk, ledger, place, Rng::new(self.rng.word())));
     }
 
-    /// The exports that the guests use who are there all the time.
+    /// The exports that the permanent guests use.
     pub fn exports(&self) -> Vec<Part> {
         let used = |export: &&u8| self.guests.iter().any(|guest| guest.is_at(&self.places[export]));
         self.places
@@ -402,7 +404,7 @@ impl Run {
             .collect()
     }
 
-    /// The names of its volumes.
+    /// The names of the run's volumes.
     pub fn disk_names(&self) -> Vec<String> {
         self.disks.iter().map(|(disk, _)| disk.name.clone()).collect()
     }
@@ -416,7 +418,7 @@ impl Run {
             .cloned()
     }
 
-    /// Guests may be told where to find a further export; it is started by whoever needs it.
+    /// Registers the socket of a further export for guests. The caller starts the export.
     pub fn add_place(&mut self, export: u8) {
         let socket = self.cluster.socket(export);
         self.places
@@ -424,12 +426,12 @@ impl Run {
             .or_insert_with(|| Arc::new(Mutex::new(Place::new(socket, 1))));
     }
 
-    /// Where guests find an export.
+    /// Returns the socket and session through which guests reach an export.
     pub fn place(&self, export: u8) -> Arc<Mutex<Place>> {
         Arc::clone(&self.places[&export])
     }
 
-    /// A number for what will be the newest attachment.
+    /// Allocates the session number of the next attachment.
     pub fn next_session(&mut self) -> u32 {
         self.sessions += 1;
         self.sessions
@@ -474,7 +476,7 @@ impl Run {
         Ok(())
     }
 
-    /// Starts what does not run, in this order.
+    /// Starts those of `parts` that are not running, in this order.
     pub fn start_all(&mut self, parts: &[Part]) -> Result<(), Failure> {
         for part in parts {
             if !self.cluster.is_running(*part) {
@@ -484,14 +486,14 @@ impl Run {
         Ok(())
     }
 
-    /// SIGKILL.
+    /// Kills processes with SIGKILL.
     pub fn kill(&mut self, parts: &[Part]) {
         let names: Vec<String> = parts.iter().map(ToString::to_string).collect();
         self.cluster.kill(parts);
         self.timeline.note(format!("{} killed", names.join(", ")));
     }
 
-    /// SIGTERM; it must end in order.
+    /// Stops a process with SIGTERM. It must exit cleanly.
     pub fn stop(&mut self, part: Part) -> Result<(), Failure> {
         let status = self.cluster.stop(part, STOP_BOUND);
         self.timeline.note(format!("{part} was asked to stop: {status:?}"));
@@ -502,19 +504,19 @@ impl Run {
         Err(Failure::new(FailureKind::Died, words))
     }
 
-    /// SIGSTOP.
+    /// Freezes a process with SIGSTOP.
     pub fn freeze(&mut self, part: Part) {
         process::freeze(self.cluster.pid(part));
         self.timeline.note(format!("{part} is frozen"));
     }
 
-    /// SIGCONT.
+    /// Resumes a process with SIGCONT.
     pub fn resume(&mut self, part: Part) {
         process::resume(self.cluster.pid(part));
         self.timeline.note(format!("{part} goes on"));
     }
 
-    /// Lets the load go on for a while, and fails as soon as something is wrong that need not be waited for.
+    /// Lets the load run for `span`, and fails as soon as `watch` detects a failure.
     pub fn load(&mut self, span: Duration) -> Result<(), Failure> {
         let end = Instant::now() + span;
         loop {
@@ -527,7 +529,7 @@ impl Run {
         }
     }
 
-    /// Whether nobody has read what nobody wrote, and no process has ended by itself.
+    /// Fails if a guest has read data that was never written, or a process has exited unexpectedly.
     pub fn watch(&mut self) -> Result<(), Failure> {
         stop::check()?;
         if let Some(broken) = self.ledger.broken() {
@@ -550,7 +552,7 @@ impl Run {
         Ok(())
     }
 
-    /// At the end of a run: what a virtual machine has written is there after its power went.
+    /// Checks at the end of a run that the virtual machine's writes survive its power loss.
     pub fn finish(&mut self) -> Result<(), Failure> {
         let Some(mut vm) = self.vm.take() else { return Ok(()) };
         let result = vm.finish();
@@ -569,8 +571,8 @@ impl Run {
         lines[lines.len().saturating_sub(20)..].to_vec()
     }
 
-    /// After a fault has ended: every guest is answered again, the cluster becomes well by itself, all is read and all
-    /// that was ever answered fits together. Guests go on afterwards.
+    /// Verifies recovery after a fault has ended: every guest gets replies again, the cluster returns to health by
+    /// itself, and after all data is read back the history is consistent. Guests continue afterwards.
     pub fn verify(&mut self) -> Result<Recovery, Failure> {
         let begun = Instant::now();
         self.wait_answers()?;
@@ -596,12 +598,12 @@ impl Run {
         Ok(Recovery { first_io, well })
     }
 
-    /// Every guest is answered something that it asks from now on.
+    /// Waits until every guest gets a reply to a request that it sends from now on.
     pub fn wait_answers(&mut self) -> Result<(), Failure> {
         self.wait_answers_within(IO_BOUND)
     }
 
-    /// The same with another bound.
+    /// Like `wait_answers`, with the timeout `bound`.
     pub(super) fn wait_answers_within(&mut self, bound: Duration) -> Result<(), Failure> {
         let before: Vec<u64> = self.guests.iter().map(Guest::done).collect();
         let end = Instant::now() + bound;
@@ -611,7 +613,7 @@ impl Run {
                 .guests
                 .iter()
                 .zip(&before)
-                // Those under way when it began may have been answered before the fault ended.
+                // Requests that were already in flight may have completed before the fault ended.
                 .filter(|(guest, before)| guest.done() < **before + 8)
                 .map(|(guest, _)| guest.disk().name.as_str())
                 .collect();
@@ -626,7 +628,7 @@ impl Run {
         }
     }
 
-    /// Does something while the guests rest. Their load leaves an emulated machine too little time to boot.
+    /// Runs `work` while the guests are paused. Their load leaves an emulated machine too little CPU time to boot.
     pub(super) fn without_load<T>(&mut self, work: impl FnOnce(&mut Run) -> Result<T, Failure>) -> Result<T, Failure> {
         self.pause()?;
         let result = work(self);
@@ -644,7 +646,7 @@ impl Run {
         Err(Failure::new(FailureKind::Stall, words))
     }
 
-    /// Reads everything, with no guest at work, and checks the history.
+    /// Reads all data while the guests are paused, and checks the history.
     fn read_and_check(&mut self) -> Result<(), Failure> {
         let mut held = Held::new();
         for (disk, export) in &self.disks {
@@ -663,7 +665,7 @@ impl Run {
         Ok(())
     }
 
-    /// Logs are looked at for panics that did not end their process.
+    /// Scans the logs for panics that did not terminate their process.
     fn look_for_panics(&mut self) -> Result<(), Failure> {
         let logs = fs::read_dir(self.cluster.dir().join("log"))
             .into_iter()
@@ -682,8 +684,8 @@ impl Run {
         Ok(())
     }
 
-    /// One step: injects a fault, lets it end, verifies, and adds what was seen to the table. A fault that leaves a
-    /// quorum must not hold anybody up for longer than `stall_max`.
+    /// Runs one step: injects a fault, lets it end, verifies recovery, and adds the results to the table. A fault that
+    /// leaves a quorum must not stall any guest for longer than `stall_max`.
     pub fn step(
         &mut self,
         fault: &'static str,
@@ -735,13 +737,13 @@ impl Run {
         result
     }
 
-    /// Puts all that is known of a failure beside the logs: the operations, the metrics of each process, and then, with
-    /// all processes killed, the devices stay as they were.
+    /// Saves the evidence of a failure beside the logs: the operations and the metrics of each process. Then kills all
+    /// processes, so that the devices stay unchanged.
     pub fn keep(mut self, failure: &Failure) -> PathBuf {
         let dir = self.cluster.dir().to_path_buf();
         self.timeline.note(format!("FAILED {failure}"));
         let metrics = dir.join("metrics");
-        // What can't be written can't be looked at: the words of the failure are printed in any case.
+        // Saving is best effort. The failure message is printed in any case.
         let _ = fs::create_dir_all(&metrics);
         for part in self.cluster.running() {
             let text = self.cluster.metrics(part);
@@ -757,8 +759,9 @@ impl Run {
 
 impl Drop for Run {
     fn drop(&mut self) {
-        // Guests first: they would try to come back to exports that are gone. Then what waits on a device, so that
-        // processes can be killed, then those, so that the devices are no longer in use when the shims go.
+        // The order matters. Stop guests first, or they would reconnect to exports that are gone. Then release I/O that
+        // is stuck on a device, so that processes can be killed. Then kill them, so that the devices are unused when
+        // the shims exit.
         self.guests.clear();
         self.vm = None;
         for shim in self.shims.values() {
@@ -769,7 +772,7 @@ impl Drop for Run {
     }
 }
 
-/// The layout in the JSON of a volume.
+/// Parses the layout from a volume's JSON.
 pub(super) fn layout_of(shown: &serde_json::Value) -> Option<Layout> {
     Layout::new(
         shown["first_groups"].as_u64()?.try_into().ok()?,

@@ -10,11 +10,11 @@ use super::scenarios::disk::power_cut as cut;
 use super::steps::{self, Fault};
 use super::{foreign, recover, rekey, snapshots, stop, upgrade};
 
-/// Load before the first fault.
+/// Duration of the load before the first fault.
 const CALM: Duration = Duration::from_secs(2);
-/// How long unauthenticated peers come unless told otherwise.
+/// Default duration of the garbage scenario.
 const GARBAGE_SPAN: Duration = Duration::from_secs(180);
-/// Faults that are no part of a mix: they last too long.
+/// Faults that last too long to be part of a mix.
 const LONG: &[&str] = &[
     "freeze-node-60s",
     "restart-without-meta",
@@ -30,52 +30,52 @@ const LONG: &[&str] = &[
 /// The scenarios that `chaos live` can run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Scenario {
-    /// Every fault in turn, again and again until the time is over; at least once.
+    /// Every fault in turn, at least once, and repeatedly until the time is over.
     Faults,
     /// Faults drawn at random.
     Random,
-    /// Encrypted volumes get a new key-encryption key again and again.
+    /// Repeated replacement of the key-encryption key of encrypted volumes.
     Rekey,
-    /// All metadata is lost and recovered again and again.
+    /// Repeated loss and recovery of all metadata.
     Recover,
     /// A virtual machine with a database gets snapshots while processes are killed.
     Snapshots,
-    /// All processes go from the old program to the new one, back, and forth again.
+    /// Upgrade of all processes to the new program, a downgrade, and another upgrade.
     Upgrade(upgrade::Programs),
-    /// So many cuts of the power of everything.
+    /// This number of power cuts of the whole cluster.
     Power(u64),
-    /// Unauthenticated peers at every socket, for as long as the plan says.
+    /// Garbage from unauthenticated peers at every socket, for the plan's duration.
     Garbage,
-    /// Faults drawn at random, and at the end a cut of the power of everything, from which it returns unattended.
+    /// Random faults, and finally a power cut of the whole cluster, from which it must recover unattended.
     Nightly,
 }
 
 /// The scenario to run, with its fault filter and duration.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The story.
+    /// The scenario to run.
     pub scenario: Scenario,
-    /// Only these faults; all if empty.
+    /// Names of the faults to inject; all if empty.
     pub only: Vec<String>,
-    /// For how long.
+    /// Duration of the run.
     pub span: Option<Duration>,
 }
 
 /// Result of a test run.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The faults, and what guests saw.
+    /// Results for each fault.
     pub table: Table,
-    /// Why it failed, and where everything is that is known of it.
+    /// The failure, and the directory with its evidence.
     pub failure: Option<(Failure, std::path::PathBuf)>,
-    /// How long it took.
+    /// Duration of the run.
     pub took: Duration,
-    /// Times to the first answer for every guest, after cuts of the power of everything.
+    /// For each power cut of the whole cluster: the time until every guest had a reply.
     pub first_io: Vec<Duration>,
 }
 
 impl Outcome {
-    /// For programs.
+    /// Returns the outcome as JSON.
     pub fn json(&self, seed: u64) -> Value {
         let (low, median, high) = quantiles(&self.first_io);
         json!({
@@ -94,7 +94,7 @@ impl Outcome {
     }
 }
 
-/// Milliseconds: the least, the median, the most.
+/// Returns the minimum, median and maximum in milliseconds.
 pub fn quantiles(spans: &[Duration]) -> (u64, u64, u64) {
     let mut millis: Vec<u64> = spans.iter().map(|span| span.as_millis() as u64).collect();
     millis.sort_unstable();
@@ -102,8 +102,8 @@ pub fn quantiles(spans: &[Duration]) -> (u64, u64, u64) {
     (at(0), at(millis.len() / 2), at(millis.len().saturating_sub(1)))
 }
 
-/// The faults of these names, all if there are none; the first name that is no fault's. A name that is a fault's own
-/// means that fault alone, one of the catalogue all faults that are of its kind.
+/// Returns the faults with these names, or all if `only` is empty. The error is the first unknown name. A fault's own
+/// name selects only that fault; a name from the catalogue selects all faults of that kind.
 pub fn chosen(only: &[String]) -> Result<Vec<&'static Fault>, String> {
     for name in only {
         if !steps::all().any(|fault| fault.name == name || fault.catalogue == name) {
@@ -116,7 +116,7 @@ pub fn chosen(only: &[String]) -> Result<Vec<&'static Fault>, String> {
     Ok(steps::all().filter(wanted).collect())
 }
 
-/// Runs it. When it fails everything is kept in the directory of the cluster.
+/// Runs the plan. After a failure, all evidence is kept in the cluster's directory.
 pub fn run(mut options: RunOptions, plan: &Plan) -> Outcome {
     if matches!(plan.scenario, Scenario::Rekey | Scenario::Recover) {
         rekey::prepare(&mut options);
@@ -142,7 +142,7 @@ pub fn run(mut options: RunOptions, plan: &Plan) -> Outcome {
     let table = run.table.clone();
     let failure = result.err().map(|failure| {
         let failure = stop::judged(failure);
-        // Who asks to stop waits for nothing that nobody will look at.
+        // Do not delay a requested stop by collecting evidence.
         if failure.kind == FailureKind::Stopped {
             return (failure, dir);
         }
@@ -213,7 +213,7 @@ fn play(run: &mut Run, plan: &Plan, begun: Instant, first_io: &mut Vec<Duration>
     }
 }
 
-/// The power of everything fails at a random moment under load; it comes back, everything starts in random order.
+/// Cuts the power of the whole cluster at a random moment under load, and restarts all processes in random order.
 pub fn power_cut(run: &mut Run, first_io: &mut Vec<Duration>) -> Result<(), Failure> {
     let recovery = run.step("power-cut", None, cut)?;
     first_io.push(recovery.first_io);

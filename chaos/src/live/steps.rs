@@ -11,35 +11,35 @@ use super::run::Run;
 use super::{foreign, scenarios, zombie};
 use crate::faults::CATALOGUE;
 
-/// What a guest may wait for while a quorum is there all the time, on a busy machine with unoptimised processes.
+/// Maximum stall of a guest while a quorum exists, on a busy machine with unoptimised programs.
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(15);
-/// A quorum may be gone: how long guests wait depends on how long the fault lasts.
+/// No limit on stalls, for faults that may remove the quorum for as long as they last.
 pub(super) const WAITS: Option<Duration> = None;
-/// How long something that was killed stays away, at the most.
+/// Maximum downtime of a killed process.
 const AWAY_MAX: Duration = Duration::from_secs(4);
-/// How long it may take to find out who leads.
+/// Timeout for finding the leader.
 const LEADER_BOUND: Duration = Duration::from_secs(30);
-/// How often a process is killed again before it is up, in a restart loop.
+/// Number of times that a restart loop kills a process during its start.
 const RESTARTS: u64 = 6;
 
 /// A named fault that can be injected into a run.
 #[derive(Clone, Copy)]
 pub struct Fault {
-    /// What the command calls it.
+    /// The fault's name on the command line.
     pub name: &'static str,
-    /// Its name in the catalogue.
+    /// The fault's name in the catalogue.
     pub catalogue: &'static str,
-    /// What guests may wait for at the most; `None` where a quorum is gone.
+    /// Maximum stall of a guest; `None` if the fault removes the quorum.
     pub stall_max: Option<Duration>,
     inject: fn(&mut Run) -> Result<(), Failure>,
-    /// What a run must have for it, beyond what its layer needs.
+    /// The setup that the fault requires, beyond that of its layer.
     needs: Needs,
 }
 
 /// The cluster setup that a fault requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Needs {
-    /// What its layer needs.
+    /// Nothing beyond the setup of the fault's layer.
     Layer,
     /// Processes in network namespaces.
     Namespaces,
@@ -48,19 +48,19 @@ pub(super) enum Needs {
 }
 
 impl Fault {
-    /// It cuts ways between two processes.
+    /// Marks a fault that cuts links between processes, and so needs namespaces.
     pub(super) const fn in_namespaces(mut self) -> Fault {
         self.needs = Needs::Namespaces;
         self
     }
 
-    /// It concerns a whole rack.
+    /// Marks a fault that affects a whole rack.
     pub(super) const fn with_racks(mut self) -> Fault {
         self.needs = Needs::Racks;
         self
     }
 
-    /// Whether a run has what it needs.
+    /// Whether `run` has the setup that the fault requires.
     pub fn is_possible(&self, run: &Run) -> bool {
         match self.needs {
             Needs::Namespaces => return run.cluster.has_namespaces(),
@@ -79,7 +79,7 @@ impl Fault {
         }
     }
 
-    /// Injects it, lets it end, and verifies.
+    /// Injects the fault, lets it end, and verifies the cluster.
     pub fn step(&self, run: &mut Run) -> Result<(), Failure> {
         run.step(self.name, self.stall_max, self.inject).map(drop)
     }
@@ -101,7 +101,7 @@ pub(super) const fn fault(
     }
 }
 
-/// All of them.
+/// Returns all faults.
 pub fn all() -> impl Iterator<Item = &'static Fault> {
     FAULTS
         .iter()
@@ -112,7 +112,7 @@ pub fn all() -> impl Iterator<Item = &'static Fault> {
         .chain(scenarios::access::FAULTS)
 }
 
-/// Those of processes and clients.
+/// The faults of processes and clients.
 const FAULTS: &[Fault] = &[
     fault("kill-node", "kill-node", Some(PAUSE_MAX), kill_node),
     fault("kill-meta-leader", "kill-meta", Some(PAUSE_MAX), kill_meta_leader),
@@ -145,13 +145,13 @@ const FAULTS: &[Fault] = &[
     fault("foreign", "foreign", Some(PAUSE_MAX), foreign::foreign),
 ];
 
-/// Load as it was before a fault, for a random while.
+/// Runs the load for a random time before a fault.
 pub(super) fn before(run: &mut Run) -> Result<(), Failure> {
     let span = run.rng.span(Duration::from_millis(200), Duration::from_millis(1500));
     run.load(span)
 }
 
-/// Kills it under load, lets the load go on without it, starts it again.
+/// Kills `parts` under load, lets the load continue without them, and restarts them.
 fn kill_for_a_while(run: &mut Run, parts: &[Part]) -> Result<(), Failure> {
     before(run)?;
     run.kill(parts);
@@ -221,7 +221,7 @@ fn kill_export(run: &mut Run) -> Result<(), Failure> {
     kill_for_a_while(run, &[export])
 }
 
-/// Everything is killed at a random moment, and starts again in random order and at random times.
+/// Kills all processes at a random moment, and restarts them in random order and at random times.
 fn kill_all(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let mut all = run.cluster.running();
@@ -230,7 +230,7 @@ fn kill_all(run: &mut Run) -> Result<(), Failure> {
     start_as_it_comes(run, all)
 }
 
-/// Each after the other, at once or with pauses.
+/// Starts the processes one after another, with or without pauses.
 pub(super) fn start_as_it_comes(run: &mut Run, all: Vec<Part>) -> Result<(), Failure> {
     let is_quick = run.rng.permille(500);
     for part in all {
@@ -277,7 +277,7 @@ fn freeze_export(run: &mut Run, span: Duration) -> Result<(), Failure> {
     freeze_for(run, export, span)
 }
 
-/// Frozen for ever: an operator gives up and kills it.
+/// Freezes a node, and then kills it, as an operator would after giving up on it.
 fn freeze_then_kill(run: &mut Run) -> Result<(), Failure> {
     let node = any_node(run);
     before(run)?;
@@ -287,7 +287,7 @@ fn freeze_then_kill(run: &mut Run) -> Result<(), Failure> {
     run.start(node)
 }
 
-/// A node is killed again and again while it is still starting.
+/// Repeatedly kills a node while it is still starting.
 fn restart_loop(run: &mut Run) -> Result<(), Failure> {
     let node = any_node(run);
     before(run)?;
@@ -300,7 +300,7 @@ fn restart_loop(run: &mut Run) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Everything is stopped in order, then started one by one, each long after the one before.
+/// Stops all processes gracefully, and then starts them one by one with long pauses.
 fn start_in_any_order(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let mut all = run.cluster.running();
@@ -316,7 +316,7 @@ fn start_in_any_order(run: &mut Run) -> Result<(), Failure> {
     Ok(())
 }
 
-/// An export dies again while it takes its volumes over, with a node missing.
+/// Kills an export again while it is attaching its volumes, with one node down.
 fn take_over_again(run: &mut Run) -> Result<(), Failure> {
     let node = any_node(run);
     let exports = run.exports();
@@ -329,7 +329,7 @@ fn take_over_again(run: &mut Run) -> Result<(), Failure> {
             Part::Export(k) => run.cluster.socket(k),
             _ => unreachable!("exports are exports"),
         };
-        // From the moment that it listens its guests make it attach.
+        // The guests make the export attach as soon as it listens.
         wait_until(LEADER_BOUND, || {
             std::os::unix::net::UnixStream::connect(&socket).is_ok()
         });

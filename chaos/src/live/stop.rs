@@ -4,10 +4,10 @@ use cairn_testkit::signals::asked;
 
 use super::report::{Failure, FailureKind};
 
-/// Fails once a signal has asked to stop.
+/// Checks whether the run may continue.
 ///
 /// # Errors
-/// It has.
+/// A signal has requested a stop.
 pub fn check() -> Result<(), Failure> {
     match asked() {
         None => Ok(()),
@@ -22,7 +22,7 @@ fn stopped(name: &str) -> Failure {
     )
 }
 
-/// What failed because everything was ending is no failure of the cluster. What guests read, or were told, stays one.
+/// Reclassifies a failure that the shutdown itself has caused. Wrong data and errors that guests saw remain failures.
 pub fn judged(failure: Failure) -> Failure {
     match asked() {
         Some(name) if !matches!(failure.kind, FailureKind::Data | FailureKind::GuestError) => stopped(name),

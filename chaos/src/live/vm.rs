@@ -17,23 +17,23 @@ use cairn_testkit::wait::wait_for;
 use super::report::{Failure, FailureKind};
 use super::stop;
 
-/// The volume.
+/// Name of the volume.
 pub const VOLUME: &str = "vm";
-/// Its size.
+/// Size of the volume.
 pub const BYTES: u64 = 256 << 20;
 /// How long a machine may take to boot and check everything, on emulated CPUs that it shares.
 const CHECK_BOUND: Duration = Duration::from_secs(180);
-/// For how long it works before its power goes.
+/// Range of times for which a machine works before it is powered off.
 const WORK: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(45));
-/// The pause between two looks at it.
+/// Interval between two polls of the machine.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// Lines of the serial line that a failure tells.
+/// Number of console lines that a failure includes.
 const TAIL_LINES: usize = 30;
 
 /// Makes the file system.
 const MAKE: &str = "must /sbin/mke2fs -q -F -t ext4 /dev/vda\n";
 
-/// Writes files, keeps the newest thirty, and says of each when it is there for good and when it goes.
+/// Writes files and keeps the newest thirty. Prints a line when a file is durable, and when it is deleted.
 const WORKLOAD: &str = r#"
 must mount -t ext4 /dev/vda /mnt
 for file in /mnt/b*; do [ -e $file ] && say "gone ${file#/mnt/}"; done
@@ -51,7 +51,7 @@ while [ $i -lt 100000 ]; do
 done
 "#;
 
-/// Looks for all files that were said to be there.
+/// Verifies all files that were reported as durable.
 const CHECK: &str = r#"
 must mount -t ext4 /dev/vda /mnt
 if [ -s /sums ]; then
@@ -80,19 +80,19 @@ pub struct Vm {
     stage: Stage,
     next_look: Instant,
     machine: Option<Machine>,
-    /// What must be there: the checksum of each file.
+    /// The checksum of each file that must exist.
     synced: BTreeMap<String, String>,
-    /// Files that were found again.
+    /// Number of files that were verified after a boot.
     pub found: u64,
-    /// Times that the power went.
+    /// Number of power-offs.
     pub power_offs: u64,
 }
 
 impl Vm {
-    /// Boots the first one, which makes a file system on this disk.
+    /// Boots the first machine, which creates a file system on `drive`.
     ///
     /// # Errors
-    /// What a guest is made of is missing.
+    /// A file or program that the guest needs is missing.
     pub fn start(drive: String, dir: &Path, rng: Rng) -> Result<Vm, Failure> {
         let guest = Guest::new().ok_or_else(|| {
             let words =
@@ -140,10 +140,10 @@ impl Vm {
         self.stage = Stage::Checks(Instant::now() + CHECK_BOUND);
     }
 
-    /// Looks at the machine, turns it off, and boots the next one, as it comes.
+    /// Checks the machine's console. When it is due, powers the machine off and boots the next one.
     ///
     /// # Errors
-    /// A kernel complained, a file is missing or other than it was, or a machine did not end as it should.
+    /// The kernel logged an error, a file is missing or has changed, or a machine ended unexpectedly.
     pub fn poll(&mut self) -> Result<(), Failure> {
         let Some(machine) = &mut self.machine else {
             return Ok(());
@@ -165,7 +165,7 @@ impl Vm {
                         &console,
                     ));
                 }
-                // One that has not got to its first file yet is let be.
+                // Do not power off a machine that has not written its first file yet.
                 let has_begun = console.contains("GUEST synced ");
                 if Instant::now() >= until && has_begun {
                     self.power_off();
@@ -208,12 +208,12 @@ impl Vm {
             return Err(wrong(FailureKind::Data, &words, console));
         }
         self.found += expected;
-        // The consoles of machines that found all well are not looked at any more.
+        // The console of a machine whose checks have passed is no longer needed.
         let _ = fs::remove_dir_all(self.dir.join((self.boots - 1).to_string()));
         Ok(())
     }
 
-    /// Without a word to the machine.
+    /// Powers the machine off without a shutdown.
     fn power_off(&mut self) {
         let Some(machine) = self.machine.take() else { return };
         let console = machine.outcome(Duration::ZERO).console;
@@ -227,10 +227,10 @@ impl Vm {
         }
     }
 
-    /// Turns the machine off and has everything checked once more.
+    /// Powers the machine off, and verifies all files once more.
     ///
     /// # Errors
-    /// As of [`Vm::poll`].
+    /// See [`Vm::poll`].
     pub fn finish(&mut self) -> Result<(), Failure> {
         // On a busy host the first machine may still be booting, and has not made the file system yet.
         let deadline = Instant::now() + CHECK_BOUND;
@@ -249,7 +249,7 @@ impl Vm {
             self.poll()?;
             std::thread::sleep(Duration::from_millis(100));
         }
-        // The next one has begun to work; nobody needs it.
+        // The next machine has started its workload, which is not needed.
         self.machine = None;
         Ok(())
     }
@@ -274,7 +274,7 @@ pub(super) fn attach(cluster: &Cluster, export: u8, volume: &str) -> Result<Stri
     path.ok_or_else(|| Failure::new(FailureKind::Setup, format!("`cairn attach` fails at export-{export}")))
 }
 
-/// What the kernel or the scenario complain of. The kernel's own words go to the serial line when they are errors.
+/// Fails if the console shows an error of the kernel or the scenario. The kernel prints only errors to the serial line.
 pub(super) fn complaints(console: &str) -> Result<(), Failure> {
     const WORDS: [&str; 8] = [
         "GUEST complaint ",
@@ -302,7 +302,8 @@ pub(super) fn complaints(console: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A machine that ended before its scenario said a word has not looked at its disk: whatever ended it, it was not that.
+/// Fails if the machine ended before its scenario printed anything. It has not accessed its disk, so the disk is not
+/// the cause.
 fn never_began(console: &str) -> Result<(), Failure> {
     if console.contains("GUEST ") || console.contains("GUEST-END") {
         return Ok(());
@@ -311,7 +312,7 @@ fn never_began(console: &str) -> Result<(), Failure> {
     Err(wrong(FailureKind::Setup, words, console))
 }
 
-/// A failure with the end of a console.
+/// Creates a failure that includes the tail of a console.
 pub(super) fn wrong(kind: FailureKind, words: &str, console: &str) -> Failure {
     let lines: Vec<&str> = console.lines().collect();
     let tail = &lines[lines.len().saturating_sub(TAIL_LINES)..];

@@ -20,15 +20,15 @@ use super::guest::{Disk, Guest, Place};
 use super::report::{Failure, FailureKind};
 use super::run::{IO_BOUND, Run, VolumeOptions};
 
-/// The exports that fight; no other guest uses them.
+/// The exports that compete for the volume. No other guest uses them.
 pub(super) const OLD: u8 = 61;
 pub(super) const NEW: u8 = 62;
-/// How long the old holder may go on after it was resumed, to do harm.
+/// Time for which the old holder runs after it is resumed, in which it could do damage.
 const AFTERLIFE: Duration = Duration::from_secs(3);
 pub(super) const NAME: &str = "zombie";
 const BYTES: u64 = 96 << 20;
 
-/// Sees to it that there is a volume for this, and gives it.
+/// Returns the volume for this test, and creates it if necessary.
 pub(super) fn disk(run: &mut Run) -> Result<Disk, Failure> {
     if let Some(disk) = run.disk(NAME) {
         return Ok(disk);
@@ -42,12 +42,12 @@ pub(super) fn disk(run: &mut Run) -> Result<Disk, Failure> {
     })
 }
 
-/// The first holder is frozen meanwhile.
+/// Takes over the volume while the first holder is frozen.
 pub(super) fn zombie(run: &mut Run) -> Result<(), Failure> {
     fight(run, true)
 }
 
-/// The first holder is at work, and knows nothing of the second.
+/// Takes over the volume while the first holder is active and unaware of the second.
 pub(super) fn take_over(run: &mut Run) -> Result<(), Failure> {
     fight(run, false)
 }
@@ -56,7 +56,7 @@ fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
     let disk = disk(run)?;
     let old = Part::Export(OLD);
     let new = Part::Export(NEW);
-    // The export of an earlier round goes: its successor is the next one's predecessor.
+    // Kill the exports of an earlier round, so that each round starts afresh.
     run.kill(&[old, new]);
     run.cluster.start(old)?;
     let session = run.next_session();
@@ -80,7 +80,7 @@ fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
     wait_done(&old_guests, 50, "the first holder")?;
 
     if is_frozen {
-        // One guest is in mid-write. The other one's requests wait in the socket, and are sent when the export goes on.
+        // One guest is in mid-write. The other one's requests wait in the socket, and are sent when the export resumes.
         pause(&old_guests[1..])?;
         run.freeze(old);
         old_guests[1].resume();
@@ -118,7 +118,7 @@ fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
     let fenced: u64 = old_guests.iter().map(Guest::done).sum();
     run.load(AFTERLIFE / 3)?;
     let later: u64 = old_guests.iter().map(Guest::done).sum();
-    // Reads that are current would be allowed; what no holder can do for seconds is know that.
+    // Reads of current data would be allowed, but a fenced holder cannot know for seconds that its data is current.
     if later != fenced {
         let words = format!(
             "{} operations of a fenced holder were done seconds after the take-over",
@@ -128,7 +128,7 @@ fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
     }
     pause(&old_guests)?;
     pause(&new_guests)?;
-    // The old guests are still connected, so they have said no goodbye.
+    // The old guests are still connected, so they have not disconnected cleanly.
     run.kill(&[old]);
     come_back(run, &old_disk.name)
 }

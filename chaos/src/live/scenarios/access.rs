@@ -17,7 +17,7 @@ use crate::live::run::{IO_BOUND, Run};
 use crate::live::steps::{Fault, PAUSE_MAX, WAITS, before, fault};
 use crate::live::zombie;
 
-/// Those about credentials.
+/// The faults that involve credentials.
 pub const FAULTS: &[Fault] = &[
     fault("rotate-credentials", "rotate", Some(PAUSE_MAX), |run| {
         rotate(run, |_| Ok(()))
@@ -29,11 +29,11 @@ pub const FAULTS: &[Fault] = &[
     }),
 ];
 
-/// How long a revoked holder may go on.
+/// Maximum time for which a revoked holder may keep working.
 const REVOKED_BOUND: Duration = Duration::from_secs(5);
 /// How long processes get to act on a new or a revoked key.
 const SPREAD: Duration = Duration::from_secs(2);
-/// After this long each holder has reported to meta, and has heard of the new keys of nodes.
+/// Time after which each holder has reported to meta, and has received the nodes' new keys.
 const REPORTED: Duration = Duration::from_secs(12);
 
 fn operate(run: &mut Run, args: &[&str]) -> Result<(), Failure> {
@@ -73,7 +73,7 @@ fn rotate(run: &mut Run, meanwhile: fn(&mut Run) -> Result<(), Failure>) -> Resu
     run.load(SPREAD)
 }
 
-/// An export is revoked while its guest writes. The guests of other exports go on.
+/// Revokes an export while its guest writes. The guests of other exports must not be affected.
 fn revoke_holder(run: &mut Run) -> Result<(), Failure> {
     let disk = zombie::disk(run)?;
     let old = Part::Export(zombie::OLD);
@@ -126,7 +126,7 @@ fn revoke_holder(run: &mut Run) -> Result<(), Failure> {
     run.start(new)
 }
 
-/// A node is revoked, but runs on. Then it comes back with a new credential.
+/// Revokes a node that keeps running, and then restarts it with a new credential.
 fn revoke_node(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let node = *run.rng.pick(&run.cluster.holders());

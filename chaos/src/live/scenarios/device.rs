@@ -12,7 +12,7 @@ use crate::live::report::{Failure, FailureKind};
 use crate::live::run::{Run, WELL_BOUND};
 use crate::live::steps::{Fault, PAUSE_MAX, WAITS, before, fault, shuffle};
 
-/// Those that do harm.
+/// The faults that cause lasting damage.
 pub const FAULTS: &[Fault] = &[
     fault("read-error", "read-error", Some(PAUSE_MAX), |run| {
         fail_for_a_while(run, Kind::Read, Effect::Eio)
@@ -45,13 +45,13 @@ pub const FAULTS: &[Fault] = &[
     fault("device-replaced", "replaced", Some(PAUSE_MAX), replaced),
 ];
 
-/// How long a device does harm.
+/// Duration of a device fault.
 const SPAN: Duration = Duration::from_secs(4);
-/// How long a problem of a device may be there before operators do what it says.
+/// Time for which a device problem may persist before the operator follows its advice.
 const TIMEOUT: Duration = Duration::from_secs(25);
-/// How long a node must run before it is believed that it can.
+/// Time for which a node must run before it counts as stable.
 const SETTLED: Duration = Duration::from_secs(4);
-/// How long they wait for the end of it.
+/// Timeout for the repair of a device.
 const MENDED_BOUND: Duration = Duration::from_secs(90);
 
 fn setup(words: impl ToString) -> Failure {
@@ -68,8 +68,8 @@ fn shim(run: &Run, k: u8) -> &Shim {
     &run.shims[&k]
 }
 
-/// Each I/O of a kind fails. The node may give its device up, and end if it has no other; then somebody starts it
-/// again.
+/// Fails every I/O of one kind for a while. The node may give up its device, and exit if it has no other. It is then
+/// restarted.
 fn fail_for_a_while(run: &mut Run, kind: Kind, effect: Effect) -> Result<(), Failure> {
     before(run)?;
     let (k, node) = any_device(run);
@@ -83,8 +83,7 @@ fn fail_for_a_while(run: &mut Run, kind: Kind, effect: Effect) -> Result<(), Fai
     mend(run, k)
 }
 
-/// Now and then something of what is read or written is not what it should be, unnoticed by the device. Then the node
-/// is started again, so that it reads all that it builds upon.
+/// Silently corrupts some reads or writes. The node is then restarted, so that it reads all its metadata again.
 fn spoil(run: &mut Run, kind: Kind, effect: Effect) -> Result<(), Failure> {
     before(run)?;
     let (k, node) = any_device(run);
@@ -104,7 +103,7 @@ fn spoil(run: &mut Run, kind: Kind, effect: Effect) -> Result<(), Failure> {
     mend(run, k)
 }
 
-/// A device says that it has flushed and has not; then its power fails.
+/// Makes a device acknowledge flushes without performing them, and then cuts its power.
 fn lost_flush(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let (k, node) = any_device(run);
@@ -120,12 +119,12 @@ fn lost_flush(run: &mut Run) -> Result<(), Failure> {
     mend(run, k)
 }
 
-/// The file that is the device of a node without its shim.
+/// Returns the file behind the shim of node `k`.
 fn backing(run: &Run, k: u8) -> PathBuf {
     run.cluster.dir().join(format!("node-{k}.img"))
 }
 
-/// A device comes back as it was some time ago, as after somebody has restored a backup of it.
+/// Restores a device to an earlier state, as if from a backup.
 fn rolled_back(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let (k, node) = any_device(run);
@@ -144,7 +143,7 @@ fn rolled_back(run: &mut Run) -> Result<(), Failure> {
     run.kill(&[node]);
     run.may_end(node);
     shim(run, k).settle().map_err(setup)?;
-    // The same file with the old content, so that whatever comes later finds it where it was.
+    // Put the old content at the same path, where later steps expect the file.
     std::fs::rename(&then, &now).map_err(setup)?;
     shim(run, k).swap(&now).map_err(setup)?;
     run.start(node)?;
@@ -152,7 +151,7 @@ fn rolled_back(run: &mut Run) -> Result<(), Failure> {
     mend(run, k)
 }
 
-/// A node comes back with an empty device.
+/// Restarts a node with an empty device.
 fn wiped(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let (k, node) = any_device(run);
@@ -162,8 +161,8 @@ fn wiped(run: &mut Run) -> Result<(), Failure> {
     filled(run)
 }
 
-/// What an empty device lacks is copied to it once the one that it takes the place of counts as lost. Until then
-/// whoever takes away the next device takes the second of three replicas.
+/// Waits until an empty device is filled, which starts once the device that it replaces counts as lost. A fault of
+/// another device before that would take the second of three replicas.
 fn filled(run: &mut Run) -> Result<(), Failure> {
     run.load(run.rebuild_after() + SPAN)?;
     let end = Instant::now() + WELL_BOUND;
@@ -185,7 +184,8 @@ fn wipe(run: &mut Run, k: u8) -> Result<(), Failure> {
     shim(run, k).wipe().map_err(setup)
 }
 
-/// Two nodes get each other's device. The cluster says no, or serves what is there; then they are swapped back.
+/// Swaps the devices of two nodes, and later swaps them back. The cluster must either refuse them or serve their
+/// contents.
 fn swapped(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let mut nodes: Vec<u8> = run.shims.keys().copied().collect();
@@ -221,7 +221,7 @@ fn swapped(run: &mut Run) -> Result<(), Failure> {
     Ok(())
 }
 
-/// An operator puts an empty device into a node, while all is well.
+/// Replaces a device of a healthy cluster with an empty one.
 fn replaced(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let (k, node) = any_device(run);
@@ -231,8 +231,8 @@ fn replaced(run: &mut Run) -> Result<(), Failure> {
     filled(run)
 }
 
-/// What operators do about a device: first they have it verified and started again, and if the cluster goes on saying
-/// that it can't be used, they put an empty one in its place.
+/// Repairs a device as an operator would: scrubs and restarts it, and replaces it with an empty one if the cluster
+/// still reports it as unusable.
 fn mend(run: &mut Run, k: u8) -> Result<(), Failure> {
     let node = Part::Node(k);
     let begun = Instant::now();
@@ -258,7 +258,7 @@ fn mend(run: &mut Run, k: u8) -> Result<(), Failure> {
             .iter()
             .filter(|words| words.starts_with("device-") || words.starts_with("volumes-damaged"))
             .collect();
-        // What has just been started may end in a moment, and the status does not know yet.
+        // A node that has just started may be about to exit, which the status does not show yet.
         let is_settled = begun.elapsed() >= SETTLED && started.elapsed() >= SETTLED;
         if is_settled && (problems.is_empty() || (of_device.is_empty() && begun.elapsed() > TIMEOUT)) {
             run.never_ends(node);
@@ -290,7 +290,7 @@ fn mend(run: &mut Run, k: u8) -> Result<(), Failure> {
     }
 }
 
-/// An empty device for a node.
+/// Gives node `k` an empty device.
 fn renew(run: &mut Run, k: u8) -> Result<(), Failure> {
     let node = Part::Node(k);
     run.kill(&[node]);

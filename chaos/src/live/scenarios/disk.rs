@@ -10,7 +10,7 @@ use crate::live::report::{Failure, FailureKind};
 use crate::live::run::Run;
 use crate::live::steps::{Fault, PAUSE_MAX, WAITS, before, fault, shuffle, start_as_it_comes};
 
-/// Those of devices.
+/// The transient disk faults.
 pub const FAULTS: &[Fault] = &[
     fault("power-cut", "power-cut", WAITS, power_cut),
     fault("power-cut-lose-all", "power-cut", WAITS, power_cut_lose_all),
@@ -20,7 +20,7 @@ pub const FAULTS: &[Fault] = &[
     fault("stuck-disk", "stuck-disk", Some(PAUSE_MAX), stuck_disk),
 ];
 
-/// The power of everything fails at a random moment under load, and comes back; everything starts in random order.
+/// Cuts the power of the whole cluster at a random moment under load, and restarts all processes in random order.
 pub fn power_cut(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let mut all = run.cluster.running();
@@ -29,7 +29,7 @@ pub fn power_cut(run: &mut Run) -> Result<(), Failure> {
     start_as_it_comes(run, all)
 }
 
-/// The same, and all that was not flushed is lost: the worst that devices may do.
+/// Like `power_cut`, but all unflushed data is lost, which is the worst that devices may do.
 fn power_cut_lose_all(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let mut all = run.cluster.running();
@@ -38,7 +38,7 @@ fn power_cut_lose_all(run: &mut Run) -> Result<(), Failure> {
     start_as_it_comes(run, all)
 }
 
-/// The power of one node fails.
+/// Cuts the power of one node.
 fn power_cut_node(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let nodes: Vec<Part> = run.cluster.nodes().collect();
@@ -47,7 +47,7 @@ fn power_cut_node(run: &mut Run) -> Result<(), Failure> {
     run.start(node)
 }
 
-/// The power of one metadata server fails, or of all of them.
+/// Cuts the power of one metadata server, or of all.
 fn power_cut_meta(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let mut metas: Vec<Part> = run.cluster.metas().collect();
@@ -57,7 +57,7 @@ fn power_cut_meta(run: &mut Run) -> Result<(), Failure> {
     run.start_all(&metas[..count])
 }
 
-/// Everything on the device of one node takes long.
+/// Delays all I/O on the device of one node.
 fn slow_disk(run: &mut Run) -> Result<(), Failure> {
     let delay = Effect::Delay {
         fixed: Duration::from_millis(20),
@@ -66,7 +66,7 @@ fn slow_disk(run: &mut Run) -> Result<(), Failure> {
     harm_one(run, delay, Duration::from_secs(5))
 }
 
-/// The device of one node answers nothing for a while.
+/// Hangs the device of one node for a while.
 fn stuck_disk(run: &mut Run) -> Result<(), Failure> {
     harm_one(run, Effect::Stick, Duration::from_secs(4))
 }
@@ -84,8 +84,8 @@ fn harm_one(run: &mut Run, effect: Effect, span: Duration) -> Result<(), Failure
     run.heal()
 }
 
-/// These lose power. Either the processes go first, or their devices do while they can't notice: then what they have
-/// under way on their devices is lost in the middle.
+/// Cuts the power of `parts`. Either the processes die first, or their devices fail first without them noticing, which
+/// interrupts their I/O in flight.
 pub(super) fn cut(run: &mut Run, parts: &[Part], by: Option<CutBy>) -> Result<(), Failure> {
     let devices_first = run.rng.permille(500);
     if devices_first {

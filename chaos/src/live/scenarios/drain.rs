@@ -9,25 +9,24 @@ use crate::live::report::{Failure, FailureKind};
 use crate::live::run::{Run, WELL_BOUND};
 use crate::live::steps::before;
 
-/// How long a node may take until it holds nothing: some hundred megabytes at the rate of replicas that nobody is in
-/// need of.
+/// Timeout for a node to become empty: some hundred megabytes, at the rate of moves that are not urgent.
 const EMPTY_BOUND: Duration = Duration::from_secs(180);
-/// How long it may hold on its device what is copied elsewhere.
+/// Timeout for a node to drop the replicas that were moved elsewhere.
 const DROP_BOUND: Duration = Duration::from_secs(60);
-/// Long enough for a node to register, and to hear with some heartbeats what it is to drop.
+/// Long enough for a node to register, and to learn from a few heartbeats which replicas to drop.
 const HEARTBEATS: Duration = Duration::from_secs(6);
-/// How long an empty node is away: longer than its silence would be overlooked.
+/// Downtime of the empty node. It is long enough for the cluster to notice.
 const AWAY: Duration = Duration::from_secs(3);
-/// The volume that tells that a node takes replicas again.
+/// Name of the volume that shows that a node gets replicas again.
 const PROBE: &str = "drained";
-/// Volumes that are created until one has a replica on it: the emptiest nodes are taken, and there may be a few as
-/// empty.
+/// Maximum number of volumes created until one has a replica on the node. Placement prefers the emptiest nodes, and
+/// several may be equally empty.
 const PROBES: usize = 8;
-/// `cairn` was refused as things are now.
+/// Exit code of a command that is refused in the cluster's current state.
 const REFUSED: i32 = 6;
 
-/// A node is emptied under load, holds nothing then, and can be stopped with nobody noticing. Back and no longer
-/// drained it is given replicas.
+/// Drains a node under load, and checks that it holds nothing and can stop without effect on guests. After it returns
+/// and the drain ends, it must get replicas again.
 pub(super) fn drain(run: &mut Run) -> Result<(), Failure> {
     with_a_spare(run)?;
     before(run)?;
@@ -35,7 +34,7 @@ pub(super) fn drain(run: &mut Run) -> Result<(), Failure> {
     let name = node.to_string();
     let said = run.cluster.ask(&["node", "drain", &name, "--yes"]);
     if said.code == Some(REFUSED) && run.cluster.rack(1).is_some() {
-        // Its rack may have no second node.
+        // The node's rack may have no second node.
         run.timeline
             .note(format!("{name} can't be drained: {}", said.err.trim()));
         return run.load(Duration::from_secs(1));
@@ -70,7 +69,7 @@ fn must(what: &str, is_so: bool, words: &str) -> Result<(), Failure> {
     ))
 }
 
-/// Waits, under load, until the status says that it holds nothing; meanwhile no volume lacks a replica.
+/// Waits under load until the status shows the node as empty. No volume may lack a replica meanwhile.
 fn wait_empty(run: &mut Run, node: Part) -> Result<(), Failure> {
     let begun = Instant::now();
     loop {
@@ -80,7 +79,7 @@ fn wait_empty(run: &mut Run, node: Part) -> Result<(), Failure> {
         let of_node = drains.into_iter().find(|drain| drain["node"] == node.to_string());
         match of_node.map(|drain| (drain["state"].as_str(), drain["replicas_left"].as_u64())) {
             Some((Some("empty"), Some(0))) => break,
-            // Whoever leads may be asked a moment before it knows.
+            // The leader may not have learned of it yet.
             _ if begun.elapsed() < EMPTY_BOUND => {}
             state => {
                 let words = format!("{node} is not empty {EMPTY_BOUND:?} after it was drained: {state:?}, {status}");
@@ -99,8 +98,8 @@ fn wait_empty(run: &mut Run, node: Part) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Stops it when its device holds nothing any more. It drops what it held as it is told to, with a heartbeat, and can't
-/// be looked into while it runs.
+/// Stops the node once its device is empty. The node drops replicas when heartbeat responses tell it to, and its device
+/// cannot be inspected while it runs.
 fn stop_empty(run: &mut Run, node: Part) -> Result<(), Failure> {
     let begun = Instant::now();
     loop {
@@ -121,7 +120,7 @@ fn stop_empty(run: &mut Run, node: Part) -> Result<(), Failure> {
     }
 }
 
-/// Replicas on the device of a node that does not run, as the device itself says.
+/// Returns the number of replicas that an inspection finds on the device of a stopped node.
 fn held(run: &Run, node: Part) -> Result<usize, Failure> {
     let Part::Node(k) = node else {
         unreachable!("nodes are nodes")
@@ -133,7 +132,7 @@ fn held(run: &Run, node: Part) -> Result<usize, Failure> {
     replicas.ok_or_else(|| Failure::new(FailureKind::Operation, format!("no replicas are told: {}", said.json)))
 }
 
-/// New volumes have replicas on it.
+/// Checks that new volumes get replicas on the node.
 fn takes_copies(run: &mut Run, node: Part) -> Result<(), Failure> {
     let mut made = Vec::new();
     while made.len() < PROBES && !run.cluster.holders().contains(&node) {

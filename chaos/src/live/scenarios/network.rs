@@ -9,7 +9,7 @@ use crate::live::report::{Failure, FailureKind};
 use crate::live::run::Run;
 use crate::live::steps::{Fault, PAUSE_MAX, WAITS, before, fault, shuffle};
 
-/// Those of connections.
+/// The network faults.
 pub const FAULTS: &[Fault] = &[
     fault("reset", "reset", Some(PAUSE_MAX), reset),
     fault("delay", "delay", Some(PAUSE_MAX), delay),
@@ -44,7 +44,7 @@ pub const FAULTS: &[Fault] = &[
     fault("corrupt-all", "corrupt", WAITS, corrupt_all),
 ];
 
-/// How long a fault of one part lasts.
+/// Duration of a fault that affects one process.
 const SPAN: Duration = Duration::from_secs(5);
 
 /// Sets a fault of the connections to a part.
@@ -66,7 +66,7 @@ fn any_node(run: &mut Run) -> Part {
     *run.rng.pick(&nodes)
 }
 
-/// All connections are slow, each message by another time.
+/// Delays the messages on all connections by varying times.
 fn delay(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     for part in run.cluster.servers() {
@@ -78,7 +78,7 @@ fn delay(run: &mut Run) -> Result<(), Failure> {
     run.heal()
 }
 
-/// What is connected to a node falls silent for good, and new connections are accepted by nobody for a while.
+/// Silences a node's connections permanently, and for a while accepts no new ones.
 fn half_open(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let node = any_node(run);
@@ -121,7 +121,7 @@ fn flapping(run: &mut Run) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The leader of the metadata servers hears nobody who connects to it; what it says itself still gets through.
+/// Blocks incoming connections of the metadata leader. Its outgoing messages still arrive.
 fn isolate_meta_leader(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let metas: Vec<Part> = run.cluster.metas().collect();
@@ -131,7 +131,7 @@ fn isolate_meta_leader(run: &mut Run) -> Result<(), Failure> {
     run.heal()
 }
 
-/// Bits of what is sent to and by a node flip.
+/// Flips bits in the traffic to and from one node.
 fn corrupt(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let node = any_node(run);
@@ -141,7 +141,7 @@ fn corrupt(run: &mut Run) -> Result<(), Failure> {
     run.heal()
 }
 
-/// Bits of what is sent to and by all nodes flip: no two replicas of anything can be relied on to arrive.
+/// Flips bits in the traffic to and from all nodes, so that no two copies of a message can be relied on to arrive.
 fn corrupt_all(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let nodes: Vec<Part> = run.cluster.nodes().collect();
@@ -153,7 +153,7 @@ fn corrupt_all(run: &mut Run) -> Result<(), Failure> {
     run.heal()
 }
 
-/// Connections to a node end in the middle of frames, again and again.
+/// Repeatedly resets the connections to a node in the middle of frames.
 fn reset(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let nodes: Vec<Part> = run.cluster.nodes().collect();
@@ -164,7 +164,7 @@ fn reset(run: &mut Run) -> Result<(), Failure> {
     run.heal()
 }
 
-/// All but one of the metadata servers hear nobody who connects to them.
+/// Blocks incoming connections of all metadata servers but one.
 fn isolate_meta_majority(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let mut metas: Vec<Part> = run.cluster.metas().collect();
@@ -176,7 +176,7 @@ fn isolate_meta_majority(run: &mut Run) -> Result<(), Failure> {
     run.heal()
 }
 
-/// All connections of everybody are reset at the same moment, again and again: whatever was under way is lost.
+/// Repeatedly resets all connections at once, so that everything in flight is lost.
 fn drop_all(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     for _ in 0..6 {
@@ -189,7 +189,7 @@ fn drop_all(run: &mut Run) -> Result<(), Failure> {
     run.heal()
 }
 
-/// What is said on different connections arrives in another order: some wait up to half a second, others not at all.
+/// Reorders messages across connections: some are delayed by up to half a second, others not at all.
 fn reorder(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     for part in run.cluster.servers() {
@@ -202,7 +202,7 @@ fn reorder(run: &mut Run) -> Result<(), Failure> {
     run.heal()
 }
 
-/// Cuts both ways between each of the ones and each of the others; who is both has no way to itself anyway.
+/// Cuts both directions between each of `ones` and each of `others`. A process in both lists is not cut from itself.
 fn cut_between(run: &mut Run, ones: &[Part], others: &[Part]) -> Result<(), Failure> {
     let names = |parts: &[Part]| parts.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     run.timeline
@@ -216,7 +216,7 @@ fn cut_between(run: &mut Run, ones: &[Part], others: &[Part]) -> Result<(), Fail
     Ok(())
 }
 
-/// The same, for a while.
+/// Like `cut_between`, for a limited time.
 fn part_ways(run: &mut Run, ones: &[Part], others: &[Part]) -> Result<(), Failure> {
     before(run)?;
     cut_between(run, ones, others)?;
@@ -229,28 +229,28 @@ fn any_export(run: &mut Run) -> Part {
     *run.rng.pick(&exports)
 }
 
-/// A client does not reach a node that everybody else reaches.
+/// Partitions a client from a node that all others still reach.
 fn cut_client_node(run: &mut Run) -> Result<(), Failure> {
     let export = any_export(run);
     let node = any_node(run);
     part_ways(run, &[export], &[node])
 }
 
-/// A client reaches no metadata server; all nodes do.
+/// Partitions a client from all metadata servers, which the nodes still reach.
 fn cut_client_metas(run: &mut Run) -> Result<(), Failure> {
     let export = any_export(run);
     let metas: Vec<Part> = run.cluster.metas().collect();
     part_ways(run, &[export], &metas)
 }
 
-/// Two nodes don't reach each other; clients reach both.
+/// Partitions two nodes from each other. Clients reach both.
 fn cut_node_node(run: &mut Run) -> Result<(), Failure> {
     let mut nodes: Vec<Part> = run.cluster.nodes().collect();
     shuffle(run, &mut nodes);
     part_ways(run, &nodes[..1], &nodes[1..2])
 }
 
-/// A node reaches no metadata server; clients reach it.
+/// Partitions a node from all metadata servers. Clients still reach it.
 fn cut_node_metas(run: &mut Run) -> Result<(), Failure> {
     let node = any_node(run);
     let metas: Vec<Part> = run.cluster.metas().collect();
@@ -264,7 +264,7 @@ fn any_pair(run: &mut Run) -> (Part, Part) {
     (parts[0], parts[1])
 }
 
-/// Of two processes the one hears the other, which hears nothing: several such pairs, one after the other.
+/// Cuts one direction between two processes, for several pairs in turn.
 fn cut_one_way(run: &mut Run) -> Result<(), Failure> {
     for _ in 0..4 {
         before(run)?;
@@ -277,7 +277,7 @@ fn cut_one_way(run: &mut Run) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Ways between random pairs go and come.
+/// Repeatedly cuts and restores the links between random pairs.
 fn cut_flapping(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     for _ in 0..8 {
@@ -292,7 +292,7 @@ fn cut_flapping(run: &mut Run) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The leader of the metadata servers reaches all clients and nodes and none of the others: it is a minority.
+/// Partitions the metadata leader from the other metadata servers, but not from clients and nodes.
 fn cut_meta_leader(run: &mut Run) -> Result<(), Failure> {
     let metas: Vec<Part> = run.cluster.metas().collect();
     let leader = run.cluster.leader().unwrap_or_else(|| *run.rng.pick(&metas));
@@ -300,13 +300,13 @@ fn cut_meta_leader(run: &mut Run) -> Result<(), Failure> {
     part_ways(run, &[leader], &others)
 }
 
-/// No metadata server reaches another: there is no majority anywhere.
+/// Partitions all metadata servers from each other, so that there is no majority.
 fn cut_all_metas(run: &mut Run) -> Result<(), Failure> {
     let metas: Vec<Part> = run.cluster.metas().collect();
     part_ways(run, &metas, &metas)
 }
 
-/// The cable of a server is pulled: it has no carrier.
+/// Pulls the network cable of a server, so that it has no carrier.
 fn pull_cable(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let servers = run.cluster.servers();

@@ -17,7 +17,7 @@ use crate::live::run::{Run, WELL_BOUND};
 use crate::live::steps::{Fault, PAUSE_MAX, WAITS, before, fault};
 use crate::live::zombie;
 
-/// Those of operators.
+/// The operational events.
 pub const FAULTS: &[Fault] = &[
     fault("add-node", "add-node", Some(PAUSE_MAX), add_node),
     fault("node-gone", "node-gone", Some(PAUSE_MAX), node_gone),
@@ -36,7 +36,7 @@ pub const FAULTS: &[Fault] = &[
     fault("config-error", "config-error", Some(PAUSE_MAX), config_error),
 ];
 
-/// Nodes that a run may have at the most: more would only cost memory.
+/// Maximum number of nodes in a run. More would only cost memory.
 const NODES_MAX: u8 = 6;
 /// The export that volumes move to; no other guest uses it.
 const TARGET: u8 = 60;
@@ -44,7 +44,7 @@ const TARGET: u8 = 60;
 const FIO: u8 = 59;
 const FIO_VOLUME: &str = "fio";
 
-/// A node more, under load.
+/// Adds a node under load.
 fn add_node(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let nodes = run.cluster.nodes().count();
@@ -57,8 +57,7 @@ fn add_node(run: &mut Run) -> Result<(), Failure> {
     run.load(Duration::from_secs(3))
 }
 
-/// A node that holds replicas is away for longer than guests like, and for less than it takes until its replicas are
-/// made anew, again and again.
+/// Repeatedly takes down a node with replicas, for long enough to affect guests but not to start a rebuild.
 fn node_gone(run: &mut Run) -> Result<(), Failure> {
     for _ in 0..3 {
         before(run)?;
@@ -72,14 +71,14 @@ fn node_gone(run: &mut Run) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A node is away for so long that what it had is made anew on another one. Long after that it comes back.
+/// Takes a node down until its replicas are rebuilt elsewhere, and restarts it much later.
 fn node_back(run: &mut Run) -> Result<(), Failure> {
     let node = gone_until_rebuilt(run)?;
     run.start(node)?;
     run.load(Duration::from_secs(3))
 }
 
-/// A node is gone for good. Its successor has its name and an empty device.
+/// Loses a node permanently. Its successor has the same name and an empty device.
 fn node_lost(run: &mut Run) -> Result<(), Failure> {
     let node = gone_until_rebuilt(run)?;
     if let Part::Node(k) = node
@@ -93,7 +92,7 @@ fn node_lost(run: &mut Run) -> Result<(), Failure> {
     run.load(Duration::from_secs(3))
 }
 
-/// A node that holds replicas.
+/// Returns a node that holds replicas.
 pub(super) fn holder(run: &mut Run) -> Result<Part, Failure> {
     let holders = run.cluster.holders();
     if holders.is_empty() {
@@ -105,7 +104,7 @@ pub(super) fn holder(run: &mut Run) -> Result<Part, Failure> {
     Ok(*run.rng.pick(&holders))
 }
 
-/// Sees to it that there is a node more than a volume has replicas.
+/// Ensures that there is one node more than a volume has replicas.
 pub(super) fn with_a_spare(run: &mut Run) -> Result<(), Failure> {
     if run.cluster.nodes().count() >= 4 {
         return Ok(());
@@ -116,7 +115,7 @@ pub(super) fn with_a_spare(run: &mut Run) -> Result<(), Failure> {
         .map_err(|problems| unhealed("with a node more", &problems))
 }
 
-/// Kills a node that holds replicas, and waits until all volumes are complete without it.
+/// Kills a node that holds replicas, and waits until all volumes are healthy without it.
 fn gone_until_rebuilt(run: &mut Run) -> Result<Part, Failure> {
     with_a_spare(run)?;
     before(run)?;
@@ -126,11 +125,11 @@ fn gone_until_rebuilt(run: &mut Run) -> Result<Part, Failure> {
     Ok(node)
 }
 
-/// Waits until all volumes are complete although these are gone.
+/// Waits until all volumes are healthy without the nodes in `gone`.
 fn whole_without(run: &mut Run, gone: &[Part]) -> Result<(), Failure> {
     let names = gone.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let begun = std::time::Instant::now();
-    // That a node is silent remains, of course.
+    // The problem that a node is down is expected to remain.
     let of_volumes = |words: &String| !words.starts_with("node-down") && !words.contains("devices are up");
     let left = |run: &Run| -> Vec<String> { run.cluster.problems().into_iter().filter(of_volumes).collect() };
     run.load(run.rebuild_after())?;
@@ -152,8 +151,7 @@ fn whole_without(run: &mut Run, gone: &[Part]) -> Result<(), Failure> {
     run.load(Duration::from_secs(2))
 }
 
-/// A whole rack loses its power, for longer than it takes until replicas are made anew where that is possible. Then it
-/// comes back.
+/// Cuts the power of a whole rack for longer than the rebuild timeout, and then restores it.
 fn rack_gone(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let nodes: Vec<Part> = run.cluster.nodes().collect();
@@ -179,7 +177,7 @@ fn rack_gone(run: &mut Run) -> Result<(), Failure> {
     if racks.len() > 3 {
         whole_without(run, &gone)?;
     } else {
-        // There is nowhere else to go: two replicas are left, and they do.
+        // There is no spare rack. The two remaining replicas are enough.
         let span = run.rebuild_after() + Duration::from_secs(5);
         run.load(span)?;
     }
@@ -192,7 +190,7 @@ pub(super) fn unhealed(when: &str, problems: &[String]) -> Failure {
     Failure::new(FailureKind::Unhealed, words)
 }
 
-/// Disk and network of a node are slow at the same time.
+/// Slows down the disk and the network of a node at the same time.
 fn grey_node(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let nodes: Vec<Part> = run.cluster.nodes().collect();
@@ -217,8 +215,8 @@ fn grey_node(run: &mut Run) -> Result<(), Failure> {
     run.heal()
 }
 
-/// One process after another ends in order and starts again, as with a new version; the next one's turn comes when all
-/// is well.
+/// Restarts each process gracefully in turn, as in a rolling upgrade. The next one restarts when the cluster is
+/// healthy.
 fn upgrade(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let mut parts = run.cluster.servers();
@@ -236,7 +234,7 @@ fn upgrade(run: &mut Run) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A volume grows while it is written.
+/// Grows a volume while it is written.
 fn grow(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let said = run.cluster.ask(&["volume", "show", "b"]);
@@ -253,7 +251,7 @@ fn grow(run: &mut Run) -> Result<(), Failure> {
     run.load(Duration::from_secs(2))
 }
 
-/// Volumes move to another export and back: guests let end what is under way, and go on at the other one.
+/// Moves volumes to another export and back. Guests complete their I/O in flight, and continue at the other export.
 fn migrate(run: &mut Run) -> Result<(), Failure> {
     let exports = run.exports();
     let Part::Export(home) = *run.rng.pick(&exports) else {
@@ -278,7 +276,7 @@ fn migrate(run: &mut Run) -> Result<(), Failure> {
     run.stop(Part::Export(TARGET))
 }
 
-/// All guests of an export let go of their volumes, and come back at once.
+/// Makes all guests of an export release their volumes, and attach again immediately.
 fn reattach(run: &mut Run) -> Result<(), Failure> {
     let exports = run.exports();
     for export in exports {
@@ -290,7 +288,7 @@ fn reattach(run: &mut Run) -> Result<(), Failure> {
     run.load(Duration::from_secs(1))
 }
 
-/// An export is killed at random moments, again and again, each time with requests under way.
+/// Repeatedly kills an export at random moments, each time with requests in flight.
 fn kill_export_again(run: &mut Run) -> Result<(), Failure> {
     let exports = run.exports();
     let export = *run.rng.pick(&exports);
@@ -343,8 +341,8 @@ fn fio_verify(run: &mut Run) -> Result<(), Failure> {
         "--verify=crc32c",
         "--verify_fatal=1",
     ]);
-    // A thread, not a process: that would outlive fio when it is killed. A limit of operations would count the smallest
-    // of them.
+    // Use a thread, because a child process would outlive fio when that is killed. A limit of operations would count
+    // the smallest of them.
     command.args([
         "--do_verify=1",
         "--fsync=32",
@@ -393,7 +391,7 @@ fn fio_verify(run: &mut Run) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Processes that are started wrongly are refused, and nobody else notices.
+/// Starts processes with invalid configurations. They must be refused without affecting the cluster.
 fn config_error(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let dir = run.cluster.dir().to_path_buf();
@@ -463,7 +461,8 @@ fn config_error(run: &mut Run) -> Result<(), Failure> {
         let said = run.cluster.ask(&args);
         let words = said.err.lines().last().unwrap_or_default();
         run.timeline.note(format!("{what}: exit code {:?}, {words}", said.code));
-        // A panic has 101, a signal none; and a process that goes on was ended by the bound.
+        // A panic exits with 101. There is no exit code after a signal, or if the process kept running until the
+        // timeout.
         if !matches!(said.code, Some(1..=20)) || said.err.trim().is_empty() {
             let words = format!("a process with {what} ended with {:?}: {}", said.code, said.err.trim());
             return Err(Failure::new(FailureKind::Operation, words));

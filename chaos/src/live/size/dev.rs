@@ -19,15 +19,16 @@ use crate::live::stop;
 
 /// A rate that no cluster reaches.
 const UNLIMITED: u32 = 10_000_000;
-/// Writes after which a load ends early: half of a device of 16 GiB. They take real room.
+/// Number of writes after which a load ends early: half of a device of 16 GiB. Unlike the hollow data, they use disk
+/// space.
 const WRITES_MAX: u64 = 2 << 20;
-/// The pause between two looks at the cluster's status.
+/// Interval between two polls of the cluster's status.
 const STATUS_PAUSE: Duration = Duration::from_millis(500);
 
 /// `--scenario large-volume`: one guest writes as fast as it can all over a thin volume. Then everything is killed.
 ///
 /// # Errors
-/// A guest reads a wrong block, gets an error or no answer; the cluster does not start, or does not heal.
+/// A guest reads a wrong block, or gets an error or no reply. The cluster does not start, or does not heal.
 pub fn large_volume(options: &SizeOptions, figures: &mut Figures) -> Result<(), Failure> {
     figures.begin("large-volume");
     let run = Run::start(options, 1, ByteSize(256 << 30), "16GiB")?;
@@ -85,7 +86,7 @@ impl Run {
         let dev = DevOptions::new(&options.program).device_size(device_size);
         let dir = DevDir::new(&options.dir).map_err(setup)?;
         let dev = Dev::start(DevOptions { volumes, ..dev }, dir).map_err(setup)?;
-        // The cluster's directory goes with the cluster, also after a failure.
+        // The cluster's directory is removed with the cluster, even after a failure.
         for log in std::fs::read_dir(dev.path().join("log")).map_err(setup)?.flatten() {
             let _ = std::fs::hard_link(log.path(), options.dir.join(log.file_name()));
         }
@@ -112,7 +113,7 @@ impl Run {
         Ok(run)
     }
 
-    /// Does the same with all guests at once.
+    /// Runs `work` on all guests concurrently.
     fn each(&mut self, work: impl Fn(&mut Guest) -> Result<(), Failure> + Sync) -> Result<(), Failure> {
         std::thread::scope(|scope| {
             let threads: Vec<_> = self.guests.iter_mut().map(|it| scope.spawn(|| work(it))).collect();
@@ -173,7 +174,7 @@ impl Run {
     }
 }
 
-/// What `cairn ARGS --json` prints; `Null` if that is no JSON.
+/// Returns the output of `cairn ARGS --json`, or `Null` if that is not JSON.
 fn ask(dev: &Dev, args: &[&str]) -> Value {
     let output = dev.cairn(args).arg("--json").output();
     let parsed = output.ok().and_then(|it| serde_json::from_slice(&it.stdout).ok());

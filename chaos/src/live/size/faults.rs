@@ -21,24 +21,25 @@ use crate::live::run::IO_BOUND;
 
 const VOLUME: &str = "large";
 const SIZE: ByteSize = ByteSize(1 << 40);
-/// Writes a second. They take real room.
+/// Writes per second. Unlike the hollow data, they use disk space.
 const RATE: u32 = 2000;
-/// How long a node is away in `node-away`. All other times are parts of it.
+/// Downtime of a node in `node-away`. All other durations are fractions of it.
 const AWAY: Duration = Duration::from_secs(60);
-/// Writes that a node misses at least: of fewer, those in flight would be too large a part.
+/// Minimum number of writes that a node misses. With fewer, the writes in flight would distort the ratio.
 const MISSED_MIN: u64 = 10_000;
 
-/// What a first answer may wait for on one device (promise 6).
+/// Maximum amount read from one device before the first reply to a guest (promise 6).
 const FIRST_ANSWER_READ_BYTES_MAX: u64 = 32 << 20;
 const OPENING_READ_BYTES_MAX: u64 = 512 << 20;
-/// Promise 7.
+/// Maximum number of blocks copied for each missed write (promise 7).
 const COPIES_PER_MISSED_MAX: f64 = 1.1;
-/// What a node with one device may take beside its setting `memory`, as the guide states it.
+/// Memory that a node with one device may use beyond its setting `memory`, as the guide states.
 const MEMORY_OVERHEAD_BYTES: u64 = (64 + 192) << 20;
 
 type Fault = fn(&mut Run<'_>) -> Result<(), Failure>;
 
-/// In the order in which they are played. Only the first holder walks, and the rebuild is never finished.
+/// The faults in the order in which they run. Only the first holder walks the whole index, and the rebuild never
+/// finishes.
 const FAULTS: [(&str, Fault); 8] = [
     ("walk", |run| run.walk()),
     ("reopen", |run| run.reopen()),
@@ -55,10 +56,10 @@ pub fn names() -> [&'static str; FAULTS.len()] {
     FAULTS.map(|(name, _)| name)
 }
 
-/// Plays the faults that the options choose.
+/// Runs the faults that the options select.
 ///
 /// # Errors
-/// A guest reads a wrong block, gets an error or no answer; a process ends; the cluster does not heal.
+/// A guest reads a wrong block, or gets an error or no reply. A process exits, or the cluster does not heal.
 pub fn play(options: &SizeOptions, figures: &mut Figures) -> Result<(), Failure> {
     let is_chosen = |name: &str| options.only.is_empty() || options.only.iter().any(|only| only == name);
     let size = options.size.unwrap_or(SIZE);
@@ -107,13 +108,13 @@ struct Run<'a> {
     events: Events,
     /// Parts that were stopped in this step.
     stopped: BTreeSet<Part>,
-    /// The most that a node has had in memory in this step, in bytes.
+    /// Peak resident memory of any node in this step, in bytes.
     resident_peak: u64,
 }
 
 /// The faults.
 impl Run<'_> {
-    /// No device knows a watermark, and nobody disturbs the comparison.
+    /// Runs an undisturbed full comparison, because no device has a watermark.
     fn walk(&mut self) -> Result<(), Failure> {
         let before = self.rig.all_counts()?;
         let begun = Instant::now();
@@ -165,7 +166,7 @@ impl Run<'_> {
         self.judge_return(node, writes.1 - writes.0)
     }
 
-    /// A node is away, and then the export is killed. The node returns with the export, or only after the attach.
+    /// Takes a node down, and then kills the export. The node restarts with the export, or only after the attach.
     fn node_and_export(&mut self, returns_with_export: bool) -> Result<(), Failure> {
         let node = NODES[1];
         let away = self.away / 5;
@@ -214,7 +215,7 @@ impl Run<'_> {
         }
         self.attach(2, &[])?;
         self.expect_copies(spare)?;
-        // Or the copies fill the disk.
+        // Stop the spare here, or the rebuild's copies would fill the disk.
         self.judge_ejections()?;
         self.note_stopped(&[lost, spare]);
         self.rig.cluster.kill(&[spare]);
@@ -222,9 +223,10 @@ impl Run<'_> {
     }
 }
 
-/// What the faults are made of.
+/// Building blocks of the faults.
 impl Run<'_> {
-    /// The guest writes for a while, and goes on while `fault` runs. Also returns how many writes were acknowledged.
+    /// Lets the guest write for a while, and then also while `fault` runs. Also returns the number of acknowledged
+    /// writes.
     fn write<T>(&mut self, fault: impl FnOnce(&mut Rig, &Load) -> Result<T, Failure>) -> Result<(T, u64), Failure> {
         under_load(std::slice::from_mut(&mut self.guest), RATE, |load| {
             load.wait_for(self.away / 12)?;
@@ -245,7 +247,7 @@ impl Run<'_> {
         self.write(|rig, _| rig.wait_healed()).map(drop)
     }
 
-    /// These parts are about to be killed.
+    /// Records that `parts` are about to be killed.
     fn note_stopped(&mut self, parts: &[Part]) {
         self.stopped.extend(parts);
         let cluster = &self.rig.cluster;
@@ -254,7 +256,7 @@ impl Run<'_> {
         self.resident_peak = peaks.fold(self.resident_peak, |most, it| most.max(it.peak));
     }
 
-    /// Starts parts, attaches at an export, and judges what the first answers have waited for.
+    /// Starts processes, attaches at an export, and checks how much I/O the first replies have waited for.
     fn attach(&mut self, export: u8, starts: &[Part]) -> Result<(), Failure> {
         let before = self.rig.all_counts()?;
         let begun = Instant::now();
@@ -270,7 +272,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The rebuild goes on under the new holder, while the guest writes.
+    /// Checks that the rebuild continues under the new holder, while the guest writes.
     fn expect_copies(&mut self, spare: Part) -> Result<(), Failure> {
         let before = self.rig.counts(spare)?.copied;
         let begun = Instant::now();
@@ -298,7 +300,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// A node is back and in sync. It has missed those of the `writes` since its end that it did not get itself.
+    /// Checks the cost of a node's return to sync. Of the `writes` since it stopped, it has missed those that it did
+    /// not receive directly.
     fn judge_return(&mut self, node: Part, writes: u64) -> Result<(), Failure> {
         let counts = self.rig.counts(node)?;
         let block = BLOCK_BYTES as u64;
@@ -328,7 +331,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// What must hold after every fault.
+    /// Checks the conditions that must hold after every fault.
     fn finish_step(&mut self) -> Result<(), Failure> {
         self.guest.verify()?;
         self.rig.expect_alive()?;
@@ -347,7 +350,7 @@ impl Run<'_> {
     }
 }
 
-/// Kills a node, and lets it miss enough. Returns how many writes were acknowledged before.
+/// Kills a node, and lets it miss enough writes. Returns the number of writes acknowledged before the kill.
 fn leave(rig: &mut Rig, load: &Load, node: Part, away: Duration) -> Result<u64, Failure> {
     let before = load.writes();
     let end = Instant::now() + away;
@@ -356,7 +359,7 @@ fn leave(rig: &mut Rig, load: &Load, node: Part, away: Duration) -> Result<u64, 
     Ok(before)
 }
 
-/// The most by which a count has risen on any device. A node that did not run before began at zero.
+/// Returns the largest increase of a counter on any device. A node that was not running before counts from zero.
 fn most(before: &BTreeMap<Part, Counts>, after: &BTreeMap<Part, Counts>, count: impl Fn(&Counts) -> u64) -> u64 {
     let risen = |(node, counts)| count(counts) - before.get(node).map_or(0, &count);
     after.iter().map(risen).max().unwrap_or(0)

@@ -10,7 +10,7 @@ use crate::live::report::{Failure, FailureKind, Timeline};
 #[derive(Clone, Debug)]
 struct Figure {
     step: &'static str,
-    /// With its unit last.
+    /// Name of the measurement, which ends with its unit.
     name: &'static str,
     value: f64,
     max: Option<f64>,
@@ -36,32 +36,32 @@ impl fmt::Display for Figure {
 
 /// All measurements of a run. A value over its limit does not abort the run, so that one run reports every violation.
 pub struct Figures {
-    /// What happened when.
+    /// Log of the run's events.
     pub timeline: Timeline,
     step: &'static str,
     all: Vec<Figure>,
 }
 
 impl Figures {
-    /// None yet.
+    /// Creates an empty set of measurements.
     pub fn new(timeline: Timeline) -> Figures {
         let step = "";
         let all = Vec::new();
         Figures { timeline, step, all }
     }
 
-    /// What follows belongs to this step.
+    /// Assigns the following measurements to `step`.
     pub fn begin(&mut self, step: &'static str) {
         self.timeline.note(format!("== {step}"));
         self.step = step;
     }
 
-    /// Notes what is only reported. Times are never judged.
+    /// Records a value that has no limit. Times never have one.
     pub fn report(&mut self, name: &'static str, value: f64) {
         self.push(name, value, None);
     }
 
-    /// Notes a count that must not exceed `max`.
+    /// Records a count that must not exceed `max`.
     pub fn judge(&mut self, name: &'static str, value: f64, max: f64) {
         self.push(name, value, Some(max));
     }
@@ -73,10 +73,10 @@ impl Figures {
         self.all.push(figure);
     }
 
-    /// Whether all counts are within their bounds.
+    /// Checks that all counts are within their limits.
     ///
     /// # Errors
-    /// Those that are not.
+    /// Lists the counts that exceed their limits.
     pub fn verdict(&self) -> Result<(), Failure> {
         let over = self.all.iter().filter(|figure| figure.is_over());
         let story: Vec<String> = over.map(ToString::to_string).collect();
@@ -87,7 +87,7 @@ impl Figures {
         Err(Failure { story, ..failure })
     }
 
-    /// As an array.
+    /// Returns the measurements as a JSON array.
     pub fn json(&self) -> Value {
         let object = |it: &Figure| json!({"step": it.step, "name": it.name, "value": it.value, "max": it.max});
         self.all.iter().map(object).collect()
@@ -100,7 +100,7 @@ impl fmt::Display for Figures {
     }
 }
 
-/// Bytes as MiB.
+/// Converts bytes to MiB.
 pub fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }

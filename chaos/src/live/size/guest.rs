@@ -22,18 +22,17 @@ use crate::live::report::{Failure, FailureKind};
 use crate::live::run::IO_BOUND;
 use crate::live::stop;
 
-/// Operations under way at the most.
+/// Maximum number of operations in flight.
 const DEPTH: usize = 64;
-/// How long a guest that has nothing else to do waits for an answer at a time. Shorter waits of 200 guests would
-/// starve the cluster.
+/// Poll timeout of a guest that only waits for replies. With shorter timeouts, 200 guests would starve the cluster.
 const TURN: Duration = Duration::from_millis(500);
-/// The pause between two looks at a load.
+/// Interval between two polls of a load.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
-/// How far a guest that was held up makes up for it.
+/// Maximum backlog that a delayed guest catches up on.
 const BURST: Duration = Duration::from_millis(20);
-/// Under load one write in so many is followed by a read.
+/// Number of writes for each read under load.
 const WRITES_PER_READ: u64 = 8;
-/// A verification reads an older block, and a block at any place, for so many new ones.
+/// Number of new blocks for which a verification also reads one older block and one random block.
 const NEW_PER_SAMPLE: usize = 16;
 
 /// Stop flag and write counter shared by the guests of one workload.
@@ -52,7 +51,7 @@ impl Load {
     /// Lets the guests work until `is_enough` holds.
     ///
     /// # Errors
-    /// A guest has stopped, or a signal asks to stop.
+    /// A guest has stopped, or a signal has requested a stop.
     pub fn wait(&self, mut is_enough: impl FnMut() -> bool) -> Result<(), Failure> {
         while !is_enough() {
             stop::check()?;
@@ -64,20 +63,20 @@ impl Load {
         Ok(())
     }
 
-    /// The same for some time.
+    /// Lets the guests work for `span`.
     ///
     /// # Errors
-    /// A guest has stopped, or a signal asks to stop.
+    /// A guest has stopped, or a signal has requested a stop.
     pub fn wait_for(&self, span: Duration) -> Result<(), Failure> {
         let end = Instant::now() + span;
         self.wait(|| Instant::now() >= end)
     }
 }
 
-/// Does `beside` while each guest writes at most `rate` blocks a second. When a connection breaks, all stop.
+/// Runs `beside` while each guest writes at most `rate` blocks per second. All guests stop when a connection breaks.
 ///
 /// # Errors
-/// What a guest has seen, or else the error of `beside`.
+/// The failure of a guest, or else the error of `beside`.
 pub fn under_load<T>(
     guests: &mut [Guest],
     rate: u32,
@@ -111,24 +110,24 @@ pub struct Guest {
     blocks: u64,
     rng: Rng,
     connection: Option<Connection>,
-    /// By handle: the block, and the writer unless it is a read.
+    /// The operations in flight, by handle: the block, and the writer unless it is a read.
     under_way: BTreeMap<u64, (u64, Option<Writer>)>,
-    /// What each written block holds. All others are zeroes.
+    /// The writer of each written block. All other blocks are zeroes.
     known: Map<u64, Writer>,
-    /// Later writes to a block that were never answered.
+    /// Later writes to a block that never got a reply.
     unanswered: Map<u64, Vec<Writer>>,
     /// The block of each write, in order. A writer is its position, from 1.
     written: Vec<u64>,
-    /// How many of these were verified.
+    /// Number of entries of `written` that were verified.
     verified: usize,
-    /// Since when it has waited without any answer.
+    /// Start of the current wait without any reply.
     waits_since: Instant,
-    /// The longest time in which it waited and got no answer, first answers aside.
+    /// The longest wait without any reply, excluding the first replies after an attach.
     pub longest_stall: Duration,
 }
 
 impl Guest {
-    /// For a volume that holds only zeroes. It is not connected yet.
+    /// Creates an unconnected guest for a volume that holds only zeroes.
     pub fn new(name: &str, volume: VolumeId, bytes: u64, seed: u64) -> Guest {
         Guest {
             name: name.to_string(),
@@ -146,12 +145,12 @@ impl Guest {
         }
     }
 
-    /// Connects to an export, and waits for the answers to one write and one read. The read is of the block that was
+    /// Connects to an export, and waits for the replies to one write and one read. The read targets the block that was
     /// written last, where members most likely differ. An older connection stays open until then, as in a live
     /// migration.
     ///
     /// # Errors
-    /// No answer comes in time, or a wrong one.
+    /// A reply is wrong, or does not arrive in time.
     pub fn attach(&mut self, socket: &Path) -> Result<(), Failure> {
         let _older = self.connection.take();
         let mut opened = Err(io::ErrorKind::TimedOut.into());
@@ -170,15 +169,15 @@ impl Guest {
         self.expect_connected()
     }
 
-    /// Says goodbye to its export.
+    /// Disconnects cleanly from the export.
     pub fn detach(&mut self) {
         self.connection = None;
     }
 
-    /// Fails if its connection has broken.
+    /// Checks that the guest is still connected.
     ///
     /// # Errors
-    /// It has.
+    /// The connection has broken.
     pub fn expect_connected(&self) -> Result<(), Failure> {
         let broken = || self.failure(FailureKind::GuestError, "the export has closed the connection");
         self.connection.as_ref().map(drop).ok_or_else(broken)
@@ -187,7 +186,7 @@ impl Guest {
     /// Reads all blocks that were written since the last call, and a sample of all others.
     ///
     /// # Errors
-    /// No answer comes in time, or a wrong one.
+    /// A reply is wrong, or does not arrive in time.
     pub fn verify(&mut self) -> Result<(), Failure> {
         for position in std::mem::replace(&mut self.verified, self.written.len())..self.written.len() {
             let mut blocks = vec![self.written[position]];
@@ -206,7 +205,7 @@ impl Guest {
     }
 
     fn work(&mut self, load: &Load, interval: Duration) -> Result<(), Failure> {
-        // Many guests begin together, and are not to write together.
+        // Stagger the writes of guests that start at the same time.
         let mut due = Instant::now() + self.rng.span(Duration::ZERO, interval);
         while self.connection.is_some() && !load.is_over.load(Ordering::Relaxed) {
             let now = Instant::now();
@@ -251,7 +250,7 @@ impl Guest {
             }
             None => connection.submit(Command::Read, offset, length, &[]),
         };
-        // It may have been sent although that failed.
+        // The request may have been sent although the call failed.
         let handle = sent.as_ref().copied().unwrap_or(u64::MAX);
         self.under_way.insert(handle, (block, writer));
         sent.map(drop).or_else(|error| self.lose(&error))
@@ -264,7 +263,7 @@ impl Guest {
         Ok(())
     }
 
-    /// Waits for one answer, at most for `bound`. Returns whether it has acknowledged a write.
+    /// Waits at most `bound` for one reply. Returns whether it acknowledged a write.
     fn receive(&mut self, bound: Duration) -> Result<bool, Failure> {
         let reply = match self.connection.as_mut().expect("something is under way").poll(bound) {
             Ok(Some(reply)) => reply,
@@ -287,7 +286,7 @@ impl Guest {
         Ok(writer.is_some())
     }
 
-    /// Who wrote this content, if the block may hold it.
+    /// Checks that `block` may hold this content, and returns its writer.
     fn check(&self, block: u64, content: &[u8]) -> Result<Writer, Failure> {
         let sectors = content.chunks(SECTOR_BYTES).zip(block * SECTORS_PER_BLOCK as u64..);
         let writers = sectors.map(|(content, sector)| pattern::writer_of(self.volume, sector, content));

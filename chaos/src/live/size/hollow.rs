@@ -32,29 +32,29 @@ use crate::live::stop;
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Blocks of one write: 1 MiB.
 const WRITE_BLOCKS: u32 = 256;
-/// What the store is told that one operation takes.
+/// Duration of one operation in the store's virtual time.
 const OPERATION_TIME: Duration = Duration::from_micros(100);
 
 /// Description of a volume to be written completely to a test device, which gets a replica of each of its groups.
 #[derive(Clone, Copy, Debug)]
 pub struct Filling {
-    /// Which volume.
+    /// The volume's id.
     pub volume: VolumeId,
-    /// Its groups.
+    /// The volume's layout of groups.
     pub layout: Layout,
-    /// Its length in chunks.
+    /// The volume's length in chunks.
     pub chunks: u32,
     /// A generation that meta has granted, and that has written nothing.
     pub generation: Generation,
-    /// Whether the device is told that all members have these writes. If not, the next holder compares everything.
+    /// Whether the device gets a watermark that covers these writes. If not, the next holder compares everything.
     pub is_stable: bool,
 }
 
-/// Writes volumes into the store in this file, which no node serves. Returns the bytes that the store then needs beside
-/// the data: nearly all of them are its index.
+/// Writes volumes into the store in this file, which no node may be serving. Returns the size of the store's metadata
+/// in bytes, nearly all of which is its index.
 ///
 /// # Errors
-/// The file can't be used, the store refuses, or a signal asks to stop.
+/// The file is unusable, the store refuses a request, or a signal has requested a stop.
 pub fn fill(path: &Path, fillings: &[Filling]) -> io::Result<u64> {
     let chunks: u32 = fillings.iter().map(|filling| filling.chunks).sum();
     let writes = chunks as usize * (BLOCKS_PER_CHUNK / WRITE_BLOCKS) as usize;
@@ -100,12 +100,12 @@ struct Filler {
     store: Store,
     now: Time,
     file: File,
-    /// The data of every write. Its address tells it from what the store writes for itself.
+    /// The data of every write. Its address distinguishes it from the store's metadata.
     zeroes: Bytes,
-    /// Blocks that take room in the file.
+    /// The blocks that are allocated in the file.
     written: BTreeSet<u64>,
-    /// The log, which comes in the same operations as the data, with its commits. It would take more room than the
-    /// index, so only the end reaches the file: what the last two checkpoints need.
+    /// The log blocks with their commits, which arrive in the same operations as the data. The whole log would be
+    /// larger than the index, so only the tail that the last two checkpoints need is written to the file.
     log: BTreeMap<u64, (CommitSeq, Bytes)>,
     checkpointed: CommitSeq,
     unanswered: u32,
@@ -166,7 +166,7 @@ impl Filler {
         Ok(())
     }
 
-    /// Does what the store wants until it has answered everything and is idle.
+    /// Executes the store's disk operations until it has responded to all requests and is idle.
     fn settle(&mut self) -> io::Result<()> {
         loop {
             match self.store.poll_action() {
@@ -252,7 +252,7 @@ impl Filler {
     }
 }
 
-/// The blocks of a sparse file that are no holes.
+/// Returns the blocks of a sparse file that are not holes.
 fn allocated_blocks(file: &File) -> io::Result<BTreeSet<u64>> {
     use rustix::fs::{SeekFrom, seek};
     let mut blocks = BTreeSet::new();
@@ -270,17 +270,17 @@ fn allocated_blocks(file: &File) -> io::Result<BTreeSet<u64>> {
 /// A loop device over a sparse file. A node preallocates no space on a block device, so the file stays sparse. Requires
 /// root.
 pub struct LoopDevice {
-    /// Where the device is.
+    /// Path of the loop device.
     pub path: PathBuf,
     /// The kernel removes the device when its last user has closed it, however this process ends.
     _open: File,
 }
 
 impl LoopDevice {
-    /// Attaches the file, which is made with this length if it does not exist.
+    /// Attaches the file as a loop device. A missing file is created with the length `bytes`.
     ///
     /// # Errors
-    /// Of the file, or of `losetup`.
+    /// The file is unusable, or `losetup` fails.
     pub fn attach(file: &Path, bytes: u64) -> io::Result<LoopDevice> {
         File::options().create(true).append(true).open(file)?.set_len(bytes)?;
         let losetup = |args: &[&str]| tools::run("losetup", args).map_err(io::Error::other);

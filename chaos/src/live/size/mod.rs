@@ -22,20 +22,20 @@ use cairn_proto::units::ByteSize;
 pub struct SizeOptions {
     /// The `cairn` program.
     pub program: PathBuf,
-    /// Where everything is kept. It exists.
+    /// An existing directory for all files of the run.
     pub dir: PathBuf,
-    /// Chooses the blocks.
+    /// Seed for the choice of blocks.
     pub seed: u64,
     /// The size of each volume, in whole chunks.
     pub size: Option<ByteSize>,
     /// The setting `memory` of nodes with hollow devices.
     pub memory: ByteSize,
-    /// How long a node is away in [`faults`], and how long guests write in [`dev`].
+    /// Downtime of a node in [`faults`], and duration of the load in [`dev`].
     pub span: Option<Duration>,
-    /// Which of the [`faults`]; all if it is empty.
+    /// Names of the [`faults`] to run; all if empty.
     pub only: Vec<String>,
-    /// Guests of [`dev::many_guests`].
+    /// Number of guests in [`dev::many_guests`].
     pub guests: u32,
-    /// Busy loops of [`dev::busy`].
+    /// Number of busy loops in [`dev::busy`].
     pub busy_loops: u32,
 }

@@ -23,15 +23,15 @@ use crate::live::stop;
 pub const NODES: [Part; 3] = [Part::Node(1), Part::Node(2), Part::Node(3)];
 /// The export that runs from the start.
 pub const EXPORT: Part = Part::Export(1);
-/// Room on a device for what guests write, beside a quarter of its data.
+/// Free space on a device for the guests' writes, in addition to a quarter of its data.
 const SPARE_BYTES: u64 = 8 << 30;
-/// No rebuild begins unless it is wanted.
+/// Long enough that no rebuild starts unless a scenario requests it.
 const REBUILD_AFTER: Duration = Duration::from_secs(3600);
 /// How long the cluster may take to compare and repair everything.
 const HEAL_BOUND: Duration = Duration::from_secs(600);
-/// Bytes over which a rate is measured at the most: those of a rebuild take real room.
+/// Maximum number of bytes over which a rate is measured, because a rebuild uses real disk space.
 const RATE_SAMPLE_BYTES: u64 = 1 << 30;
-/// The pause between two looks at the metrics. Nodes publish them every 500 ms.
+/// Interval between two scrapes of the metrics. Nodes publish them every 500 ms.
 const SCRAPE_PAUSE: Duration = Duration::from_millis(100);
 
 /// Options for building a test cluster on hollow devices.
@@ -39,52 +39,52 @@ const SCRAPE_PAUSE: Duration = Duration::from_millis(100);
 pub struct RigOptions {
     /// The `cairn` program.
     pub program: PathBuf,
-    /// Where everything is kept. Its file system must take sparse files of the devices' length.
+    /// Directory for all files. Its file system must support sparse files of the devices' length.
     pub dir: PathBuf,
     /// Names and sizes of the volumes, in whole chunks. Each is full of zeroes that were written in requests of 1 MiB.
     pub volumes: Vec<(&'static str, ByteSize)>,
     /// The setting `memory` of each node.
     pub memory: ByteSize,
-    /// Whether the devices know that they are equal. If not, the first holder walks over their whole indexes.
+    /// Whether the devices have a watermark that proves them equal. If not, the first holder walks their whole indexes.
     pub is_stable: bool,
 }
 
 /// Counters of one device since its node started. All values are in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counts {
-    /// Read from the device by opening.
+    /// Read while opening the device.
     pub opening_read: u64,
-    /// Read from it for guests, and for what they wait for.
+    /// Read for guests, and for work that guests wait for.
     pub guest_read: u64,
-    /// Read from it for comparisons and copies in the background.
+    /// Read for background comparisons and copies.
     pub repair_read: u64,
-    /// Read from it by the scrub and by compaction.
+    /// Read by the scrub and by compaction.
     pub scrub_read: u64,
-    /// Data that it got in guests' writes.
+    /// Received in guests' writes.
     pub written: u64,
-    /// Data that it got as copies.
+    /// Received as copies.
     pub copied: u64,
-    /// Data that it holds and can't read.
+    /// Stored, but unreadable.
     pub damaged: u64,
-    /// What its index takes in memory now.
+    /// Current size of the index in memory.
     pub index_memory: u64,
 }
 
 /// A test cluster on hollow devices. Dropping it kills all processes but keeps the directory.
 pub struct Rig {
-    /// Its processes. They end before their devices go.
+    /// The cluster's processes, which must be dropped before their devices.
     pub cluster: Cluster,
     devices: Vec<LoopDevice>,
     /// The id of each volume.
     pub volumes: BTreeMap<&'static str, VolumeId>,
-    /// What each store needed beside the data when it was filled: nearly all of it is index.
+    /// Size of each store's metadata after it was filled. Nearly all of it is index.
     pub index_bytes: u64,
 }
 
 /// Parses the size of a volume that can be filled.
 ///
 /// # Errors
-/// It is no size, or no multiple of a chunk.
+/// The text is not a size, or not a multiple of a chunk.
 pub fn whole_chunks(text: &str) -> Result<ByteSize, String> {
     let size = text.parse::<ByteSize>().map_err(|error| error.to_string())?;
     let is_whole = size.0 > 0 && size.0.is_multiple_of(u64::from(BLOCKS_PER_CHUNK) * BLOCK_BYTES as u64);
@@ -98,10 +98,10 @@ pub(super) fn setup(message: impl std::fmt::Display) -> Failure {
 }
 
 impl Rig {
-    /// Makes the cluster and fills its devices. Then everything runs, and no volume is attached.
+    /// Creates the cluster and fills its devices. Afterwards all processes run, and no volume is attached.
     ///
     /// # Errors
-    /// Something does not start, or the devices can't be made: that needs root and `losetup`.
+    /// A process does not start, or the devices cannot be created, which needs root and `losetup`.
     pub fn new(options: &RigOptions) -> Result<Rig, Failure> {
         let data: u64 = options.volumes.iter().map(|(_, size)| size.0).sum();
         let mut rig = Rig {
@@ -188,19 +188,19 @@ impl Rig {
         })
     }
 
-    /// Starts these parts, and waits for none.
+    /// Starts `parts` without waiting for them to be ready.
     ///
     /// # Errors
-    /// One can't be started.
+    /// A process cannot be started.
     pub fn start(&mut self, parts: &[Part]) -> Result<(), Failure> {
         Ok(parts.iter().try_for_each(|part| self.cluster.start(*part))?)
     }
 
     /// Adds a node with an empty device, and has the replicas of a dead node rebuilt there. Returns the new node when
-    /// the first copy has reached it. These copies take real room.
+    /// the first copy has reached it. These copies use real disk space.
     ///
     /// # Errors
-    /// The node does not start, or no replica comes.
+    /// The node does not start, or receives no replica.
     pub fn begin_rebuild(&mut self) -> Result<Part, Failure> {
         let node = self.cluster.add_node()?;
         self.add_device()?;
@@ -218,10 +218,10 @@ impl Rig {
         Ok(node)
     }
 
-    /// What a node's device has counted, up to a moment after this call began.
+    /// Returns the counters of a node's device, as of a moment after the start of this call.
     ///
     /// # Errors
-    /// The node does not serve its device, or a signal asks to stop.
+    /// The node does not serve its device, or a signal has requested a stop.
     pub fn counts(&self, node: Part) -> Result<Counts, Failure> {
         // A node publishes this counter after the others, and it rises each time.
         let turns = |text: &str| scrape::sum(text, "cairn_node_system_calls_total", "io_uring_enter");
@@ -253,7 +253,7 @@ impl Rig {
         })
     }
 
-    /// The same of all nodes that run.
+    /// Returns the counters of all running nodes.
     ///
     /// # Errors
     /// See [`Rig::counts`].
@@ -269,7 +269,7 @@ impl Rig {
         })
     }
 
-    /// By how many bytes a second a node's count rises, over `span` or the first GiB.
+    /// Returns the rate of a node's counter in bytes per second, measured over `span` or the first GiB.
     ///
     /// # Errors
     /// See [`Rig::counts`].
@@ -285,10 +285,10 @@ impl Rig {
         }
     }
 
-    /// Fails if a process has ended by itself.
+    /// Checks that all processes are still running.
     ///
     /// # Errors
-    /// One has.
+    /// A process has exited by itself.
     pub fn expect_alive(&mut self) -> Result<(), Failure> {
         let ended = self.cluster.ended().into_iter().next();
         let died = |(part, status)| Failure::new(FailureKind::Died, format!("{part} has ended: {status}"));
@@ -298,7 +298,7 @@ impl Rig {
     /// Waits until the cluster has no problem, all replicas are in sync, and no device reads or copies for a repair.
     ///
     /// # Errors
-    /// That takes too long, or a process ends.
+    /// The wait times out, or a process exits.
     pub fn wait_healed(&mut self) -> Result<(), Failure> {
         let end = Instant::now() + HEAL_BOUND;
         let mut before = Vec::new();

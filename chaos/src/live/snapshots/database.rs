@@ -13,16 +13,16 @@ use crate::live::report::{Failure, FailureKind};
 use crate::live::run::Run;
 use crate::live::vm::{complaints, drive, wrong};
 
-/// The volume.
+/// Name of the volume.
 pub(super) const VOLUME: &str = "db";
-/// Its size.
+/// Size of the volume.
 pub(super) const BYTES: u64 = 16 << 20;
 /// How long a machine may take to boot or to commit, on emulated CPUs that it shares.
 const BOUND: Duration = Duration::from_secs(180);
-/// The pause between two looks at a machine.
+/// Interval between two polls of a machine.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Says the number of each transaction when it is durable. Each one changes several pages and an index.
+/// Prints the number of each transaction once it is durable. Each transaction changes several pages and an index.
 const WORKLOAD: &str = r#"
 must /sbin/mke2fs -q -F -t ext4 -b 4096 /dev/vda
 must mount -t ext4 -o discard /dev/vda /mnt
@@ -104,7 +104,7 @@ impl Database {
         last_number(&lines, SOUND).ok_or_else(|| unsound(format!("the database says {lines:?}")))
     }
 
-    /// The same for a volume, in a machine of its own.
+    /// Like `check_image`, for a volume that is booted in a machine of its own.
     pub(super) fn check_by_boot(&self, run: &mut Run, volume: &str) -> Result<u64, Failure> {
         let dir = empty_dir(self.dir.join("boot"))?;
         let drive = drive(&run.cluster.socket(READER), volume);

@@ -23,13 +23,13 @@ use super::steps::PAUSE_MAX;
 const WRITER: u8 = 1;
 /// The export through which snapshots are read.
 const READER: u8 = 2;
-/// A volume of the other guests. It gets snapshots too, and the ledger judges its head.
+/// A volume of the other guests. It gets snapshots too, and the ledger checks its head.
 const LEDGER_VOLUME: &str = "a";
 /// Snapshots of the database that outlast a round.
 const KEPT_MAX: usize = 4;
-/// A snapshot is booted after so many rounds, and at the end.
+/// Number of rounds between two boots of a snapshot. One is also booted at the end.
 const ROUNDS_PER_BOOT: usize = 6;
-/// A process is killed at most so long after the command has started.
+/// Maximum delay between the start of the command and the kill.
 const KILL_DELAY_MAX: Duration = Duration::from_millis(120);
 /// The exit code of a command that the cluster has not served in time.
 const EXIT_UNREACHABLE: i32 = 5;
@@ -59,7 +59,7 @@ struct Story {
     kept: Vec<Taken>,
 }
 
-/// Kills each kind of process once, and goes on until the time is over.
+/// Kills each kind of process once, and continues until the time is over.
 pub(super) fn play(run: &mut Run, is_over: impl Fn() -> bool) -> Result<(), Failure> {
     let mut story = Story {
         database: Database::start(run)?,

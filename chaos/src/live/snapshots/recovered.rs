@@ -34,7 +34,7 @@ pub(in crate::live) fn add(run: &Run, round: usize) -> Result<(), Failure> {
     written.map_err(|error| Failure::new(FailureKind::GuestError, format!("{clone} can't be written: {error}")))
 }
 
-/// What a recovery must bring back of each snapshot and clone. Snapshots may lose their names.
+/// Returns the contents of each snapshot and clone, which a recovery must preserve. Snapshots may lose their names.
 pub(in crate::live) fn contents(run: &Run) -> Result<Vec<String>, Failure> {
     let checksum = |disk: &str| read(run, READER, disk, READ_BYTES.into()).map(|bytes| crc32fast::hash(&bytes));
     let listed = command(run, &["snapshot", "list", SOURCE])?;

@@ -11,10 +11,10 @@ use crate::live::run::{IO_BOUND, Run};
 use crate::live::snapshots::{read, recovered};
 
 pub(super) const MOVER: Part = Part::Mover(1);
-/// Only this module writes to it, so its content is known.
+/// A volume with known content, because only this module writes to it.
 const VOLUME: &str = "saved";
 const VOLUME_BYTES: usize = 2 << 20;
-/// What a round writes. The next round overwrites half of it.
+/// Number of bytes that a round writes. The next round overwrites half of them.
 const ROUND_BYTES: usize = 128 << 10;
 const EXPORT: u8 = 2;
 
@@ -22,12 +22,12 @@ const EXPORT: u8 = 2;
 pub(super) struct Copies {
     /// The content of each round's snapshot and backup.
     images: Vec<Vec<u8>>,
-    /// Of the snapshots and clones of a volume under load.
+    /// Checksums of the snapshots and clones of a volume under load.
     checksums: Vec<String>,
 }
 
 impl Copies {
-    /// Makes a store and the volume, and starts a mover.
+    /// Creates a store and the volume, and starts a mover.
     pub(super) fn begin(run: &mut Run) -> Result<Copies, Failure> {
         let store = run.cluster.dir().join("store");
         let kek = rekey::name(0);

@@ -23,9 +23,9 @@ use super::report::{Failure, FailureKind, Table};
 use super::run::{Run, RunOptions};
 use super::steps::PAUSE_MAX;
 
-/// The rows of the table that an upgrade without crashes consists of begin so.
+/// Prefix of the table rows that make up an upgrade without crashes.
 const ORDERLY: &str = "upgrade-";
-/// The same load runs so long without any change, to compare with.
+/// Duration of the same load without an upgrade, for comparison.
 const BASELINE: Duration = Duration::from_secs(10);
 
 /// Paths of the old and the new `cairn` binary in an upgrade test.
@@ -34,7 +34,7 @@ pub struct Programs {
     /// An earlier release, which creates the cluster. Without one, `new` does that, and is upgraded to the test-only
     /// level.
     pub old: Option<PathBuf>,
-    /// It runs at the end.
+    /// The program that runs at the end.
     pub new: PathBuf,
 }
 
@@ -61,7 +61,7 @@ pub(super) fn prepare(options: &mut RunOptions, programs: &Programs) {
     rekey::prepare(options);
     options.volumes[0].kek = None;
     options.cluster.program = programs.old_path().into();
-    // They would only add to the longest I/O.
+    // Shims and proxies would only add to the longest I/O.
     (options.has_shims, options.has_proxies) = (false, false);
 }
 
@@ -92,7 +92,7 @@ pub(super) fn play(run: &mut Run, programs: &Programs) -> Result<(), Failure> {
         let mut parts = run.cluster.running();
         while !parts.is_empty() {
             let part = parts.swap_remove(run.rng.index(parts.len()));
-            // Later passes also give one program what the crash of the other has left.
+            // Later passes also make each program recover from a crash of the other.
             let is_orderly = pass == 0 || run.rng.chance(2, 3);
             if is_orderly {
                 replace(run, part)?;
@@ -126,13 +126,13 @@ pub(super) fn play(run: &mut Run, programs: &Programs) -> Result<(), Failure> {
         formats::check_message(run)?;
         formats::check_stored(run, true)?;
     }
-    // All that was written at the new level is read again.
+    // Restart the servers, so that everything written at the new level is read again.
     let servers = run.cluster.servers();
     run.step("crash", None, |run| crash(run, &servers))?;
     run.step("copies", None, |run| copies.add_and_check(run)).map(drop)
 }
 
-/// As the guide does it.
+/// Replaces the program of `part` by the procedure in the guide.
 fn replace(run: &mut Run, part: Part) -> Result<(), Failure> {
     let (row, turn) = match part {
         Part::Export(export) => {
@@ -147,7 +147,7 @@ fn replace(run: &mut Run, part: Part) -> Result<(), Failure> {
     let restart = |run: &mut Run| {
         if let Some(name) = turn {
             let waited = command(run, &["upgrade", "wait", &name]);
-            // A process that has died explains more than a command that has waited for it.
+            // Report a dead process first. It explains more than the command that has waited for it.
             run.watch().and(waited)?;
         }
         run.stop(part)?;
@@ -161,7 +161,8 @@ fn crash(run: &mut Run, parts: &[Part]) -> Result<(), Failure> {
     start(run, parts)
 }
 
-/// A short absence is no problem for the cluster, so a step does not wait for its end.
+/// Starts `parts` and waits for them. A short outage raises no problem in the cluster, so a step would not wait for its
+/// end.
 fn start(run: &mut Run, parts: &[Part]) -> Result<(), Failure> {
     run.start_all(parts)?;
     load_until(run, "all processes serve their metrics", |run| {
@@ -224,7 +225,7 @@ fn expect_refusal(run: &mut Run, part: Part) -> Result<(), Failure> {
     })
 }
 
-/// Of a file, or of all files in a directory.
+/// Returns the last modification time of a file, or of all files in a directory.
 fn last_change(path: &Path) -> Option<SystemTime> {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().filter_map(|entry| last_change(&entry.path())).max(),

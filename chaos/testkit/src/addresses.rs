@@ -16,11 +16,11 @@ const DEV_PORTS: std::ops::Range<u32> = 20_000..32_000;
 const PORTS_EACH: u32 = 32;
 const NETWORKS: u32 = 1024;
 
-/// Locks one of `count` ranges, and returns its number. The lock ends with the file.
+/// Locks one of `count` ranges, and returns its number. The lock is released when the file is closed.
 fn lease(kind: &str, count: u32) -> (u32, File) {
     let dir = std::env::temp_dir().join(format!("cairn-testkit-{}", rustix::process::getuid().as_raw()));
     fs::create_dir_all(&dir).expect("the directory of the locks can be made");
-    // Not from zero: processes of a cluster that was just killed may still have the ports of the range it had.
+    // Do not start at zero: processes of a cluster that was just killed may still hold the ports of its range.
     let first = std::process::id().wrapping_mul(101) % count;
     let leased = (0..count).map(|step| (first + step) % count).find_map(|number| {
         let file = File::create(dir.join(format!("{kind}-{number}"))).ok()?;
@@ -50,7 +50,7 @@ impl DevPorts {
         self.first..self.first + PORTS_EACH
     }
 
-    /// The variable of the environment that makes `cairn dev` use them.
+    /// The environment variable that makes `cairn dev` use these ports.
     pub fn variable(&self) -> (&'static str, String) {
         ("CAIRN_FIRST_PORT", self.first.to_string())
     }
@@ -70,13 +70,13 @@ impl Loopback {
         Loopback { number, _lock }
     }
 
-    /// The address of a host in it.
+    /// Returns the address of a host in the subnet.
     pub fn host(&self, host: u8) -> Ipv4Addr {
         Ipv4Addr::new(127, 64 + (self.number / 256) as u8, self.number as u8, host)
     }
 }
 
-/// An address on which nobody listens, and nobody will but the caller.
+/// Returns an address that is not in use, and that is reserved for the caller.
 pub fn unused() -> SocketAddr {
     static NETWORK: LazyLock<Loopback> = LazyLock::new(Loopback::lease);
     static NEXT_PORT: AtomicU16 = AtomicU16::new(10_000);

@@ -17,9 +17,9 @@ use super::process::{self, CommandLine, Guarded};
 use super::scrape::scrape;
 use super::wait::wait_until;
 
-/// How long a cluster may take to say that it is ready, on a busy machine and a slow build.
+/// Timeout for a cluster to report that it is ready, on a busy machine and with a slow build.
 pub const READY_BOUND: Duration = Duration::from_secs(90);
-/// How long a cluster may take to stop when it is asked to.
+/// Timeout for a cluster to stop on request.
 pub const STOP_BOUND: Duration = Duration::from_secs(30);
 /// A Unix socket's path has at most 107 bytes; this many are left for `/vhost/NAME.sock` and the like.
 const DIR_BYTES_MAX: usize = 72;
@@ -35,11 +35,11 @@ pub struct DevOptions {
     pub volumes: Vec<String>,
     /// How large each node's device is.
     pub device_size: String,
-    /// Whatever else stands on its command line.
+    /// Additional command-line arguments.
     pub args: Vec<String>,
     /// Whether its clients reach the devices over TCP and TLS, as on separate machines.
     pub local_tls: bool,
-    /// More variables for the environment of all its processes.
+    /// Additional environment variables for all processes.
     pub env: Vec<(&'static str, String)>,
     /// A command that runs `cairn` under restrictions, as `prlimit --nofile=1024`. Empty to run it directly.
     pub launcher: Vec<String>,
@@ -59,19 +59,19 @@ impl DevOptions {
         }
     }
 
-    /// These volumes instead.
+    /// Replaces the list of volumes.
     pub fn volumes(mut self, volumes: &[&str]) -> DevOptions {
         self.volumes = volumes.iter().map(ToString::to_string).collect();
         self
     }
 
-    /// Devices of this size instead.
+    /// Sets the size of the devices.
     pub fn device_size(mut self, size: &str) -> DevOptions {
         self.device_size = size.to_string();
         self
     }
 
-    /// With or without TLS between clients and devices.
+    /// Enables or disables TLS between clients and devices.
     pub fn local_tls(self, local_tls: bool) -> DevOptions {
         DevOptions { local_tls, ..self }
     }
@@ -82,7 +82,7 @@ impl DevOptions {
         self
     }
 
-    /// More arguments.
+    /// Appends command-line arguments.
     pub fn args(mut self, args: &[&str]) -> DevOptions {
         self.args.extend(args.iter().map(ToString::to_string));
         self
@@ -92,11 +92,11 @@ impl DevOptions {
 /// Error from a `cairn dev` cluster that failed to start.
 #[derive(Debug)]
 pub struct StartError {
-    /// What went wrong.
+    /// Description of the failure.
     pub what: String,
-    /// Its exit status, when it has ended.
+    /// The exit status of `cairn dev`, if it has exited.
     pub status: Option<ExitStatus>,
-    /// What it had printed, and the end of each log.
+    /// The output of `cairn dev`, and the tail of each log.
     pub output: String,
 }
 
@@ -154,7 +154,7 @@ impl DevDir {
         &self.ports
     }
 
-    /// SIGKILL to every process that names the directory on its command line, until there is none.
+    /// Sends SIGKILL to every process that names the directory on its command line, until none is left.
     pub fn kill_all(&self) {
         let gone = wait_until(STOP_BOUND, || {
             let pids = process::of_dir(&self.path);
@@ -170,7 +170,7 @@ impl DevDir {
         );
     }
 
-    /// The end of each log.
+    /// Returns the tail of each log.
     fn logs(&self) -> String {
         let entries = fs::read_dir(self.path.join("log")).into_iter().flatten();
         let mut files: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
@@ -192,12 +192,12 @@ impl Drop for DevDir {
         if std::thread::panicking() {
             eprintln!("{}", self.logs());
         }
-        // What can't be removed lies in a directory for temporary files anyway.
+        // Leftovers are harmless, because they lie in a temporary directory.
         let _ = fs::remove_dir_all(&self.path);
     }
 }
 
-/// The `cairn` program, told nothing by the environment that tests run in.
+/// The `cairn` program, isolated from the settings in the test's environment.
 fn program(options: &DevOptions) -> Command {
     let mut words = options
         .launcher
@@ -222,7 +222,7 @@ fn program(options: &DevOptions) -> Command {
 #[derive(Debug)]
 pub struct Dev {
     options: DevOptions,
-    // In this order: `cairn dev` and what was started by hand end before the directory goes.
+    // The field order matters: `cairn dev` and the restarted processes must exit before the directory is removed.
     main: Guarded,
     restarted: BTreeMap<String, Guarded>,
     /// In a mutex only so that threads can share the cluster.
@@ -232,7 +232,7 @@ pub struct Dev {
 }
 
 impl Dev {
-    /// Starts it in `dir` and waits for `cluster ready`.
+    /// Starts the cluster in `dir`, and waits for `cluster ready`.
     pub fn start(options: DevOptions, dir: DevDir) -> Result<Dev, StartError> {
         let begun = |error: std::io::Error| StartError {
             what: format!("can't be started from {}: {error}", options.program.display()),
@@ -259,7 +259,7 @@ impl Dev {
         let mut main = Guarded::new(command.spawn().map_err(begun)?);
         let stdout = main.child().stdout.take().expect("standard output was piped above");
         let (sender, lines) = channel();
-        // It ends with the pipe.
+        // The thread ends when the pipe is closed.
         std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
                 if sender.send(line).is_err() {
@@ -285,7 +285,7 @@ impl Dev {
         }
     }
 
-    /// Reads lines of its output until this one.
+    /// Reads the output until the line `wanted`.
     fn wait_line(&mut self, wanted: &str, bound: Duration) -> Result<(), String> {
         let end = Instant::now() + bound;
         loop {
@@ -307,12 +307,12 @@ impl Dev {
         }
     }
 
-    /// The lines it printed up to `cluster ready`.
+    /// The lines that `cairn dev` printed up to `cluster ready`.
     pub fn printed(&self) -> &[String] {
         &self.printed
     }
 
-    /// What it has printed, and said on standard error.
+    /// The standard output and standard error of `cairn dev` so far.
     pub fn output(&mut self) -> String {
         self.printed
             .extend(self.lines.get_mut().expect("nobody locks it").try_iter());
@@ -320,7 +320,7 @@ impl Dev {
         format!("{}\n{}", self.printed.join("\n"), String::from_utf8_lossy(&errors))
     }
 
-    /// Its directory.
+    /// The cluster's directory.
     pub fn path(&self) -> &Path {
         self.dir.path()
     }
@@ -346,7 +346,7 @@ impl Dev {
         self.socket_dir().join("vhost").join(format!("{volume}.sock"))
     }
 
-    /// Where a volume is.
+    /// The NBD URI of a volume.
     pub fn uri(&self, volume: &str) -> String {
         super::nbd::uri(&self.socket(), volume)
     }
@@ -358,7 +358,7 @@ impl Dev {
         command
     }
 
-    /// The metrics of a part, as it shows them now.
+    /// Returns the current metrics of a part.
     pub fn metrics(&self, part: &str) -> std::io::Result<String> {
         let config = fs::read_to_string(self.path().join("conf").join(format!("{part}.toml")))?;
         let address = config.lines().find_map(|line| line.strip_prefix("metrics = "));
@@ -394,7 +394,7 @@ impl Dev {
         self.path().join("run").join(format!("{part}.pid"))
     }
 
-    /// SIGKILL to one part. Gives the command line that [`Dev::restart`] takes.
+    /// Kills one part with SIGKILL. Returns the command line for [`Dev::restart`].
     pub fn kill(&mut self, part: &str) -> CommandLine {
         let pid = self.pid(part);
         let line = CommandLine::of(pid).unwrap_or_else(|| panic!("{part}, process {pid}, does not run"));
@@ -447,7 +447,7 @@ impl Dev {
         assert!(wait_until(READY_BOUND, is_known), "no mover has the store {name}");
     }
 
-    /// SIGKILL to everything at once, `cairn dev` too.
+    /// Kills all processes at once with SIGKILL, including `cairn dev`.
     pub fn kill_all(self) -> DevDir {
         let mut pids: Vec<i32> = self.pids().into_values().collect();
         pids.push(self.main.pid());
@@ -460,7 +460,7 @@ impl Dev {
         self.take_dir()
     }
 
-    /// SIGKILL to everything at once, then `cairn dev` again on the same directory.
+    /// Kills all processes at once with SIGKILL, and restarts `cairn dev` on the same directory.
     pub fn kill_all_and_start_again(self) -> Result<Dev, StartError> {
         let options = self.options.clone();
         let dir = self.kill_all();
@@ -477,7 +477,7 @@ impl Dev {
     }
 
     fn take_dir(self) -> DevDir {
-        // The children are dropped with the rest of `self`; the directory goes on.
+        // The children are dropped with the rest of `self`. The directory is kept.
         self.dir
     }
 }

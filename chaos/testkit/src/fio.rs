@@ -124,7 +124,7 @@ pub struct Running {
 
 /// Starts one job group named `name` on `target`; `args` are fio's own, as `--rw=randwrite`.
 ///
-/// Panics when fio is not installed: ask [`tools::available`] before.
+/// Panics if fio is not installed. Check [`tools::available`] first.
 pub fn start(name: &str, target: &Target, args: &[&str]) -> Running {
     let program = tools::find("fio").expect("fio is installed (package fio)");
     let mut command = Command::new(program);
@@ -158,7 +158,7 @@ pub fn run(name: &str, target: &Target, args: &[&str], bound: Duration) -> Resul
 }
 
 impl Running {
-    /// Waits for its end, `bound` at the most. An error of any I/O, and a mismatch, is an error here.
+    /// Waits at most `bound` for fio to exit. Fails on any I/O error or verification mismatch.
     pub fn finish(mut self, bound: Duration) -> Result<Report, FioError> {
         let status = self.child.wait(bound);
         drop(self.child);
@@ -177,7 +177,7 @@ impl Running {
         Ok(report)
     }
 
-    /// Whether it still runs.
+    /// Whether fio is still running.
     pub fn is_running(&mut self) -> bool {
         self.child.wait(Duration::ZERO).is_none()
     }
@@ -186,13 +186,13 @@ impl Running {
 fn collect(mut pipe: impl std::io::Read + Send + 'static) -> std::thread::JoinHandle<String> {
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
-        // What could be read is worth showing whatever ended it.
+        // Partial output is worth showing, even after a read error.
         let _ = pipe.read_to_end(&mut bytes);
         String::from_utf8_lossy(&bytes).into_owned()
     })
 }
 
-/// The report within fio's output: notes may stand before it.
+/// Parses the report in fio's output, which may begin with notes.
 fn parse(output: &str) -> Option<Report> {
     let json: serde_json::Value = serde_json::from_str(&output[output.find("{\n")?..]).ok()?;
     let jobs = json.get("jobs")?.as_array()?;

@@ -13,7 +13,7 @@ use cairn_proto::level::{FEATURE_LEVEL, Level};
 /// Encoded samples of a format, by sample name.
 pub type Samples = BTreeMap<String, Vec<u8>>;
 
-/// A sample whose name ends so may change or go with the next level.
+/// Suffix of the names of samples that may change or disappear with the next level.
 pub const OF_THIS_LEVEL: &str = " (this level)";
 
 const LINE_BYTES: usize = 48;
@@ -22,16 +22,16 @@ const WRITE: &str = "CAIRN_REWRITE=1 cargo test --test golden";
 /// The golden files in one directory. On a mismatch, each method panics with instructions for fixing it.
 #[derive(Clone, Debug)]
 pub struct Golden {
-    /// Where they are.
+    /// The directory of the files.
     pub dir: PathBuf,
     /// The level of this program.
     pub level: Level,
-    /// Whether it writes what is missing. It never changes a sample.
+    /// Whether missing samples are written. An existing sample is never changed.
     pub may_write: bool,
 }
 
 impl Golden {
-    /// Those of this program. It writes only with `CAIRN_REWRITE`.
+    /// Opens the golden files at this program's level. Missing samples are written only with `CAIRN_REWRITE`.
     pub fn new(dir: impl Into<PathBuf>) -> Golden {
         Golden {
             dir: dir.into(),
@@ -63,7 +63,8 @@ impl Golden {
         levels.map(|level| (level, load(&path(level)))).collect()
     }
 
-    /// The same for a format with fixed bytes. `written` must be this level's samples, and include all earlier ones.
+    /// Like `recorded`, for a format with fixed bytes. `written` must be this level's samples, and include all earlier
+    /// ones.
     pub fn exact(&self, format: &str, written: &Samples) -> Vec<(Level, Samples)> {
         let all = self.recorded(format, || written.clone());
         for (level, kept) in &all {
@@ -89,7 +90,7 @@ impl Golden {
         all
     }
 
-    /// For a list that may grow without a new level, and must never lose a line.
+    /// Checks a list that may grow without a new level, and must never lose a line.
     pub fn growing(&self, list: &str, lines: impl IntoIterator<Item = String>) {
         let path = self.dir.join(format!("{list}.txt"));
         let now = facts(lines);

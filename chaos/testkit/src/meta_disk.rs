@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use super::inject::shim::{Cut, CutBy, Shim};
 use super::tools::run;
 
-/// Bytes of it; it takes space only as it is written.
+/// Size of the disk. The file is sparse.
 const BYTES: u64 = 256 << 20;
 
 /// A mounted ext4 disk for a metadata server, with simulated power cuts. Dropping it unmounts it.
@@ -23,10 +23,10 @@ pub struct MetaDisk {
 }
 
 impl MetaDisk {
-    /// A new one with an empty file system, at `dir/NAME-disk`.
+    /// Creates a disk with an empty file system, at `dir/NAME-disk`.
     ///
     /// # Errors
-    /// In words: something of what it needs is missing or fails.
+    /// A required program or feature is missing, or fails.
     pub fn new(dir: &Path, name: &str, seed: u64) -> Result<MetaDisk, String> {
         let backing = dir.join(format!("{name}.img"));
         let shims = dir.join(format!("{name}-shim"));
@@ -57,7 +57,7 @@ impl MetaDisk {
 
     fn attach(&mut self) -> Result<(), String> {
         let file = self.shim.device().display().to_string();
-        // Directly: nothing of it may be in a cache beside the shim's own.
+        // Use direct I/O, so that no cache other than the shim's holds the data.
         let device = run("losetup", &["--direct-io=on", "--find", "--show", &file])?;
         self.device = Some(device);
         Ok(())
@@ -71,15 +71,15 @@ impl MetaDisk {
     /// Cuts the power: all I/O fails until [`MetaDisk::restore`].
     ///
     /// # Errors
-    /// Of the backing file, in words.
+    /// The backing file fails.
     pub fn power_cut(&self, by: CutBy) -> Result<Cut, String> {
         self.shim.power_cut(by)
     }
 
-    /// Power is back, and nobody uses it: the file system is mounted as it was left.
+    /// Restores the power, and remounts the file system as the cut left it. The disk must be unused.
     ///
     /// # Errors
-    /// In words: it can't be unmounted, or what was left is no file system any more.
+    /// The disk cannot be unmounted, or no longer holds a valid file system.
     pub fn restore(&mut self) -> Result<(), String> {
         self.detach()?;
         self.shim.power_on();
@@ -101,7 +101,7 @@ impl Drop for MetaDisk {
     fn drop(&mut self) {
         self.shim.heal();
         self.shim.power_on();
-        // What stays mounted is told, for the shim goes in a moment.
+        // Report a failed unmount, because the shim is about to disappear.
         if let Err(words) = self.detach() {
             eprintln!("{words}");
         }

@@ -31,7 +31,7 @@ pub struct CommandLine {
 }
 
 impl CommandLine {
-    /// Of a running process; `None` when there is none with this id, or it has ended.
+    /// Returns the command line of a running process, or `None` if it does not exist or has exited.
     pub fn of(pid: i32) -> Option<CommandLine> {
         let list = |name: &str| -> Option<Vec<OsString>> {
             let bytes = fs::read(format!("/proc/{pid}/{name}")).ok()?;
@@ -49,7 +49,7 @@ impl CommandLine {
         })
     }
 
-    /// The same, with more variables in its environment.
+    /// Adds variables to the environment.
     #[must_use]
     pub fn with_env(mut self, variables: &[(&str, String)]) -> CommandLine {
         let pairs = variables.iter().map(|(name, value)| format!("{name}={value}").into());
@@ -57,7 +57,7 @@ impl CommandLine {
         self
     }
 
-    /// Starts the same again, with the same environment; its output goes to the end of `log`.
+    /// Starts the command again with the same environment. Its output is appended to `log`.
     pub fn start(&self, log: &Path) -> std::io::Result<Child> {
         let output = fs::OpenOptions::new().create(true).append(true).open(log)?;
         let mut command = Command::new(&self.args[0]);
@@ -79,7 +79,7 @@ impl CommandLine {
     }
 }
 
-/// Sends a signal. Whether there was a process to take it.
+/// Sends a signal. Returns whether the process existed.
 pub fn signal(pid: i32, signal: Signal) -> bool {
     Pid::from_raw(pid).is_some_and(|pid| kill_process(pid, signal).is_ok())
 }
@@ -102,7 +102,7 @@ pub fn state(pid: i32) -> Option<char> {
     stat.rsplit_once(") ")?.1.chars().next()
 }
 
-/// SIGKILL, and waits until it is gone.
+/// Sends SIGKILL, and waits until the process is gone.
 ///
 /// Panics if it is still there after 20 seconds.
 pub fn kill(pid: i32) {
@@ -114,7 +114,7 @@ pub fn kill(pid: i32) {
     );
 }
 
-/// SIGSTOP: it keeps its connections open and answers nothing until [`resume`].
+/// Sends SIGSTOP. The process keeps its connections open, and does not respond until [`resume`].
 pub fn freeze(pid: i32) {
     assert!(signal(pid, Signal::STOP), "no process {pid} to freeze");
     assert!(
@@ -123,7 +123,7 @@ pub fn freeze(pid: i32) {
     );
 }
 
-/// SIGCONT.
+/// Sends SIGCONT.
 pub fn resume(pid: i32) {
     assert!(signal(pid, Signal::CONT), "no process {pid} to resume");
 }
@@ -131,9 +131,9 @@ pub fn resume(pid: i32) {
 /// Current and peak resident memory of a process, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Resident {
-    /// Now.
+    /// The current value.
     pub now: u64,
-    /// At the most since its start.
+    /// The peak since the process started.
     pub peak: u64,
     /// The part of `now` that is mapped from files, mostly the program's code, which all its processes share.
     pub files: u64,
@@ -200,17 +200,17 @@ pub fn of_dir(dir: &Path) -> Vec<i32> {
 pub struct Guarded(Child);
 
 impl Guarded {
-    /// Takes it over.
+    /// Takes ownership of `child`.
     pub fn new(child: Child) -> Guarded {
         Guarded(child)
     }
 
-    /// Its process id.
+    /// The child's process id.
     pub fn pid(&self) -> i32 {
         self.0.id() as i32
     }
 
-    /// Its exit status; `None` when it has not ended within `bound`.
+    /// Returns the exit status, or `None` if the child has not exited within `bound`.
     pub fn wait(&mut self, bound: Duration) -> Option<ExitStatus> {
         wait_for(bound, || self.0.try_wait().ok().flatten())
     }
@@ -223,7 +223,7 @@ impl Guarded {
 
 impl Drop for Guarded {
     fn drop(&mut self) {
-        // Both fail only when it has ended already.
+        // Both calls fail only if the child has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -232,7 +232,7 @@ impl Drop for Guarded {
 /// Exit status and output of a program that has finished.
 #[derive(Debug)]
 pub struct Ran {
-    /// How it ended.
+    /// The exit status.
     pub status: ExitStatus,
     /// Standard output.
     pub out: String,
@@ -241,7 +241,7 @@ pub struct Ran {
 }
 
 impl Ran {
-    /// Panics, with all it printed, unless it succeeded.
+    /// Panics with the program's output, unless it succeeded.
     #[track_caller]
     pub fn expect_success(self) -> Ran {
         assert!(self.status.success(), "{self:#?}");

@@ -19,7 +19,7 @@ pub fn mix(word: u64) -> u64 {
 }
 
 impl Rng {
-    /// The stream of a seed.
+    /// Creates the generator for a seed.
     pub fn new(seed: u64) -> Rng {
         let mut word = seed;
         let state = std::array::from_fn(|_| {
@@ -30,7 +30,7 @@ impl Rng {
         Rng { state }
     }
 
-    /// A stream of its own for one purpose, so that drawing more for one leaves the others as they are.
+    /// Creates a separate stream for one purpose, so that more draws for one purpose do not affect the others.
     pub fn stream(seed: u64, purpose: &str) -> Rng {
         let label = purpose
             .bytes()
@@ -61,13 +61,13 @@ impl Rng {
         }
     }
 
-    /// Below `bound`, which is not zero.
+    /// Returns a number below `bound`, which must not be zero.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "nothing is below zero");
         ((u128::from(self.word()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// Within `low ..= high`.
+    /// Returns a number within `low ..= high`.
     pub fn within(&mut self, low: u64, high: u64) -> u64 {
         assert!(low <= high, "{low} ..= {high}");
         low + self.below((high - low).saturating_add(1))
@@ -83,7 +83,7 @@ impl Rng {
         self.chance(part.into(), 1000)
     }
 
-    /// One of them.
+    /// Returns a random element of `from`.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[self.below(from.len() as u64) as usize]
     }
@@ -107,13 +107,13 @@ impl Rng {
         unreachable!("{left} left of {total}")
     }
 
-    /// A span within `low ..= high`.
+    /// Returns a duration within `low ..= high`.
     pub fn span(&mut self, low: Duration, high: Duration) -> Duration {
         let nanos = |span: Duration| u64::try_from(span.as_nanos()).expect("spans are short");
         Duration::from_nanos(self.within(nanos(low), nanos(high)))
     }
 
-    /// A span around `mean`: mostly below it, sometimes several times as long.
+    /// Returns a duration around `mean`: mostly below it, sometimes several times as long.
     pub fn spread(&mut self, mean: Duration) -> Duration {
         let nanos = u64::try_from(mean.as_nanos()).expect("spans are short");
         let factor = match self.below(100) {

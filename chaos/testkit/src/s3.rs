@@ -15,7 +15,7 @@ use crate::wait::wait_until;
 
 /// The access key of each server, in the form that Garage demands.
 pub const KEY_ID: &str = "GK0123456789abcdef01234567";
-/// Its secret.
+/// The secret of the access key.
 pub const SECRET: &str = "5ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2";
 
 /// The domain below which MinIO accepts a bucket in the host name. It does not resolve: use the server as HTTP proxy.
@@ -125,17 +125,17 @@ impl Server {
         );
     }
 
-    /// It has `s3.secret`, the objects under `data/`, and with TLS `public.crt`.
+    /// The server's directory. It has `s3.secret`, the objects under `data/`, and with TLS `public.crt`.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Where it listens.
+    /// The server's listen address.
     pub fn address(&self) -> SocketAddr {
         (self.network.host(1), 9000).into()
     }
 
-    /// Its URL.
+    /// The server's URL.
     pub fn endpoint(&self) -> String {
         format!("{}://{}", if self.is_tls { "https" } else { "http" }, self.address())
     }
@@ -158,7 +158,8 @@ impl Server {
         )
     }
 
-    /// The body of the answer. `curl` signs a query as it is: sort it, and give each name its `=`.
+    /// Sends a request, and returns the response's body. `curl` signs a query as it is: sort it, and give each name its
+    /// `=`.
     pub fn request(&self, method: &str, path: &str, curl_args: &[&str]) -> Result<String, String> {
         let signed = format!("--aws-sigv4 aws:amz:{REGION}:s3 -u {KEY_ID}:{SECRET}");
         let mut curl = self.command(&format!("curl -sS --insecure --fail-with-body -X {method} {signed}"));
@@ -172,7 +173,7 @@ impl Server {
         }
     }
 
-    /// The texts of all elements with this tag, in the answer to a GET.
+    /// Returns the texts of all elements with this tag in the response to a GET.
     pub fn texts(&self, path: &str, tag: &str) -> Vec<String> {
         let answer = self.request("GET", path, &[]).expect(path);
         let tag = format!("<{tag}>");

@@ -23,7 +23,7 @@ use cairn_trust::{Authority, Claims, Credential, Role};
 
 /// The cluster of all samples.
 pub const CLUSTER: ClusterId = ClusterId([2; 16]);
-/// Its key.
+/// The cluster key of all samples.
 pub const KEY: ClusterKey = ClusterKey([1; 32]);
 
 /// A credential with the cluster key.
@@ -73,7 +73,7 @@ pub fn incarnation() -> IncarnationCard {
     )
 }
 
-/// A table with two lines, a hidden view, a dead span and an uncommitted view.
+/// A table with two branches, a hidden view, a dead span and an uncommitted view.
 pub fn table() -> ViewTable {
     let cut = Version::from_bits;
     ViewTable::first()
@@ -360,7 +360,7 @@ fn of_views(holder: Holder, range: BlockRange) -> [Message; 4] {
     ]
 }
 
-/// A message as it travels.
+/// Encodes a message as a frame.
 pub fn frame(message: Message) -> Vec<u8> {
     let frame = Envelope::new(Correlation(1), message).encode();
     [&frame.head[..], &frame.data.concat()].concat()
@@ -372,7 +372,7 @@ fn control_bytes(frame: &[u8]) -> Option<usize> {
     (frame.len() >= FRAME_HEADER_BYTES.checked_add(length)?).then_some(length)
 }
 
-/// Makes the CRC of a changed frame right again.
+/// Recomputes the CRC of a modified frame.
 pub fn fix_frame_checksums(frame: &mut [u8]) {
     if let Some(control) = control_bytes(frame) {
         let mut hasher = crc32fast::Hasher::new();

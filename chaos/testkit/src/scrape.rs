@@ -4,20 +4,20 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-/// How long a process may take to answer.
+/// Timeout for a process's response.
 const ANSWER_BOUND: Duration = Duration::from_secs(10);
-/// No process shows more.
+/// Maximum size of a response. No process has more metrics.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// All metrics of the process whose endpoint has this address, in Prometheus' text format. A process that falls silent
-/// within its answer is an error; what came before is lost.
+/// Returns all metrics at this address, in Prometheus' text format. If the process stalls during its response, this
+/// fails and drops the partial response.
 pub fn scrape(address: impl ToSocketAddrs) -> std::io::Result<String> {
     let mut text = Vec::new();
     fetch(address, &mut text)?;
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
-/// The same as far as it comes: all that the process has said before it fell silent, which may be nothing.
+/// Like `scrape`, but returns whatever arrived before the process stalled, which may be nothing.
 pub fn scrape_what_comes(address: impl ToSocketAddrs) -> String {
     let mut text = Vec::new();
     let _ = fetch(address, &mut text);

@@ -11,11 +11,11 @@ use tokio::signal::unix::{SignalKind, signal};
 /// The signal that came first.
 static ASKED: OnceLock<&str> = OnceLock::new();
 
-/// From now on SIGINT, SIGTERM and SIGHUP end no process at once, but are what [`asked`] says. A second one ends it
-/// with `exit_code`. Calling it again changes nothing.
+/// Installs handlers, so that SIGINT, SIGTERM and SIGHUP are reported by [`asked`] instead of terminating the process.
+/// A second signal terminates it with `exit_code`. Further calls do nothing.
 ///
 /// # Errors
-/// Signals can't be listened for, in words.
+/// The signal handlers cannot be installed.
 pub fn listen(exit_code: u8) -> Result<(), String> {
     static LISTENS: OnceLock<Result<(), String>> = OnceLock::new();
     LISTENS.get_or_init(|| begin(exit_code)).clone()

@@ -26,12 +26,13 @@ pub struct Stamped {
 struct Known {
     /// The last write that was acknowledged, or seen.
     held: u64,
-    /// Writes that were issued after it, and never answered.
+    /// Later writes that never got a reply.
     possible: Vec<u64>,
 }
 
 impl Stamped {
-    /// Blocks `first .. first + count`, which were never written. Every seed gives other writes.
+    /// Creates a region of the blocks `first .. first + count`, which must never have been written. The seed selects
+    /// the writes.
     pub fn new(first: u64, count: u64, seed: u64) -> Stamped {
         let never_written = Known {
             held: ZERO,
@@ -45,8 +46,8 @@ impl Stamped {
         }
     }
 
-    /// Writes a few consecutive blocks anew, or now and then trims them. When the connection breaks before the answer,
-    /// both the old and the new content are possible from then on. An error that the server reports is one of the test.
+    /// Overwrites a few consecutive blocks, or occasionally trims them. If the connection breaks before the reply, both
+    /// the old and the new content are allowed from then on. An error reply fails the test.
     pub fn step(&mut self, nbd: &mut Connection) -> io::Result<()> {
         let count = 1 + self.random.below(SPAN_MAX.min(self.blocks.len() as u64));
         let from = self.random.below(self.blocks.len() as u64 - count + 1);
@@ -54,7 +55,7 @@ impl Stamped {
         self.put(nbd, from, count, trim)
     }
 
-    /// Writes every block anew.
+    /// Overwrites every block.
     pub fn write_all(&mut self, nbd: &mut Connection) -> io::Result<()> {
         let mut from = 0;
         while from < self.blocks.len() as u64 {
@@ -90,7 +91,7 @@ impl Stamped {
         Ok(())
     }
 
-    /// Reads every block: it must hold what it may hold. What was seen must be seen from then on.
+    /// Reads every block, and checks that its content is allowed. The content seen is required from then on.
     pub fn check(&mut self, nbd: &mut Connection) {
         if self.first == 0 {
             // A connection's first reads at offset 0 are probes (rules 45 and 46). They see every acknowledged write,
@@ -126,7 +127,7 @@ impl Stamped {
     }
 }
 
-/// What a block holds after the write with this stamp.
+/// Returns the content of a block after the write with this stamp.
 fn content(block: u64, stamp: u64) -> Vec<u8> {
     let mut data = vec![0; BLOCK as usize];
     if stamp != ZERO {
@@ -137,7 +138,7 @@ fn content(block: u64, stamp: u64) -> Vec<u8> {
     data
 }
 
-/// The write that a block is from; `None` when it is that of no write to this block.
+/// Returns the stamp of a block's content, or `None` if it matches no write to this block.
 fn stamp_of(block: u64, data: &[u8]) -> Option<u64> {
     let stamp = u64::from_le_bytes(data[8..16].try_into().expect("eight bytes"));
     (data == content(block, stamp)).then_some(stamp)

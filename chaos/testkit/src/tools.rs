@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 /// Set to `1`, an absent program fails a test instead of skipping it.
 pub const REQUIRE_TOOLS: &str = "CAIRN_REQUIRE_TOOLS";
 
-/// Where the program is: on `PATH`, or where system administration tools are.
+/// Finds a program on `PATH`, or in the directories of system administration tools.
 pub fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let places = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
@@ -26,8 +26,8 @@ pub fn run(program: &str, args: &[&str]) -> Result<String, String> {
     Err(format!("{program} {}: {words} ({})", args.join(" "), output.status))
 }
 
-/// Whether everything that a test needs is there: pairs of a program and the Debian package that has it. When not, says
-/// SKIPPED with the packages and gives `false`; with `CAIRN_REQUIRE_TOOLS=1` it panics instead.
+/// Whether all programs that a test needs are installed. `needed` has pairs of a program and its Debian package. If one
+/// is missing, prints SKIPPED with the packages and returns `false`, or panics with `CAIRN_REQUIRE_TOOLS=1`.
 pub fn available(needed: &[(&str, &str)]) -> bool {
     let absent: Vec<_> = needed.iter().filter(|(program, _)| find(program).is_none()).collect();
     let absent: Vec<String> = absent
@@ -37,7 +37,7 @@ pub fn available(needed: &[(&str, &str)]) -> bool {
     absent.is_empty() || skip(&format!("needs {}", absent.join(", ")))
 }
 
-/// Says that a test is skipped and why, and gives `false`; with `CAIRN_REQUIRE_TOOLS=1` it panics instead.
+/// Reports a test as skipped with the reason, and returns `false`. With `CAIRN_REQUIRE_TOOLS=1` it panics instead.
 pub fn skip(why: &str) -> bool {
     let required = std::env::var_os(REQUIRE_TOOLS).is_some_and(|value| value == "1");
     assert!(!required, "{REQUIRE_TOOLS}=1, and this test can't run: it {why}");
@@ -45,13 +45,14 @@ pub fn skip(why: &str) -> bool {
     false
 }
 
-/// Says that a test leaves out a part, and why. It never panics, so use it for what a machine may legitimately lack.
+/// Reports that a test skips a part, with the reason. It never panics, so use it for features that a machine may
+/// legitimately lack.
 pub fn skip_part(why: &str) {
     announce("SKIPPED in part,", why);
 }
 
 fn announce(prefix: &str, why: &str) {
     let thread = std::thread::current();
-    // Past the capture of a passing test's output: a person must see what was not tested.
+    // Bypass the capture of a passing test's output, so that the user sees what was not tested.
     let _ = writeln!(std::io::stderr(), "{prefix} {}: {why}", thread.name().unwrap_or("test"));
 }

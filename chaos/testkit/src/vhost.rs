@@ -33,7 +33,7 @@ impl Client {
     /// Connects. Slot `n` uses queue `n % queues`.
     ///
     /// # Errors
-    /// The export refuses it, in libblkio's words.
+    /// The export refuses the connection. The error has libblkio's message.
     pub fn connect(socket: &Path, queues: usize, slots: usize, slot_bytes: usize) -> Result<Client, String> {
         let connect = || {
             let mut blkio = Blkio::new("virtio-blk-vhost-user")?;
@@ -54,7 +54,7 @@ impl Client {
         connect().map_err(|error: blkio::Error| format!("{}: {}", socket.display(), error.message()))
     }
 
-    /// The size of the disk in bytes, as the export tells it now.
+    /// The size of the disk in bytes, as the export currently reports it.
     ///
     /// # Errors
     /// The connection is lost.
@@ -91,16 +91,17 @@ impl Client {
         }
     }
 
-    /// Sends what is queued, and waits for at least so many answers. Returns their slots, and whether each succeeded.
+    /// Sends the queued requests, and waits for at least `least` completions. Returns their slots, and whether each
+    /// succeeded.
     ///
     /// # Errors
-    /// They have not come within `bound`.
+    /// The completions do not arrive within `bound`.
     pub fn wait(&mut self, queue: usize, least: usize, bound: Duration) -> Result<Vec<(usize, bool)>, String> {
         self.exchange(queue, least, bound)
             .map_err(|error| format!("no answer over vhost-user: {}", error.message()))
     }
 
-    /// The same for one answer, but none within `bound` is no error.
+    /// Like `wait` for one completion, but a timeout is not an error.
     pub fn poll(&mut self, queue: usize, bound: Duration) -> Result<Vec<(usize, bool)>, String> {
         match self.exchange(queue, 1, bound) {
             Err(error) if error.errno() == blkio::Errno::TIME => Ok(Vec::new()),
@@ -114,7 +115,7 @@ impl Client {
         let count = self.queues[queue].do_io(&mut answers, least, Some(&mut bound), None)?;
         let mut ended = Vec::with_capacity(count);
         for answer in &answers[..count] {
-            // SAFETY: `do_io` has filled so many.
+            // SAFETY: `do_io` has initialised this many completions.
             let answer = unsafe { answer.assume_init_ref() };
             self.is_busy[answer.user_data] = false;
             ended.push((answer.user_data, answer.ret == 0));

@@ -70,7 +70,7 @@ impl Cluster {
     }
 
     fn ask_leader(&self, args: &[&str]) -> Result<(), ClusterError> {
-        // Code 5: the metadata servers are just choosing a leader.
+        // Exit code 5 means that the metadata servers are still electing a leader.
         match wait_for(READY_BOUND, || Some(self.ask(args)).filter(|said| said.code != Some(5))) {
             Some(said) if said.is_success() => Ok(()),
             said => Err(ClusterError(format!("`cairn {}` fails: {said:?}", args.join(" ")))),

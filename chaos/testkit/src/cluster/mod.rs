@@ -26,29 +26,29 @@ use super::inject::netns::{Namespace, Network};
 use super::process::{self, Guarded};
 use super::wait::wait_for;
 
-/// How long a cluster may take to be able to create volumes, on a busy machine.
+/// Timeout for a cluster to become able to create volumes, on a busy machine.
 pub const READY_BOUND: Duration = Duration::from_secs(90);
-/// How long a command against the cluster may take: its own bound is 5 s for each question.
+/// Timeout of a command against the cluster. The command's own timeout is 5 s for each request.
 const COMMAND_BOUND: Duration = Duration::from_secs(30);
-/// The pause between two questions whether the cluster is well.
+/// Interval between two polls of the cluster's health.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
 const META_PORT: u16 = 7401;
 const NODE_PORT: u16 = 7402;
 const METRICS_PORT: u16 = 9400;
 const BEFORE_PORT: u16 = 7403;
-/// Told to a `cairn` that is to end with the process that holds its standard input.
+/// Environment variable that makes `cairn` exit with the process that holds its standard input.
 const PARENT_VARIABLE: &str = "CAIRN_DEV_CHILD";
 
 /// Identifies one process of a test cluster, by kind and number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Part {
-    /// A metadata server, from 1.
+    /// A metadata server, numbered from 1.
     Meta(u8),
-    /// A storage node, from 1.
+    /// A storage node, numbered from 1.
     Node(u8),
-    /// An export, from 1.
+    /// An export, numbered from 1.
     Export(u8),
-    /// A mover, from 1. See [`Cluster::configure_movers`].
+    /// A mover, numbered from 1. See [`Cluster::configure_movers`].
     Mover(u8),
 }
 
@@ -68,17 +68,17 @@ impl fmt::Display for Part {
 pub struct ClusterOptions {
     /// The `cairn` program.
     pub program: PathBuf,
-    /// Where everything is kept; made if it does not exist.
+    /// Directory for all files. It is created if it does not exist.
     pub dir: PathBuf,
-    /// Metadata servers.
+    /// Number of metadata servers.
     pub metas: u8,
-    /// Storage nodes, each with one device.
+    /// Number of storage nodes, each with one device.
     pub nodes: u8,
     /// Bytes of each device.
     pub device_bytes: u64,
-    /// After what silence the replicas of a node are made anew elsewhere.
+    /// Time for which a node must be unresponsive before its replicas are rebuilt elsewhere.
     pub rebuild_after: Duration,
-    /// Further variables of the environment of every process.
+    /// Additional environment variables for every process.
     pub env: Vec<(String, String)>,
 }
 
@@ -90,16 +90,16 @@ pub struct ClusterError(pub String);
 /// Exit code and output of a `cairn` command run against the test cluster.
 #[derive(Clone, Debug)]
 pub struct Said {
-    /// Its exit code; `None` if it was ended by the bound.
+    /// The exit code; `None` if the command timed out.
     pub code: Option<i32>,
-    /// Standard output as JSON, `Null` where it is none.
+    /// Standard output as JSON, or `Null` if it is not JSON.
     pub json: Value,
     /// Standard error.
     pub err: String,
 }
 
 impl Said {
-    /// Whether it succeeded.
+    /// Whether the command succeeded.
     pub fn is_success(&self) -> bool {
         self.code == Some(0)
     }
@@ -110,22 +110,22 @@ impl Said {
 pub struct Cluster {
     options: ClusterOptions,
     network: Loopback,
-    /// Metadata servers that are to be there.
+    /// The metadata servers that belong to the cluster.
     metas: BTreeSet<u8>,
     /// The number of the newest metadata server.
     last_meta: u8,
     running: BTreeMap<Part, Guarded>,
-    /// Parts that are reached elsewhere than where they listen.
+    /// Parts whose advertised address differs from their listen address.
     advertised: BTreeMap<Part, SocketAddr>,
-    /// Devices that are elsewhere than in the directory.
+    /// Devices outside the cluster's directory.
     devices: BTreeMap<u8, PathBuf>,
-    /// Directories of metadata servers that are elsewhere.
+    /// Data directories of metadata servers outside the cluster's directory.
     meta_dirs: BTreeMap<u8, PathBuf>,
-    /// Racks that nodes stand in, for those that stand in one.
+    /// The rack of each node that has one.
     racks: BTreeMap<u8, String>,
     /// Additional command-line arguments of each part.
     arguments: BTreeMap<Part, Vec<String>>,
-    /// Each part in a network namespace of its own, if that is wanted. They go after the processes.
+    /// The network namespaces of the parts, if they are used. They must be dropped after the processes.
     ways: Option<Ways>,
 }
 
@@ -177,11 +177,11 @@ impl Cluster {
         })
     }
 
-    /// From now on each part is started in a network namespace of its own, where ways between two of them can be cut.
-    /// Nothing may run yet.
+    /// Starts each part in its own network namespace from now on, so that links between parts can be cut. No part may
+    /// be running yet.
     ///
     /// # Errors
-    /// It needs root and `ip`.
+    /// The caller is not root, or `ip` is missing.
     pub fn use_namespaces(&mut self) -> Result<(), ClusterError> {
         assert!(self.running.is_empty(), "what runs has its addresses already");
         let network =
@@ -200,15 +200,15 @@ impl Cluster {
         self.ways.as_ref().map(|ways| ways.network.bridge())
     }
 
-    /// Whether ways between parts can be cut, see [`Cluster::cut`].
+    /// Whether links between parts can be cut, see [`Cluster::cut`].
     pub fn has_namespaces(&self) -> bool {
         self.ways.is_some()
     }
 
-    /// Nothing from the one arrives at the other any more; nobody is told, and the other way stays open.
+    /// Silently drops all packets from `from` to `to`. The other direction stays open.
     ///
     /// # Errors
-    /// They are not in namespaces, or what `ip` says.
+    /// The parts are not in namespaces, or `ip` fails.
     pub fn cut(&mut self, from: Part, to: Part) -> Result<(), ClusterError> {
         let failed = |words: String| ClusterError(format!("the way from {from} to {to} can't be cut: {words}"));
         let ways = self
@@ -229,7 +229,7 @@ impl Cluster {
     /// Pulls the cable of a part.
     ///
     /// # Errors
-    /// It is in no namespace, or what `ip` says.
+    /// The part is not in a namespace, or `ip` fails.
     pub fn pull_cable(&mut self, part: Part) -> Result<(), ClusterError> {
         let failed = |words: String| ClusterError(format!("the cable of {part} can't be pulled: {words}"));
         let ways = self
@@ -244,10 +244,10 @@ impl Cluster {
         ways.network.isolate(at).map_err(|error| failed(error.to_string()))
     }
 
-    /// Opens all ways.
+    /// Restores all links.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// `ip` fails.
     pub fn open_ways(&mut self) -> Result<(), ClusterError> {
         let Some(ways) = &mut self.ways else { return Ok(()) };
         ways.network
@@ -255,7 +255,7 @@ impl Cluster {
             .map_err(|error| ClusterError(format!("ways can't be opened again: {error}")))
     }
 
-    /// From its next start on a node stands in this rack.
+    /// Assigns a node to a rack, from its next start on.
     pub fn put_into_rack(&mut self, node: u8, rack: &str) {
         self.racks.insert(node, rack.to_string());
     }
@@ -266,7 +266,7 @@ impl Cluster {
         self.arguments.entry(part).or_default().extend(added);
     }
 
-    /// From their next start on all nodes have these lines in the section `[node]` of a configuration file.
+    /// Adds these lines to the section `[node]` of every node's configuration, from its next start on.
     ///
     /// # Errors
     /// The file can't be written.
@@ -275,7 +275,8 @@ impl Cluster {
         written.map_err(|error| ClusterError(format!("the configuration of nodes can't be written: {error}")))
     }
 
-    /// All movers have these sections, such as `[stores.s3]`. Returns the file, for `cairn --config FILE store init`.
+    /// Adds these sections, such as `[stores.s3]`, to the configuration of all movers. Returns the file, for
+    /// `cairn --config FILE store init`.
     ///
     /// # Errors
     /// The file can't be written.
@@ -293,7 +294,7 @@ impl Cluster {
         self.options.dir.join("node.toml")
     }
 
-    /// Its directory.
+    /// The cluster's directory.
     pub fn dir(&self) -> &Path {
         &self.options.dir
     }
@@ -308,10 +309,10 @@ impl Cluster {
         self.metas.clone().into_iter().map(Part::Meta)
     }
 
-    /// A metadata server more, which is not started yet. It joins the others when it is.
+    /// Adds a metadata server without starting it. It joins the others when it starts.
     ///
     /// # Errors
-    /// There is no namespace for it.
+    /// Its namespace cannot be created.
     pub fn add_meta(&mut self) -> Result<Part, ClusterError> {
         let meta = Part::Meta(self.last_meta + 1);
         if let Some(ways) = &mut self.ways {
@@ -322,9 +323,8 @@ impl Cluster {
         Ok(meta)
     }
 
-    /// `cairn meta remove`. When that succeeds it is no part of the cluster any more, and its process ends by itself:
-    /// see
-    /// [`Cluster::ended`].
+    /// Runs `cairn meta remove`. On success the server no longer belongs to the cluster, and its process exits by
+    /// itself: see [`Cluster::ended`].
     pub fn remove_meta(&mut self, id: u8) -> Said {
         let said = self.ask(&["meta", "remove", &id.to_string(), "--yes"]);
         if said.is_success() {
@@ -333,7 +333,7 @@ impl Cluster {
         said
     }
 
-    /// A metadata server was removed.
+    /// Records that a metadata server was removed.
     pub fn forget_meta(&mut self, id: u8) {
         self.metas.remove(&id);
     }
@@ -343,7 +343,7 @@ impl Cluster {
         (1..=self.options.nodes).map(Part::Node)
     }
 
-    /// Where a part listens; an export or a mover listens only for its metrics.
+    /// The listen address of a part. An export or a mover listens only for its metrics.
     pub fn address(&self, part: Part) -> String {
         let (kind, k, port) = match part {
             Part::Meta(k) => (1, k, META_PORT),
@@ -355,11 +355,11 @@ impl Cluster {
         if let Some((ways, at)) = ways.and_then(|ways| Some((ways, *ways.of.get(&part)?))) {
             return format!("{}:{port}", ways.network.address(at));
         }
-        // Four kinds of parts share the last number.
+        // The four kinds of parts share the last byte of the address.
         format!("{}:{port}", self.network.host(kind * 64 + k))
     }
 
-    /// The metrics of a part, as far as it answers.
+    /// Returns the metrics of a part, if it responds.
     pub fn metrics(&self, part: Part) -> String {
         let address = self.metrics_address(part);
         let scrape = || super::scrape::scrape_what_comes(address);
@@ -369,7 +369,7 @@ impl Cluster {
         }
     }
 
-    /// Where a part serves its metrics: on loopback, within its namespace if it has one.
+    /// The metrics address of a part: on loopback, within its namespace if it has one.
     fn metrics_address(&self, part: Part) -> String {
         if self.ways.as_ref().is_some_and(|ways| ways.of.contains_key(&part)) {
             return format!("127.0.0.1:{METRICS_PORT}");
@@ -379,19 +379,20 @@ impl Cluster {
         format!("{host}:{METRICS_PORT}")
     }
 
-    /// Others reach a part here, not where it listens. It counts from the next start of whoever is told.
+    /// Sets the address at which others reach `part`, instead of its listen address. Each process uses it from its next
+    /// start on.
     pub fn advertise(&mut self, part: Part, address: SocketAddr) {
         self.advertised.insert(part, address);
     }
 
-    /// An address of its own for something that stands before a part.
+    /// Returns a separate address for a proxy in front of `part`.
     pub fn address_before(&self, part: Part) -> String {
         let address = self.address(part);
         let host = address.split(':').next().unwrap_or_default();
         format!("{host}:{BEFORE_PORT}")
     }
 
-    /// Where others reach a part.
+    /// The address at which others reach `part`.
     pub fn reached_at(&self, part: Part) -> String {
         let advertised = self.advertised.get(&part).map(ToString::to_string);
         advertised.unwrap_or_else(|| self.address(part))
@@ -402,7 +403,7 @@ impl Cluster {
         self.options.device_bytes
     }
 
-    /// From its next start on a node has its device here.
+    /// Sets the path of a node's device, from its next start on.
     pub fn use_device(&mut self, node: u8, path: PathBuf) {
         self.devices.insert(node, path);
     }
@@ -413,26 +414,26 @@ impl Cluster {
         self.devices.get(&node).cloned().unwrap_or_else(own)
     }
 
-    /// Where a metadata server keeps what it knows.
+    /// The data directory of a metadata server.
     pub fn meta_dir(&self, id: u8) -> PathBuf {
         let own = || self.options.dir.join(Part::Meta(id).to_string());
         self.meta_dirs.get(&id).cloned().unwrap_or_else(own)
     }
 
-    /// From its next start on a metadata server keeps what it knows here.
+    /// Sets the data directory of a metadata server, from its next start on.
     pub fn use_meta_dir(&mut self, id: u8, path: PathBuf) {
         self.meta_dirs.insert(id, path);
     }
 
-    /// After what silence the replicas of a node are made anew elsewhere.
+    /// Time for which a node must be unresponsive before its replicas are rebuilt elsewhere.
     pub fn rebuild_after(&self) -> Duration {
         self.options.rebuild_after
     }
 
-    /// A storage node more, which is not started yet.
+    /// Adds a storage node without starting it.
     ///
     /// # Errors
-    /// There is no namespace for it.
+    /// Its namespace cannot be created.
     pub fn add_node(&mut self) -> Result<Part, ClusterError> {
         let node = Part::Node(self.options.nodes + 1);
         if let Some(ways) = &mut self.ways {
@@ -458,18 +459,18 @@ impl Cluster {
         addresses.join(",")
     }
 
-    /// The same for commands, which go where they listen: an operator stands beside them.
+    /// The metadata servers' listen addresses, for operator commands, which bypass the proxies.
     fn own_meta_addresses(&self) -> String {
         let addresses: Vec<String> = self.metas().map(|meta| self.address(meta)).collect();
         addresses.join(",")
     }
 
-    /// The `cairn` program, told nothing by the environment.
+    /// The `cairn` program, isolated from the settings in the environment.
     fn program(&self) -> Command {
         self.bare(Command::new(&self.options.program))
     }
 
-    /// The same where a part is.
+    /// Like `program`, in the namespace of `part`.
     fn program_of(&self, part: Part) -> Command {
         let ways = self.ways.as_ref();
         match ways.and_then(|ways| Some((ways, *ways.of.get(&part)?))) {
@@ -535,7 +536,7 @@ impl Cluster {
         command
     }
 
-    /// Starts a part that does not run; it may end again at once.
+    /// Starts a part that is not running. It may exit again immediately.
     pub fn start(&mut self, part: Part) -> Result<(), ClusterError> {
         assert!(!self.is_running(part), "{part} runs already");
         let failed = |error: std::io::Error| ClusterError(format!("{part} can't be started: {error}"));
@@ -567,7 +568,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether it was started and not killed since; it may have ended by itself.
+    /// Whether `part` was started and not killed since. It may have exited by itself.
     pub fn is_running(&self, part: Part) -> bool {
         self.running.contains_key(&part)
     }
@@ -582,24 +583,24 @@ impl Cluster {
         self.running[&part].pid()
     }
 
-    /// SIGKILL to these at once; waits until all are gone.
+    /// Sends SIGKILL to all `parts` at once, and waits until they have exited.
     pub fn kill(&mut self, parts: &[Part]) {
         let gone: Vec<Guarded> = parts.iter().filter_map(|part| self.running.remove(part)).collect();
         for child in &gone {
             process::signal(child.pid(), Signal::KILL);
         }
-        // Each is waited for when it is dropped.
+        // Dropping a process waits for its exit.
         drop(gone);
     }
 
-    /// SIGTERM; its exit status, `None` when it had to be killed after `bound`.
+    /// Stops a part with SIGTERM. Returns its exit status, or `None` if it had to be killed after `bound`.
     pub fn stop(&mut self, part: Part, bound: Duration) -> Option<ExitStatus> {
         let mut child = self.running.remove(&part)?;
         process::signal(child.pid(), Signal::TERM);
         child.wait(bound)
     }
 
-    /// Parts that have ended though nobody ended them, taken out.
+    /// Removes and returns the parts that have exited by themselves.
     pub fn ended(&mut self) -> Vec<(Part, ExitStatus)> {
         let mut ended = Vec::new();
         for (part, child) in &mut self.running {
@@ -647,7 +648,7 @@ impl Cluster {
         let text = |file: &mut fs::File| {
             use std::io::{Read as _, Seek as _};
             let mut text = String::new();
-            // What can't be read is missing from the words of a failure; the exit code tells.
+            // Unreadable output is only missing from a failure message. The exit code decides.
             let _ = file.rewind().and_then(|()| file.read_to_string(&mut text));
             text
         };
@@ -658,13 +659,13 @@ impl Cluster {
         }
     }
 
-    /// Who leads the metadata servers, as they say.
+    /// The leader that the metadata servers report.
     pub fn leader(&self) -> Option<Part> {
         let id = self.ask(&["status"]).json["leader_id"].as_u64()?;
         u8::try_from(id).ok().map(Part::Meta)
     }
 
-    /// What is not as it should be: the cluster's own problems, or that nobody answers.
+    /// Returns the cluster's problems, or one saying that no server responds.
     pub fn problems(&self) -> Vec<String> {
         let said = self.ask(&["status"]);
         if !said.is_success() {
@@ -673,7 +674,7 @@ impl Cluster {
         let listed = said.json["problems"].as_array().cloned().unwrap_or_default();
         let mut words: Vec<String> = listed
             .iter()
-            // A wiped disk stays silent for good. The count below finds a node that serves no device.
+            // A wiped disk stays down permanently. The count below finds a node that serves no device.
             .filter(|problem| problem["code"] != "device-down")
             // A test chooses how many metadata servers it has, and which versions.
             .filter(|problem| problem["code"] != "meta-few" && problem["code"] != "versions-mixed")
@@ -693,7 +694,7 @@ impl Cluster {
         words
     }
 
-    /// Nodes with devices that hold replicas, as the metadata servers say.
+    /// The nodes whose devices hold replicas, according to the metadata servers.
     pub fn holders(&self) -> Vec<Part> {
         let listed = self.ask(&["node", "list"]).json;
         let holds = |node: &Value| {
@@ -709,12 +710,12 @@ impl Cluster {
         nodes.filter(|node| holds(node)).filter_map(named).collect()
     }
 
-    /// The rack that a node stands in, if it stands in one.
+    /// The rack of a node, if it has one.
     pub fn rack(&self, node: u8) -> Option<&str> {
         self.racks.get(&node).map(String::as_str)
     }
 
-    /// Waits until there is no problem; the last ones seen when that takes longer than `bound`.
+    /// Waits until the cluster has no problem. After `bound`, fails with the problems seen last.
     pub fn wait_well(&self, bound: Duration) -> Result<Duration, Vec<String>> {
         let begun = Instant::now();
         loop {
@@ -744,7 +745,7 @@ impl Cluster {
         self.create_volume_under(name, size, None)
     }
 
-    /// The same; with a key-encryption key the volume is encrypted.
+    /// Like `create_volume`. With a key-encryption key the volume is encrypted.
     pub fn create_volume_under(&self, name: &str, size: &str, kek: Option<&str>) -> Result<Value, ClusterError> {
         let said = wait_for(READY_BOUND, || {
             let mut args = vec!["volume", "create", name, size];
@@ -753,7 +754,7 @@ impl Cluster {
                 args.extend(["--failure-domain", "rack"]);
             }
             let said = self.ask(&args);
-            // Unreachable for now: whoever leads has only just begun.
+            // Retry while the cluster is unreachable, because the leader may have only just been elected.
             (said.code != Some(5) || crate::signals::asked().is_some()).then_some(said)
         });
         match said {
@@ -830,7 +831,7 @@ mod tests {
         cluster.kill(&[Part::Meta(1), Part::Node(1)]);
         assert!(!process::is_running(pid));
         assert!(cluster.ended().is_empty(), "it was killed, not lost");
-        // The stand-in plays a metadata server only: everything else ends with status 7.
+        // The stand-in acts only as a metadata server. All other commands exit with status 7.
         cluster.start(Part::Node(1)).unwrap();
         let ended = wait_for(READY_BOUND, || Some(cluster.ended()).filter(|ended| !ended.is_empty())).unwrap();
         assert_eq!((ended[0].0, ended[0].1.code()), (Part::Node(1), Some(7)));

@@ -21,7 +21,7 @@ impl Cluster {
     /// Starts an export that takes over from the running one, and waits until that has ended.
     ///
     /// # Errors
-    /// The old process fails or stays. If it stays, it still counts as the export.
+    /// The old process fails or does not exit. If it keeps running, it still counts as the export.
     pub fn take_over(&mut self, export: Part) -> Result<(), ClusterError> {
         let failed = |words: String| ClusterError(format!("{export} was not taken over: {words}"));
         let mut old = self.running.remove(&export).expect("it runs");

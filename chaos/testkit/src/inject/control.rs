@@ -17,14 +17,14 @@ use crate::wait::wait_until;
 /// nor the result contains a newline.
 pub type Handler = dyn Fn(&str) -> Result<String, String> + Send + Sync;
 
-/// How long a silent controller keeps one of the few connections.
+/// Idle timeout of a control connection, of which there are only a few.
 const IDLE_BOUND: Duration = Duration::from_secs(600);
 
 /// A control socket, served by background threads. Dropping the value stops them and removes the socket.
 pub struct Control {
     path: PathBuf,
     stop: Arc<AtomicBool>,
-    /// Commands that are not answered yet.
+    /// Number of commands that have no response yet.
     busy: Arc<AtomicUsize>,
     thread: Option<JoinHandle<()>>,
 }
@@ -38,10 +38,10 @@ impl fmt::Debug for Control {
 }
 
 impl Control {
-    /// Serves commands at `path`. What a dead process left there is replaced.
+    /// Serves commands at `path`. A socket left by a dead process is replaced.
     ///
     /// # Errors
-    /// The socket can't be made: there is something else at `path`, a living process serves it, or its directory is
+    /// The socket cannot be created: another kind of file is at `path`, a live process serves it, or its directory is
     /// missing.
     pub fn serve(path: &Path, handle_command: Arc<Handler>) -> io::Result<Control> {
         let listener = bind(path)?;
@@ -64,7 +64,7 @@ impl Control {
                 let count = Arc::clone(&controllers);
                 let busy = Arc::clone(&counting);
                 let served = std::thread::Builder::new().name("controller".into()).spawn(move || {
-                    // A controller that goes away in the middle of a command is nobody's trouble.
+                    // A client that disconnects in the middle of a command is not an error.
                     let _ = converse(stream, &*handle_command, &busy);
                     count.fetch_sub(1, Ordering::AcqRel);
                 });
@@ -85,13 +85,13 @@ impl Control {
 impl Drop for Control {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Release);
-        // Wakes the thread; it fails only if that has ended already.
+        // Wake the thread. This fails only if the thread has already exited.
         let _ = UnixStream::connect(&self.path);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
         let _ = fs::remove_file(&self.path);
-        // Whoever told this process to end gets the answer.
+        // Let the client that has requested the exit receive its response.
         wait_until(ANSWER_BOUND, || self.busy.load(Ordering::Acquire) == 0);
     }
 }
@@ -142,10 +142,10 @@ fn converse(stream: UnixStream, handle_command: &Handler, busy: &AtomicUsize) ->
     }
 }
 
-/// Sends one command to the control socket at `path` and waits for the answer's words.
+/// Sends one command to the control socket at `path`, and returns the text of the response.
 ///
 /// # Errors
-/// Nobody serves it, no answer came within 20 s, or the words of an `error`.
+/// The socket is not served, no response arrives within 20 s, or the response is an `error`.
 pub fn ask(path: &Path, command: &str) -> io::Result<String> {
     let mut stream = UnixStream::connect(path)?;
     stream.set_read_timeout(Some(ANSWER_BOUND))?;

@@ -19,7 +19,7 @@ use crate::process;
 use crate::rng::Rng;
 use crate::tls::{self, TlsStream};
 
-/// How often memory is looked at.
+/// Interval between two memory samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// A trickling connection sends a byte this often.
 const TRICKLE_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,11 +29,11 @@ pub const HANDSHAKE_BOUND: Duration = Duration::from_secs(2);
 /// Address of a listening socket to attack.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Port {
-    /// By its address.
+    /// A TCP port.
     Tcp(SocketAddr),
-    /// By its address and its key. [`Plan::member`] shakes hands there, and misbehaves inside the session.
+    /// A TLS port with its server's key. [`Plan::member`] completes the handshake, and misbehaves inside the session.
     Tls(SocketAddr, Fingerprint),
-    /// By its path.
+    /// A Unix socket.
     Unix(PathBuf),
 }
 
@@ -64,28 +64,28 @@ impl FromStr for Port {
 /// The way in which a simulated peer misbehaves.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Manner {
-    /// Connects and goes away at once.
+    /// Connects and disconnects immediately.
     Scan,
-    /// Random bytes.
+    /// Sends random bytes.
     Garbage,
-    /// Random bytes without end, as long as they are taken.
+    /// Sends random bytes for as long as the server accepts them.
     Flood,
-    /// The beginning of another protocol: HTTP, TLS, SSH, an NBD client's words, HTTP/2.
+    /// Sends the start of another protocol: HTTP, TLS, SSH, NBD or HTTP/2.
     OtherProtocol,
-    /// Headers that announce far more than comes, in both byte orders.
+    /// Sends headers that announce far more data than follows, in both byte orders.
     Oversized,
-    /// The right beginning of a protocol of Cairn's, and then garbage or nothing.
+    /// Sends a valid prefix of one of Cairn's protocols, and then garbage or nothing.
     Truncated,
-    /// One byte now and then.
+    /// Sends single bytes at long intervals.
     Trickle,
-    /// Nothing, for as long as it is let.
+    /// Sends nothing, for as long as the server keeps the connection.
     Silent,
     /// Sends, reads nothing, and half-closes.
     HalfClose,
 }
 
 impl Manner {
-    /// All of them.
+    /// All kinds of misbehaviour.
     pub const ALL: [Manner; 9] = [
         Manner::Scan,
         Manner::Garbage,
@@ -118,39 +118,38 @@ impl fmt::Display for Manner {
 /// Targets, duration and seed of a garbage injection run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Where.
+    /// The sockets to attack.
     pub ports: Vec<Port>,
     /// A member of the cluster, for ports with TLS.
     pub member: Option<Identity>,
     /// Processes whose resident memory is watched.
     pub pids: Vec<i32>,
-    /// For how long.
+    /// Duration of the run.
     pub span: Duration,
-    /// Chooses everything.
+    /// Seed of all random choices.
     pub seed: u64,
-    /// Connections kept open at a time that trickle or say nothing, for all ports together.
+    /// Number of trickling or idle connections that are kept open, for all ports together.
     pub lingering: usize,
-    /// Beginnings of the protocols that the ports speak, to be broken off or followed by nonsense: a valid message, for
-    /// instance.
+    /// Valid prefixes of the ports' protocols, such as one message. They are truncated or followed by garbage.
     pub beginnings: Vec<Vec<u8>>,
 }
 
 /// Resident memory of one process before, during and after garbage injection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Memory {
-    /// Its process id.
+    /// The process id.
     pub pid: i32,
-    /// Bytes before.
+    /// Bytes before the run.
     pub before: u64,
     /// Bytes over time, twice a second at first, evenly thinned out when there are many.
     pub samples: Vec<u64>,
-    /// Bytes when all unauthenticated peers had gone; `None` when it had ended, which no unauthenticated peer may bring
-    /// about.
+    /// Bytes after all peers have disconnected; `None` if the process has exited, which no unauthenticated peer may
+    /// cause.
     pub after: Option<u64>,
 }
 
 impl Memory {
-    /// The most it had at any look.
+    /// Returns the largest sample.
     pub fn most(&self) -> u64 {
         self.samples
             .iter()
@@ -161,8 +160,8 @@ impl Memory {
             .unwrap_or(0)
     }
 
-    /// The most of the last half against the most of the first half of the time: what grows without end is
-    /// well above zero, what is bounded is not.
+    /// Returns the peak of the second half of the run minus that of the first half. It is well above zero only if
+    /// memory grows without bound.
     pub fn late_growth(&self) -> u64 {
         let (early, late) = self.samples.split_at(self.samples.len() / 2);
         let most = |samples: &[u64]| samples.iter().copied().max().unwrap_or(0);
@@ -173,11 +172,11 @@ impl Memory {
 /// Statistics of a garbage injection run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Connections by manner.
+    /// Number of connections for each kind of misbehaviour.
     pub connections: BTreeMap<Manner, u64>,
-    /// Bytes that were taken.
+    /// Bytes that the servers accepted.
     pub bytes_sent: u64,
-    /// Bytes that came back.
+    /// Bytes that the servers sent.
     pub bytes_received: u64,
     /// Connections that failed at once, by port.
     pub refused: BTreeMap<Port, u64>,
@@ -295,8 +294,8 @@ struct Run<'a> {
     outcome: Outcome,
 }
 
-/// Annoys the ports for as long as planned, in each manner at least once, then goes away and lets the processes come to
-/// rest for a moment.
+/// Attacks the ports for the planned time, with each kind of misbehaviour at least once. Then disconnects, and gives
+/// the processes a moment to settle.
 pub fn run(plan: &Plan) -> Outcome {
     let resident = |pid: &i32| process::resident(*pid).map(|resident| resident.now);
     let memory = plan.pids.iter().map(|pid| Memory {
@@ -334,7 +333,7 @@ pub fn run(plan: &Plan) -> Outcome {
         }
     }
     run.lingering.clear();
-    // Those who are left alone give back what they held for unauthenticated peers.
+    // Give the processes time to free what they held for unauthenticated peers.
     std::thread::sleep(SAMPLE_INTERVAL);
     for memory in &mut run.outcome.memory {
         memory.after = resident(&memory.pid);
@@ -343,7 +342,7 @@ pub fn run(plan: &Plan) -> Outcome {
 }
 
 impl Run<'_> {
-    /// Looks at the memory; gives when the next look is due.
+    /// Samples the memory, and returns the time until the next sample.
     fn sample(&mut self, interval: Duration) -> Duration {
         let mut many = false;
         for memory in &mut self.outcome.memory {
@@ -377,7 +376,7 @@ impl Run<'_> {
             }
         };
         *self.outcome.connections.entry(manner).or_default() += 1;
-        // That the other end hangs up on an unauthenticated peer is as it should be.
+        // The server is expected to disconnect an unauthenticated peer.
         let _ = self.behave(stream, manner);
     }
 
@@ -470,14 +469,14 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// One look at what comes back, for a short while.
+    /// Briefly reads what the server sends.
     fn hear(&mut self, stream: &mut Stream) -> io::Result<()> {
         let read = stream.read(&mut [0; 4096])?;
         self.outcome.bytes_received += read as u64;
         Ok(())
     }
 
-    /// Keeps the connection among those that linger; the oldest goes when there are too many.
+    /// Keeps the connection open. The oldest one is closed when there are too many.
     fn leave(&mut self, stream: Stream, trickles: bool) -> io::Result<()> {
         stream.set_nonblocking()?;
         let now = Instant::now();
@@ -526,7 +525,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes connections, and hears each out for a short while; or keeps everything that it hears.
+    /// Starts test servers on a TCP port and a Unix socket, which count the bytes that they receive in `heard`.
     fn ports(dir: &std::path::Path, heard: &'static AtomicU64) -> Vec<Port> {
         let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
         let unix = UnixListener::bind(dir.join("port")).unwrap();
@@ -576,7 +575,7 @@ mod tests {
         assert!(outcome.refused.is_empty(), "{outcome}");
         let memory = &outcome.memory[0];
         assert!(memory.before > 0 && memory.after.is_some() && !memory.samples.is_empty());
-        // A port that is not there is said, not hidden.
+        // An unreachable port is reported.
         plan.ports = vec![Port::Unix(dir.path().join("nowhere"))];
         plan.span = Duration::from_millis(50);
         let refused = run(&plan).refused;

@@ -23,7 +23,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use super::limits::NAMESPACES_MAX;
 use crate::tools;
 
-/// What all names begin with.
+/// Prefix of all names.
 const PREFIX: &str = "cz";
 /// The interface of a process, within its namespace.
 const INTERFACE: &str = "eth0";
@@ -32,10 +32,10 @@ const INTERFACE: &str = "eth0";
 const DROP_PREFERENCE: &str = "10";
 const LOCAL_PREFERENCE: &str = "100";
 
-/// Tells networks of one process apart.
+/// Counter that distinguishes the networks of one process.
 static NETWORKS: AtomicU32 = AtomicU32::new(0);
 
-/// Whether namespaces can be made here; says SKIPPED and why if not.
+/// Whether namespaces can be created here. If not, prints SKIPPED with the reason.
 pub fn available() -> bool {
     if !tools::available(&[("ip", "iproute2")]) {
         return false;
@@ -78,13 +78,13 @@ fn ip<const N: usize>(args: [&str; N]) -> io::Result<String> {
 /// running in them.
 #[derive(Debug)]
 pub struct Network {
-    /// What its names begin with.
+    /// Prefix of this network's names.
     name: String,
     subnet: [u8; 3],
     joined: u8,
-    /// Ways that are cut: from, to.
+    /// The links that are cut, as sender and receiver.
     cut: BTreeSet<(u8, u8)>,
-    /// Those whose cables are pulled.
+    /// The namespaces whose cables are pulled.
     isolated: BTreeSet<u8>,
 }
 
@@ -102,7 +102,7 @@ impl Network {
     /// A bridge without namespaces. The caller itself is on it, too: see [`Network::gateway`].
     ///
     /// # Errors
-    /// What `ip` says.
+    /// `ip` fails.
     pub fn new() -> io::Result<Network> {
         sweep();
         let number = NETWORKS.fetch_add(1, Ordering::Relaxed);
@@ -115,7 +115,7 @@ impl Network {
             cut: BTreeSet::new(),
             isolated: BTreeSet::new(),
         };
-        // From here on dropping it takes away what there is.
+        // From here on, dropping the network removes whatever has been created.
         let bridge = network.bridge();
         ip(["link", "add", &bridge, "type", "bridge"])?;
         let gateway = format!("{}/24", network.gateway());
@@ -129,7 +129,7 @@ impl Network {
         format!("{}br", self.name)
     }
 
-    /// The address of the caller, which is in no namespace. Ways from and to it can't be cut one by one, but
+    /// The address of the caller, which is in no namespace. Its links cannot be cut individually, but
     /// [`Network::isolate`] works.
     pub fn gateway(&self) -> Ipv4Addr {
         let [a, b, c] = self.subnet;
@@ -147,10 +147,10 @@ impl Network {
         Ipv4Addr::new(a, b, c, namespace.0 + 1)
     }
 
-    /// One more namespace, with an address of its own.
+    /// Adds a namespace with an address of its own.
     ///
     /// # Errors
-    /// There are too many, or what `ip` says.
+    /// There are too many namespaces, or `ip` fails.
     pub fn join(&mut self) -> io::Result<Namespace> {
         if self.joined >= NAMESPACES_MAX {
             return Err(io::Error::other(format!(
@@ -175,7 +175,7 @@ impl Network {
         Ok(namespace)
     }
 
-    /// The end of its cable that is on the bridge.
+    /// The name of the bridge's end of a namespace's cable.
     fn outer(&self, namespace: Namespace) -> String {
         format!("{}v{}", self.name, namespace.0)
     }
@@ -193,16 +193,16 @@ impl Network {
 
     /// A command that runs a program in a namespace.
     pub fn command(&self, namespace: Namespace, program: impl AsRef<OsStr>) -> Command {
-        // Without it nothing could have joined.
+        // `ip` must exist, or no namespace could have been added.
         let mut command = Command::new(tools::find("ip").unwrap_or_else(|| PathBuf::from("ip")));
         command.args(["netns", "exec", &self.name(namespace)]).arg(program);
         command
     }
 
-    /// Nothing from the one arrives at the other any more; the other way stays open.
+    /// Drops all packets from `from` to `to`. The other direction stays open.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// `ip` fails.
     pub fn cut(&mut self, from: Namespace, to: Namespace) -> io::Result<()> {
         if self.cut.contains(&(from.0, to.0)) {
             return Ok(());
@@ -212,10 +212,10 @@ impl Network {
         Ok(())
     }
 
-    /// Opens that way again.
+    /// Restores the link from `from` to `to`.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// `ip` fails.
     pub fn open(&mut self, from: Namespace, to: Namespace) -> io::Result<()> {
         if !self.cut.contains(&(from.0, to.0)) {
             return Ok(());
@@ -233,20 +233,21 @@ impl Network {
         ip(["-n", &name, "rule", verb, a, b, c, d, e, f, g]).map(drop)
     }
 
-    /// Pulls its cable: nothing goes in or out. Its interface has no carrier then; processes are not told.
+    /// Pulls the cable of a namespace, so that no packet enters or leaves it. Its interface loses the carrier, but
+    /// processes are not notified.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// `ip` fails.
     pub fn isolate(&mut self, namespace: Namespace) -> io::Result<()> {
         ip(["link", "set", &self.outer(namespace), "down"])?;
         self.isolated.insert(namespace.0);
         Ok(())
     }
 
-    /// Opens all ways.
+    /// Restores all links.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// `ip` fails.
     pub fn heal(&mut self) -> io::Result<()> {
         for (from, to) in self.cut.clone() {
             self.open(Namespace(from), Namespace(to))?;
@@ -261,7 +262,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // Each fails only if it was never made.
+        // A deletion fails only if the object was never created.
         for number in 1..=self.joined {
             let _ = ip(["netns", "del", &self.name(Namespace(number))]);
             let _ = ip(["link", "del", &self.outer(Namespace(number))]);
@@ -270,19 +271,19 @@ impl Drop for Network {
     }
 }
 
-/// A letter, so that the number of a network does not run into the process id.
+/// Encodes a network's number as a letter, to separate it from the process id.
 fn letter(number: u32) -> char {
     char::from(b'a' + (number % 26) as u8)
 }
 
-/// The process id in a name of ours.
+/// Parses the owner's process id from one of our names.
 fn owner(name: &str) -> Option<u32> {
     let rest = name.strip_prefix(PREFIX)?;
     let end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
     rest[..end].parse().ok()
 }
 
-/// Removes namespaces and interfaces whose owners are dead. Gives how many.
+/// Removes namespaces and interfaces whose owners are dead. Returns their number.
 pub fn sweep() -> usize {
     let dead = |name: &String| owner(name).is_some_and(|pid| !PathBuf::from(format!("/proc/{pid}")).exists());
     let names = |dir: &str| -> Vec<String> {
@@ -297,7 +298,7 @@ pub fn sweep() -> usize {
         .iter()
         .filter(|name| ip(["netns", "del", name]).is_ok())
         .count();
-    // Cables go with their namespaces, a moment later.
+    // The kernel removes the cables a moment after their namespaces.
     let links = names("/sys/class/net");
     gone + links.iter().filter(|name| ip(["link", "del", name]).is_ok()).count()
 }
@@ -316,7 +317,7 @@ mod tests {
 
     #[test]
     fn names_fit_into_an_interfaces() {
-        // 15 bytes are all that the kernel takes; process ids end at 4194304.
+        // The kernel limits interface names to 15 bytes, and process ids to 4194304.
         let network = Network {
             name: format!("{PREFIX}4194304{}", letter(25)),
             subnet: [10, 200, 0],

@@ -23,8 +23,8 @@ pub const BOUND: Duration = Duration::from_secs(600);
 const VIRTIOFSD: &str = "/usr/lib/qemu/virtiofsd";
 const CONSOLE_TAIL_LINES: usize = 60;
 
-/// Takes virtiofsd, the guest's directory, and paths whose file systems the guest needs. Not even a guest that mounts
-/// its root anew can write to the host.
+/// Shell script whose arguments are virtiofsd, the guest's directory, and the paths whose file systems the guest needs.
+/// Even a guest that remounts its root cannot write to the host.
 const SHARE: &str = r#"
 mkdir "$1/root"
 for mount in $(for path; do findmnt -no TARGET -T "$path"; done | sort -u); do
@@ -119,7 +119,7 @@ impl Linux {
         self.prelude += &format!("{script}\n");
     }
 
-    /// Runs a script in `bash -e`, and returns all that it printed. What it starts in the background lives on.
+    /// Runs a script in `bash -e`, and returns its output. Its background processes keep running.
     #[track_caller]
     pub fn sh(&self, script: &str) -> String {
         match self.try_sh(script) {
@@ -128,7 +128,7 @@ impl Linux {
         }
     }
 
-    /// The same, for a script that may fail.
+    /// Like `sh`, for a script that may fail.
     pub fn try_sh(&self, script: &str) -> Result<String, String> {
         let job = format!(
             r#"set +e; out=/run/job.$BASHPID
@@ -173,7 +173,7 @@ impl Linux {
         wait_until(BOUND, || !process::is_running(self.qemu.pid())) && self.console().contains("Power down")
     }
 
-    /// All that its console has shown.
+    /// The guest's console output so far.
     pub fn console(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.dir.path().join("console")).unwrap_or_default()).into_owned()
     }

@@ -11,7 +11,7 @@ pub(crate) struct Cpio {
 }
 
 impl Cpio {
-    /// An empty one.
+    /// Creates an empty archive.
     pub(crate) fn new() -> Cpio {
         Cpio {
             out: Vec::new(),
@@ -20,7 +20,7 @@ impl Cpio {
         }
     }
 
-    /// Adds a file with this absolute path, and the directories on its way.
+    /// Adds a file with this absolute path, and its parent directories.
     pub(crate) fn file(&mut self, path: &str, executable: bool, content: &[u8]) {
         let path = path.strip_prefix('/').expect("an absolute path");
         for (end, _) in path.match_indices('/') {

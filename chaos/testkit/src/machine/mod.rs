@@ -19,7 +19,7 @@ use super::tools;
 
 /// Where `.ci/fetch-guest` was told to put the kernel and busybox.
 const GUEST_DIR: &str = "CAIRN_GUEST_DIR";
-/// In load order.
+/// The guest's kernel modules, in load order.
 const MODULES: [&str; 6] = [
     "virtio_ring",
     "virtio",
@@ -28,7 +28,7 @@ const MODULES: [&str; 6] = [
     "virtio_pci",
     "virtio_blk",
 ];
-/// Each with the libraries it needs, from the package e2fsprogs.
+/// Programs from the package e2fsprogs, which are copied into the guest with their libraries.
 const HOST_PROGRAMS: [&str; 2] = ["mke2fs", "e2fsck"];
 /// 384 MiB and two pages. If the size is a multiple of 256 KiB, QEMU 7.2 loses writes of emulated CPUs during a
 /// live migration, with any disk. The guest's kernel then crashes at the target.
@@ -37,9 +37,9 @@ const MEMORY: &str = "393224K";
 const KERNEL_ARGUMENTS: &str = "console=ttyS0 quiet no_timer_check panic=-1 sysctl.kernel.hung_task_timeout_secs=30";
 /// Size of the file system of a bootable image, in bytes.
 pub const BOOT_IMAGE_BYTES: u64 = 64 << 20;
-/// A line of this start and the scenario's status ends its output.
+/// Prefix of the last line of a scenario's output, which is followed by its exit status.
 const END_MARK: &str = "GUEST-END status=";
-/// Before each line that a scenario says.
+/// Prefix of each line that a scenario prints with `say`.
 const SAY_MARK: &str = "GUEST ";
 
 const INIT: &str = r#"#!/bin/busybox sh
@@ -66,21 +66,21 @@ pub const VHOST_USER: &str = "vhost-user:";
 /// Output and exit status of a script that ran in a QEMU guest.
 #[derive(Debug)]
 pub struct Outcome {
-    /// What it said, line by line.
+    /// The lines that the scenario printed with `say`.
     pub said: Vec<String>,
-    /// All of the serial line.
+    /// The whole output of the serial console.
     pub console: String,
-    /// The status it ended with; `None` when the guest died or did not end within the bound.
+    /// The scenario's exit status; `None` if the guest died or timed out.
     pub status: Option<i32>,
 }
 
 impl Outcome {
-    /// The lines it said that start like this, without that start.
+    /// Returns the scenario's lines that begin with `start`, without that prefix.
     pub fn said_after(&self, start: &str) -> Vec<&str> {
         self.said.iter().filter_map(|line| line.strip_prefix(start)).collect()
     }
 
-    /// Panics unless it ended with success.
+    /// Panics unless the scenario succeeded.
     #[track_caller]
     pub fn expect_success(self) -> Outcome {
         assert_eq!(
@@ -107,8 +107,8 @@ pub struct Guest {
 }
 
 impl Guest {
-    /// `None` when something is not there that a guest needs; the test is then said to be skipped (or fails, see
-    /// [`tools::skip`]).
+    /// Returns `None` if a file or program that a guest needs is missing. The test is then reported as skipped (or
+    /// fails, see [`tools::skip`]).
     pub fn new() -> Option<Guest> {
         let needed = [
             ("qemu-system-x86_64", "qemu-system-x86"),
@@ -149,20 +149,21 @@ impl Guest {
         modules.iter().all(is_there) || tools::skip(&format!("needs the modules {modules:?}: run .ci/fetch-guest"))
     }
 
-    /// Boots with the disk at `uri`, runs the scenario (a shell script with `say`, `must` and `kernel_complaints` at
-    /// hand), and waits for its end, `bound` at the most. `files` are put into the guest: path and content.
+    /// Boots with the disk at `uri`, runs the scenario, and waits at most `bound` for its end. The scenario is a shell
+    /// script that can use `say`, `must` and `kernel_complaints`. `files` has the paths and contents of files for the
+    /// guest.
     pub fn run(&self, uri: &str, scenario: &str, files: &[(&str, &str)], bound: Duration) -> Outcome {
         let drive = format!("file={uri},format=raw");
         self.boot(&drive, scenario, files, self.scratch.path()).outcome(bound)
     }
 
-    /// The same without waiting: `drive` is QEMU's description of the disk, as for `-drive`, or [`VHOST_USER`] and a
-    /// path, which options of `-chardev` may follow. What comes over the serial line is kept in `dir`.
+    /// Like `run`, but does not wait. `drive` is QEMU's description of the disk, as for `-drive`, or [`VHOST_USER`] and
+    /// a path, which options of `-chardev` may follow. The serial console's output is kept in `dir`.
     pub fn boot(&self, drive: &str, scenario: &str, files: &[(&str, &str)], dir: &Path) -> Machine {
         self.boot_with(drive, scenario, files, dir, &[])
     }
 
-    /// The same with more arguments for QEMU.
+    /// Like `boot`, with more arguments for QEMU.
     pub fn boot_with(&self, drive: &str, scenario: &str, files: &[(&str, &str)], dir: &Path, args: &[&str]) -> Machine {
         let archive = dir.join("initramfs");
         fs::write(&archive, self.archive(scenario, files)).expect("the archive can be written");
@@ -284,17 +285,17 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Whether it has ended.
+    /// Whether QEMU has exited.
     pub fn has_ended(&mut self) -> bool {
         matches!(self.qemu.child().try_wait(), Ok(Some(_)))
     }
 
-    /// What came over the serial line so far.
+    /// The serial console's output so far.
     pub fn console(&self) -> String {
         read_text(&self.console).replace('\r', "")
     }
 
-    /// Waits for its end; ends it after `bound`.
+    /// Waits for the guest to end, and kills it after `bound`.
     pub fn outcome(mut self, bound: Duration) -> Outcome {
         let ended = self.qemu.wait(bound);
         let Machine { qemu, console, errors } = self;
@@ -323,9 +324,9 @@ impl Outcome {
     }
 }
 
-/// The lines that a scenario has said, of what came over the serial line.
+/// Extracts the lines that a scenario printed with `say` from the console's output.
 pub fn said(console: &str) -> Vec<String> {
-    // The last line may not be there as a whole.
+    // The last line may be incomplete.
     let whole = console.rfind('\n').map_or("", |end| &console[..end]);
     whole
         .lines()

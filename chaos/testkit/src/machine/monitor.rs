@@ -57,7 +57,7 @@ impl Monitor {
         }
     }
 
-    /// Repeats a question until its answer has this status.
+    /// Repeats a query until its response has the status `wanted`.
     #[track_caller]
     pub fn wait_status(&mut self, question: &str, wanted: &str) {
         let mut last = Value::Null;

@@ -10,7 +10,7 @@ use crate::wait::wait_until;
 /// How long a guest on emulated CPUs, or a step of its migration, may take.
 pub const BOUND: Duration = Duration::from_secs(90);
 
-/// Writes files for ever, and compares all of them with what it has in memory, past its cache.
+/// Writes files in an endless loop, and compares all of them with copies in memory, bypassing the page cache.
 const WORK: &str = r#"
 must /sbin/mke2fs -q -F -t ext4 /dev/vda
 must mount -t ext4 /dev/vda /mnt
@@ -30,7 +30,7 @@ done
 
 /// A QEMU process that runs the file workload, or waits for an incoming migration of it.
 pub struct Vm {
-    /// Its QEMU.
+    /// The QEMU process.
     pub machine: Machine,
     /// That QEMU's monitor.
     pub monitor: Monitor,
@@ -66,7 +66,7 @@ impl Vm {
         rounds.max().unwrap_or(0)
     }
 
-    /// Waits until the guest has done more of its work, every file of which was right.
+    /// Waits until the guest has done more work, and has found every file intact.
     #[track_caller]
     pub fn expect_work(&mut self) {
         let wanted = self.round() + 4;
@@ -79,7 +79,7 @@ impl Vm {
         );
     }
 
-    /// Waits until these words have come over the serial line.
+    /// Waits until `words` appears on the serial console.
     #[track_caller]
     pub fn expect_message(&self, words: &str) {
         let has_them = wait_until(BOUND, || self.machine.console().contains(words));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Command, Connection};
 
-/// How long an answer may take: generous, as everything may have been killed a moment ago.
+/// Timeout for a reply. It is generous, because all processes may have just been killed.
 pub const ANSWER_BOUND: Duration = Duration::from_secs(60);
 
 /// An error number as NBD sends it: the request is not allowed.

@@ -38,7 +38,7 @@ const REPLY_BYTES: usize = 16;
 const OPTION_REPLY_MAX: usize = 1 << 16;
 /// Bytes that are read from the socket at once.
 const READ_BYTES: usize = 256 << 10;
-/// How long a choice of an export may take: it needs the metadata servers.
+/// Timeout for selecting an export, which needs the metadata servers.
 const CHOICE_BOUND: Duration = Duration::from_secs(10);
 
 /// `NBD_FLAG_SEND_FLUSH`.
@@ -52,7 +52,7 @@ pub const FLAG_WRITE_ZEROES: u16 = 1 << 6;
 /// `NBD_FLAG_CAN_MULTI_CONN`.
 pub const FLAG_MULTI_CONN: u16 = 1 << 8;
 
-/// The command flag that asks for durability before the answer.
+/// The command flag that requests durability before the reply.
 const CMD_FLAG_FUA: u16 = 1;
 /// The command flag that asks for zeroes to stay allocated.
 const CMD_FLAG_NO_HOLE: u16 = 1 << 1;
@@ -62,21 +62,21 @@ const CMD_FLAG_NO_HOLE: u16 = 1 << 1;
 pub enum Command {
     /// Read.
     Read,
-    /// Write the data given, durable before the answer if so flagged.
+    /// Writes the given data. With `fua` it is durable before the reply.
     Write {
         /// Force unit access.
         fua: bool,
     },
-    /// Make what was answered durable.
+    /// Makes all acknowledged writes durable.
     Flush,
-    /// Make it zeroes by forgetting it.
+    /// Discards a range, which then reads as zeroes.
     Trim,
     /// Write zeroes.
     WriteZeroes {
-        /// Without making a hole.
+        /// Keeps the range allocated.
         no_hole: bool,
     },
-    /// Say goodbye; nothing is answered.
+    /// Disconnects cleanly. There is no reply.
     Disconnect,
 }
 
@@ -97,11 +97,11 @@ impl Command {
 /// The server's reply to one NBD request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reply {
-    /// What [`Connection::submit`] gave.
+    /// The handle that [`Connection::submit`] returned.
     pub handle: u64,
     /// NBD's error number, zero for success.
     pub error: u32,
-    /// What was read.
+    /// The data of a read.
     pub data: Vec<u8>,
 }
 
@@ -109,17 +109,17 @@ pub struct Reply {
 #[derive(Debug)]
 pub struct Connection {
     stream: UnixStream,
-    /// Bytes of the export.
+    /// Size of the export in bytes.
     pub size: u64,
     /// Transmission flags.
     pub flags: u16,
     next: u64,
-    /// Bytes to come with the answer, by handle.
+    /// Number of data bytes that each pending reply will carry, by handle.
     under_way: BTreeMap<u64, usize>,
-    /// What the socket is read into. Zeroing as much for each read would cost more than the read.
+    /// Reusable buffer for reads of the socket. Zeroing a new one for each read would cost more than the read.
     buffer: Vec<u8>,
     inbox: Vec<u8>,
-    /// How much of the inbox was used up.
+    /// Number of bytes of the inbox that were consumed.
     taken: usize,
 }
 
@@ -127,7 +127,7 @@ impl Connection {
     /// Connects and chooses the export of this name.
     ///
     /// # Errors
-    /// Nobody listens, the export is refused, or it takes longer than ten seconds.
+    /// No server listens, the export is refused, or the handshake takes longer than ten seconds.
     pub fn open(socket: &Path, export: &str) -> io::Result<Connection> {
         Connection::choose(hello(socket, CHOICE_BOUND)?, export)
     }
@@ -180,12 +180,12 @@ impl Connection {
         Ok(handle)
     }
 
-    /// How many requests have no answer yet.
+    /// Number of requests that have no reply yet.
     pub fn under_way(&self) -> usize {
         self.under_way.len()
     }
 
-    /// One answer; `None` when none has come within `bound`, which is not zero.
+    /// Returns one reply, or `None` if none arrives within `bound`, which must not be zero.
     pub fn poll(&mut self, bound: Duration) -> io::Result<Option<Reply>> {
         loop {
             if let Some(reply) = self.take_reply()? {
@@ -227,10 +227,10 @@ impl Connection {
         Ok(Some(Reply { handle, error, data }))
     }
 
-    /// Sends one request and waits for its answer, however long it takes but no longer than `bound`.
+    /// Sends one request, and waits at most `bound` for its reply.
     ///
     /// # Errors
-    /// The connection broke, `TimedOut` after `bound`, or NBD's error number in words.
+    /// The connection broke, `TimedOut` after `bound`, or a message with NBD's error number.
     pub fn ask(
         &mut self,
         command: Command,
@@ -243,7 +243,7 @@ impl Connection {
         answer.map_err(|error| io::Error::other(format!("{command:?} at {offset}: NBD error {error}")))
     }
 
-    /// The same; the inner error is NBD's number.
+    /// Like `ask`, but returns NBD's error number as the inner error.
     ///
     /// # Errors
     /// The connection broke, or `TimedOut` after `bound`.
@@ -271,7 +271,7 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         if self.under_way.is_empty() {
-            // A polite end; when the peer is gone there is no one to tell.
+            // Disconnect cleanly. This may fail if the peer is gone.
             let _ = self.submit(Command::Disconnect, 0, 0, &[]);
         }
     }
@@ -280,7 +280,7 @@ impl Drop for Connection {
 /// Connects and exchanges the flags of the handshake; options may follow.
 ///
 /// # Errors
-/// Nobody listens, or what greets is no NBD server of the fixed newstyle.
+/// No server listens, or its greeting is not that of fixed newstyle NBD.
 pub fn hello(socket: &Path, bound: Duration) -> io::Result<UnixStream> {
     exchange_flags(UnixStream::connect(socket)?, bound)
 }
@@ -314,7 +314,7 @@ pub fn send_option(stream: &mut UnixStream, option: u32, data: &[u8]) -> io::Res
 /// An option's reply: its kind and data.
 ///
 /// # Errors
-/// The connection broke, or it is no reply.
+/// The connection broke, or the reply is malformed.
 pub fn read_option_reply(stream: &mut UnixStream) -> io::Result<(u32, Vec<u8>)> {
     let mut header = [0; 20];
     stream.read_exact(&mut header)?;
@@ -328,7 +328,7 @@ pub fn read_option_reply(stream: &mut UnixStream) -> io::Result<(u32, Vec<u8>)> 
     Ok((kind, data))
 }
 
-/// Reads the replies to the choice of an export, up to its acknowledgement; the export's size and flags.
+/// Reads the replies to the selection of an export, up to its acknowledgement. Returns the export's size and flags.
 fn chosen(stream: &mut UnixStream) -> io::Result<(u64, u16)> {
     let mut described = None;
     loop {
@@ -358,7 +358,7 @@ mod tests {
 
     const BOUND: Duration = Duration::from_secs(10);
 
-    /// A server of one connection that answers two requests in reverse order, then ends.
+    /// Serves one connection: replies to two requests in reverse order, and then closes it.
     fn server(listener: &UnixListener) {
         let (mut stream, _) = listener.accept().unwrap();
         stream.write_all(b"NBDMAGICIHAVEOPT\0\x03").unwrap();
@@ -387,7 +387,7 @@ mod tests {
             out.extend(error.to_be_bytes());
             out.extend(&request[8..16]);
             out.extend(data);
-            // In two pieces, so that a reply is put together.
+            // Send two pieces, so that the client must reassemble a reply.
             stream.write_all(&out[..10]).unwrap();
             stream.write_all(&out[10..]).unwrap();
         }

@@ -20,9 +20,9 @@ use crate::rng::Rng;
 /// State of the proxy's connection to the target.
 #[derive(Debug)]
 enum Target {
-    /// It is not made: the connection is half open, or the target's end is gone.
+    /// There is no connection: the client's is half open, or the target has closed its end.
     None,
-    /// It is made once something can pass.
+    /// The connection will be made once traffic can pass.
     Later,
     Connecting(TcpStream),
     Connected(TcpStream),
@@ -39,9 +39,9 @@ pub(super) enum End {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fate {
     GoOn,
-    /// Both ends have said goodbye, and know it.
+    /// Close the connection: both ends have shut down, and each has seen the other's shutdown.
     Close,
-    /// Both ends get a reset.
+    /// Reset both ends.
     Reset,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct Connection {
     down: Pipe,
     /// Nothing is forwarded ever again.
     silent: bool,
-    /// Bytes until it is reset.
+    /// Number of bytes until the connection is reset.
     reset_left: Option<u64>,
 }
 
@@ -69,13 +69,14 @@ pub(super) struct Context<'a> {
 }
 
 impl Connection {
-    /// Of a client that was just accepted.
+    /// Creates the connection for a client that was just accepted.
     pub(super) fn new(client: TcpStream, switches: &Switches) -> io::Result<Connection> {
         client.set_nodelay(true)?;
         Connection::of(client, switches)
     }
 
-    /// Of a client that came over the Unix socket. It is connected to the Unix socket of the device at `target`.
+    /// Creates the connection for a client of the Unix socket, and connects it to the Unix socket of the device at
+    /// `target`.
     pub(super) fn local(client: UnixStream, target: SocketAddr, switches: &Switches) -> io::Result<Connection> {
         let device = socket_names(target)
             .iter()
@@ -106,7 +107,7 @@ impl Connection {
         })
     }
 
-    /// Nothing is forwarded from now on.
+    /// Stops forwarding permanently.
     pub(super) fn silence(&mut self) {
         self.silent = true;
     }
@@ -115,12 +116,12 @@ impl Connection {
         self.silent
     }
 
-    /// Counts the bytes until a reset anew, or not at all.
+    /// Restarts the count of bytes until a reset, or disables it.
     pub(super) fn reset_after(&mut self, bytes: Option<u64>) {
         self.reset_left = bytes;
     }
 
-    /// Begins to connect to the target, if that is to be done now.
+    /// Starts connecting to the target, if that is due.
     pub(super) fn begin(&mut self, target: SocketAddr, switches: &Switches) -> io::Result<()> {
         if !matches!(self.target, Target::Later) || switches.black_hole || self.silent {
             return Ok(());
@@ -141,7 +142,7 @@ impl Connection {
         Ok(())
     }
 
-    /// The sockets to look at, and for what.
+    /// The sockets to poll, with the events of interest.
     pub(super) fn interest(&self, now: Instant, switches: &Switches) -> [(End, Option<(&TcpStream, PollFlags)>); 2] {
         let client = self.client.as_ref();
         let target = match &self.target {
@@ -149,7 +150,7 @@ impl Connection {
             Target::Connecting(stream) | Target::Connected(stream) => Some(stream),
         };
         let look = |stream, flags: PollFlags| match stream {
-            // A socket without interest is left out: its hang-up would be told over and over.
+            // Leave out a socket without events of interest, or its hang-up would be reported repeatedly.
             Some(stream) if !flags.is_empty() => Some((stream, flags)),
             _ => None,
         };
@@ -185,7 +186,7 @@ impl Connection {
         ]
     }
 
-    /// When something is to be written that can't be yet.
+    /// The time at which delayed data becomes due.
     pub(super) fn wakes_at(&self, now: Instant, switches: &Switches) -> Option<Instant> {
         if self.silent || !matches!(self.target, Target::Connected(_)) {
             return None;
@@ -199,7 +200,7 @@ impl Connection {
         moments.min()
     }
 
-    /// Something can be done at this end.
+    /// Handles a readiness event at one end.
     pub(super) fn ready(&mut self, end: End, flags: PollFlags, context: &mut Context<'_>) -> Fate {
         if self.silent {
             return self.hung_up(end);
@@ -234,7 +235,7 @@ impl Connection {
         }
     }
 
-    /// Of a silent connection an end is gone. The other one is not told.
+    /// Handles the hang-up of one end of a silenced connection. The other end is not notified.
     fn hung_up(&mut self, end: End) -> Fate {
         match end {
             End::Client => self.client = None,
@@ -315,14 +316,14 @@ impl Connection {
         Ok(())
     }
 
-    /// Ends it in such a way that both ends see a reset, not an orderly end.
+    /// Closes the connection so that both ends see a reset instead of an orderly shutdown.
     pub(super) fn reset(self) {
         let target = match self.target {
             Target::Connecting(stream) | Target::Connected(stream) => Some(stream),
             Target::None | Target::Later => None,
         };
         for stream in self.client.into_iter().chain(target) {
-            // It fails only if the connection has ended already.
+            // This fails only if the connection has already ended.
             let _ = sockopt::set_socket_linger(&stream, Some(std::time::Duration::ZERO));
         }
     }

@@ -9,9 +9,9 @@ use super::super::limits::PROXY_DELAY_MAX;
 /// Direction of traffic through the proxy.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Direction {
-    /// From who has connected to the target.
+    /// From the client to the target.
     ToTarget,
-    /// From the target to who has connected.
+    /// From the target to the client.
     ToClient,
 }
 
@@ -19,41 +19,41 @@ pub enum Direction {
 /// `Silence`. Different faults combine, and setting a fault again replaces its previous parameters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// Bytes arrive so much later, in order.
+    /// Delays bytes, and keeps their order.
     Delay {
-        /// This long, each way.
+        /// Fixed delay in each direction.
         fixed: Duration,
-        /// And a random time up to this.
+        /// Maximum additional random delay.
         jitter: Duration,
     },
-    /// So many bytes a second in each direction of each connection.
+    /// Limits the bandwidth in each direction of each connection.
     Bandwidth {
         /// At least 1.
         bytes_per_s: u64,
     },
-    /// All connections are reset now; new ones are made as ever.
+    /// Resets all current connections. New ones are not affected.
     Drop,
     /// New connections are accepted, and nothing is forwarded; not even a connection to the target is made.
     HalfOpen,
-    /// On all connections nothing is forwarded, and neither end is told; it goes on where it was when healed.
+    /// Forwards nothing on any connection, and notifies neither end. Traffic resumes when the proxy is healed.
     BlackHole,
-    /// What is connected now falls silent for good, also when healed, and neither end is told, as when a router has
-    /// forgotten a connection. New ones are made as ever.
+    /// Silences the current connections permanently, even after healing, and notifies neither end, as when a router has
+    /// forgotten a connection. New ones are not affected.
     Silence,
-    /// On all connections only this direction is forwarded.
+    /// Forwards only this direction on all connections.
     OneWay(Direction),
-    /// Each connection, new ones too, is reset after so many more bytes, in whatever direction.
+    /// Resets each connection, including new ones, after a number of further bytes in either direction.
     ResetAfter {
-        /// Bytes.
+        /// Number of bytes until the reset.
         bytes: u64,
     },
-    /// Of so many bytes one has a bit flipped, on average. TLS ends a connection at the first flip. So the proxy also
-    /// offers a device's Unix socket meanwhile: clients come back there, and only checksums protect their frames.
+    /// Flips a bit in one of `one_in` bytes, on average. TLS ends a connection at the first flip. So the proxy also
+    /// offers a device's Unix socket meanwhile: clients reconnect there, and only checksums protect their frames.
     Corrupt {
         /// At least 1.
         one_in: u64,
     },
-    /// New connections are refused, as if nobody listened.
+    /// Refuses new connections, as if no process listened.
     Refuse,
 }
 
@@ -75,7 +75,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// The commands, for a person.
+/// Help text for the commands.
 pub const COMMANDS: &str = "delay MS [JITTER_MS], bandwidth BYTES_PER_S, drop, half-open, black-hole, silence, \
                             one-way to-target|to-client, reset-after BYTES, corrupt ONE_IN_BYTES, refuse, heal, status";
 

@@ -35,7 +35,7 @@ use crate::rng::Rng;
 
 /// How many connections may wait to be accepted.
 const BACKLOG: i32 = 128;
-/// Whatever happens, the loop looks around this often.
+/// Maximum time for which the event loop sleeps.
 const IDLE: Duration = Duration::from_secs(1);
 
 /// Counters of a proxy's connections, traffic and injected faults since it started.
@@ -43,7 +43,7 @@ const IDLE: Duration = Duration::from_secs(1);
 pub struct Counters {
     /// Connections accepted.
     pub accepted: u64,
-    /// Connections there are now, silent ones too.
+    /// Connections that are open now, including silenced ones.
     pub open: u64,
     /// Connections that were not forwarded because the target could not be reached.
     pub unreachable: u64,
@@ -57,13 +57,13 @@ pub struct Counters {
     pub delayed: u64,
     /// Bytes of which a bit was flipped.
     pub corrupted: u64,
-    /// Connections reset after so many bytes.
+    /// Connections reset after their byte limit.
     pub resets: u64,
     /// Connections reset by `drop`.
     pub dropped: u64,
     /// Connections that were accepted and left half open.
     pub half_open: u64,
-    /// Connections that fell silent for good.
+    /// Connections that were silenced permanently.
     pub silenced: u64,
 }
 
@@ -118,7 +118,7 @@ impl Proxy {
     /// need not listen yet. `seed` chooses jitter and flipped bits.
     ///
     /// # Errors
-    /// The address can't be listened at.
+    /// The address cannot be bound.
     pub fn start(listen: SocketAddr, target: SocketAddr, seed: u64) -> io::Result<Proxy> {
         let listener = TcpListener::bind(listen)?;
         listener.set_nonblocking(true)?;
@@ -152,12 +152,12 @@ impl Proxy {
         })
     }
 
-    /// Where it listens.
+    /// The proxy's listen address.
     pub fn address(&self) -> SocketAddr {
         self.listen
     }
 
-    /// Switches a fault on; it has begun when this returns.
+    /// Enables a fault. It is in effect when this returns.
     ///
     /// # Errors
     /// [`Fault::Refuse`] could not keep the address.
@@ -165,25 +165,25 @@ impl Proxy {
         self.order(Order::Set(fault))
     }
 
-    /// Switches all faults off; it has happened when this returns. What waited goes on.
+    /// Disables all faults, and resumes held traffic. That is in effect when this returns.
     ///
     /// # Errors
-    /// It can't listen again after [`Fault::Refuse`].
+    /// The proxy cannot listen again after [`Fault::Refuse`].
     pub fn heal(&self) -> io::Result<()> {
         self.order(Order::Heal)
     }
 
-    /// What it did so far.
+    /// Returns the current counters.
     pub fn counters(&self) -> Counters {
-        // What the thread has done is counted before it can be seen from outside: so is what it is doing.
+        // Wait for the thread, so that the counters include every effect that is visible from outside.
         let _ = self.order(Order::Count);
         *self.counters.lock().expect("no holder of the lock panics")
     }
 
-    /// Does what a line says: a fault (see [`COMMANDS`]), `heal`, or `status`, which is answered by the counters.
+    /// Executes a text command: a fault (see [`COMMANDS`]), `heal`, or `status`, which returns the counters.
     ///
     /// # Errors
-    /// In words: it is no command, or it could not be done.
+    /// The command is unknown, or has failed.
     pub fn handle_command(&self, line: &str) -> Result<String, String> {
         let done = match line {
             "status" => return Ok(self.counters().to_string()),
@@ -204,7 +204,7 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        // It fails only if the thread has ended.
+        // This fails only if the thread has exited.
         let _ = self.order(Order::End);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -216,7 +216,7 @@ impl Drop for Proxy {
 #[derive(Debug)]
 enum Listener {
     Open(TcpListener),
-    /// A socket that keeps the address and does not listen: who connects is refused.
+    /// A socket that keeps the address but does not listen, so that connections are refused.
     Shut(OwnedFd),
     /// The address was lost.
     None,
@@ -309,8 +309,8 @@ impl Loop {
         let Listener::Open(listener) = &self.listener else {
             return;
         };
-        // Errors here are the client's that has gone away again, or of a system without free descriptors: the next look
-        // will show.
+        // An error means that the client has gone again, or that the system is out of descriptors. The next poll
+        // retries.
         let Ok((client, _)) = listener.accept() else { return };
         self.admit(Connection::new(client, &self.switches));
     }
@@ -348,7 +348,7 @@ impl Loop {
     }
 
     fn step(&mut self, id: u64, end: End, flags: PollFlags) {
-        // It may have ended by what its other end did in the same round.
+        // An event at the other end may have closed the connection in the same round.
         let Some(connection) = self.connections.get_mut(&id) else {
             return;
         };
@@ -374,10 +374,10 @@ impl Loop {
         }
     }
 
-    /// Whether this was the last order.
+    /// Executes the pending commands. Returns whether one of them ends the thread.
     fn handle_commands(&mut self) -> bool {
         let mut count = [0; 8];
-        // It says that it was woken; if that is already read, nothing is lost.
+        // Clear the wake-up event. It is harmless if that was already read.
         let _ = rustix::io::read(&*self.waker, &mut count);
         while let Ok(Request { order, done }) = self.requests.try_recv() {
             let end = matches!(order, Order::End);
@@ -392,7 +392,7 @@ impl Loop {
                 }
             };
             self.show();
-            // Whoever ordered it may have gone.
+            // The sender of the command may have gone.
             let _ = done.send(result);
             if end {
                 return true;
@@ -453,7 +453,7 @@ impl Loop {
         if matches!(self.listener, Listener::Shut(_)) {
             return Ok(());
         }
-        // The listener goes first: two sockets may share an address only while neither listens.
+        // Close the listener first: two sockets may share an address only while neither listens.
         self.listener = Listener::None;
         self.listener = Listener::Shut(bound(self.address)?);
         Ok(())

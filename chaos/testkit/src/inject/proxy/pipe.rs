@@ -9,9 +9,9 @@ use super::super::limits::{PROXY_CHUNK_BYTES, PROXY_QUEUE_BYTES};
 use super::switches::Switches;
 use crate::rng::Rng;
 
-/// What a chunk costs beside its bytes.
+/// Memory that a chunk uses in addition to its bytes.
 const CHUNK_OVERHEAD: usize = 128;
-/// With a bandwidth, bytes are let go in portions of so much time.
+/// Under a bandwidth limit, bytes are released in portions that correspond to this time.
 const PORTION: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
@@ -26,22 +26,22 @@ struct Chunk {
 pub(super) struct Pipe {
     queue: VecDeque<Chunk>,
     queued: usize,
-    /// Chunks don't overtake each other.
+    /// Due time of the last chunk. It keeps chunks from overtaking each other.
     last_due: Option<Instant>,
-    /// With a bandwidth, when the next bytes may go.
+    /// Under a bandwidth limit: the earliest time for the next bytes.
     next_free: Option<Instant>,
     /// Bytes until the next one that is flipped, once that is drawn.
     next_flip: Option<u64>,
-    /// The end it reads from has said that no more comes.
+    /// The source end has shut down.
     ended: bool,
-    /// The end it writes to knows that.
+    /// The shutdown was passed on to the destination end.
     told: bool,
 }
 
 /// Counts of the bytes moved, corrupted and delayed by one read or write of a `Pipe`.
 #[derive(Default, Debug)]
 pub(super) struct Moved {
-    /// Bytes.
+    /// Bytes moved.
     pub(super) bytes: u64,
     /// Bytes that were changed.
     pub(super) flipped: u64,
@@ -66,7 +66,7 @@ impl Pipe {
         !self.ended && self.queued < PROXY_QUEUE_BYTES
     }
 
-    /// When it has something to write: now or later.
+    /// The time at which the pipe has data to write, if it has any.
     pub(super) fn wants_to_write_at(&self, switches: &Switches) -> Option<Instant> {
         let due = self.queue.front()?.due;
         match self.next_free {
@@ -75,12 +75,12 @@ impl Pipe {
         }
     }
 
-    /// Whether everything has gone through, and the other end knows.
+    /// Whether all data and the shutdown have been forwarded.
     pub(super) fn is_done(&self) -> bool {
         self.told
     }
 
-    /// Reads what is there, up to a chunk.
+    /// Reads the available data, up to one chunk.
     pub(super) fn read(
         &mut self,
         mut from: &TcpStream,
@@ -116,7 +116,7 @@ impl Pipe {
         Ok(moved)
     }
 
-    /// Writes what is due, `left` bytes at the most.
+    /// Writes the data that is due, at most `left` bytes.
     pub(super) fn write(
         &mut self,
         mut to: &TcpStream,
@@ -140,7 +140,7 @@ impl Pipe {
             chunk.written += written;
             moved.bytes += written as u64;
             if let Some(rate) = switches.bytes_per_s {
-                // What was not used is not saved up.
+                // Unused bandwidth does not accumulate.
                 let from = self.next_free.unwrap_or(now).max(now);
                 self.next_free = Some(from + Duration::from_secs_f64(written as f64 / rate as f64));
             }
@@ -151,7 +151,7 @@ impl Pipe {
         }
         if self.ended && self.queue.is_empty() && !self.told {
             self.told = true;
-            // It fails when the other end is gone, and then there is nobody to tell.
+            // This fails if the other end is gone, and then the shutdown is not needed.
             let _ = to.shutdown(Shutdown::Write);
         }
         Ok(moved)

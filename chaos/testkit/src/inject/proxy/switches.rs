@@ -19,7 +19,7 @@ pub(super) struct Switches {
 }
 
 impl Switches {
-    /// Those that last; what `Drop` and `Silence` do is done to the connections.
+    /// Enables a lasting fault. `Drop` and `Silence` act on the connections instead.
     pub(super) fn switch_on(&mut self, fault: Fault) {
         match fault {
             Fault::Delay { fixed, jitter } => self.delay = Some((fixed, jitter)),
@@ -34,7 +34,7 @@ impl Switches {
         }
     }
 
-    /// Whether bytes go that way at all.
+    /// Whether bytes are forwarded in this direction.
     pub(super) fn passes(&self, direction: Direction) -> bool {
         !self.black_hole && self.only.is_none_or(|only| only == direction)
     }

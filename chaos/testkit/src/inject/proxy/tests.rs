@@ -9,10 +9,10 @@ use crate::wait::wait_until;
 
 /// Longer than anything here takes on the busiest machine.
 const BOUND: Duration = Duration::from_secs(30);
-/// For so long nothing must arrive where nothing may.
+/// Time for which a test checks that no data arrives.
 const QUIET: Duration = Duration::from_millis(150);
 
-/// Sends back what it is sent, on any number of connections, until each ends.
+/// Starts an echo server for any number of connections.
 fn echo() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -49,7 +49,7 @@ fn turn(stream: &mut TcpStream, word: &[u8]) -> io::Result<Vec<u8>> {
     Ok(answer)
 }
 
-/// Nothing comes for a while, and no end either.
+/// Whether neither data nor an end of stream arrives for a while.
 fn is_quiet(stream: &mut TcpStream) -> bool {
     stream.set_read_timeout(Some(QUIET)).unwrap();
     let read = stream.read(&mut [0; 1]);
@@ -236,7 +236,7 @@ fn bits_are_flipped_about_as_often_as_was_asked_for_and_by_the_seed() {
         let proxy = Proxy::start("127.0.0.1:0".parse().unwrap(), echo(), seed).unwrap();
         proxy.set(Fault::Corrupt { one_in: 100 }).unwrap();
         let mut stream = connect(&proxy);
-        // One turn after the other: the stream of randomness serves both directions.
+        // Use one exchange at a time, because both directions share one random stream.
         let answers: Vec<Vec<u8>> = (0..40).map(|_| turn(&mut stream, &[0; 500]).unwrap()).collect();
         let flipped: u32 = answers.iter().flatten().map(|byte| byte.count_ones()).sum();
         (answers, flipped, proxy.counters().corrupted)
@@ -282,7 +282,7 @@ fn a_slow_reader_holds_its_writer_back() {
     let (_server, _) = listener.accept().unwrap();
     client.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
     let mut taken = 0;
-    // The server reads nothing: what is taken is what lies in the kernel's buffers and in the proxy.
+    // The server reads nothing, so only the kernel's buffers and the proxy accept data.
     while let Ok(written) = client.write(&[1; 1 << 20]) {
         taken += written;
         assert!(taken < 256 << 20, "nothing holds the writer back");

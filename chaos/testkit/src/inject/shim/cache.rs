@@ -8,7 +8,7 @@ use super::super::limits::{SHIM_CACHE_SECTORS, SHIM_VERSIONS};
 use super::media::Media;
 use crate::rng::Rng;
 
-/// Bytes that a device writes wholly or not at all.
+/// Size of the unit that a device writes atomically.
 pub const SECTOR: usize = 512;
 /// Sectors written in one go when the cache is flushed.
 const RUN_SECTORS: usize = 2048;
@@ -16,27 +16,27 @@ const RUN_SECTORS: usize = 2048;
 /// Numbers of unflushed sectors that a power cut kept and lost.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Cut {
-    /// Sectors that have what was written to them last.
+    /// Sectors that have their most recently written content.
     pub kept: u64,
-    /// Sectors that have something older: what was flushed, or a write in between.
+    /// Sectors that have older content: the flushed one, or that of an intermediate write.
     pub lost: u64,
 }
 
 /// Policy that selects which unflushed sectors survive a power cut.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Taste {
-    /// All of it is lost.
+    /// All unflushed sectors are lost.
     LoseAll,
-    /// All of it is kept.
+    /// All unflushed sectors are kept.
     KeepAll,
-    /// Each sector keeps one of all that were written to it, or none.
+    /// Each sector keeps any one of its unflushed writes, or none.
     Any,
-    /// Each sector is kept whole in so many of a thousand cases.
+    /// Each sector is kept with this probability, in thousandths.
     Some(u32),
 }
 
 impl Taste {
-    /// One at random.
+    /// Returns a random policy.
     pub fn draw(rng: &mut Rng) -> Taste {
         match rng.weighted(&[25, 10, 40, 25]) {
             0 => Taste::LoseAll,
@@ -51,23 +51,23 @@ impl Taste {
 #[derive(Debug)]
 pub struct Cache<M> {
     media: M,
-    /// What was written to each sector since it was last flushed, the newest last.
+    /// The writes to each sector since its last flush, the newest last.
     sectors: BTreeMap<u64, Vec<[u8; SECTOR]>>,
-    /// Versions in `sectors`.
+    /// Number of versions in `sectors`.
     held: usize,
-    /// The most that are held.
+    /// Maximum number of versions that are held.
     limit: usize,
-    /// Where it goes on when it makes room.
+    /// The sector at which the next write-back continues.
     hand: u64,
 }
 
 impl<M: Media> Cache<M> {
-    /// Over this.
+    /// Creates an empty cache in front of `media`.
     pub fn new(media: M) -> Cache<M> {
         Cache::with_limit(media, SHIM_CACHE_SECTORS)
     }
 
-    /// Holding at most so many sectors, at least 1.
+    /// Creates a cache that holds at most `limit` sectors, which must be at least 1.
     pub fn with_limit(media: M, limit: usize) -> Cache<M> {
         Cache {
             media,
@@ -78,12 +78,12 @@ impl<M: Media> Cache<M> {
         }
     }
 
-    /// What is below.
+    /// The durable storage.
     pub fn media(&self) -> &M {
         &self.media
     }
 
-    /// What is below, to do harm to it.
+    /// The durable storage, for injecting damage.
     pub fn media_mut(&mut self) -> &mut M {
         &mut self.media
     }
@@ -93,10 +93,10 @@ impl<M: Media> Cache<M> {
         self.sectors.len() as u64
     }
 
-    /// What was written last, flushed or not.
+    /// Reads the newest content, whether it is flushed or not.
     ///
     /// # Errors
-    /// Of the media.
+    /// The media fails.
     pub fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         if into.is_empty() {
             return Ok(());
@@ -115,10 +115,10 @@ impl<M: Media> Cache<M> {
         Ok(())
     }
 
-    /// Takes a write. Parts of sectors are filled up with what is there.
+    /// Caches a write. Partial sectors are completed with their current content.
     ///
     /// # Errors
-    /// Of the media, when it has to make room or to fill up.
+    /// The media fails during a write-back, or while a partial sector is read.
     pub fn write(&mut self, offset: u64, from: &[u8]) -> io::Result<()> {
         let end = offset + from.len() as u64;
         let mut at = offset;
@@ -139,12 +139,12 @@ impl<M: Media> Cache<M> {
     }
 
     fn hold(&mut self, sector: u64, bytes: [u8; SECTOR]) -> io::Result<()> {
-        // Most sectors are written once between two flushes, and most of the memory is these.
+        // Most sectors are written once between two flushes, and they account for most of the memory.
         let versions = self.sectors.entry(sector).or_insert_with(|| Vec::with_capacity(1));
         versions.push(bytes);
         self.held += 1;
         if versions.len() > SHIM_VERSIONS {
-            // A power cut may leave any of them, so it may as well never leave this one.
+            // A power cut may keep any version, so it is also valid never to keep the oldest.
             versions.remove(0);
             self.held -= 1;
         }
@@ -154,7 +154,7 @@ impl<M: Media> Cache<M> {
         Ok(())
     }
 
-    /// Writes one sector back, as devices do when they please.
+    /// Writes one sector back, as a real device may at any time.
     fn make_room(&mut self) -> io::Result<()> {
         let next = self
             .sectors
@@ -173,7 +173,7 @@ impl<M: Media> Cache<M> {
     /// Makes all that was written durable.
     ///
     /// # Errors
-    /// Of the media; then nothing is forgotten.
+    /// The media fails. The cache then keeps its content.
     pub fn flush(&mut self) -> io::Result<()> {
         let mut run: Vec<u8> = Vec::new();
         let mut start = 0;
@@ -191,10 +191,10 @@ impl<M: Media> Cache<M> {
         Ok(())
     }
 
-    /// Cuts the power: of each sector that is not flushed one of its versions stays, or what was flushed before.
+    /// Cuts the power. Each unflushed sector keeps one of its versions, or its flushed content.
     ///
     /// # Errors
-    /// Of the media.
+    /// The media fails.
     pub fn cut(&mut self, taste: Taste, rng: &mut Rng) -> io::Result<Cut> {
         let mut cut = Cut::default();
         for (sector, versions) in &self.sectors {
@@ -218,14 +218,14 @@ impl<M: Media> Cache<M> {
         Ok(cut)
     }
 
-    /// Forgets what was written to this sector and is not flushed.
+    /// Drops the unflushed writes of one sector.
     pub fn drop_sector(&mut self, sector: u64) {
         if let Some(versions) = self.sectors.remove(&sector) {
             self.held -= versions.len();
         }
     }
 
-    /// Forgets what is not flushed.
+    /// Drops all unflushed writes.
     pub fn forget(&mut self) {
         self.sectors.clear();
         self.held = 0;
@@ -238,7 +238,7 @@ mod tests {
 
     const SECTORS: u64 = 16;
 
-    /// What a device may do, told in the simplest way: all that was ever written to a sector since it was flushed.
+    /// A reference model of the allowed outcomes: every write to each sector since its last flush.
     struct Model {
         flushed: Vec<Vec<u8>>,
         written: Vec<Vec<Vec<u8>>>,
@@ -256,8 +256,8 @@ mod tests {
         bytes.chunks(SECTOR).map(<[u8]>::to_vec).collect()
     }
 
-    /// Random writes, flushes and cuts. Gives how often a cut left the newest, what was flushed, and something in
-    /// between.
+    /// Runs random writes, flushes and cuts. Returns how often a cut left the newest, the flushed, and an intermediate
+    /// content.
     fn run(seed: u64, limit: usize) -> [u64; 3] {
         let mut rng = Rng::new(seed);
         let mut cache = Cache::with_limit(vec![0; SECTORS as usize * SECTOR], limit);

@@ -14,21 +14,21 @@ use crate::rng::Rng;
 /// An I/O request to the simulated disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Request {
-    /// Of so many bytes.
+    /// Reads a range of bytes.
     Read {
-        /// Where.
+        /// Offset in bytes.
         offset: u64,
-        /// How many.
+        /// Length in bytes.
         length: usize,
     },
-    /// Of these bytes.
+    /// Writes a range of bytes.
     Write {
-        /// Where.
+        /// Offset in bytes.
         offset: u64,
-        /// What.
+        /// The data.
         bytes: Vec<u8>,
     },
-    /// Of all writes that were answered before.
+    /// Flushes all writes that were acknowledged before.
     Flush,
 }
 
@@ -39,7 +39,7 @@ pub enum Trouble {
     Eio,
     /// ENOSPC.
     Enospc,
-    /// EINVAL: it is not within the device.
+    /// EINVAL: the request is outside the device.
     Outside,
 }
 
@@ -49,15 +49,15 @@ pub type Answer = Result<Vec<u8>, Trouble>;
 /// Selects how the writes lost in a power cut are chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CutBy {
-    /// The shim, by its own seed and what it did before.
+    /// The choice depends on the shim's own seed and its history.
     Shim,
-    /// This seed, and nothing else.
+    /// The choice depends only on this seed.
     Seed(u64),
-    /// All that is not flushed is lost: the worst that a device may do.
+    /// All unflushed data is lost, which is the worst that a device may do.
     LoseAll,
 }
 
-/// A seed, or the shim's own.
+/// `None` selects the shim's own seed.
 impl From<Option<u64>> for CutBy {
     fn from(seed: Option<u64>) -> CutBy {
         seed.map_or(CutBy::Shim, CutBy::Seed)
@@ -67,11 +67,11 @@ impl From<Option<u64>> for CutBy {
 /// Counters of a simulated disk's requests and injected faults since it started.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Counters {
-    /// Reads that were answered with data.
+    /// Reads that returned data.
     pub reads: u64,
-    /// Writes that were answered as done.
+    /// Writes that were acknowledged.
     pub writes: u64,
-    /// Flushes that were answered as done.
+    /// Flushes that were acknowledged.
     pub flushes: u64,
     /// Requests that failed with EIO by a rule.
     pub eio: u64,
@@ -83,19 +83,19 @@ pub struct Counters {
     pub delayed: u64,
     /// Requests that got stuck.
     pub stuck: u64,
-    /// Writes and flushes that were answered as done and were not.
+    /// Writes and flushes that were acknowledged but not performed.
     pub lost: u64,
     /// Writes that landed elsewhere.
     pub misdirected: u64,
     /// Writes of which one sector stayed as it was.
     pub stale: u64,
-    /// Bits that rotted.
+    /// Bits flipped by bit rot.
     pub rotten: u64,
     /// Power cuts.
     pub cuts: u64,
-    /// Sectors that power cuts left as they were written last, though unflushed.
+    /// Unflushed sectors that kept their newest content in a power cut.
     pub cut_kept: u64,
-    /// Sectors that power cuts left as something older.
+    /// Sectors that reverted to older content in a power cut.
     pub cut_lost: u64,
     /// Times that the device was wiped or swapped.
     pub replaced: u64,
@@ -178,7 +178,7 @@ impl<M, T> fmt::Debug for Disk<M, T> {
 }
 
 impl<M: Media, T> Disk<M, T> {
-    /// A device with its power on.
+    /// Creates a disk that is powered on.
     pub fn new(media: M, seed: u64) -> Disk<M, T> {
         Disk {
             cache: Cache::new(media),
@@ -191,17 +191,17 @@ impl<M: Media, T> Disk<M, T> {
         }
     }
 
-    /// How large it is, in bytes.
+    /// Size in bytes.
     pub fn bytes(&self) -> u64 {
         self.cache.media().bytes()
     }
 
-    /// Whether its power is on.
+    /// Whether the disk is powered on.
     pub fn is_powered(&self) -> bool {
         self.powered
     }
 
-    /// What it did so far.
+    /// Returns the current counters.
     pub fn counters(&self) -> Counters {
         self.counters
     }
@@ -211,23 +211,23 @@ impl<M: Media, T> Disk<M, T> {
         self.cache.unflushed()
     }
 
-    /// Requests that are not answered yet.
+    /// Number of requests that have no response yet.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// The rules there are.
+    /// The active rules.
     pub fn rules(&self) -> &[Rule] {
         &self.rules
     }
 
-    /// Takes a request; the answer if it has one at once, otherwise it comes from [`Disk::due`], [`Disk::heal`] or
-    /// [`Disk::power_cut`].
+    /// Submits a request. Returns the response if it is immediate. Otherwise it comes from [`Disk::due`],
+    /// [`Disk::heal`] or [`Disk::power_cut`].
     pub fn submit(&mut self, now: Instant, request: Request, ticket: T) -> Option<(T, Answer)> {
         self.submit_after(now, Duration::ZERO, request, ticket)
     }
 
-    /// The same with a request that takes so long at the least.
+    /// Like `submit`, for a request that takes at least `least`.
     pub fn submit_after(&mut self, now: Instant, least: Duration, request: Request, ticket: T) -> Option<(T, Answer)> {
         if !self.powered {
             self.counters.powerless += 1;
@@ -290,7 +290,7 @@ impl<M: Media, T> Disk<M, T> {
                 Effect::Stale => Some(Outcome::Stale),
                 Effect::Rot => Some(Outcome::Rot),
             };
-            // The first rule that decides what becomes of it does; a rule that strikes in vain is not used up.
+            // The first rule that decides the request's outcome wins. A rule that would have no effect is not used up.
             if (decided && makes.is_some()) || !rule.strikes(kind, touched, &mut self.rng) {
                 continue;
             }
@@ -357,7 +357,7 @@ impl<M: Media, T> Disk<M, T> {
         }
     }
 
-    /// Another place for a write; the same one where there is no other.
+    /// Chooses another offset for a misdirected write, or the same one if there is no other.
     fn elsewhere(&mut self, offset: u64, length: u64) -> u64 {
         let places = self.bytes() / length.max(1);
         if length == 0 || places < 2 {
@@ -368,7 +368,7 @@ impl<M: Media, T> Disk<M, T> {
         (own + 1 + self.rng.below(places - 1)) % places * length
     }
 
-    /// Writes all but one of the sectors that it touches.
+    /// Performs a write, except for one of its sectors.
     fn write_but_one_sector(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let sector = SECTOR as u64;
         let first = offset / sector;
@@ -386,7 +386,7 @@ impl<M: Media, T> Disk<M, T> {
         Ok(())
     }
 
-    /// Flips a bit of this byte, in the cache or below.
+    /// Flips a bit of the byte `at`, in the cache or on the media.
     fn rot_at(&mut self, at: u64) -> io::Result<()> {
         let start = at / SECTOR as u64 * SECTOR as u64;
         let mut sector = [0; SECTOR];
@@ -398,14 +398,14 @@ impl<M: Media, T> Disk<M, T> {
         Ok(())
     }
 
-    /// Answers of requests whose time has come.
+    /// Returns the responses of the requests that are due.
     pub fn due(&mut self, now: Instant) -> Vec<(T, Answer)> {
         let later = self.waiting.split_off(&(Due::At(now), u64::MAX));
         let due = std::mem::replace(&mut self.waiting, later);
         self.finish(due)
     }
 
-    /// When the next waiting request's time comes.
+    /// The time at which the next waiting request is due.
     pub fn next_due(&self) -> Option<Instant> {
         match self.waiting.first_key_value() {
             Some(((Due::At(at), _), _)) => Some(*at),
@@ -413,10 +413,10 @@ impl<M: Media, T> Disk<M, T> {
         }
     }
 
-    /// Adds a rule. It strikes from the next request on.
+    /// Adds a rule, which applies from the next request on.
     ///
     /// # Errors
-    /// There are too many, in words.
+    /// There are too many rules.
     pub fn add(&mut self, rule: Rule) -> Result<(), String> {
         if self.rules.len() >= SHIM_RULES_MAX {
             return Err(format!("there are {SHIM_RULES_MAX} rules: heal first"));
@@ -425,8 +425,7 @@ impl<M: Media, T> Disk<M, T> {
         Ok(())
     }
 
-    /// Takes all rules away; what waited is done now, in its order. The power stays as it is, and so does harm that was
-    /// done.
+    /// Removes all rules, and completes the waiting requests in order. The power state and existing damage remain.
     pub fn heal(&mut self) -> Vec<(T, Answer)> {
         self.rules.clear();
         let waiting = std::mem::take(&mut self.waiting);
@@ -441,11 +440,11 @@ impl<M: Media, T> Disk<M, T> {
         done.collect()
     }
 
-    /// Cuts the power: what is not flushed is kept, lost or torn; writes under way too.
-    /// All requests fail with EIO until [`Disk::power_on`]. Says what it did, and answers what waited.
+    /// Cuts the power. Unflushed writes, including those in flight, are kept, lost or torn. All requests fail with EIO
+    /// until [`Disk::power_on`]. Returns the cut's statistics, and the responses of the waiting requests.
     ///
     /// # Errors
-    /// The backing file failed, in words.
+    /// The backing file fails.
     pub fn power_cut(&mut self, by: CutBy) -> Result<(Cut, Vec<(T, Answer)>), String> {
         let mut of_seed = match by {
             CutBy::Seed(seed) => Some(Rng::stream(seed, "power cut")),
@@ -455,7 +454,7 @@ impl<M: Media, T> Disk<M, T> {
         let mut answers = Vec::new();
         let mut failed = Ok(());
         for one in waiting.into_values() {
-            // On its way to the medium: as much of it may arrive as of what is in the cache.
+            // A write in flight may partly reach the medium, like a write in the cache.
             if let (Request::Write { offset, bytes }, Outcome::Normal) = (&one.request, one.outcome) {
                 failed = failed.and(self.cache.write(*offset, bytes));
             }
@@ -475,7 +474,7 @@ impl<M: Media, T> Disk<M, T> {
         Ok((cut, answers))
     }
 
-    /// Gives it power again.
+    /// Restores the power.
     pub fn power_on(&mut self) {
         self.powered = true;
     }
@@ -483,16 +482,16 @@ impl<M: Media, T> Disk<M, T> {
     /// Makes all that was written durable, whatever the rules say.
     ///
     /// # Errors
-    /// Of the backing file.
+    /// The backing file fails.
     pub fn settle(&mut self) -> io::Result<()> {
         self.cache.flush()
     }
 
-    /// Flips so many bits where there is data, within `range` if there is one. Gives how many: none where there is no
-    /// data.
+    /// Flips `bits` bits of written data, within `range` if one is given. Returns the number flipped, which is zero if
+    /// there is no data.
     ///
     /// # Errors
-    /// Of the backing file.
+    /// The backing file fails.
     pub fn rot(&mut self, bits: u64, range: Option<Range<u64>>) -> io::Result<u64> {
         self.cache.flush()?;
         let range = range.unwrap_or(0..self.bytes());
@@ -519,20 +518,20 @@ impl<M: Media, T> Disk<M, T> {
         Ok(bits)
     }
 
-    /// An empty device from now on.
+    /// Erases the whole device.
     ///
     /// # Errors
-    /// Of the backing file.
+    /// The backing file fails.
     pub fn wipe(&mut self) -> io::Result<()> {
         self.cache.forget();
         self.counters.replaced += 1;
         self.cache.media_mut().wipe()
     }
 
-    /// Another device in its place from now on; what was written is durable on the old one, which is given back.
+    /// Replaces the media. Returns the old media, on which all writes are durable.
     ///
     /// # Errors
-    /// Of the backing file; then nothing was swapped.
+    /// The backing file fails. Nothing is swapped then.
     pub fn swap(&mut self, media: M) -> io::Result<M> {
         self.cache.flush()?;
         self.counters.replaced += 1;

@@ -17,10 +17,10 @@ use super::media::Backing;
 use crate::inject::limits::{SHIM_REQUEST_BYTES, SHIM_REQUESTS_MAX};
 
 const DEVICE_INODE: INodeNo = INodeNo(2);
-/// Whatever is known of the file may change by commands: nothing is cached.
+/// The kernel caches nothing, because commands may change the file's attributes.
 const TTL: Duration = Duration::ZERO;
 
-/// From the writing to the end of the flush of a write that is to be durable: as on a real device, the power can go
+/// Delay between the write and the end of the flush of a synchronous write. As on a real device, the power can fail
 /// between the two.
 const FLUSH_TIME: Duration = Duration::from_millis(1);
 
@@ -29,7 +29,7 @@ const FLUSH_TIME: Duration = Duration::from_millis(1);
 pub(super) enum Ticket {
     Read(ReplyData),
     Write(ReplyWrite, u32),
-    /// A write that is to be durable when it is answered: a flush comes before that.
+    /// A synchronous write, whose reply waits for a flush.
     WriteThrough(ReplyWrite, u32),
     Flush(ReplyEmpty),
 }
@@ -79,7 +79,7 @@ impl Shared {
         self.state.lock().expect("no holder of the lock panics")
     }
 
-    /// Does something with the disk, and answers what became ready by it.
+    /// Runs `what` on the disk, and sends the replies that became ready.
     pub(super) fn with<R>(&self, what: impl FnOnce(&mut ShimDisk) -> (R, Vec<(Ticket, Answer)>)) -> R {
         let mut state = self.lock();
         let (result, answers) = what(&mut state.disk);
@@ -109,7 +109,7 @@ impl Shared {
         }
     }
 
-    /// Looks at the disk.
+    /// Runs `what` with read access to the disk.
     pub(super) fn look<R>(&self, what: impl FnOnce(&ShimDisk) -> R) -> R {
         what(&self.lock().disk)
     }
@@ -124,7 +124,7 @@ impl Shared {
         self.changed.notify_all();
     }
 
-    /// Answers what is delayed when its time has come, until the end.
+    /// Sends the replies of delayed requests when they are due, until the shim ends.
     pub(super) fn work(&self) {
         let mut state = self.lock();
         while !state.ended {
@@ -153,7 +153,7 @@ impl Shared {
 /// A FUSE file system that exposes the simulated disk as its only file.
 pub(super) struct ShimFs {
     pub(super) shared: Arc<Shared>,
-    /// The file's.
+    /// Name of the file.
     pub(super) name: OsString,
 }
 
@@ -187,10 +187,10 @@ impl ShimFs {
 
 impl Filesystem for ShimFs {
     fn init(&mut self, _: &FuseRequest, config: &mut KernelConfig) -> std::io::Result<()> {
-        // Each gives back what it was; the kernel's own bounds lie above these.
+        // Each call returns the previous value. The kernel's own limits are above these.
         let _ = config.set_max_write(SHIM_REQUEST_BYTES);
         let _ = config.set_max_background(SHIM_REQUESTS_MAX);
-        // Without it direct I/O through a ring is done one by one; a kernel that lacks it is slower, not wrong.
+        // Without this capability, direct I/O through io_uring is serialised. That is slower, but still correct.
         let _ = config.add_capabilities(InitFlags::FUSE_ASYNC_DIO);
         Ok(())
     }
@@ -230,7 +230,7 @@ impl Filesystem for ShimFs {
         reply: ReplyData,
     ) {
         let bytes = self.shared.look(Disk::bytes);
-        // A file's end, not an error.
+        // A read beyond the end of the file is short, and not an error.
         let length = u64::from(size).min(bytes.saturating_sub(offset)) as usize;
         let offset = offset.min(bytes);
         self.shared
@@ -251,7 +251,7 @@ impl Filesystem for ShimFs {
     ) {
         let bytes = data.to_vec();
         let length = bytes.len() as u32;
-        // The flags of the file, and of this one write.
+        // `flags` includes those of the open file and those of this write.
         let is_durable = flags.0 as u32 & OFlags::DSYNC.bits() != 0;
         let ticket = if is_durable {
             Ticket::WriteThrough(reply, length)
@@ -265,7 +265,7 @@ impl Filesystem for ShimFs {
         self.shared.submit(Request::Flush, Ticket::Flush(reply));
     }
 
-    /// A file was closed: that flushes nothing.
+    /// FUSE calls this when a file is closed, which makes nothing durable.
     fn flush(&self, _: &FuseRequest, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
         reply.ok();
     }

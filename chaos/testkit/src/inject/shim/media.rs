@@ -8,32 +8,32 @@ use std::path::Path;
 
 use rustix::fs::{SeekFrom, seek};
 
-/// Extents of data that are looked for at the most when bits are to rot.
+/// Maximum number of data extents that are searched when bit rot is injected.
 const EXTENTS_MAX: usize = 100_000;
 
 /// Durable storage behind the simulated disk's volatile cache.
 pub trait Media {
-    /// How many.
+    /// Size in bytes.
     fn bytes(&self) -> u64;
-    /// Reads all of `into` at `offset`, which lies within.
+    /// Fills `into` from `offset`. The range must lie within the media.
     ///
     /// # Errors
-    /// Of what is below.
+    /// The underlying storage fails.
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()>;
-    /// Writes all of `from` at `offset`, which lies within.
+    /// Writes all of `from` at `offset`. The range must lie within the media.
     ///
     /// # Errors
-    /// Of what is below.
+    /// The underlying storage fails.
     fn write(&mut self, offset: u64, from: &[u8]) -> io::Result<()>;
     /// Makes everything zero.
     ///
     /// # Errors
-    /// Of what is below.
+    /// The underlying storage fails.
     fn wipe(&mut self) -> io::Result<()>;
-    /// Where there may be something else than zeroes, in order.
+    /// Returns the ranges that may contain non-zero data, in order.
     ///
     /// # Errors
-    /// Of what is below.
+    /// The underlying storage fails.
     fn data(&self) -> io::Result<Vec<Range<u64>>>;
 }
 
@@ -90,7 +90,7 @@ impl Media for Backing {
         while at < self.bytes && extents.len() < EXTENTS_MAX {
             let start = match seek(&self.file, SeekFrom::Data(at)) {
                 Ok(start) => start,
-                // No data behind this.
+                // There is no further data in the file.
                 Err(rustix::io::Errno::NXIO) => break,
                 Err(errno) => return Err(errno.into()),
             };

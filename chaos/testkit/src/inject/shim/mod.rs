@@ -46,12 +46,12 @@ use self::fs::{Shared, ShimFs};
 use self::media::Backing;
 pub use self::rules::{Effect, Kind, RULE_WORDS, Rule, When};
 
-/// The one file's name, unless told otherwise.
+/// Default name of the shim's only file.
 pub const DEVICE: &str = "device";
-/// What stands in the table of mounts.
+/// The source name in the mount table.
 const SOURCE: &str = "cairn-shim";
 
-/// The commands, for a person.
+/// Help text for the commands.
 pub const COMMANDS: &str =
     "on RULE, heal, power-cut [SEED|lose-all], power-on, rot BITS [FIRST_BYTE..END], wipe, swap FILE, settle, status";
 
@@ -69,12 +69,12 @@ impl Shim {
     /// Serves `backing`, a file of whole sectors that exists, as the file `device` in `mount`, a directory that exists.
     ///
     /// # Errors
-    /// In words: the backing file, the mount.
+    /// The backing file is unusable, or the mount fails.
     pub fn start(backing: &Path, mount: &Path, seed: u64) -> io::Result<Shim> {
         Shim::start_as(DEVICE, backing, mount, seed)
     }
 
-    /// The same, with another name for the file: `device-1` in the directory of a node of `cairn dev`.
+    /// Like `start`, with another name for the file, such as `device-1` in the directory of a node of `cairn dev`.
     ///
     /// # Errors
     /// As [`Shim::start`].
@@ -110,12 +110,12 @@ impl Shim {
         })
     }
 
-    /// Where processes find the device.
+    /// Path of the device file.
     pub fn device(&self) -> PathBuf {
         self.device.clone()
     }
 
-    /// What it did so far.
+    /// Returns the current counters.
     pub fn counters(&self) -> Counters {
         self.shared.look(Disk::counters)
     }
@@ -130,7 +130,7 @@ impl Shim {
         self.shared.look(Disk::unflushed)
     }
 
-    /// Adds a rule; it strikes from the next request on.
+    /// Adds a rule, which applies from the next request on.
     ///
     /// # Errors
     /// There are too many rules.
@@ -138,7 +138,8 @@ impl Shim {
         self.shared.with(|disk| (disk.add(rule), Vec::new()))
     }
 
-    /// Takes all rules away; what waited is done. Power stays off, and harm done stays.
+    /// Removes all rules, and completes the waiting requests. The power stays off after a cut, and existing damage
+    /// remains.
     pub fn heal(&self) {
         self.shared.with(|disk| ((), disk.heal()));
     }
@@ -146,7 +147,7 @@ impl Shim {
     /// Cuts the power; see the module. All I/O fails with EIO until [`Shim::power_on`].
     ///
     /// # Errors
-    /// The backing file failed, in words.
+    /// The backing file fails.
     pub fn power_cut(&self, by: impl Into<CutBy>) -> Result<Cut, String> {
         let by = by.into();
         self.shared.with(|disk| match disk.power_cut(by) {
@@ -155,7 +156,7 @@ impl Shim {
         })
     }
 
-    /// Gives it power again.
+    /// Restores the power.
     pub fn power_on(&self) {
         self.shared.with(|disk| (disk.power_on(), Vec::new()));
     }
@@ -163,15 +164,15 @@ impl Shim {
     /// Flips bits of stored data, see [`Disk::rot`].
     ///
     /// # Errors
-    /// Of the backing file.
+    /// The backing file fails.
     pub fn rot(&self, bits: u64, range: Option<Range<u64>>) -> io::Result<u64> {
         self.shared.with(|disk| (disk.rot(bits, range), Vec::new()))
     }
 
-    /// An empty device from now on.
+    /// Erases the whole device.
     ///
     /// # Errors
-    /// Of the backing file.
+    /// The backing file fails.
     pub fn wipe(&self) -> io::Result<()> {
         self.shared.with(|disk| (disk.wipe(), Vec::new()))
     }
@@ -180,7 +181,7 @@ impl Shim {
     /// file.
     ///
     /// # Errors
-    /// Of the backing files; then nothing was swapped.
+    /// A backing file fails. Nothing is swapped then.
     pub fn swap(&self, backing: &Path) -> io::Result<()> {
         let media = Backing::open(backing)?;
         self.shared.with(|disk| (disk.swap(media).map(drop), Vec::new()))
@@ -189,35 +190,36 @@ impl Shim {
     /// Makes all that was written durable.
     ///
     /// # Errors
-    /// Of the backing file.
+    /// The backing file fails.
     pub fn settle(&self) -> io::Result<()> {
         self.shared.with(|disk| (disk.settle(), Vec::new()))
     }
 
-    /// Ends it, as dropping it does; a second time it does nothing.
+    /// Shuts the shim down, as dropping it does. A second call does nothing.
     pub fn end(&self) {
         let Some((session, worker)) = self.served.lock().expect("no holder of the lock panics").take() else {
             return;
         };
-        // Whoever still has the file open gets errors from now on, not silence: nobody hangs on a shim that is gone.
-        // What waits fails as well; a cut of what is settled loses nothing.
+        // Cut the power, so that waiting requests fail, and a process that still has the file open gets errors instead
+        // of hanging. The cut loses nothing, because all writes are settled first.
         let settled = self.settle().map_err(|error| error.to_string());
         if let Err(words) = settled.and_then(|()| self.power_cut(CutBy::LoseAll)) {
             eprintln!("shim at {}: the backing file failed: {words}", self.mount.display());
         }
         self.shared.end();
-        // It fails only if the worker panicked, which was told then.
+        // This fails only if the worker has panicked, which was already printed.
         let _ = worker.join();
-        // Lazily: it may still be open somewhere. Where this is not allowed, the session asks fusermount3.
+        // The unmount is lazy because the file may still be open. Where that is not allowed, the session calls
+        // fusermount3.
         let _ = unmount(&self.mount, UnmountFlags::DETACH);
         drop(session);
     }
 
-    /// Does what a line says, see [`COMMANDS`]. `power-cut` is answered by what it kept and lost, `rot` by how many
-    /// bits it flipped, `status` by the state and the counters.
+    /// Executes a text command, see [`COMMANDS`]. `power-cut` returns the sectors kept and lost, `rot` the number of
+    /// flipped bits, and `status` the state and the counters.
     ///
     /// # Errors
-    /// In words: it is no command, or it could not be done.
+    /// The command is unknown, or has failed.
     pub fn handle_command(&self, line: &str) -> Result<String, String> {
         let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         let words: Vec<&str> = rest.split_whitespace().collect();
@@ -278,7 +280,7 @@ impl Drop for Shim {
     }
 }
 
-/// Unmounts what shims of processes that died left below `dir`. Gives how many.
+/// Unmounts the shims that dead processes have left below `dir`. Returns their number.
 pub fn sweep(dir: &Path) -> usize {
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let below = |line: &str| -> Option<PathBuf> {

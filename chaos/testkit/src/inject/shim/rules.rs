@@ -22,26 +22,26 @@ pub enum Kind {
 /// The fault that a rule injects into a matching request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// It fails with EIO. A write that fails changes nothing, a flush that fails flushes nothing.
+    /// The request fails with EIO. A failed write changes nothing, and a failed flush flushes nothing.
     Eio,
     /// A write fails with ENOSPC.
     Enospc,
-    /// It takes so much longer.
+    /// The request is delayed.
     Delay {
-        /// This long.
+        /// Fixed delay.
         fixed: Duration,
-        /// And a random time up to this.
+        /// Maximum additional random delay.
         jitter: Duration,
     },
-    /// It does not end until the shim is healed or its power is cut.
+    /// The request hangs until the shim is healed or its power is cut.
     Stick,
-    /// It succeeds and does nothing: a write leaves what was there, a flush leaves it unflushed.
+    /// The request succeeds without effect: a write leaves the old data, and a flush leaves data unflushed.
     Lose,
     /// A write lands somewhere else, at a multiple of its own length, and succeeds.
     Misdirect,
-    /// Of a write one sector of 512 bytes stays as it was, and it succeeds.
+    /// A write succeeds, but leaves one of its 512-byte sectors unchanged.
     Stale,
-    /// Of what is read a bit flips before, and stays so.
+    /// A bit in the range of a read is flipped permanently before the read.
     Rot,
 }
 
@@ -50,9 +50,9 @@ pub enum Effect {
 pub enum When {
     /// Every time.
     Always,
-    /// The next so many times.
+    /// For this number of matching requests.
     Times(u64),
-    /// One time of so many, at random.
+    /// At random, for one in this number of matching requests.
     OneIn(u64),
 }
 
@@ -60,18 +60,18 @@ pub enum When {
 /// used up.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Rule {
-    /// Which I/O; `None` for all of it.
+    /// The type of I/O that the rule matches; `None` for all types.
     pub kind: Option<Kind>,
-    /// What happens.
+    /// The fault to inject.
     pub effect: Effect,
-    /// How often.
+    /// How often the rule applies.
     pub when: When,
-    /// Only I/O that touches these bytes of the device; `None` for all of it. A flush touches nothing.
+    /// Limits the rule to I/O that touches these bytes of the device; `None` for all I/O. A flush touches no bytes.
     pub range: Option<Range<u64>>,
 }
 
 impl Rule {
-    /// Every time, wherever.
+    /// Returns a rule that applies to every matching request, at any offset.
     pub fn always(kind: Option<Kind>, effect: Effect) -> Rule {
         Rule {
             kind,
@@ -81,7 +81,7 @@ impl Rule {
         }
     }
 
-    /// The next time, wherever.
+    /// Returns a rule that applies to the next matching request, at any offset.
     pub fn once(kind: Option<Kind>, effect: Effect) -> Rule {
         Rule {
             when: When::Times(1),
@@ -89,7 +89,7 @@ impl Rule {
         }
     }
 
-    /// Whether it strikes this one; counts it if so.
+    /// Whether the rule applies to this request. If so, the use is counted.
     pub(super) fn strikes(&mut self, kind: Kind, touched: &Range<u64>, rng: &mut Rng) -> bool {
         let of_kind = match self.effect {
             Effect::Enospc | Effect::Misdirect | Effect::Stale => kind == Kind::Write,
@@ -112,7 +112,7 @@ impl Rule {
         }
     }
 
-    /// Whether it may strike again.
+    /// Whether the rule can still apply.
     pub(super) fn lives(&self) -> bool {
         self.when != When::Times(0)
     }
@@ -148,7 +148,7 @@ impl fmt::Display for Rule {
     }
 }
 
-/// How a rule is written, for a person.
+/// Help text for the syntax of a rule.
 pub const RULE_WORDS: &str = "read|write|flush|any eio|enospc|delay MS [JITTER_MS]|stick|lose|misdirect|stale|rot \
                               [always|once|times N|one-in N] [FIRST_BYTE..END]";
 

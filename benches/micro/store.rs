@@ -15,7 +15,7 @@ use cairn_benches::store::work::{self, Load, Stop, Target};
 use cairn_storage_node::store::StoreLimits;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group};
 
-/// Blocks that operations are spread over.
+/// Number of blocks that the operations are spread over.
 const SPAN: u64 = 1 << 16;
 /// Operations of one measurement.
 const OPERATIONS: u64 = 1024;
@@ -31,7 +31,7 @@ fn load(write: bool, depth: usize) -> Load {
     }
 }
 
-/// Writes and reads of a target, all of which is written before.
+/// Measures writes and reads of a target, which is first written in full.
 fn measure(c: &mut Criterion, name: &str, target: &mut dyn Target, depths: &[usize]) {
     let fill = Load {
         stop: Stop::Once,
@@ -54,7 +54,7 @@ fn measure(c: &mut Criterion, name: &str, target: &mut dyn Target, depths: &[usi
     }
 }
 
-/// Batches, records, allocator and index together.
+/// Measures batches, records, the allocator and the index together.
 fn operations(c: &mut Criterion) {
     let mut driven = on_null_device(SPAN * 2, StoreLimits::default()).unwrap();
     measure(c, "store", &mut driven, &[1, 16, 64]);
@@ -66,11 +66,11 @@ fn replication(c: &mut Criterion) {
     measure(c, "replicated", &mut cluster, &[1, 64]);
 }
 
-/// The log and the index by themselves: a commit that takes no block for data, and what is found without the device.
+/// Measures only the log and the index: commits that allocate no data block, and lookups that need no device read.
 fn log_and_index(c: &mut Criterion) {
     let mut driven = on_null_device(SPAN * 2, StoreLimits::default()).unwrap();
     (0..SPAN).for_each(|block| driven.write_zeroes(block).unwrap());
-    // An odd step goes everywhere once before it comes back.
+    // An odd step visits every block once before it repeats.
     let mut block = 0;
     let mut next = || {
         block = (block + 40_503) % SPAN;

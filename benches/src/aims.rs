@@ -12,30 +12,30 @@ use crate::targets::Kind;
 struct Aim {
     case: &'static str,
     what: Figure,
-    /// The figure's bound: a least ratio of rates, or a most of anything else.
+    /// The bound: a minimum for a ratio of rates, and a maximum for any other figure.
     bound: f64,
 }
 
 #[derive(Clone, Copy)]
 enum Figure {
-    /// Rate as a part of that of this peer, at least.
+    /// Minimum ratio of the rate to that of this peer.
     Rate(Kind),
 
-    /// Rate of an encrypted volume as a part of that of a plain one, at least.
+    /// Minimum ratio of an encrypted volume's rate to that of a plain one.
     Encrypted,
-    /// Rate over vhost-user as a part of that of this peer, at least.
+    /// Minimum ratio of the rate over vhost-user to that of this peer.
     Vhost(Kind),
-    /// CPU time of the whole machine per I/O over vhost-user, as a part of that over NBD, at most.
+    /// Maximum ratio of the machine's CPU time per I/O over vhost-user to that over NBD.
     VhostProcessor,
-    /// Median latency with three replicas as a multiple of that with one, at most.
+    /// Maximum ratio of the median latency with three replicas to that with one.
     Copies,
-    /// CPU time of the export as a multiple of that of only sending the data to three sockets, at most.
+    /// Maximum ratio of the export's CPU time to that of only sending the data to three sockets.
     FanOut,
-    /// Mean latency as a multiple of that of this peer, at most.
+    /// Maximum ratio of the mean latency to that of this peer.
     Latency(Kind),
-    /// CPU time of the whole machine per I/O in microseconds, at most.
+    /// Maximum CPU time of the whole machine per I/O, in microseconds.
     Processor,
-    /// 99.9th percentile of the latency as a multiple of the median, at most.
+    /// Maximum ratio of the 99.9th percentile of the latency to the median.
     Tail,
 }
 

@@ -19,7 +19,7 @@ const CPU_AIM: f64 = 1.5;
 const GUEST_AIM: f64 = 0.8;
 const FIO_BOUND: Duration = Duration::from_secs(1800);
 const BACKUP: [&str; 6] = ["backup", "create", "db", "--to", "s3", "--full"];
-/// The guest writes only so much, so that snapshots need little space.
+/// Size of the range that the guest writes. It is small, so that snapshots need little space.
 const GUEST_BYTES: u64 = 32 << 20;
 
 /// What to run.
@@ -126,7 +126,8 @@ fn export(dev: &Dev) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Of the commands and the mover. The nodes read the same for both sides, and a real store is another machine.
+/// Returns the CPU seconds of the commands and the mover during `work`. The nodes are excluded because they read the
+/// same for both sides, and the store because a real one is another machine.
 fn cpu_s(dev: &Dev, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
     let roles = [("mover", dev.pid("mover"))];
     let before = Cpu::now(&roles);

@@ -9,9 +9,9 @@ use cairn_testkit::scrape;
 
 use crate::cost::Role;
 
-/// How late the processes tell what they count in plain integers: nodes every 500 ms, the export every 250 ms.
+/// Maximum delay until the processes publish their plain counters: nodes do so every 500 ms, the export every 250 ms.
 const TOLD_AFTER: Duration = Duration::from_millis(600);
-/// The kernel's own threads for a process's ring are called so.
+/// Name prefix of the kernel's io_uring worker threads.
 const WORKER: &str = "iou-";
 
 /// Cumulative wake-up count of each thread at one point in time, with the name under which the thread is aggregated.
@@ -19,15 +19,15 @@ const WORKER: &str = "iou-";
 pub struct WakeUps(BTreeMap<(i32, i32), (String, u64)>);
 
 impl WakeUps {
-    /// Up to now, of these processes: their threads' voluntary context switches. Threads that the kernel has made for a
-    /// ring stand for themselves.
+    /// Reads the voluntary context switches of these processes' threads. The kernel's io_uring workers are counted
+    /// separately.
     pub fn now(roles: &[Role]) -> WakeUps {
         let mut threads = BTreeMap::new();
         for (role, pid) in roles {
             let entries = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
             for entry in entries.flatten() {
                 let tid = entry.file_name().to_str().and_then(|name| name.parse().ok());
-                // It may have ended since it was listed.
+                // The thread may have exited since it was listed.
                 let Ok(status) = fs::read_to_string(entry.path().join("status")) else {
                     continue;
                 };
@@ -47,7 +47,7 @@ impl WakeUps {
         WakeUps(threads)
     }
 
-    /// From then until `now`, per I/O. What a thread did that has ended meanwhile is not known and not counted.
+    /// Returns the wake-ups per I/O between this sample and `now`. Threads that have exited meanwhile are not counted.
     pub fn per_io(&self, now: &WakeUps, ios: u64) -> BTreeMap<String, f64> {
         let mut sums = BTreeMap::new();
         for (thread, (name, count)) in &now.0 {
@@ -62,7 +62,7 @@ impl WakeUps {
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct SystemCalls(BTreeMap<String, f64>);
 
-/// The calls that are counted: whose, which, and the name and label of the counter.
+/// The calls that are counted: process, call, and the name and label of the counter.
 const COUNTERS: [(&str, &str, &str, &str); 6] = [
     (
         "node-",
@@ -103,7 +103,8 @@ const COUNTERS: [(&str, &str, &str, &str); 6] = [
 ];
 
 impl SystemCalls {
-    /// What the cluster's processes say of themselves; see [`settle`]. A process that says nothing counts nothing.
+    /// Reads the counters that the cluster's processes publish; see [`settle`]. A process that does not respond counts
+    /// as zero.
     pub fn now(cluster: &Dev) -> SystemCalls {
         let parts = cluster.pids();
         let texts = parts
@@ -112,7 +113,7 @@ impl SystemCalls {
         SystemCalls::of(&texts.collect())
     }
 
-    /// From the metrics of each process.
+    /// Extracts the counts from the metrics of each process.
     fn of(metrics: &BTreeMap<String, String>) -> SystemCalls {
         let mut sums = BTreeMap::new();
         for (process, call, name, label) in COUNTERS {
@@ -123,7 +124,7 @@ impl SystemCalls {
         SystemCalls(sums)
     }
 
-    /// From then until `now`, per I/O.
+    /// Returns the calls per I/O between this sample and `now`.
     pub fn per_io(&self, now: &SystemCalls, ios: u64) -> BTreeMap<String, f64> {
         let since = |call: &String, count: f64| (count - self.0.get(call).unwrap_or(&0.0)) / ios.max(1) as f64;
         let calls = now.0.iter();
@@ -131,7 +132,7 @@ impl SystemCalls {
     }
 }
 
-/// Waits until a cluster that does nothing any more has told what it has counted.
+/// Waits until an idle cluster has published its counters.
 pub fn settle() {
     std::thread::sleep(TOLD_AFTER);
 }
@@ -172,7 +173,8 @@ mod tests {
         let found = before.per_io(&now, ASKED);
         drop(mine);
         other.join().unwrap();
-        // Two each. Rarely an answer is there before it is waited for; other tests run beside and sleep too.
+        // Two wake-ups each are expected. Rarely a response arrives before it is waited for, and concurrent tests sleep
+        // too.
         assert!(found["self"] > 1.0, "{found:?}");
         assert_eq!(before.per_io(&before, 1)["self"], 0.0);
     }

@@ -14,7 +14,7 @@ use cairn_testkit::process::Guarded;
 use cairn_testkit::tools;
 use cairn_testkit::wait::wait_until;
 
-/// Copies of all data, each on an OSD of its own.
+/// Number of OSDs, each of which has one replica of all data.
 const OSDS: u32 = 3;
 /// Placement groups of the pool, and one of Ceph's own.
 const GROUPS: u32 = 32;
@@ -26,7 +26,8 @@ const DATABASE_BYTES: u64 = 4 << 30;
 const READY_BOUND: Duration = Duration::from_secs(60);
 /// How long an OSD may take to be up.
 const OSD_BOUND: Duration = Duration::from_secs(20);
-/// How often an OSD is started: now and then one ends at its first start because the monitor refuses its first command.
+/// Maximum number of starts of an OSD. One occasionally exits at its first start, because the monitor refuses its first
+/// command.
 const OSD_STARTS_MAX: u32 = 5;
 /// The image that is measured.
 const IMAGE: &str = "bench";
@@ -34,7 +35,7 @@ const IMAGE: &str = "bench";
 /// A running Ceph cluster. Dropping it stops its processes and removes its files.
 #[derive(Debug)]
 pub struct Ceph {
-    // In this order: the processes end before their files go.
+    // The field order matters: the processes must exit before their files are removed.
     daemons: Vec<(String, Guarded)>,
     files: tempfile::TempDir,
     image: u64,
@@ -43,8 +44,8 @@ pub struct Ceph {
 }
 
 impl Ceph {
-    /// Brings it up in `dir`, with an image of `size` bytes. With `data_bytes`, each OSD has only that much space for
-    /// data, and keeps its database in another file.
+    /// Starts the cluster in `dir`, with an image of `size` bytes. With `data_bytes`, each OSD has only that much space
+    /// for data, and keeps its database in another file.
     pub fn start(dir: &Path, size: ByteSize, data_bytes: Option<ByteSize>) -> anyhow::Result<Ceph> {
         for (program, package) in [
             ("ceph-mon", "ceph-mon"),
@@ -71,7 +72,7 @@ impl Ceph {
         Ok(ceph)
     }
 
-    /// For fio.
+    /// The image as a target for fio.
     pub fn target(&self) -> Target {
         Target::Rbd {
             conf: self.conf(),
@@ -79,7 +80,7 @@ impl Ceph {
         }
     }
 
-    /// Its processes, each with what it does.
+    /// The cluster's processes, each with its role.
     pub fn processes(&self) -> Vec<(&'static str, i32)> {
         let of = |(name, daemon): &(String, Guarded)| {
             (if name.starts_with("osd") { "osd" } else { "mon, mgr" }, daemon.pid())
@@ -128,7 +129,7 @@ impl Ceph {
     fn monitor(&mut self) -> anyhow::Result<()> {
         let dir = self.dir().to_path_buf();
         let fsid = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
-        // An address of its own: a port that was free a moment ago may be the source of somebody's connection.
+        // Use a separate address: a port that was free a moment ago may be the source port of another connection.
         let [.., high, low] = std::process::id().to_be_bytes();
         let address = format!("127.77.{high}.{}:3300", low.max(1));
         let osd_bytes = self
@@ -262,7 +263,7 @@ impl Ceph {
         Ok(())
     }
 
-    /// A command of the `ceph` tool, and what it printed.
+    /// Runs the `ceph` tool, and returns its output.
     fn ceph(&self, args: &[&str]) -> anyhow::Result<String> {
         self.run("ceph", &[&["--connect-timeout", "20"], args].concat())
     }

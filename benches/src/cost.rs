@@ -17,23 +17,23 @@ pub type Role = (&'static str, i32);
 pub struct Cpu {
     machine: Machine,
     roles: BTreeMap<&'static str, f64>,
-    /// Of children of this process that have ended: the load.
+    /// Time of this process's exited children, which generate the load.
     load: f64,
 }
 
 /// CPU time in microseconds per I/O.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct CpuPerIo {
-    /// Of the whole machine, whatever ran.
+    /// Time of the whole machine, including unrelated processes.
     pub machine_us: f64,
-    /// Of the program that makes the load.
+    /// Time of the load generator.
     pub load_us: f64,
-    /// Of the target's processes, added up by name.
+    /// Time of the target's processes, summed by role.
     pub roles_us: BTreeMap<&'static str, f64>,
 }
 
 impl Cpu {
-    /// Up to now, of these processes; one that is not there any more counts nothing.
+    /// Samples the CPU time of these processes. One that has exited counts as zero.
     pub fn now(roles: &[Role]) -> Cpu {
         let mut sums = BTreeMap::new();
         for (role, pid) in roles {
@@ -46,7 +46,7 @@ impl Cpu {
         }
     }
 
-    /// From then until now, per I/O.
+    /// Returns the CPU time per I/O since this sample.
     pub fn per_io(&self, roles: &[Role], ios: u64) -> CpuPerIo {
         let now = Cpu::now(roles);
         let ios = ios.max(1) as f64;
@@ -58,7 +58,7 @@ impl Cpu {
         }
     }
 
-    /// Share of one CPU that each role has used since then, in hundredths.
+    /// Returns the percentage of one CPU that each role has used since this sample.
     pub fn percent_of_one(&self, roles: &[Role]) -> BTreeMap<&'static str, f64> {
         let now = Cpu::now(roles);
         let us = (now.machine.at - self.machine.at).as_secs_f64() * 1e6;
@@ -121,7 +121,7 @@ impl Machine {
         Machine {
             busy: all - idle,
             all,
-            // All that there are, also when this process may not run on each.
+            // Count all CPUs, including those on which this process may not run.
             processors: processors(&stat),
             at: Instant::now(),
         }
@@ -143,7 +143,7 @@ fn processors(stat: &str) -> usize {
 #[derive(Clone, Debug)]
 pub struct Counted(BTreeMap<&'static str, (f64, f64)>);
 
-/// What the export measures of one I/O, with the name and the label of its histogram.
+/// The stages that the export measures, each with the name and the label of its histogram.
 const HISTOGRAMS: [(&str, &str, &str); 7] = [
     ("operation", "cairn_client_operation_seconds", "op=\"read\""),
     ("operation-write", "cairn_client_operation_seconds", "op=\"write\""),
@@ -158,14 +158,15 @@ const HISTOGRAMS: [(&str, &str, &str); 7] = [
 /// saw.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Stages {
-    /// The load's own, its socket, and the export's decoding and encoding.
+    /// Time in the load generator, its socket, and the export's decoding and encoding.
     pub front_us: f64,
-    /// From the decoded request to the complete answer, without the devices' answers: order, split, encode, wake-ups.
-    /// Less than nothing when the answer that completes an I/O comes earlier than answers do on the average.
+    /// Time from the decoded request to the complete reply, excluding the wait for devices: ordering, splitting,
+    /// encoding and wake-ups. It is negative if the response that completes an I/O arrives earlier than the average
+    /// response.
     pub client_us: f64,
-    /// Both ways over the network, with the node's decoding, encoding and wake-ups.
+    /// The network round trip, including the node's decoding, encoding and wake-ups.
     pub network_us: f64,
-    /// In the node's queue, until its device is given the operation.
+    /// Time in the node's queue, until the operation is submitted to its device.
     pub queue_us: f64,
     /// Reading or writing on the device.
     pub device_us: f64,
@@ -174,7 +175,7 @@ pub struct Stages {
 }
 
 impl Counted {
-    /// From the text of the export's metrics.
+    /// Parses the export's metrics.
     pub fn of(metrics: &str) -> Counted {
         let one = |(key, name, label): (&'static str, &str, &str)| {
             let part = |suffix: &str| scrape::sum(metrics, &format!("{name}_{suffix}"), label);
@@ -183,8 +184,8 @@ impl Counted {
         Counted(HISTOGRAMS.into_iter().map(one).collect())
     }
 
-    /// Where the time of the I/O between the two went, which took `mean_us` for the load. `None` when nothing was
-    /// counted.
+    /// Splits the latency `mean_us` that the load saw between this sample and `after` into stages. Returns `None` if no
+    /// I/O was counted.
     pub fn until(&self, after: &Counted, mean_us: f64, is_read: bool) -> Option<Stages> {
         let mean = |key: &str| {
             let (sum, count) = self.0[key];

@@ -16,9 +16,9 @@ use tokio::task::JoinSet;
 use crate::store::content::Content;
 use crate::store::work::{self, Load, Stop, Target, Work};
 
-/// How often it is read from before anything is measured: each group is attached when it is first used.
+/// Distance between the warm-up reads. They are needed because each group is attached at its first use.
 const TOUCH_EVERY: u64 = 64 << 20;
-/// How long an operation of 4 KiB may take while nothing is measured.
+/// Timeout of a 4 KiB operation outside a measurement.
 const TOUCH_BOUND: Duration = Duration::from_secs(60);
 
 /// A volume that this process has opened through the client library.
@@ -31,15 +31,15 @@ pub struct Library {
 }
 
 impl Library {
-    /// Opens a volume of the cluster that this configuration file tells of.
+    /// Opens a volume of the cluster that this configuration file describes.
     pub fn open(config: &Path, name: &str) -> anyhow::Result<Library> {
         Library::open_as(&credential(config)?, name)
     }
 
     /// Opens a volume, or a snapshot as `VOLUME@NAME`, in a new client.
     pub fn open_as(credential: &Credential, name: &str) -> anyhow::Result<Library> {
-        // A thread that speaks to the metadata servers also while no load runs; the load has the thread of whoever
-        // measures.
+        // A separate thread talks to the metadata servers, even while no load runs. The load runs on the caller's
+        // thread.
         let metas = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let metas = metas.map_err(no_runtime)?;
         let client = metas.block_on(Client::start(credential, "bench"));
@@ -78,7 +78,7 @@ impl Library {
         })
     }
 
-    /// Runs one case for so long; `seed` chooses the places. An I/O error ends it.
+    /// Runs one case. `seed` chooses the offsets, and an I/O error ends the case.
     pub fn run(&self, load: &Load, seed: u64) -> anyhow::Result<Figures> {
         self.run_from(0, load, seed)
     }
@@ -133,7 +133,7 @@ pub fn credential(config: &Path) -> anyhow::Result<Credential> {
     Credential::load(path).map_err(anyhow::Error::from)
 }
 
-/// A load of this kind over all of so many bytes.
+/// Returns a load of this kind over `span_bytes` bytes.
 pub fn load(write: bool, random: bool, bytes: u32, depth: usize, span_bytes: u64, time: Duration) -> Load {
     Load {
         write,

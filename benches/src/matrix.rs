@@ -47,13 +47,13 @@ pub struct MatrixOptions {
     pub cases: Vec<String>,
     /// Bytes that the I/O is spread over.
     pub size: String,
-    /// What the files lie on.
+    /// The storage that backs the files.
     pub medium: Medium,
     /// Whether the targets are healthy, aged, or rebuilding a replica.
     pub condition: Condition,
     /// Idle time between ageing and the first case.
     pub rest: Duration,
-    /// Where the files lie; `target/bench` or `/dev/shm` when not given.
+    /// Directory of the files; `target/bench` or `/dev/shm` by default.
     pub dir: Option<PathBuf>,
     /// The `cairn` program; built when not given.
     pub cairn: Option<PathBuf>,
@@ -66,7 +66,7 @@ pub struct MatrixOptions {
 /// One workload of the fio matrix: access pattern, block size and queue depth.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Case {
-    /// Its name.
+    /// Name of the case.
     pub name: &'static str,
     rw: &'static str,
     bs: &'static str,
@@ -80,8 +80,8 @@ const fn case(name: &'static str, rw: &'static str, bs: &'static str, depth: u32
 /// Random writes at queue depth 1.
 pub(crate) const SMALL_WRITES: Case = case("randwrite-4k-qd1", "randwrite", "4k", 1);
 
-/// The cases, in the order in which they run: the first reads find what was written sequentially, the last ones what
-/// random writes have scattered where a target never writes in place.
+/// The cases, in the order in which they run. The first reads find sequentially written data. The last reads find data
+/// that random writes have fragmented, on targets that never write in place.
 pub const CASES: [Case; 10] = [
     case("seqwrite-1m-qd8", "write", "1M", 8),
     case("seqread-order-qd8", "read", "1M", 8),
@@ -96,7 +96,7 @@ pub const CASES: [Case; 10] = [
 ];
 
 impl Case {
-    /// Whether it reads.
+    /// Whether the case reads.
     pub fn reads(&self) -> bool {
         matches!(self.rw, "read" | "randread")
     }
@@ -117,7 +117,7 @@ impl Case {
         Ok(if self.reads() { report.read } else { report.write })
     }
 
-    /// The same over all of so many bytes, for what runs without fio.
+    /// Returns the case as a load over `size` bytes, for targets that run without fio.
     pub(crate) fn load(&self, size: ByteSize, time: Duration) -> anyhow::Result<Load> {
         let bytes: ByteSize = self.bs.parse().map_err(|error| anyhow!("{}: {error}", self.name))?;
         let random = self.rw.starts_with("rand");
@@ -135,21 +135,21 @@ impl Case {
 /// The measurements of one case on one target in one round.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Sample {
-    /// Which case.
+    /// Name of the case.
     pub case: &'static str,
-    /// On what.
+    /// The measured target.
     pub target: Kind,
-    /// In which round, from 1.
+    /// Number of the round, from 1.
     pub round: u32,
-    /// What fio reports.
+    /// The results of fio.
     pub figures: Figures,
     /// CPU time per I/O.
     pub cpu: CpuPerIo,
-    /// What the kernel was asked for.
+    /// Wake-ups and system calls per I/O.
     pub calls: CallsPerIo,
-    /// Where the time of an I/O went; of Cairn only.
+    /// The latency of an I/O by stage; only for Cairn.
     pub stages: Option<Stages>,
-    /// Of 1 MiB writes over vhost-user: what [`fan_out`] has cost right afterwards, in µs.
+    /// For 1 MiB writes over vhost-user: the cost of [`fan_out`] right afterwards, in µs.
     pub fan_out_us: Option<f64>,
 }
 
@@ -302,9 +302,10 @@ fn select_cases(parts: &[String], condition: Condition) -> anyhow::Result<Vec<Ca
     Ok(cases)
 }
 
-/// A program that collects a profile for the compiler writes it when it ends in order.
+/// Stops the cluster gracefully, because a program that collects a profile for the compiler writes it only at a clean
+/// exit.
 fn stop_in_order(cluster: &Dev) {
-    // The export first: it needs the others for its release.
+    // Stop the export first, because it needs the other processes to release its volumes.
     for pid in cluster.pids().into_values() {
         process::signal(pid, Signal::TERM);
         wait_until(STOP_BOUND, || !process::is_running(pid));
@@ -318,8 +319,8 @@ fn in_turn(up: &[Up], round: u32) -> impl Iterator<Item = &Up> {
 }
 
 /// Writes the whole span, untimed, so that reads never meet holes and overwrites never allocate for the first time.
-/// Then as much at random as a device holds: a target that never writes in place has been everywhere on it only then.
-/// For an aged device, [`age`] does that instead.
+/// Then writes a device's capacity at random, so that a target that never writes in place has touched all of its
+/// device. For an aged device, [`age`] does that instead.
 fn fill(up: &Up, setup: &Setup) -> anyhow::Result<()> {
     write_untimed(up, setup.size, &IN_ORDER)?;
     if setup.condition != Condition::Aged {
@@ -367,8 +368,8 @@ fn write_untimed(up: &Up, size: ByteSize, args: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes durable whatever the device under `dir` still has in its volatile cache. Targets whose writes are not durable
-/// leave much there: the first flush of whoever came next would pay for it, with up to half a second.
+/// Flushes the volatile cache of the device under `dir`. Targets whose writes are not durable leave much data there,
+/// which would delay the next target's first flush by up to half a second.
 fn empty_cache(dir: &Path) -> anyhow::Result<()> {
     let flushed = tempfile::tempfile_in(dir).and_then(|mut file| {
         file.write_all(&[1; 4096])?;
@@ -418,8 +419,8 @@ fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime: Duration) 
     })
 }
 
-/// What the export has measured until now, as late as [`calls::settle`] says; `None` of a target without one, or when
-/// it does not say.
+/// Returns the export's measurements so far, which lag as [`calls::settle`] describes. Returns `None` if the target has
+/// no export, or the export does not respond.
 fn counted(up: &Up) -> Option<Counted> {
     let metrics = up.cluster.as_ref()?.metrics("export").ok()?;
     Some(Counted::of(&metrics))

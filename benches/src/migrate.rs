@@ -18,7 +18,7 @@ use serde_json::json;
 use crate::store::stats::Spread;
 use crate::targets::{VOLUME, build_cairn};
 
-/// Writes and reads past the guest's cache, and says a line for each 32 requests.
+/// Writes and reads with direct I/O, and prints a line for each 32 requests.
 const WORK: &str = "
 while true; do
   must dd if=/dev/zero of=/dev/vda bs=4096 count=16 oflag=direct
@@ -31,7 +31,7 @@ const SIZE: u64 = 16 << 20;
 const SPAN: Duration = Duration::from_secs(3);
 /// Bytes of memory a second, while the rate is measured: the copy must outlast that.
 const SLOW_COPY: u64 = 8 << 20;
-/// How often the guest's output is looked at.
+/// Interval between two polls of the guest's output.
 const LOOK: Duration = Duration::from_millis(4);
 /// How long a start or a migration may take.
 const BOUND: Duration = Duration::from_secs(90);

@@ -27,7 +27,7 @@ const IDLE_VOLUMES: usize = 8;
 /// The `Nice` of `cairn-mover.service`.
 const MOVER_NICE: i32 = 10;
 const FIO_BOUND: Duration = Duration::from_secs(1800);
-/// The guest writes only so much, so that points need little space.
+/// Size of the range that the guest writes. It is small, so that points need little space.
 const GUEST_BYTES: u64 = 32 << 20;
 
 /// The options of the bench.

@@ -30,13 +30,13 @@ use crate::store::stats::{Latencies, Spread};
 use crate::targets::Medium;
 
 const KEY: ClusterKey = ClusterKey([3; 32]);
-/// Volumes that are copied. One more is the guest's.
+/// Number of volumes that are copied. The guest has one more.
 const COPIED: usize = 100;
 /// Blocks that a guest uses of its volume.
 const GUEST_BLOCKS: u64 = 8192;
 /// The depth needs a second to adapt.
 const WARM_UP: Duration = Duration::from_millis(1500);
-/// How long the device may give no answer.
+/// Timeout for a response of the device.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// What a busy guest must keep of its rate beside copies, in percent.
 const SHARE_MIN: f64 = 75.0;
@@ -230,7 +230,7 @@ struct Device {
     content: Content,
     rng: Rng,
     sent: u64,
-    /// When each request without an answer was sent.
+    /// Send time of each request that has no response yet.
     open: BTreeMap<Correlation, Time>,
 }
 
@@ -388,7 +388,7 @@ impl Device {
         self.host.handle(at, HostEvent::Frame { conn, envelope });
     }
 
-    /// Waits for at least one answer. Returns the sender of each request, and when it was sent.
+    /// Waits for at least one response. Returns the sender and the send time of each completed request.
     fn answers(&mut self) -> anyhow::Result<Vec<(usize, Time)>> {
         let mut answers = Vec::new();
         let deadline = now() + TIMEOUT;
@@ -423,7 +423,7 @@ impl Device {
         Err(anyhow!("the device gave no answer for {TIMEOUT:?}"))
     }
 
-    /// Tells the host what the disk has done. Returns whether there was anything.
+    /// Passes the disk's completions to the host. Returns whether there were any.
     fn complete(&mut self) -> bool {
         let at = now();
         let mut any = false;

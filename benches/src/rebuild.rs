@@ -15,9 +15,9 @@ use serde_json::Value;
 
 use crate::targets::build_cairn;
 
-/// The volume.
+/// Name of the volume.
 const VOLUME: &str = "demo";
-/// After what silence copies are made anew. A member is ejected after 10 s of it.
+/// Time for which a node must be unresponsive before its replicas are rebuilt. A member is ejected after 10 s.
 pub(crate) const REBUILD_AFTER: &str = "5s";
 /// How long anything but the rebuild may take.
 const BOUND: Duration = Duration::from_secs(120);
@@ -27,21 +27,22 @@ const REBUILD_BOUND: Duration = Duration::from_secs(480);
 /// Options for the rebuild benchmark.
 #[derive(Clone, Debug)]
 pub struct RebuildOptions {
-    /// Bytes of the volume, written in full before.
+    /// Size of the volume, which is written in full first.
     pub size: ByteSize,
     /// Seconds of a run of fio.
     pub runtime_s: u32,
-    /// Without guests while the copies are made anew.
+    /// Whether the rebuild runs without guests.
     pub idle: bool,
     /// Measure balancing instead of a rebuild.
     pub balance: bool,
-    /// Where the files lie.
+    /// Directory of the files.
     pub dir: Option<PathBuf>,
     /// The `cairn` program; built when not given.
     pub cairn: Option<PathBuf>,
 }
 
-/// Loses a node of four, and prints what random writes take before and while its replicas are made anew on the fourth.
+/// Loses one of four nodes, and prints the latency of random writes before and while its replicas are rebuilt on the
+/// fourth.
 pub fn run(options: &RebuildOptions) -> anyhow::Result<()> {
     if tools::find("fio").is_none() {
         bail!("fio is not installed (package fio)");
@@ -84,7 +85,7 @@ pub fn run(options: &RebuildOptions) -> anyhow::Result<()> {
     let fill = ["--rw=write", "--bs=1M", "--iodepth=8", &size];
     fio::run("fill", &target, &fill, BOUND)?;
 
-    // What nobody holds is repaired by a repair worker; here it is to be its guest who does.
+    // Keep the volume attached, so that its guest's client does the rebuild instead of a repair worker.
     let held = hold(&dev.socket())?;
     if options.balance {
         return balance(&dev, &target, options);
@@ -120,7 +121,7 @@ pub fn run(options: &RebuildOptions) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Adds three nodes, and prints what random writes take before, while replicas move to them, and after.
+/// Adds three nodes, and prints the latency of random writes before, while and after replicas move to them.
 fn balance(dev: &Dev, target: &Target, options: &RebuildOptions) -> anyhow::Result<()> {
     let before = write(target, options)?;
     line("before", before);
@@ -206,7 +207,7 @@ fn json(dev: &Dev, args: &[&str]) -> Option<Value> {
     serde_json::from_slice(&output.stdout).ok()
 }
 
-/// A node that has a copy.
+/// Returns a node that has a replica of `volume`.
 pub(crate) fn host_of(dev: &Dev, volume: &str) -> Option<String> {
     let copy = &shown(dev, volume)?["placement"]["groups"][0]["in_sync"][0];
     copy["host"].as_str().map(str::to_string)
@@ -219,7 +220,7 @@ pub(crate) fn has_joiner(dev: &Dev, volume: &str) -> Option<bool> {
     Some(groups.any(|group| group["joining"].as_array().is_some_and(|joining| !joining.is_empty())))
 }
 
-/// Bytes that are copied, and that are lacking, of the copy that is made anew.
+/// Returns the bytes copied and the bytes missing of the replica that is being rebuilt.
 fn repair(dev: &Dev) -> Option<(u64, u64)> {
     let shown = shown(dev, VOLUME)?;
     let repairs = shown["health"]["repairs"].as_array()?.clone();

@@ -28,8 +28,8 @@ pub fn line(sample: &Sample) -> String {
     )
 }
 
-/// The table: medians of each target, then the first target's rate as a part of each other's, round by round: the
-/// median of the rounds' ratios, and the lowest and highest.
+/// Formats the table: the medians of each target, and then the ratio of the first target's rate to each other's. Ratios
+/// are computed per round, and shown as median, minimum and maximum.
 pub fn table(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> String {
     let mut out = String::new();
     let mut header = format!("{:<18}", "case");
@@ -111,7 +111,8 @@ pub fn processors(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> Strin
     out
 }
 
-/// What an I/O asks of the kernel by process: medians of the rounds. Targets without processes are left out.
+/// Formats the wake-ups and system calls per I/O by process, as medians of the rounds. Targets without processes are
+/// left out.
 pub fn calls(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> String {
     type Part = fn(&Sample) -> &BTreeMap<String, f64>;
     const PARTS: [(&str, Part); 2] = [
@@ -125,7 +126,7 @@ pub fn calls(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> String {
         for target in targets {
             for (name, part) in PARTS {
                 let of = || samples.iter().filter(|s| s.case == case.name && s.target == *target);
-                // Workers of the kernel come and go: not all rounds have them.
+                // The kernel's workers are transient, so not all rounds have them.
                 let keys: BTreeSet<&String> = of().flat_map(|s| part(s).keys()).collect();
                 if keys.is_empty() {
                     continue;
@@ -141,7 +142,7 @@ pub fn calls(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> String {
     out
 }
 
-/// Where the time of Cairn's I/O goes: medians of the rounds. Empty when no sample says.
+/// Formats the latency of Cairn's I/O by stage, as medians of the rounds. Empty if no sample has stages.
 pub fn stages(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> String {
     type Part = (&'static str, fn(&Stages) -> f64);
     const PARTS: [Part; 6] = [
@@ -188,7 +189,7 @@ pub fn stages(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> String {
     out
 }
 
-/// Every sample.
+/// Returns all samples as JSON.
 pub fn json(samples: &[Sample]) -> Value {
     let rows = samples.iter().map(|sample| {
         let figures = &sample.figures;

@@ -21,13 +21,13 @@ use crate::targets::{build_cairn, check_room, roles_of};
 const VOLUME: &str = "bench";
 /// How much larger the large volume is.
 const LARGER: u64 = 100;
-/// Copies of each block that `cairn dev` keeps.
+/// Number of replicas that `cairn dev` keeps.
 const COPIES: u64 = 3;
-/// Overwrites take new space before they give the old back: a device has twice the size of its volume.
+/// Overwrites allocate new space before they free the old, so a device has twice the size of its volume.
 const TWICE: u64 = 2;
-/// So many of them are attached all the time.
+/// Number of volumes that stay attached.
 const ATTACHED: usize = 200;
-/// How long an idle cluster is left alone before it is looked at.
+/// Time for which an idle cluster settles before it is measured.
 const SETTLE: Duration = Duration::from_secs(5);
 /// How long anything may take.
 const BOUND: Duration = Duration::from_secs(1800);
@@ -37,7 +37,7 @@ const BOUND: Duration = Duration::from_secs(1800);
 pub struct ScaleOptions {
     /// How often each case runs on each cluster.
     pub rounds: u32,
-    /// Seconds of each case; also of looking at an idle cluster, for at least ten.
+    /// Seconds of each case. An idle cluster is measured for as long, but for at least ten seconds.
     pub runtime_s: u32,
     /// Bytes of the small volume.
     pub size: ByteSize,
@@ -45,7 +45,7 @@ pub struct ScaleOptions {
     pub volumes: usize,
     /// Only the idle cluster.
     pub idle_only: bool,
-    /// Where the files lie.
+    /// Directory of the files.
     pub dir: Option<PathBuf>,
     /// The `cairn` program; built when not given.
     pub cairn: Option<PathBuf>,
@@ -59,7 +59,7 @@ struct Grown {
     _held: Vec<Connection>,
 }
 
-/// Runs it, and prints two tables.
+/// Runs the benchmark, and prints two tables.
 pub fn run(options: &ScaleOptions) -> anyhow::Result<()> {
     if tools::find("fio").is_none() {
         bail!("fio is not installed (package fio)");
@@ -131,7 +131,7 @@ impl Cost {
     }
 }
 
-/// The rounds of one cluster beside those of the first.
+/// Formats the rounds of one cluster beside those of the first.
 fn line(mine: &[Cost], base: &[Cost]) -> String {
     let role = |role: &str| {
         let rounds = mine.iter().map(|cost| cost.roles_us.get(role).copied().unwrap_or(0.0));
@@ -178,7 +178,7 @@ impl Grown {
         Ok(grown)
     }
 
-    /// Prints what it takes while nobody asks for anything.
+    /// Prints the resource use of the idle cluster.
     fn idle(&self, seconds: u32) {
         std::thread::sleep(SETTLE);
         let roles = roles_of(&self.dev);

@@ -25,11 +25,11 @@ const SMALL_SIZE: ByteSize = ByteSize(1 << 30);
 const TIB: f64 = (1u64 << 40) as f64;
 /// How long an attach may take, and how much longer than its runtime fio may take.
 const BOUND: Duration = Duration::from_secs(120);
-/// The least rate on the large volume, as a part of that on the small one.
+/// Minimum ratio of the rate on the large volume to that on the small one.
 const RANDOM_AIM: f64 = 0.85;
-/// The least part of its rate that a guest keeps while another volume is compared.
+/// Minimum fraction of its rate that a guest keeps while another volume is compared.
 const NEIGHBOUR_AIM: f64 = 0.5;
-/// The most seconds from the start of all processes to the first answer.
+/// Maximum number of seconds from the start of all processes to the first reply.
 const FIRST_IO_AIM_S: f64 = 3.0;
 
 /// What to run.
@@ -136,7 +136,7 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Kills everything under random writes. Returns the connection that got the first answer.
+    /// Kills all processes under random writes. Returns the connection that got the first reply.
     fn kill_all(&mut self) -> Result<Connection> {
         let writing = self.start(LARGE, "randwrite", 64);
         std::thread::sleep(self.runtime() * 2 / 3);
@@ -160,7 +160,7 @@ impl Bench<'_> {
 
     fn scrub(&self) -> Result<()> {
         self.cairn(&["node", "scrub", &NODES[2].to_string()])?;
-        // The node hears of it with its next heartbeat.
+        // The node learns of the change with its next heartbeat.
         std::thread::sleep(Duration::from_secs(2));
         self.extrapolate("scrub on request, at most scrub_rate", NODES[2], |it| it.scrub_read)
     }

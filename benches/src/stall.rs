@@ -21,28 +21,28 @@ use crate::ceph::Ceph;
 use crate::rebuild::hold;
 use crate::targets::build_cairn;
 
-/// The volume.
+/// Name of the volume.
 const VOLUME: &str = "demo";
-/// Bytes of it that I/O is spread over, and of it.
+/// Size of the volume, all of which gets I/O.
 const SIZE: &str = "256M";
 /// Bytes of each node's device.
 const DEVICE_BYTES: u64 = 2 << 30;
 /// The node that faults hit, behind a proxy.
 const HIT: Part = Part::Node(2);
-/// The node whose disk can be made to stick. Another one: what a file system of a process costs is not to be felt
-/// elsewhere.
+/// The node whose disk can be made to hang. It is a different node, so that the overhead of FUSE does not affect the
+/// other faults.
 const DISK: u8 = 3;
-/// From the beginning of a run to its fault.
+/// Time from the start of a run to its fault.
 const BEFORE: Duration = Duration::from_secs(3);
-/// How long a part that comes back is away.
+/// Downtime of a process that is restarted.
 const AWAY: Duration = Duration::from_secs(4);
 /// How long a run may take beyond its time: I/O that never ends must not hold this up.
 const LATE_MAX: Duration = Duration::from_secs(60);
-/// Seconds of the run in which an OSD of Ceph is frozen, at the least: it is waited for some 50 of them.
+/// Minimum duration in seconds of the run with a frozen OSD. Ceph waits about 50 s for it.
 const CEPH_FROZEN_S: u32 = 75;
-/// How often what the shim keeps is written to the disk.
+/// Interval at which the shim's backing file is synced.
 const WRITE_BACK_EVERY: Duration = Duration::from_millis(500);
-/// How long the cluster may take to be well before the next fault.
+/// Timeout for the cluster to return to health before the next fault.
 const WELL_BOUND: Duration = Duration::from_secs(120);
 
 /// Options for the benchmark of I/O stalls during faults.
@@ -52,15 +52,15 @@ pub struct StallOptions {
     pub runtime_s: u32,
     /// Only faults whose name contains one of these.
     pub only: Vec<String>,
-    /// Where the files lie.
+    /// Directory of the files.
     pub dir: Option<PathBuf>,
-    /// Ceph too: one of its OSDs frozen, then killed.
+    /// Whether Ceph is measured too, with one of its OSDs frozen and then killed.
     pub ceph: bool,
     /// The `cairn` program; built when not given.
     pub cairn: Option<PathBuf>,
 }
 
-/// What fails, in this order.
+/// The faults, in the order in which they run.
 const FAULTS: [(&str, Act); 9] = [
     ("nothing", |_| Ok(())),
     ("node killed", |world| {
@@ -74,7 +74,7 @@ const FAULTS: [(&str, Act); 9] = [
     }),
     ("node away until it is ejected, and back", |world| {
         world.cluster.kill(&[HIT]);
-        // Longer than a member is waited for.
+        // Longer than the timeout of a member.
         std::thread::sleep(Duration::from_secs(12));
         start(&mut world.cluster, HIT)
     }),
@@ -140,13 +140,13 @@ impl Drop for WrittenBack {
 }
 
 struct World {
-    // In this order: the processes go before what stands between them and their devices.
+    // The field order matters: the processes must exit before their shims and proxies are dropped.
     cluster: Cluster,
     proxy: Proxy,
     shim: Shim,
     _written_back: WrittenBack,
     target: Target,
-    /// Where fio logs.
+    /// Directory of fio's logs.
     logs: PathBuf,
     _dir: tempfile::TempDir,
 }
@@ -230,7 +230,7 @@ fn load<'a>(runtime: &'a str, size: &'a str, log: &'a str) -> [&'a str; 8] {
     ]
 }
 
-/// Has fio log when each operation ended and what it took.
+/// Returns the argument that makes fio log the end time and the latency of each operation.
 fn log(dir: &Path) -> String {
     format!("--write_lat_log={}", dir.join("stall").display())
 }
@@ -241,7 +241,8 @@ fn longest_at(logs: &Path) -> Option<f64> {
     longest_write_ms(&text).map(|at| at / 1e3 - BEFORE.as_secs_f64())
 }
 
-/// Of fio's log, a line for each operation: milliseconds, what it took, 1 for a write, and more.
+/// Returns the end time of the longest write in fio's log. Each line has the time in milliseconds, the latency, 1 for a
+/// write, and further fields.
 fn longest_write_ms(log: &str) -> Option<f64> {
     let writes = log.lines().filter_map(|line| {
         let mut words = line.split(',').map(str::trim);
@@ -313,7 +314,7 @@ impl World {
     fn measure(&mut self, runtime_s: u32, act: Act) -> anyhow::Result<Report> {
         let runtime = format!("--runtime={runtime_s}");
         let size = format!("--size={SIZE}");
-        // The attachment itself is not what is measured, and groups are attached one by one.
+        // Attach first, because that is not being measured, and groups are attached one by one.
         let mut held = hold(&self.cluster.socket(1))?;
         let bytes = SIZE.parse::<ByteSize>().expect("a size").0;
         for offset in (0..bytes).step_by(CHUNK_BYTES as usize) {
@@ -326,7 +327,7 @@ impl World {
         running.finish(bound).map_err(anyhow::Error::msg)
     }
 
-    /// Undoes what was done, and waits until all is well.
+    /// Ends the fault, and waits until the cluster is healthy.
     fn heal(&mut self) -> anyhow::Result<()> {
         self.shim.heal();
         self.proxy.heal()?;

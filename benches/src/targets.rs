@@ -102,7 +102,7 @@ pub enum Condition {
 /// The parameters that all targets of a run share.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// What the files lie on.
+    /// The storage that backs the files.
     pub medium: Medium,
     /// The directory of the files.
     pub dir: PathBuf,
@@ -153,7 +153,7 @@ impl Kind {
         )
     }
 
-    /// As it stands in tables.
+    /// The target's name in tables.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Cairn => "cairn",
@@ -177,13 +177,13 @@ impl Kind {
 /// A running system under test. Dropping it stops its processes and removes its files.
 #[derive(Debug)]
 pub struct Up {
-    /// Which.
+    /// The kind of target.
     pub kind: Kind,
-    /// For fio.
+    /// The target for fio.
     pub target: Target,
     /// More arguments of fio.
     pub args: Vec<&'static str>,
-    /// Its processes.
+    /// The target's processes.
     pub roles: Vec<Role>,
     /// The volume in this process, of [`Kind::CairnLibrary`].
     pub library: Option<Library>,
@@ -285,8 +285,8 @@ fn bring_up_file(kind: Kind, medium: Medium, dir: &Path, size: ByteSize) -> anyh
     let mut roles = Vec::new();
     let mut target = Target::File(image.clone());
     if kind == Kind::RawDsync3 {
-        // One file for each writer; fio makes them, and they are written in full before anything is measured, as all
-        // are.
+        // One file for each writer. fio creates them, and like all targets they are written in full before the
+        // measurement.
         fs::remove_file(&image).map_err(failed)?;
         target = Target::FilePerJob(files.path().to_path_buf());
     }
@@ -455,7 +455,7 @@ pub fn run_cairn(cluster: &Dev, args: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The processes of a cluster by what they do.
+/// The processes of a cluster, by role.
 pub fn roles_of(cluster: &Dev) -> Vec<Role> {
     let role = |part: &str| match part.split('-').next() {
         Some("node") => "nodes",

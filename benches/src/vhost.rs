@@ -19,7 +19,7 @@ const ANSWER_BOUND: Duration = Duration::from_secs(60);
 /// One connection to a volume, over which several cases can run.
 pub(crate) struct Guest(Client);
 
-/// Runs one case over a new connection; `seed` chooses the places. An I/O error ends it.
+/// Runs one case over a new connection. `seed` chooses the offsets, and an I/O error ends the case.
 pub fn run(socket: &Path, load: &Load, seed: u64) -> anyhow::Result<Figures> {
     Guest::connect(socket, load.depth, load.blocks)?.run(load, seed)
 }
@@ -38,7 +38,7 @@ impl Guest {
         Ok(Guest(client))
     }
 
-    /// Runs one case; `seed` chooses the places. An I/O error ends it.
+    /// Runs one case. `seed` chooses the offsets, and an I/O error ends the case.
     pub(crate) fn run(&mut self, load: &Load, seed: u64) -> anyhow::Result<Figures> {
         work::run(self, load, seed).map(figures)
     }

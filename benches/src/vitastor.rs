@@ -21,7 +21,7 @@ use serde_json::{Map, Value, json};
 use crate::cost::Role;
 use crate::targets::{VOLUME, check_room};
 
-/// Copies of all data, each on an OSD of its own.
+/// Number of OSDs, each of which has one replica of all data.
 const OSDS: u32 = 3;
 /// Placement groups of the pool.
 const GROUPS: u32 = 24;
@@ -35,7 +35,7 @@ const READY_BOUND: Duration = Duration::from_secs(60);
 /// A running Vitastor cluster. Dropping it stops its processes and removes its files.
 #[derive(Debug)]
 pub struct Vitastor {
-    // In this order: the processes end before their files go.
+    // The field order matters: the processes must exit before their files are removed.
     daemons: Vec<(&'static str, Guarded)>,
     files: tempfile::TempDir,
     /// A loopback address of its own, for etcd.
@@ -45,7 +45,7 @@ pub struct Vitastor {
 }
 
 impl Vitastor {
-    /// Brings it up in `dir`, with an image of `size` bytes, and `data_bytes` for data on each OSD.
+    /// Starts the cluster in `dir`, with an image of `size` bytes, and `data_bytes` for data on each OSD.
     pub fn start(dir: &Path, size: ByteSize, data_bytes: ByteSize) -> anyhow::Result<Vitastor> {
         let osd_bytes = DATA_OFFSET + data_bytes.0;
         check_room(dir, ByteSize(osd_bytes * u64::from(OSDS)))?;
@@ -71,7 +71,7 @@ impl Vitastor {
         ))
     }
 
-    /// For fio.
+    /// The image as a target for fio.
     pub fn target(&self) -> Target {
         Target::Vitastor {
             conf: self.path("conf"),
@@ -79,7 +79,7 @@ impl Vitastor {
         }
     }
 
-    /// Its processes, each with what it does.
+    /// The cluster's processes, each with its role.
     pub fn processes(&self) -> Vec<Role> {
         self.daemons
             .iter()

@@ -26,11 +26,11 @@ use super::{CREATION_MAX, HEALING_MAX, MetaOptions, NODES_PER_RACK, VOLUME_BYTES
 const FEW_VOLUMES: u32 = 10_000;
 /// How many times more work the large size may take.
 const GROWTH_MAX: f64 = 2.0;
-/// All that the leader and the stand-ins do periodically happens once in this time.
+/// Period in which all periodic work of the leader and the stand-ins happens once.
 const PERIOD: Duration = Duration::from_secs(10);
 /// Number of slow turns that the report shows for each phase.
 const SLOW_TURNS_SHOWN: usize = 3;
-/// How long the bench waits for one thing.
+/// Timeout of each wait of the benchmark.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 /// A running benchmark cluster: three metadata servers, and the client that drives them.
@@ -41,7 +41,7 @@ struct Rig {
     shared: Arc<Shared>,
     began: Instant,
     leader: u8,
-    /// The leader's term, once it must stay.
+    /// The leader's term, from the point at which it must not change.
     term: Option<f64>,
     /// The metrics of each server at the end of the last phase.
     seen: [String; 3],
@@ -215,7 +215,8 @@ impl Rig {
         Ok(Work { quiet, creation })
     }
 
-    /// A follower is away until the leader has taken a snapshot, and has dropped entries that the follower lacks.
+    /// Stops a follower until the leader has taken a snapshot and has dropped entries that the follower lacks, and then
+    /// restarts it.
     fn restart_follower(&mut self) -> anyhow::Result<()> {
         let follower = self.leader % 3 + 1;
         self.servers.kill(follower);

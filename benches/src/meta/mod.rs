@@ -94,7 +94,7 @@ pub fn run(options: &MetaOptions) -> anyhow::Result<()> {
     creations.drain(..creations.len().saturating_sub(100));
     let mut is_met = row("one creation", &creations, Some(CREATION_MAX));
 
-    // A leader judges holders and spreads copies only after its first minute.
+    // A leader checks holders and spreads replicas only after its first minute.
     cluster.heal(20, Duration::from_secs(4));
     let second = Duration::from_secs(1);
     is_met &= row(
@@ -245,7 +245,7 @@ impl Cluster {
         Ok(time)
     }
 
-    /// A node with copies falls silent, and the holders eject its devices.
+    /// Makes a node with replicas unresponsive, and has the holders eject its devices.
     fn lose_node(&mut self) -> anyhow::Result<()> {
         let first = self.state.groups().values().next().expect("there is a volume");
         let node = self.state.devices()[&first.in_sync[0]].node;
@@ -270,8 +270,8 @@ impl Cluster {
         ejections.into_iter().try_for_each(|command| self.apply(command))
     }
 
-    /// Lets the leader hear everybody and decide. Returns the time of each decision, and the last commands. None is
-    /// applied, so each round chooses as many spares as it may.
+    /// Gives the leader all reports, and lets it decide. Returns the time of each decision, and the last commands. None
+    /// is applied, so each round chooses as many spares as it may.
     fn heal(&mut self, rounds: usize, step: Duration) -> (Vec<Duration>, Vec<Command>) {
         let mut times = Vec::new();
         let mut last = Vec::new();

@@ -127,7 +127,7 @@ impl Servers {
         turns
     }
 
-    /// Empty if the server does not answer.
+    /// Returns a server's metrics, or an empty string if it does not respond.
     pub(super) fn metrics(&self, id: u8) -> String {
         scrape(self.metrics_address(id)).unwrap_or_default()
     }

@@ -124,7 +124,7 @@ impl StandIns {
         StandIns { nodes, hosts }
     }
 
-    /// They run as long as the runtime, evenly spread over their intervals.
+    /// Starts the stand-ins, evenly spread over their intervals. They run as long as the runtime.
     pub(super) fn start(self, runtime: &Runtime) -> Arc<Shared> {
         let shared = Arc::<Shared>::default();
         let nodes = self.nodes.len();
@@ -188,7 +188,7 @@ impl Node {
             if awaited.take_if(|digest| *digest == answer.held_digest).is_some() {
                 shared.unsettled.fetch_sub(1, Relaxed);
             }
-            // After a failure the leader asks again.
+            // After a failure the leader requests the inventory again.
             for device in answer.send_inventory.into_iter().map(Some) {
                 let page = ReportInventoryRequest {
                     node_id,

@@ -36,7 +36,7 @@ const CLUSTER: ClusterId = ClusterId([1; 16]);
 const KEY: ClusterKey = ClusterKey([3; 32]);
 const HANDLE: VolumeHandle = VolumeHandle(1);
 const COPIES: u8 = 3;
-/// Turns without an answer after which nobody waits any more.
+/// Number of turns without a response after which a wait fails.
 const TURNS_MAX: u32 = 100_000;
 
 struct Node {
@@ -48,7 +48,7 @@ struct Node {
 pub struct Cluster {
     core: ClientCore,
     nodes: Vec<Node>,
-    /// The place of the node at the other end.
+    /// Index of the node at the other end of each connection.
     conns: BTreeMap<ConnId, usize>,
     meta: VecDeque<MetaRequest>,
     content: Content,
@@ -66,10 +66,10 @@ fn device(node: u8) -> DeviceId {
 }
 
 impl Cluster {
-    /// With a volume of at least so many blocks.
+    /// Starts a cluster with a volume of at least `blocks` blocks.
     ///
     /// # Errors
-    /// In words.
+    /// The cluster cannot be started.
     pub fn start(blocks: u64) -> anyhow::Result<Cluster> {
         let mut core = ClientCore::new(CoreConfig {
             level: cairn_proto::level::FEATURE_LEVEL,
@@ -120,7 +120,7 @@ impl Cluster {
         self.frames
     }
 
-    /// Everybody does what there is to do once.
+    /// Lets the client and each node process their pending work once.
     fn turn(&mut self) {
         self.act();
         for place in 0..self.nodes.len() {
@@ -186,7 +186,7 @@ impl Cluster {
         self.core.handle(now(), Event::Connected { conn });
     }
 
-    /// One encoding serves all of them, and each decodes.
+    /// Encodes a message once for all recipients, each of which decodes it.
     fn send(&mut self, to: &[ConnId], envelope: &Envelope) {
         let frame = envelope.encode();
         for conn in to {
@@ -243,7 +243,7 @@ impl Node {
             program_level: cairn_proto::level::FEATURE_LEVEL,
             checksum: ChecksumAlgorithm::Crc32,
         };
-        // Room for what is written anew while the old is not given back yet.
+        // Leave room for overwrites, which allocate before the old blocks are freed.
         let (disk, store) = open_on_null_device(blocks * 4 + (1 << 16), limits, params)?;
         let host = DeviceHost::new(
             now(),

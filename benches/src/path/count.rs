@@ -10,9 +10,9 @@ use super::PathOptions;
 
 /// Operations of the shorter run.
 const COUNT: u64 = 4000;
-/// Blocks that they are spread over.
+/// Number of blocks that the operations are spread over.
 const SPAN: u64 = 1 << 14;
-/// Name, whether it writes, operations in flight, blocks of one.
+/// The cases: name, whether it writes, queue depth, and blocks per operation.
 const CASES: [(&str, bool, usize, u32); 6] = [
     ("write qd1", true, 1, 1),
     ("write qd64", true, 64, 1),
@@ -33,7 +33,7 @@ struct Taken {
 /// Counts every case and prints a table.
 ///
 /// # Errors
-/// valgrind is not installed, or a run failed, in words.
+/// valgrind is not installed, or a run failed.
 pub fn run() -> anyhow::Result<Value> {
     let mut found = Vec::new();
     println!(
@@ -83,7 +83,7 @@ fn taken(options: &PathOptions) -> anyhow::Result<Taken> {
     })
 }
 
-/// What valgrind says of a run.
+/// Runs a case under valgrind, and returns its report.
 fn valgrind(tool: &[&str], options: &PathOptions) -> anyhow::Result<String> {
     let own = std::env::current_exe().map_err(|error| anyhow!("the path of this program is not known: {error}"))?;
     let mut command = Command::new("valgrind");
@@ -107,7 +107,7 @@ fn valgrind(tool: &[&str], options: &PathOptions) -> anyhow::Result<String> {
     Ok(words)
 }
 
-/// The number in the line with these words, that so many numbers come before.
+/// Returns the number at index `skip` among those that follow `words` in their line.
 fn number_after(text: &str, words: &str, skip: usize) -> Option<f64> {
     let (_, rest) = text.lines().find_map(|line| line.split_once(words))?;
     let numbers = rest

@@ -21,16 +21,16 @@ pub struct PathOptions {
     pub depth: usize,
     /// Blocks of one operation.
     pub blocks: u32,
-    /// How many operations, at random places.
+    /// Number of operations, at random offsets.
     pub count: u64,
-    /// Blocks that they are spread over.
+    /// Number of blocks that the operations are spread over.
     pub span: u64,
 }
 
-/// Runs it.
+/// Runs the workload, and returns its results as JSON.
 ///
 /// # Errors
-/// An operation failed, in words.
+/// An operation failed.
 pub fn run(options: &PathOptions) -> anyhow::Result<Value> {
     let mut cluster = Cluster::start(options.span)?;
     let load = Load {
@@ -41,7 +41,7 @@ pub fn run(options: &PathOptions) -> anyhow::Result<Value> {
         span: options.span,
         stop: Stop::Operations(options.count),
     };
-    // All that is read, or written again, was written once.
+    // First write every block that the workload reads or overwrites.
     let fill = Load {
         write: true,
         random: false,
@@ -77,7 +77,7 @@ mod tests {
             };
             let found = run(&options).expect("it runs");
             assert_eq!(found["ops"], 500);
-            // Beside them only signs of life, now and then.
+            // The only other frames are occasional pings.
             let found = found["frames_per_op"].as_f64().expect("a number");
             assert!((frames..frames + 0.5).contains(&found), "{found} frames");
         }

@@ -32,13 +32,13 @@ pub(super) const ALL: [(&str, Case); 8] = [
 const TAKEN_PER_ROUND: u32 = 5;
 /// The most that are timed for one figure. One volume keeps those of three figures.
 const TAKEN_MAX: u32 = 50;
-/// The time in which the longest write is looked for.
+/// Length of the window in which the longest write is measured.
 const WINDOW: Duration = Duration::from_millis(300);
 /// How long a load runs before something happens beside it.
 const LEAD: Duration = Duration::from_millis(20);
 /// Passes in order after which compaction has moved what it can.
 const COMPACTING_PASSES: u32 = 4;
-/// Clients among which the clones are dealt out.
+/// Number of clients over which the clones are distributed.
 const HOSTS: u64 = 10;
 
 fn take(rig: &Rig<'_>) -> anyhow::Result<()> {
@@ -146,7 +146,7 @@ fn many(rig: &Rig<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads both volumes in order for the first time, a part in each round. Then compaction has its turn.
+/// Reads both volumes sequentially for the first time, a part in each round. Then lets compaction run.
 fn first_passes(rig: &Rig<'_>, many: &Library, plain: &Library) -> anyhow::Result<()> {
     let size = rig.options.size.0;
     let count = rig.options.snapshots;

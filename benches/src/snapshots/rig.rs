@@ -112,7 +112,7 @@ impl Rig<'_> {
         }
     }
 
-    /// By how much a counter of all nodes grows while `work` runs. Only series with this label count.
+    /// Returns the increase of a counter over all nodes while `work` runs. Only series with this label count.
     pub(super) fn counted(
         &self,
         counter: &str,

@@ -19,28 +19,28 @@ use super::work::{self, Load, Stop};
 const SEQUENTIAL_DEPTH: usize = 8;
 /// Depths of the random cases.
 const DEPTHS: [usize; 3] = [1, 16, 64];
-/// How full the device is made for the case that says so.
+/// Fill level in the case of the full device.
 const FULL_PERCENT: u64 = 90;
-/// How full it is when data is moved together for the last time.
+/// Fill level for the last compaction.
 const MOVED_PERCENT: u64 = 80;
-/// How full the aged device is.
+/// Fill level of the aged device.
 const AGED_PERCENT: u64 = 86;
-/// How many times smaller than the index its memory is in the case that says so.
+/// Ratio of the index's size to its memory in the case of the small index memory.
 const SMALL_INDEX: u64 = 10;
 
 /// The target that a case runs on: the store, or the raw device as a baseline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Side {
-    /// The store. A write is durable when answered.
+    /// The store. A write is durable when it completes.
     Store,
-    /// The device, a write is not durable when answered.
+    /// The raw device. A write is not durable when it completes.
     Raw,
-    /// The device, each batch (all writes in flight) flushed before it is answered.
+    /// The raw device, with a flush of each batch (all writes in flight) before it completes.
     RawFlush,
 }
 
 impl Side {
-    /// As it stands in the table.
+    /// The side's name in the table.
     pub fn name(self) -> &'static str {
         match self {
             Side::Store => "store",
@@ -56,7 +56,7 @@ const READS: [Side; 2] = [Side::Store, Side::Raw];
 /// Benchmark settings that are the same in all rounds.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Where the files lie.
+    /// Directory of the files.
     pub dir: std::path::PathBuf,
     /// Bytes of each device.
     pub size: ByteSize,
@@ -94,7 +94,7 @@ impl Setup {
 /// Runs one round.
 ///
 /// # Errors
-/// A device can't be made, or an operation failed, in words.
+/// A device cannot be created, or an operation failed.
 pub fn round(setup: &Setup, number: u32, out: &mut Outcome) -> anyhow::Result<()> {
     let files = tempfile::Builder::new()
         .prefix("store-bench-")
@@ -243,7 +243,7 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Sequential reads of what was written at random.
+    /// Measures sequential reads of randomly written data.
     fn rewritten(&mut self) -> anyhow::Result<()> {
         if !self.setup.wants("rewritten") {
             return Ok(());
@@ -259,7 +259,7 @@ impl Round<'_> {
         self.compare("rewritten-moved-seqread-1m", &READS, &read)
     }
 
-    /// The same on a device that is 80 % full.
+    /// Like `rewritten`, on a device that is 80 % full.
     fn rewritten_full(&mut self) -> anyhow::Result<()> {
         if !self.setup.wants("rewritten80") {
             return Ok(());
@@ -340,7 +340,7 @@ impl Round<'_> {
         self.count_writes(["aged-cleared-seqwrite-1m", "aged-cleared-ops-per-write"], &burst)
     }
 
-    /// Runs a case on the store, and notes the device's writes for each of its own.
+    /// Runs a case on the store, and records the number of device writes for each of its writes.
     fn count_writes(&mut self, [case, fact]: [&'static str; 2], load: &Load) -> anyhow::Result<()> {
         let before = self.store().store.counters();
         self.measure(case, Side::Store, load)?;
@@ -353,7 +353,7 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Moves everything that is fragmented, as fast as it goes.
+    /// Compacts all fragmented data as fast as possible.
     fn move_all(&mut self, full: &str) -> anyhow::Result<()> {
         let begun = Instant::now();
         let mut blocks = 0;
@@ -399,7 +399,7 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// How long it takes to open after a kill when the log is as long as it gets.
+    /// Measures the time to open after a kill, with a log of nearly maximum length.
     fn recovery(&mut self) -> anyhow::Result<()> {
         if !self.setup.wants("recovery") {
             return Ok(());
@@ -433,7 +433,7 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Kills the store and opens it again; notes how long that takes.
+    /// Kills and reopens the store, and records the duration.
     fn reopen(&mut self, limits: StoreLimits) -> anyhow::Result<Driven<BareDevice>> {
         let driven = self.store.take().expect("the store is open");
         let mut disk = driven.kill()?;

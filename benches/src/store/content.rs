@@ -15,7 +15,7 @@ pub struct Content {
 const POOL_BLOCKS: usize = 2 * FRAME_BLOCKS_MAX as usize;
 
 impl Content {
-    /// The same each time.
+    /// Creates the pool, whose content is deterministic.
     pub fn new() -> Content {
         let mut prng = Prng::new(4);
         let mut pool = BlockBuf::zeroed(POOL_BLOCKS);
@@ -28,7 +28,7 @@ impl Content {
         }
     }
 
-    /// Zeroes, as a device that keeps nothing reads.
+    /// Creates a pool of zeroes, which is what a no-op device reads.
     pub fn zeroes() -> Content {
         Content {
             pool: BlockBuf::zeroed(POOL_BLOCKS).freeze(),
@@ -36,7 +36,7 @@ impl Content {
         }
     }
 
-    /// So many blocks, at most 256, block-aligned.
+    /// Returns `blocks` blocks of aligned data, at most 256.
     pub fn next(&mut self, blocks: u32) -> Bytes {
         let blocks = blocks as usize;
         if self.next + blocks > POOL_BLOCKS {

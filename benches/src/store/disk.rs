@@ -15,22 +15,22 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A block device with asynchronous submission and completion, as the benchmarks use it.
 pub trait Disk {
-    /// Takes an operation.
+    /// Submits an operation.
     fn submit(&mut self, op: DiskOp);
-    /// Waits until something has ended or `timeout` has passed.
+    /// Waits until an operation has completed or `timeout` has passed.
     ///
     /// # Errors
-    /// In words.
+    /// The wait fails.
     fn wait(&mut self, timeout: Duration) -> anyhow::Result<()>;
-    /// What has ended next.
+    /// Returns the next completion.
     fn completion(&mut self) -> Option<DiskCompletion>;
-    /// Operations that have not ended.
+    /// Number of operations that have not completed.
     fn in_flight(&self) -> usize;
 
-    /// Waits until nothing is in flight, and forgets what ends.
+    /// Waits until nothing is in flight, and drops the completions.
     ///
     /// # Errors
-    /// In words.
+    /// The wait fails.
     fn settle(&mut self) -> anyhow::Result<()> {
         while self.in_flight() > 0 {
             if self.completion().is_none() {
@@ -69,7 +69,7 @@ pub struct NullDevice {
 }
 
 impl NullDevice {
-    /// With so many blocks and a volatile cache.
+    /// Creates a device with `blocks` blocks and a volatile cache.
     pub fn new(blocks: u64) -> NullDevice {
         NullDevice {
             geometry: DiskGeometry {
@@ -81,7 +81,7 @@ impl NullDevice {
         }
     }
 
-    /// What a store must know of it.
+    /// The device's geometry, for opening a store.
     pub fn geometry(&self) -> DiskGeometry {
         self.geometry
     }

@@ -27,7 +27,7 @@ use super::work::{Target, Work};
 
 /// The volume that is written.
 pub const VOLUME: VolumeId = VolumeId(7);
-/// Its group.
+/// The volume's group.
 pub const GROUP: GroupId = GroupId {
     volume: VOLUME,
     index: GroupIndex(0),
@@ -75,7 +75,7 @@ impl<D: Disk> Driven<D> {
     /// Makes the replica that loads write to.
     ///
     /// # Errors
-    /// The store refused, in words.
+    /// The store refuses the request.
     pub fn create_replica(&mut self) -> anyhow::Result<()> {
         self.create_replica_of(GROUP)
     }
@@ -90,15 +90,15 @@ impl<D: Disk> Driven<D> {
         self.alone(create).map(|_| ())
     }
 
-    /// Goes on with a store that was written by another of these: versions must be higher.
+    /// Continues on a store that another `Driven` has written, by raising the versions of new writes.
     pub fn go_on(&mut self) {
         self.seq = self.store.commit_seq().0 << 16;
     }
 
-    /// Does one request while nothing else is in flight.
+    /// Executes one request while nothing else is in flight.
     ///
     /// # Errors
-    /// The store refused, in words.
+    /// The store refuses the request.
     pub fn alone(&mut self, request: StoreRequest) -> anyhow::Result<StoreReply> {
         self.store.submit(now(), ALONE, request);
         loop {
@@ -111,11 +111,10 @@ impl<D: Disk> Driven<D> {
         }
     }
 
-    /// Writes zeroes to a block while nothing else is in flight: a record in the log and an entry of the index are all
-    /// there is to it.
+    /// Writes zeroes to a block while nothing else is in flight. That costs only a log record and an index entry.
     ///
     /// # Errors
-    /// The store refused, in words.
+    /// The store refuses the request.
     pub fn write_zeroes(&mut self, block: u64) -> anyhow::Result<()> {
         self.seq += 1;
         let zeroes = StoreRequest::Write {
@@ -129,10 +128,10 @@ impl<D: Disk> Driven<D> {
         self.alone(zeroes).map(|_| ())
     }
 
-    /// Reads a block of zeroes while nothing else is in flight: the index alone answers.
+    /// Reads a block of zeroes while nothing else is in flight. That needs only the index.
     ///
     /// # Errors
-    /// The store refused, in words, or knows of something else there.
+    /// The store refuses the request, or the block is not zeroes.
     pub fn read_zeroes(&mut self, block: u64) -> anyhow::Result<()> {
         let read = StoreRequest::Read {
             group: GROUP,
@@ -146,16 +145,17 @@ impl<D: Disk> Driven<D> {
         }
     }
 
-    /// Gives the store back its device when nothing is in flight, as a kill would: what the store still wanted is lost.
+    /// Drops the store once nothing is in flight, and returns its device. As after a kill, the store's pending work is
+    /// lost.
     ///
     /// # Errors
-    /// In words.
+    /// Waiting for the device fails.
     pub fn kill(mut self) -> anyhow::Result<D> {
         self.disk.settle()?;
         Ok(self.disk)
     }
 
-    /// Does what the store wants, waits for the device, tells the store.
+    /// Executes the store's actions, waits for the device, and passes the completions to the store.
     fn turn(&mut self) -> anyhow::Result<()> {
         self.act();
         if !self.replies.is_empty() {
@@ -171,7 +171,7 @@ impl<D: Disk> Driven<D> {
         if self.store.poll_timeout().is_some_and(|until| until <= at) {
             self.store.handle_timeout(at);
         }
-        // Answers first: what the load asks for in their place shares the next commit.
+        // Take the responses first, so that the load's next requests share the next commit.
         while let Some(action) = self.store.poll_ready() {
             self.do_action(action);
         }
@@ -254,7 +254,7 @@ pub(crate) fn version(seq: u64) -> Version {
 /// A fresh store on a device that does nothing, with its replica.
 ///
 /// # Errors
-/// In words.
+/// The store cannot be opened, or refuses the replica.
 pub fn on_null_device(blocks: u64, limits: StoreLimits) -> anyhow::Result<Driven<NullDevice>> {
     let (disk, store) = open_on_null_device(blocks, limits, format_params())?;
     let mut driven = Driven::new(disk, store);
@@ -266,7 +266,7 @@ pub fn on_null_device(blocks: u64, limits: StoreLimits) -> anyhow::Result<Driven
 /// A fresh store on a device that does nothing.
 ///
 /// # Errors
-/// In words.
+/// The store cannot be opened.
 pub fn open_on_null_device(
     blocks: u64,
     limits: StoreLimits,

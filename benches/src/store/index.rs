@@ -61,7 +61,7 @@ impl Figures {
 /// Measures, and prints each figure beside its bound.
 ///
 /// # Errors
-/// A bound was missed, in words.
+/// A bound was missed.
 pub fn run(options: &IndexOptions) -> anyhow::Result<()> {
     if !options.scale.is_power_of_two() || options.size.0 == 0 || !options.size.0.is_multiple_of(64 << 20) {
         bail!("--scale must be a power of two, and --size a multiple of 64M");
@@ -116,7 +116,7 @@ fn overwrite(dense: &mut DenseStore, writes: u64) -> (Duration, u64) {
         let begun = Instant::now();
         let held = dense.device.memory();
         dense.overwrite(64);
-        // The device takes long when it forgets what was freed.
+        // Ignore the time in which the in-memory device drops freed blocks, which is slow.
         if dense.device.memory() + (1 << 20) >= held {
             longest = longest.max(begun.elapsed());
         }

@@ -34,18 +34,18 @@ pub struct StoreOptions {
     pub runtime_s: u32,
     /// Bytes of each device.
     pub size: ByteSize,
-    /// Where the files lie; `target/bench` when not given.
+    /// Directory of the files; `target/bench` by default.
     pub dir: Option<PathBuf>,
     /// Only cases whose name contains one of these; all when empty.
     pub only: Vec<String>,
-    /// Where the figures of all rounds go.
+    /// File for the results of all rounds.
     pub json: Option<PathBuf>,
 }
 
 /// Runs the cases, and prints the table.
 ///
 /// # Errors
-/// In words; no figure is taken from a run with an I/O error.
+/// The benchmark cannot run, or an I/O fails. No figure is taken from such a run.
 pub fn run(options: &StoreOptions) -> anyhow::Result<()> {
     if options.size.0 < SIZE_MIN || !options.size.0.is_multiple_of(2 << 20) {
         bail!("--size: at least {}, in steps of 2M", ByteSize(SIZE_MIN));
@@ -71,10 +71,10 @@ pub fn run(options: &StoreOptions) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Where the files lie, made if it is not there.
+/// Returns the directory for the files, and creates it if necessary.
 ///
 /// # Errors
-/// In words.
+/// The directory cannot be created.
 pub fn bench_dir(dir: Option<&Path>) -> anyhow::Result<PathBuf> {
     let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench");
     let dir = dir.map_or(default, Path::to_path_buf);
@@ -85,7 +85,7 @@ pub fn bench_dir(dir: Option<&Path>) -> anyhow::Result<PathBuf> {
 
 /// Bytes of memory per block of data, written sequentially and at random, when all of the index is in memory.
 fn memory(size: ByteSize, outcome: &mut Outcome) -> anyhow::Result<()> {
-    // An index large beside everything else that the process holds.
+    // Make the index large compared with the process's other memory.
     let span = (size.0 / 4096).clamp(1 << 16, 1 << 20);
     for (name, random) in [
         ("memory-bytes-per-block-sequential", false),

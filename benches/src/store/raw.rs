@@ -12,9 +12,9 @@ use super::work::{Target, Work};
 /// The point at which a write to the raw device counts as complete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Durability {
-    /// When it is written: lost if power fails.
+    /// When it is written. It is lost if the power fails.
     None,
-    /// When everything in flight is written and one flush after that has ended: a batch.
+    /// When all writes in flight and one following flush have completed, as a batch.
     FlushPerBatch,
 }
 

@@ -11,33 +11,33 @@ use super::work::Figures;
 /// The measurements of one case on one side (store or raw device) in one round.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Sample {
-    /// Which case.
+    /// Name of the case.
     pub case: &'static str,
-    /// On what.
+    /// The measured side.
     pub side: Side,
-    /// In which round, from 1.
+    /// Number of the round, from 1.
     pub round: u32,
-    /// What was measured.
+    /// The results.
     pub figures: Figures,
 }
 
 /// A single named measurement from one round.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Fact {
-    /// What, with its unit.
+    /// Name of the measurement, with its unit.
     pub name: &'static str,
-    /// In which round, from 1.
+    /// Number of the round, from 1.
     pub round: u32,
-    /// How much.
+    /// The measured value.
     pub value: f64,
 }
 
 /// All results of the store benchmark.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Outcome {
-    /// Of cases.
+    /// The results of the cases.
     pub samples: Vec<Sample>,
-    /// Of rounds.
+    /// The other measurements of each round.
     pub facts: Vec<Fact>,
 }
 
@@ -75,7 +75,7 @@ impl Outcome {
         cases
     }
 
-    /// Round by round, the store's figure as a part of another side's.
+    /// Returns the spread of the per-round ratios of the store's figure to another side's.
     pub fn ratio(&self, case: &str, other: Side, figure: fn(&Figures) -> f64) -> Spread {
         Spread::of(self.of(case, Side::Store).filter_map(|mine| {
             let peer = self.of(case, other).find(|peer| peer.round == mine.round)?;
@@ -89,8 +89,8 @@ impl Outcome {
         Spread::of(self.of(case, side).map(|sample| figure(&sample.figures)))
     }
 
-    /// The table: medians of the rounds of each side, and the store's rate as a part of the others', round by round:
-    /// the median of the rounds' ratios, the lowest and the highest. Then the facts, then the aims.
+    /// Formats the table: the medians of each side, and the ratio of the store's rate to the others'. Ratios are
+    /// computed per round, and shown as median, minimum and maximum. The facts and the aims follow.
     pub fn table(&self) -> String {
         let mut out = String::new();
         let header = format!(
@@ -212,7 +212,7 @@ impl Outcome {
         out.push('\n');
     }
 
-    /// Every sample.
+    /// Returns all samples as JSON.
     pub fn json(&self) -> Value {
         let samples = self.samples.iter().map(|sample| {
             let figures = &sample.figures;

@@ -22,18 +22,18 @@ pub struct SpinOptions {
     pub depth: usize,
     /// Blocks of one operation.
     pub blocks: u32,
-    /// How many operations; as many as touch all of the span once if zero.
+    /// Number of operations. Zero means as many as touch the whole span once.
     pub count: u64,
-    /// Blocks that they are spread over.
+    /// Number of blocks that the operations are spread over.
     pub span: u64,
     /// Blocks of the device.
     pub device_blocks: u64,
 }
 
-/// Runs it.
+/// Runs the workload, and returns its results as JSON.
 ///
 /// # Errors
-/// The store refused an operation, in words.
+/// The store refused an operation.
 pub fn run(options: &SpinOptions) -> anyhow::Result<Value> {
     let limits = StoreLimits {
         // Nothing can be read back from a device that keeps nothing.
@@ -94,10 +94,10 @@ pub(super) fn resident_bytes() -> u64 {
     pages.unwrap_or(0) * 4096
 }
 
-/// Runs it in a process of its own, so that memory is counted from nothing.
+/// Runs the workload in a separate process, so that its memory is counted from zero.
 ///
 /// # Errors
-/// In words.
+/// The process cannot be started, or fails.
 pub fn run_apart(options: &SpinOptions) -> anyhow::Result<Value> {
     let own = std::env::current_exe().map_err(|error| anyhow!("the path of this program is not known: {error}"))?;
     let mut command = Command::new(own);

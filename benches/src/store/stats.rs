@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-/// Latencies kept per run at the most; beyond it every second one is dropped, again and again.
+/// Maximum number of latencies kept per run. Whenever it is reached, every second sample is dropped.
 const SAMPLES_MAX: usize = 1 << 20;
 
 /// Latencies of operations, in nanoseconds.
 #[derive(Clone, Debug)]
 pub struct Latencies {
     samples: Vec<u64>,
-    /// One of so many is kept.
+    /// One of this many latencies is kept.
     stride: u64,
     seen: u64,
     sum: u128,
@@ -27,7 +27,7 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Notes one.
+    /// Records one latency.
     pub fn add(&mut self, latency: Duration) {
         let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
         if self.seen.is_multiple_of(self.stride) {
@@ -45,7 +45,7 @@ impl Latencies {
         }
     }
 
-    /// How many were noted.
+    /// Number of recorded latencies.
     pub fn count(&self) -> u64 {
         self.seen
     }
@@ -70,16 +70,16 @@ impl Latencies {
 /// Minimum, median and maximum of a measurement over all rounds.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Spread {
-    /// The lowest.
+    /// The minimum.
     pub lowest: f64,
-    /// The middle one; the mean of the two middle ones if their number is even. Not a number if there are none.
+    /// The median; the mean of the two middle values if their number is even. NaN if there are none.
     pub median: f64,
-    /// The highest.
+    /// The maximum.
     pub highest: f64,
 }
 
 impl Spread {
-    /// Of these values.
+    /// Computes the spread of `values`.
     pub fn of(values: impl IntoIterator<Item = f64>) -> Spread {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_by(f64::total_cmp);

@@ -10,22 +10,22 @@ use super::stats::Latencies;
 /// One read or write of consecutive blocks within the workload's span.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Work {
-    /// Whether it writes.
+    /// Whether the operation is a write.
     pub write: bool,
     /// The first block.
     pub block: u64,
-    /// How many.
+    /// Number of blocks.
     pub blocks: u32,
 }
 
 /// A benchmark target that executes reads and writes asynchronously.
 pub trait Target {
-    /// Takes one; `id` is less than the depth and comes back once.
+    /// Submits an operation. `id` is less than the depth, and `wait` returns it once.
     fn submit(&mut self, id: usize, work: Work);
-    /// Waits until something has ended; appends what has.
+    /// Waits for at least one completion, and appends the completed ids to `done`.
     ///
     /// # Errors
-    /// The device or the store failed an operation, in words.
+    /// The device or the store failed an operation.
     fn wait(&mut self, done: &mut Vec<usize>) -> anyhow::Result<()>;
     /// Bytes written to the device so far.
     fn device_bytes(&self) -> u64;
@@ -34,7 +34,7 @@ pub trait Target {
 /// The workload of one benchmark case.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Load {
-    /// Whether it writes.
+    /// Whether the workload writes.
     pub write: bool,
     /// In random order.
     pub random: bool,
@@ -42,18 +42,18 @@ pub struct Load {
     pub blocks: u32,
     /// Operations in flight.
     pub depth: usize,
-    /// Blocks that it is spread over, from the first on.
+    /// Number of blocks that the workload is spread over, from the first block on.
     pub span: u64,
-    /// When it ends.
+    /// The condition that ends the workload.
     pub stop: Stop,
 }
 
 /// The condition that ends a workload.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Stop {
-    /// After so much time.
+    /// After this time.
     After(Duration),
-    /// After so many operations.
+    /// After this number of operations.
     Operations(u64),
     /// When every block of the span was touched once.
     Once,
@@ -68,15 +68,15 @@ pub struct Figures {
     pub iops: f64,
     /// Bytes in a second.
     pub bytes_per_s: f64,
-    /// Latency, in microseconds.
+    /// Mean latency, in microseconds.
     pub mean_us: f64,
-    /// Half of the operations take no longer.
+    /// Median latency.
     pub p50_us: f64,
-    /// 99 of a hundred take no longer.
+    /// 99th percentile of the latency.
     pub p99_us: f64,
-    /// 999 of a thousand take no longer.
+    /// 99.9th percentile of the latency.
     pub p999_us: f64,
-    /// The longest.
+    /// Maximum latency.
     pub max_us: f64,
     /// Busy time of this process, the kernel's workers for it included, per operation.
     pub cpu_us_per_op: f64,
@@ -158,7 +158,7 @@ pub fn cpu() -> Duration {
     Duration::from_millis(ticks.sum::<u64>() * MILLIS_PER_TICK)
 }
 
-/// The kernel tells times in hundredths of a second (`USER_HZ`), whatever it counts in itself.
+/// The kernel reports times in hundredths of a second (`USER_HZ`), regardless of its internal tick.
 const MILLIS_PER_TICK: u64 = 10;
 
 /// Generator of a workload's operations.
@@ -242,7 +242,7 @@ mod tests {
         }
     }
 
-    /// Ends the oldest operation at each wait.
+    /// A target that completes the oldest operation at each wait.
     #[derive(Default)]
     struct Fake {
         in_flight: std::collections::VecDeque<(usize, Work)>,
